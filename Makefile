@@ -16,7 +16,7 @@ CARGO_DENY := $(CACHE)/tools/cargo-deny-$(CARGO_DENY_VERSION)/bin/cargo-deny
 # What the build needs beyond Rust, Go, make and git: RocksDB's C++ compiler and the library that reads its headers; for the client
 # etcd-client, which tests run, the compiler of its protocol. Then what the Kubernetes of tests and demo is made of beside its Go
 # modules: containers, their network, and the commands in the image of tools.
-DEBIAN_PACKAGES := g++ libclang-dev protobuf-compiler libprotobuf-dev containerd runc containernetworking-plugins nftables iproute2 busybox-static
+DEBIAN_PACKAGES := g++ libclang-dev protobuf-compiler libprotobuf-dev containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates
 # Languages whose clients e2e runs, as command:package: any that is there will do.
 LANGUAGES := python3:python3 node:nodejs npm:npm javac:default-jdk-headless mvn:maven
 
@@ -82,6 +82,11 @@ build: deps $(ROCKSDB)/librocksdb.a ## Build all programs, quickly; the last lin
 	cargo build $(CARGO_FLAGS)
 	@echo $(PROGRAMS)/cairn
 
+# The programs with the features that tests switch on in dependencies. After `build`, a test would compile most crates a second time.
+.PHONY: test-programs
+test-programs: deps $(ROCKSDB)/librocksdb.a
+	cargo build $(CARGO_FLAGS) --bins --test e2e_tests
+
 .PHONY: release
 release: deps $(ROCKSDB)/librocksdb.a ## Build server and operator as people run them: fast and small, their symbols in files beside them (ten minutes and more).
 	cargo build --locked --release -p cairn -p operator --bins
@@ -126,11 +131,11 @@ gate: lint
 # As in: make full SHARD='crash power'.
 SHARD :=
 .PHONY: full
-full: build ## Run every other check that passes or fails, in shards (hours), or those that SHARD names; results go to e2e/full.txt.
+full: test-programs ## Run every other check that passes or fails, in shards (hours), or those that SHARD names; results go to e2e/full.txt.
 	@.ci/full $(SHARD)
 
 .PHONY: e2e
-e2e: build ## Run the tests of the tree whose names contain ONLY, as in: make e2e ONLY=tls::
+e2e: test-programs ## Run the tests of the tree whose names contain ONLY, as in: make e2e ONLY=tls::
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- $(ONLY)
 
 # As in: make bench BENCH='--quick --only put-1,list-1000'
@@ -173,35 +178,35 @@ etcd-suite: build ## Run all of etcd's own client suite on Cairn, in all cluster
 # Of `make crash`: rounds of faults; SEED=n says which ones.
 ROUNDS ?= 320
 .PHONY: crash
-crash: build ## Kill, stop and fail three members under load, ROUNDS=320 times (about 15 minutes), and judge all that clients saw.
+crash: test-programs ## Kill, stop and fail three members under load, ROUNDS=320 times (about 15 minutes), and judge all that clients saw.
 	CAIRN_ROUNDS=$(ROUNDS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture crash::
 
 # Of `make differential`; SEED=n says which ones.
 REQUESTS ?= 200000
 .PHONY: differential
-differential: build ## Ask Cairn and real etcd the same, REQUESTS=200000 times and a tenth of it with users, and compare every answer.
+differential: test-programs ## Ask Cairn and real etcd the same, REQUESTS=200000 times and a tenth of it with users, and compare every answer.
 	CAIRN_REQUESTS=$(REQUESTS) CAIRN_AUTH_REQUESTS=$$(($(REQUESTS) / 10)) CAIRN_SEED=$(or $(SEED),1) \
 		cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture differential:: auth::
 
 # Of `make power`, of each kind; SEED=n says what they leave.
 CUTS ?= 500
 .PHONY: power
-power: build ## Cut the power of a member CUTS=500 times under load, and as often in the middle of an install, a takeover or an export (root).
+power: test-programs ## Cut the power of a member CUTS=500 times under load, and as often in the middle of an install, a takeover or an export (root).
 	CAIRN_CUTS=$(CUTS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture --include-ignored power:: power_moves::
 
 # Of `make operator-faults`: lives of random events and faults; SEED=n says which ones. ONLY=certificates:: is a part of it.
 LIVES ?= 5000
 .PHONY: operator-faults
-operator-faults: build ## Live through LIVES=5000 lives of a cluster in the operator's model, and through every scenario with faults at every call, then again at a real kube-apiserver (hours).
+operator-faults: test-programs ## Live through LIVES=5000 lives of a cluster in the operator's model, and through every scenario with faults at every call, then again at a real kube-apiserver (hours).
 	CAIRN_LIVES=$(LIVES) CAIRN_SEED=$(or $(SEED),0) CAIRN_FAULTS=all \
 		cargo test $(CARGO_FLAGS) --test operator_tests -- --nocapture --include-ignored --skip cost:: model::$(ONLY)
 
 .PHONY: operator-e2e
-operator-e2e: build ## What takes long on a real Kubernetes: nodes that crash, are cut off or never come back, disks, full and damaged data, certificates, the chart before (an hour, root).
+operator-e2e: test-programs ## What takes long on a real Kubernetes: nodes that crash, are cut off or never come back, disks, full and damaged data, certificates, the chart before (an hour, root).
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture --test-threads=1 operator::
 
 .PHONY: operator-cost
-operator-cost: build ## Measure the operator's memory and requests with 200 clusters in the model and 20 at a real API server (eight minutes, root).
+operator-cost: test-programs ## Measure the operator's memory and requests with 200 clusters in the model and 20 at a real API server (eight minutes, root).
 	cargo test $(CARGO_FLAGS) --test operator_tests -- --ignored --nocapture --test-threads=1 cost::
 
 # Of `make fuzz`: which parsers (all when none is named), and seconds for each.
