@@ -27,6 +27,8 @@ ENTRYPOINT ["/usr/local/bin/cairn-operator"]
 FROM base AS cairn
 COPY --from=build /out/cairn /usr/local/bin/cairn
 COPY --from=tools /out/etcdctl /out/etcdutl /usr/local/bin/
+# Backups need the public CAs to reach an object store.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 RUN ln -s cairn /usr/local/bin/etcd
 WORKDIR /var/lib/etcd
 EXPOSE 2379 2380

@@ -1,5 +1,12 @@
 # Every value with its default. values.schema.json refuses others, and wrong types.
 
+# Shared with a parent chart.
+global:
+  # The registry of the test's image, if it names none. The operator's chart sets that of the members.
+  imageRegistry: ""
+  # Added to the pull secrets of the members and the test: [my-secret] or [{name: my-secret}].
+  imagePullSecrets: []
+
 # Name of the EtcdCluster; the release's when empty. At most 42 characters, a letter first.
 name: ""
 # Further labels and annotations of the EtcdCluster.

@@ -12,7 +12,7 @@ maintainers:
   - name: The Cairn authors
 annotations:
   artifacthub.io/operator: "true"
-  artifacthub.io/operatorCapabilities: Basic Install
+  artifacthub.io/operatorCapabilities: Deep Insights
   artifacthub.io/prerelease: "true"
   artifacthub.io/license: Apache-2.0
   artifacthub.io/category: database
@@ -22,6 +22,16 @@ annotations:
       name: etcdclusters.cairn.dev
       displayName: etcd cluster
       description: One etcd cluster, its members, their disks and the services that lead to them.
+    - kind: EtcdBackup
+      version: v1alpha1
+      name: etcdbackups.cairn.dev
+      displayName: etcd backup
+      description: One full copy of a cluster in its archive.
+    - kind: EtcdRestore
+      version: v1alpha1
+      name: etcdrestores.cairn.dev
+      displayName: etcd restore
+      description: Takes a cluster back to an earlier moment.
   artifacthub.io/crdsExamples: |
     - apiVersion: cairn.dev/v1alpha1
       kind: EtcdCluster

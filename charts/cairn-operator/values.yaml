@@ -1,5 +1,12 @@
 # Every value with its default. values.schema.json refuses others, and wrong types.
 
+# Shared with a parent chart.
+global:
+  # The registry of each image that names none.
+  imageRegistry: ""
+  # Added to the pull secrets of the operator and its test: [my-secret] or [{name: my-secret}].
+  imagePullSecrets: []
+
 # Replaces the chart's name in the names of objects.
 nameOverride: ""
 # Replaces the whole name.
@@ -9,6 +16,8 @@ commonLabels: {}
 
 # One works; a second one waits and takes over within seconds.
 replicas: 1
+# The same under its usual name; it takes precedence.
+replicaCount: null
 
 # The operator's image. Nothing is published yet: load your own into the nodes, or push it and name the registry here.
 image:
@@ -55,6 +64,8 @@ tracing:
   samplingRate: 1000000
 # Further environment variables, as in a pod.
 extraEnv: []
+# Flags of cairn-operator. They take precedence over the values above.
+extraArgs: []
 
 serviceAccount:
   create: true
@@ -79,7 +90,12 @@ metrics:
     enabled: false
     interval: 30s
     labels: {}
-  # The same; what each alert asks for is in docs/alerts.md.
+  # Scrapes the operator through its Service, instead of by its PodMonitor. Members still need podMonitor.
+  serviceMonitor:
+    enabled: false
+    interval: 30s
+    labels: {}
+  # A PrometheusRule; what each alert asks for is in docs/alerts.md.
   alerts:
     enabled: false
     labels: {}
@@ -91,6 +107,14 @@ metrics:
     labels:
       grafana_dashboard: "1"
 
+# For the operator's pods. It also lets them work in a namespace that denies all traffic.
+networkPolicy:
+  enabled: false
+  # Peers that may reach the metrics port; all when empty. Other ports are closed.
+  metricsFrom: []
+  # Egress rules; all is allowed when empty. The operator needs the API server, and the pods of its clusters.
+  egress: []
+
 # A budget exists only with more than one replica.
 podDisruptionBudget:
   enabled: true
@@ -99,10 +123,13 @@ resources:
   requests:
     cpu: 10m
     memory: 32Mi
-# What else makes the pod a restricted one is fixed. Null lets the platform choose, as OpenShift wants it for this pod; what
+# Null lets the platform choose, as OpenShift wants it for this pod; what
 # members need there is in docs/install.md.
 runAsUser: 65532
 runAsGroup: 65532
+# Of the pod and of the container. Each field replaces the default, which meets the pod security standard `restricted`.
+podSecurityContext: {}
+securityContext: {}
 
 podLabels: {}
 podAnnotations: {}

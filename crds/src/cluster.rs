@@ -14,7 +14,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::status::EtcdClusterStatus;
+use crate::{
+    backup::{Backup, Bootstrap},
+    status::EtcdClusterStatus,
+};
 
 /// Longest name of a cluster, in bytes: the names of its pods and services stay labels of DNS.
 pub const MAX_NAME_BYTES: usize = 42;
@@ -141,6 +144,14 @@ pub struct EtcdClusterSpec {
     /// When members are defragmented, which reclaims the space of deleted and compacted keys. If unset, this happens only with the annotation cairn.dev/defragment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub defrag: Option<Defrag>,
+
+    /// Continuous backups, from which the cluster can be restored to any moment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<Backup>,
+
+    /// The data that a new cluster starts with. It has no effect on a cluster that has data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bootstrap: Option<Bootstrap>,
 
     /// When failed members are replaced.
     #[serde(default)]
@@ -299,7 +310,7 @@ fn labels_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
 
 /// People forget the unit of a size, and a number without one counts bytes. The rules of a field hold only when it
 /// changes, so objects that were stored before stay usable.
-fn size_rule(field: &str) -> Rule {
+pub(crate) fn size_rule(field: &str) -> Rule {
     let rule = "isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Mi')) >= 0";
     let message =
         format!("{field} is at least 1Mi. Write 8Gi, not 8: a number without a unit counts bytes");
@@ -307,7 +318,7 @@ fn size_rule(field: &str) -> Rule {
 }
 
 /// The same of requests and limits: `512m` of memory is half a byte.
-fn memory_rule(part: &str) -> Rule {
+pub(crate) fn memory_rule(part: &str) -> Rule {
     let rule = format!(
         "!has(self.{part}) || ['memory', 'ephemeral-storage'].all(name, !(name in self.{part}) || \
          quantity(string(self.{part}[name])).compareTo(quantity('1Mi')) >= 0)"
@@ -320,7 +331,7 @@ fn memory_rule(part: &str) -> Rule {
 }
 
 /// The same of CPUs, of which `m` is the unit that people forget.
-fn cpu_rule(part: &str) -> Rule {
+pub(crate) fn cpu_rule(part: &str) -> Rule {
     let rule = format!(
         "!has(self.{part}) || !('cpu' in self.{part}) || \
          quantity(string(self.{part}['cpu'])).isLessThan(quantity('{MAX_CPUS}'))"
@@ -817,6 +828,8 @@ impl Default for EtcdClusterSpec {
             services: Services::default(),
             network_policy: NetworkAccess::default(),
             defrag: None,
+            backup: None,
+            bootstrap: None,
             repair: Repair::default(),
             update: Update::default(),
             maintenance_windows: Vec::new(),

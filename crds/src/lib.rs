@@ -11,14 +11,18 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod backup;
 pub mod cluster;
 pub mod duration;
 pub mod manifests;
 pub mod quantity;
+pub mod reference;
+pub mod requests;
 pub mod status;
 pub mod values;
 
 pub use cluster::{EtcdCluster, EtcdClusterSpec};
+pub use requests::{EtcdBackup, EtcdRestore};
 pub use status::EtcdClusterStatus;
 
 /// The API group of all kinds; also the prefix of the operator's labels and annotations.

@@ -1,14 +1,15 @@
 //! The CRDs as files: `crds/yaml` for who applies them by hand, and the operator chart's copy.
 
 use kube::CustomResourceExt;
+use serde_json::{Value, json};
 
-use crate::EtcdCluster;
+use crate::{EtcdBackup, EtcdCluster, EtcdRestore};
 
 /// Annotation with the schema's generation, an integer that grows with each change. The operator
 /// does not start under a CRD with a lower one: fields that it relies on would be dropped.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate.
-pub const SCHEMA: u32 = 6;
+pub const SCHEMA: u32 = 7;
 
 /// One CRD file: its name and its content.
 #[derive(Debug)]
@@ -33,7 +34,21 @@ impl std::error::Error for Unwritable {}
 
 /// All CRDs of this crate.
 pub fn all() -> Result<Vec<Manifest>, Unwritable> {
-    let mut crd = EtcdCluster::crd();
+    // A client that waits for a cluster, as `helm install --wait` does, would take one that no operator has seen for ready.
+    let unseen = json!({ "observedGeneration": -1 });
+    let pending = || json!({ "phase": "Pending" });
+    Ok(vec![
+        manifest::<EtcdCluster>("etcdclusters.yaml", unseen)?,
+        manifest::<EtcdBackup>("etcdbackups.yaml", pending())?,
+        manifest::<EtcdRestore>("etcdrestores.yaml", pending())?,
+    ])
+}
+
+fn manifest<K: CustomResourceExt>(
+    file: &'static str,
+    first_status: Value,
+) -> Result<Manifest, Unwritable> {
+    let mut crd = K::crd();
     let annotations = crd.metadata.annotations.get_or_insert_default();
     annotations.insert(SCHEMA_ANNOTATION.into(), SCHEMA.to_string());
     // Through JSON, so that the order of keys is the alphabet's and does not depend on a library.
@@ -41,13 +56,8 @@ pub fn all() -> Result<Vec<Manifest>, Unwritable> {
     let status = value
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema/properties/status")
         .ok_or_else(|| Unwritable("it has no status".into()))?;
-    // Who waits for a cluster, as `helm install --wait` does, would take one that no operator has
-    // looked at yet for done.
-    status["default"] = serde_json::json!({ "observedGeneration": -1 });
+    status["default"] = first_status;
     let body = serde_saphyr::to_string(&value).map_err(|error| Unwritable(error.to_string()))?;
     let yaml = format!("# Written by `cargo run -p crds --bin crdgen`; a test compares.\n{body}");
-    Ok(vec![Manifest {
-        file: "etcdclusters.yaml",
-        yaml,
-    }])
+    Ok(Manifest { file, yaml })
 }

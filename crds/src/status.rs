@@ -9,6 +9,8 @@ use k8s_openapi::apimachinery::pkg::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::backup::BackupStatus;
+
 /// Names of the conditions, in the order in which they are shown. The first three are what helm
 /// and GitOps tools wait for.
 pub mod condition {
@@ -30,6 +32,8 @@ pub mod condition {
     pub const MEMBERS_UPDATED: &str = "MembersUpdated";
     /// Certificates are valid, and every member uses the current certificates and CAs.
     pub const TLS_READY: &str = "TLSReady";
+    /// The archive is up to date, and no test restore has failed. Only clusters with spec.backup have it.
+    pub const BACKUP_HEALTHY: &str = "BackupHealthy";
     /// All of them, in order.
     pub const ALL: &[&str] = &[
         READY,
@@ -41,6 +45,7 @@ pub mod condition {
         ALARMS_CLEAR,
         MEMBERS_UPDATED,
         TLS_READY,
+        BACKUP_HEALTHY,
     ];
 }
 
@@ -72,7 +77,7 @@ pub struct EtcdClusterStatus {
     /// Resource requests of the server's container if spec.pod.resources is unset. Set at creation; absent in clusters that are older than this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<BTreeMap<String, Quantity>>,
-    /// etcd's cluster ID in hexadecimal. It never changes. A member that reports another ID does not belong to this cluster.
+    /// etcd's cluster ID in hexadecimal. Only a restore changes it. A member that reports another ID does not belong to this cluster.
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "clusterID")]
     pub cluster_id: Option<String>,
     /// Name of the leader.
@@ -93,6 +98,9 @@ pub struct EtcdClusterStatus {
     /// State of TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsStatus>,
+    /// State of the backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
     /// The operation in progress. It is written before the first change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<Operation>,
@@ -221,6 +229,8 @@ pub enum Rotation {
 pub enum Phase {
     /// The first member is being created.
     Creating,
+    /// The cluster is being restored from a backup, and does not serve yet.
+    Restoring,
     /// Members are being added.
     Growing,
     /// Members are being removed.
@@ -249,8 +259,9 @@ pub enum Phase {
 
 impl Phase {
     /// All of them.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Creating,
+        Self::Restoring,
         Self::Growing,
         Self::Shrinking,
         Self::Repairing,

@@ -58,7 +58,7 @@ fn whole(spec: &Value) -> Value {
         "properties": {
             "global": {
                 "type": "object",
-                "description": "Of a chart that has this one inside; not read.",
+                "description": "Shared with a parent chart; imageRegistry and imagePullSecrets are read.",
             },
             "name": {
                 "type": "string",

@@ -27,6 +27,17 @@ fn the_files_are_what_the_types_say() {
     }
 }
 
+#[test]
+fn the_api_reference_is_up_to_date() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/api.md");
+    let page = fs::read_to_string(path).unwrap();
+    assert!(
+        page == crds::reference::page(),
+        "cargo run -p crds --bin crdgen"
+    );
+    assert!(page.contains("| `etcd.extraArgs[].name` | string | required |"));
+}
+
 /// A cluster from its spec as a user writes it, with the defaults that the types give.
 fn cluster(name: &str, spec: Value) -> EtcdCluster {
     let spec: EtcdClusterSpec = serde_json::from_value(spec).unwrap();
@@ -200,6 +211,51 @@ fn values_that_mean_something_else_are_refused_with_the_right_spelling() {
     }
     for right in ["cairn", "registry.example:5000/a/cairn"] {
         assert_eq!(image(right), "", "{right}");
+    }
+}
+
+#[test]
+fn mistakes_in_backups_are_refused() {
+    let bucket = |name: &str, endpoint: &str| json!({ "s3": { "bucket": name, "endpoint": endpoint, "serviceAccountName": "a" } });
+    for (backup, words) in [
+        (json!({ "volume": { "size": "8Gi" } }), ""),
+        (bucket("b", "https://s3.example.com"), ""),
+        (json!({}), "either s3 or volume"),
+        (json!({ "volume": { "size": "20" } }), "Write 8Gi"),
+        (
+            json!({ "volume": { "size": "8Gi", "claimName": "a" } }),
+            "only claimName",
+        ),
+        (
+            json!({ "volume": { "claimName": "a" }, "keep": { "within": "0s" } }),
+            "at least 1m",
+        ),
+        (json!({ "s3": { "bucket": "b" } }), "credentialsSecretRef"),
+        (bucket("s3://b/c", "http://a"), "only the name"),
+        (bucket("b", "minio:9000"), "is a URL"),
+    ] {
+        let said = refusals(&cluster("db", json!({ "backup": backup })));
+        assert!(
+            said.contains(words) && said.is_empty() == words.is_empty(),
+            "{backup}: {said}"
+        );
+    }
+    for (to, words) in [
+        (json!({}), ""),
+        (json!({ "time": "2026-12-24T19:00:00.5+01:00" }), ""),
+        (Value::Null, "either to or backup"),
+        (json!({ "time": "2026-12-24T18:00:00" }), "a zone"),
+        (json!({ "revision": 1, "index": 1 }), "only one"),
+    ] {
+        let spec = serde_json::from_value(json!({ "cluster": "db", "to": to })).unwrap();
+        let said = validate_cel(&crds::EtcdRestore::new("undo", spec))
+            .err()
+            .map(|errors| errors.to_string())
+            .unwrap_or_default();
+        assert!(
+            said.contains(words) && said.is_empty() == words.is_empty(),
+            "{to}: {said}"
+        );
     }
 }
 

@@ -5,10 +5,12 @@ use std::fs;
 use crate::root;
 
 /// Where the pages are in the tree.
-pub const PAGES: [&str; 18] = [
+pub const PAGES: [&str; 20] = [
     "README.md",
     "docs/install.md",
     "docs/backups.md",
+    "docs/backups-kubernetes.md",
+    "docs/archive.md",
     "docs/clusters.md",
     "docs/conditions.md",
     "docs/alerts.md",
@@ -90,6 +92,21 @@ fn plain(line: &str) -> String {
     let (command, _) = line.split_once(" # ").unwrap_or((line, ""));
     let words: Vec<&str> = command.split_whitespace().collect();
     words.join(" ")
+}
+
+/// The one YAML block of a page that has these words in it.
+///
+/// # Panics
+/// When there is none, or more than one.
+pub fn yaml(path: &str, words: &str) -> String {
+    let page = page(path);
+    let blocks = page
+        .split("```yaml\n")
+        .skip(1)
+        .filter_map(|block| block.split(FENCE).next());
+    let found: Vec<&str> = blocks.filter(|block| block.contains(words)).collect();
+    assert_eq!(found.len(), 1, "{words:?} in {path}: {found:?}");
+    found[0].to_owned()
 }
 
 /// The one command of a page that has these words in it.

@@ -1,5 +1,9 @@
 //! Backups to any moment: `cairn backup` against servers, on a folder and on a real S3 server.
 
+mod clusters;
+mod damage;
+mod stores;
+
 use std::{
     collections::BTreeMap,
     fs,
@@ -41,6 +45,48 @@ struct Store {
     server: Option<Child>,
 }
 
+/// The arguments of an S3 server with the bucket `backups` below `folder`.
+pub fn s3_arguments(folder: &Path, address: &str) -> Vec<String> {
+    let (buckets, sidecar) = (folder.join("buckets"), folder.join("sidecar"));
+    fs::create_dir_all(buckets.join("backups")).unwrap();
+    fs::create_dir(&sidecar).unwrap();
+    let sidecar = format!("--sidecar={}", sidecar.display());
+    [
+        "--port",
+        address,
+        "--access=key",
+        "--secret=secret",
+        "posix",
+        &sidecar,
+        buckets.to_str().unwrap(),
+    ]
+    .map(str::to_owned)
+    .into()
+}
+
+/// Waits until something is so.
+fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < LIMIT, "waited in vain for {what}");
+        sleep(Duration::from_millis(100));
+    }
+}
+
+/// A single member, and etcdctl for it.
+fn single(kind: Kind, folder: &Path, flags: &[&str]) -> (Server, Etcdctl) {
+    let server = Server::start(kind, folder, flags);
+    let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
+    (server, etcdctl)
+}
+
+/// Writes a key, and returns the revision.
+fn put(etcdctl: &Etcdctl, key: &str) -> i64 {
+    json(&ok(etcdctl.run(&["put", key, "1", "-w", "json"])))["header"]["revision"]
+        .as_i64()
+        .unwrap()
+}
+
 impl Store {
     fn folder(folder: &Path) -> Self {
         Self {
@@ -52,34 +98,20 @@ impl Store {
     }
 
     /// A real S3 server on loopback; what lies there is encrypted.
-    fn s3(folder: &Path) -> Self {
+    fn s3(folder: &Path, flags: &[String]) -> Self {
         let key = folder.join("key");
         fs::write(&key, "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE=").unwrap();
-        let (buckets, sidecar) = (folder.join("buckets"), folder.join("sidecar"));
-        fs::create_dir_all(buckets.join("backups")).unwrap();
-        fs::create_dir(&sidecar).unwrap();
         let address = format!("127.0.0.1:{}", free_port());
         let log = fs::File::create(folder.join("s3.log")).unwrap();
         let server = Command::new(tool("versitygw"))
-            .args([
-                "--port",
-                &address,
-                "--access=key",
-                "--secret=secret",
-                "posix",
-            ])
-            .args([format!("--sidecar={}", sidecar.display())])
-            .arg(&buckets)
+            .args(flags)
+            .args(s3_arguments(folder, &address))
             .env_clear()
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
             .unwrap();
-        let began = Instant::now();
-        while TcpStream::connect(&address).is_err() {
-            assert!(began.elapsed() < LIMIT, "the S3 server does not listen");
-            sleep(Duration::from_millis(20));
-        }
+        wait_until("the S3 server", || TcpStream::connect(&address).is_ok());
         let variables = [
             ("AWS_ENDPOINT_URL", format!("http://{address}")),
             ("AWS_ACCESS_KEY_ID", "key".to_owned()),
@@ -103,7 +135,6 @@ impl Store {
             .args(
                 self.key
                     .iter()
-                    .filter(|_| arguments[0] != "list")
                     .map(|key| format!("--encryption-key-file={key}")),
             )
             // Credentials of this machine are nothing to a test.
@@ -121,6 +152,45 @@ impl Store {
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{arguments:?}: {errors}");
         String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Runs a command that must fail with these words.
+    fn refuses(&self, arguments: &[&str], words: &str) {
+        let output = self.run(arguments);
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(1) && errors.contains(words),
+            "{arguments:?}: {errors}"
+        );
+    }
+
+    fn histories(&self) -> Vec<Value> {
+        json(&self.ok(&["list", "-o", "json"]))["histories"]
+            .as_array()
+            .unwrap()
+            .clone()
+    }
+
+    /// `cairn backup now`.
+    fn take_base(&self, server: &Server) -> Value {
+        json(&self.ok(&["now", "--endpoints", server.url(), "-o", "json"]))
+    }
+
+    /// Restores a moment below `folder`, and starts a member on it.
+    fn start_restored(&self, folder: &Path, more: &[&str]) -> (Server, Etcdctl) {
+        fs::create_dir_all(folder).unwrap();
+        let data = format!("--data-dir={}", folder.join("data").display());
+        self.ok(&[
+            &[
+                "restore",
+                &data,
+                "--name=m",
+                "--initial-cluster=m=http://127.0.0.1:2",
+            ],
+            more,
+        ]
+        .concat());
+        single(Kind::Cairn, folder, &[])
     }
 
     /// Waits until the newest history can be restored up to a revision.
@@ -222,7 +292,7 @@ fn state(etcdctl: &Etcdctl, more: &[&str]) -> Value {
 }
 
 /// Time now, as people write it.
-fn now() -> String {
+pub fn now() -> String {
     let date = Command::new("date")
         .args(["-u", "+%Y-%m-%dT%H:%M:%S.%3NZ"])
         .output();
@@ -365,7 +435,7 @@ fn deleted_keys_come_back_from_a_folder() {
 #[test]
 fn deleted_keys_come_back_from_s3() {
     let folder = tempfile::tempdir().unwrap();
-    let store = Store::s3(folder.path());
+    let store = Store::s3(folder.path(), &[]);
     thread(&store, folder.path());
 
     // What lies there is encrypted, and Tink opens it without Cairn.
@@ -418,14 +488,13 @@ fn a_gap_is_closed_by_a_new_base() {
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
-    let put = |key: &str| {
-        ok(etcdctl.run(&["put", key, "1"]));
-        revision(&etcdctl, &[])
-    };
+    let put = |key| put(&etcdctl, key);
     put("a");
     let archiver = Archiver::start(&store, &server, &folder.path().join("first.log"), &[]);
     store.wait_for(put("b"));
     archiver.stop();
+    let log = fs::read_to_string(folder.path().join("first.log")).unwrap();
+    assert!(!log.contains(r#""level":"error""#), "{log}");
 
     // It continues where it was, and needs no other base.
     let archiver = Archiver::start(&store, &server, &folder.path().join("second.log"), &[]);
@@ -440,11 +509,9 @@ fn a_gap_is_closed_by_a_new_base() {
 
     let last = history["restorable"][0]["to"]["index"].as_u64().unwrap();
     outgrow_log(&etcdctl);
-    let began = Instant::now();
-    while !server.log().contains("compacted Raft logs") {
-        assert!(began.elapsed() < LIMIT, "the log is as long as ever");
-        sleep(Duration::from_millis(100));
-    }
+    wait_until("a truncated log", || {
+        server.log().contains("compacted Raft logs")
+    });
     let archiver = Archiver::start(&store, &server, &folder.path().join("third.log"), &[]);
     let newest = put("d");
     let history = store.wait_for(newest);
@@ -502,6 +569,8 @@ fn the_page_works_as_it_is_written() {
     archiver.stop();
     assert!(said(typed("docs/backups.md", "backup list", "")).contains("revisions 2 to 4"));
     assert!(said(typed("docs/backups.md", "backup log", "")).contains("put \"paid\""));
+    assert!(said(typed("docs/backups.md", "backup now --archive", "")).contains("revision 4 "));
+    assert!(said(typed("docs/backups.md", "backup verify", "")).contains("equals the base"));
     let restored = said(typed("docs/backups.md", "backup restore", &moment));
     assert!(restored.contains("revision 3 "), "{restored}");
     assert!(folder.path().join("recovered/member").is_dir());

@@ -1,6 +1,7 @@
 //! The charts as helm renders them, without a Kubernetes: what they make for which values, what
 //! they refuse, and that they agree with the CRD and with what the operator may do.
 
+mod conventions;
 mod docs;
 mod monitoring;
 mod schema;
@@ -259,19 +260,27 @@ fn the_crds_are_those_of_the_crate_and_stay() {
 
     let keep = "helm.sh/resource-policy";
     let rendered = render(OPERATOR, &[]);
-    let mut crd = only(&rendered, "CustomResourceDefinition").clone();
-    assert_eq!(crd["metadata"]["annotations"][keep], "keep");
-    // Nothing but metadata is added on the way through helm.
-    let annotations = crd["metadata"]["annotations"].as_object_mut().unwrap();
-    annotations.remove(keep);
-    let metadata = crd["metadata"].as_object_mut().unwrap();
-    metadata.remove("labels").unwrap();
-    let same = crd == file("crds/yaml/etcdclusters.yaml");
-    assert!(same, "helm changes the CRD on its way through");
+    let crds = of_kind(&rendered, "CustomResourceDefinition");
+    assert_eq!(crds.len(), names("crds/yaml").len());
+    for mut crd in crds.into_iter().cloned() {
+        assert_eq!(crd["metadata"]["annotations"][keep], "keep");
+        // Nothing but metadata is added on the way through helm.
+        let annotations = crd["metadata"]["annotations"].as_object_mut().unwrap();
+        annotations.remove(keep);
+        let metadata = crd["metadata"].as_object_mut().unwrap();
+        metadata.remove("labels").unwrap();
+        let same = crd
+            == file(&format!(
+                "crds/yaml/{}.yaml",
+                text(&crd, "/spec/names/plural")
+            ));
+        assert!(same, "helm changes the CRD on its way through");
+    }
 
     let rendered = render(OPERATOR, &["--set", "crds.keep=false"]);
-    let crd = only(&rendered, "CustomResourceDefinition");
-    assert!(crd["metadata"]["annotations"].get(keep).is_none());
+    for crd in of_kind(&rendered, "CustomResourceDefinition") {
+        assert!(crd["metadata"]["annotations"].get(keep).is_none());
+    }
     let rendered = render(OPERATOR, &["--set", "crds.enabled=false"]);
     assert!(of_kind(&rendered, "CustomResourceDefinition").is_empty());
 }
@@ -377,7 +386,7 @@ fn selectors_find_the_operator_and_nothing_else() {
             assert_eq!(pod["containers"][0]["ports"][0]["name"], port);
         }
         for kind in ["PodDisruptionBudget", "PodMonitor"] {
-            let own = |object: &&Value| !text(object, "/metadata/name").ends_with("-members");
+            let own = |object: &&Value| object["spec"]["namespaceSelector"].is_null();
             for object in of_kind(&objects, kind).into_iter().filter(own) {
                 selectors.push(&object["spec"]["selector"]["matchLabels"]);
             }
@@ -446,7 +455,12 @@ fn what_is_switched_off_is_not_there() {
 fn bad_values_are_refused_with_a_word() {
     // Chart, values, and what the refusal has to name.
     let cases: &[(&str, &str, &[&str])] = &[
-        (OPERATOR, "replicaCount=2", &["replicaCount", "not allowed"]),
+        (OPERATOR, "replica=2", &["replica", "not allowed"]),
+        (
+            OPERATOR,
+            "metrics.serviceMonitor.enabled=true,metrics.service.enabled=false",
+            &["needs a Service"],
+        ),
         (OPERATOR, "replicas=two", &["/replicas", "want integer"]),
         (OPERATOR, "replicas=-1", &["/replicas", "minimum"]),
         (OPERATOR, "image.tags=1", &["/image", "tags", "not allowed"]),
@@ -886,7 +900,16 @@ fn every_field_of_the_spec_passes_through_the_cluster_chart() {
     assert_eq!(labels["app.kubernetes.io/name"], "cairn-cluster");
 
     let mut given_fields = BTreeSet::new();
-    used(schema, &given["spec"], "", &mut given_fields);
+    // Some fields exclude each other, so no single file has all.
+    for values in variations(CLUSTER) {
+        let objects = render(CLUSTER, &["--values", values.to_str().unwrap()]);
+        used(
+            schema,
+            &only(&objects, "EtcdCluster")["spec"],
+            "",
+            &mut given_fields,
+        );
+    }
     let forgotten: Vec<_> = known.difference(&given_fields).collect();
     assert!(forgotten.is_empty(), "{values} lacks {forgotten:?}");
 }

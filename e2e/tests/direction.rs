@@ -96,6 +96,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
         Edge,
         &[
             "api",
+            "archive",
             "bolt",
             "config",
             "consensus",

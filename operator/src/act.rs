@@ -83,6 +83,30 @@ fn failed(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
     }
 }
 
+/// Writes the status of exactly this version of an object.
+pub(crate) async fn write_status<K>(
+    client: &Client,
+    fence: &Fence,
+    object: &K,
+) -> Result<Outcome, Error>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + Serialize
+        + DeserializeOwned
+        + Debug,
+{
+    let action = "write the status";
+    let api: Api<K> = Api::namespaced(client.clone(), &object.namespace().unwrap_or_default());
+    let write = async {
+        let written = api
+            .replace_status(&object.name_any(), &as_manager(), object)
+            .await;
+        written.map_err(failed(action))
+    };
+    within(fence, action, write).await.map(|_| Outcome::Done)
+}
+
 impl<E: Etcd> Hands<'_, E> {
     fn api<K>(&self, seen: &Observed) -> Api<K>
     where
@@ -96,21 +120,14 @@ impl<E: Etcd> Hands<'_, E> {
     /// # Errors
     /// The object changed, or the API server does not answer.
     pub async fn tell(&self, seen: &Observed, status: &EtcdClusterStatus) -> Result<(), Error> {
-        let action = "write the status";
         let mut cluster = EtcdCluster::new(&seen.names.cluster, seen.spec.clone());
         cluster.metadata.namespace = Some(seen.names.namespace.clone());
         cluster.metadata.uid = Some(seen.names.uid.clone());
         cluster.metadata.resource_version = Some(seen.resource_version.clone());
         cluster.status = Some(status.clone());
-        let api: Api<EtcdCluster> = self.api(seen);
-        let parameters = as_manager();
-        let write = async {
-            let written = api
-                .replace_status(&seen.names.cluster, &parameters, &cluster)
-                .await;
-            written.map_err(failed(action))
-        };
-        within(self.fence, action, write).await.map(|_| ())
+        write_status(self.client, self.fence, &cluster)
+            .await
+            .map(drop)
     }
 
     /// Does one step.
@@ -200,6 +217,7 @@ impl<E: Etcd> Hands<'_, E> {
                 self.replace("change the StatefulSet", seen, &new).await
             }
             Step::Certificates(step) => self.certify(seen, &wanted, step).await,
+            Step::Backup(step) => Box::pin(self.back_up(seen, &wanted, step)).await,
             other => self.adjust(seen, &wanted, other).await,
         }
     }
@@ -466,7 +484,7 @@ impl<E: Etcd> Hands<'_, E> {
     }
 
     /// Brings an object that the look found to be ours back to what it should be.
-    async fn apply<K>(
+    pub(crate) async fn apply<K>(
         &self,
         kind: &'static str,
         seen: &Observed,
@@ -529,7 +547,12 @@ impl<E: Etcd> Hands<'_, E> {
     }
 
     /// Replaces exactly the version of an object that the new one names.
-    async fn replace<K>(&self, action: &str, seen: &Observed, object: &K) -> Result<Outcome, Error>
+    pub(crate) async fn replace<K>(
+        &self,
+        action: &str,
+        seen: &Observed,
+        object: &K,
+    ) -> Result<Outcome, Error>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
             + Clone
@@ -608,7 +631,7 @@ impl<E: Etcd> Hands<'_, E> {
         within(self.fence, &action, evict).await
     }
 
-    async fn claim(
+    pub(crate) async fn claim(
         &self,
         action: &str,
         seen: &Observed,

@@ -1,5 +1,6 @@
 //! The objects as they are to be. Pure: a cluster's spec in, objects out.
 
+mod backup;
 mod network;
 
 use std::collections::BTreeMap;
@@ -147,7 +148,7 @@ pub(crate) fn object<K: DeserializeOwned>(what: &'static str, value: Value) -> R
 
 /// Equal values have equal hashes, whatever order a build's JSON library keeps keys in. Nulls count
 /// as absent, so that a field added to a type later changes no hash while nobody sets it.
-fn hash(value: &Value) -> String {
+pub(crate) fn hash(value: &Value) -> String {
     let mut text = String::new();
     canonical(value, &mut text);
     hex::encode(&Sha256::digest(text.as_bytes())[..8])
@@ -395,13 +396,12 @@ impl Wanted<'_> {
         labels
     }
 
-    fn pod(&self, number: i64) -> Value {
+    /// What all pods of the cluster have, and `own` besides.
+    fn pod_with(&self, own: Value) -> Value {
         let pod = &self.spec.pod;
-        let member = self.names.member(number);
         let mut spec = json!({
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": pod.termination_grace_period_seconds,
             "securityContext": {
                 "runAsNonRoot": true,
                 "runAsUser": USER,
@@ -410,25 +410,10 @@ impl Wanted<'_> {
                 "fsGroupChangePolicy": "OnRootMismatch",
                 "seccompProfile": { "type": "RuntimeDefault" },
             },
-            "topologySpreadConstraints": [{
-                "maxSkew": 1,
-                "topologyKey": "topology.kubernetes.io/zone",
-                "whenUnsatisfiable": "ScheduleAnyway",
-                "labelSelector": { "matchLabels": self.names.pod_selector() },
-            }],
-            "containers": [self.container(number)],
-            "volumes": [
-                { "name": "data", "persistentVolumeClaim": { "claimName": member } },
-                { "name": "record", "configMap": { "name": member, "optional": true } },
-                { "name": "marks", "emptyDir": { "sizeLimit": MARKS_SIZE } },
-            ],
         });
         let mut set = |key: &str, field: Value| {
             spec[key] = field;
         };
-        if let Some(affinity) = self.anti_affinity() {
-            set("affinity", json!({ "podAntiAffinity": affinity }));
-        }
         if !pod.node_selector.is_empty() {
             set("nodeSelector", value(&pod.node_selector));
         }
@@ -444,6 +429,29 @@ impl Wanted<'_> {
         let image = self.spec.image.clone().unwrap_or_default();
         if !image.pull_secrets.is_empty() {
             set("imagePullSecrets", value(&image.pull_secrets));
+        }
+        extended(spec, own)
+    }
+
+    fn pod(&self, number: i64) -> Value {
+        let member = self.names.member(number);
+        let mut spec = self.pod_with(json!({
+            "terminationGracePeriodSeconds": self.spec.pod.termination_grace_period_seconds,
+            "topologySpreadConstraints": [{
+                "maxSkew": 1,
+                "topologyKey": "topology.kubernetes.io/zone",
+                "whenUnsatisfiable": "ScheduleAnyway",
+                "labelSelector": { "matchLabels": self.names.pod_selector() },
+            }],
+            "containers": [self.container(number)],
+            "volumes": [
+                { "name": "data", "persistentVolumeClaim": { "claimName": member } },
+                { "name": "record", "configMap": { "name": member, "optional": true } },
+                { "name": "marks", "emptyDir": { "sizeLimit": MARKS_SIZE } },
+            ],
+        }));
+        if let Some(affinity) = self.anti_affinity() {
+            spec["affinity"] = json!({ "podAntiAffinity": affinity });
         }
         if self.names.cover().has_certificates()
             && let Some(volumes) = spec["volumes"].as_array_mut()
@@ -470,21 +478,33 @@ impl Wanted<'_> {
         }
     }
 
-    fn container(&self, number: i64) -> Value {
+    /// What all containers of the cluster have, and `own` besides.
+    fn container_with(&self, own: Value) -> Value {
         let image = self.spec.image.clone().unwrap_or_default();
         let pull = match image.pull_policy {
             PullPolicy::Always => "Always",
             PullPolicy::IfNotPresent => "IfNotPresent",
             PullPolicy::Never => "Never",
         };
-        let probe = |path: &str| json!({ "path": path, "port": "metrics" });
-        let mut container = json!({
+        let container = json!({
             "name": "cairn",
             "image": self.image(),
             "imagePullPolicy": pull,
             // Of a server that ends without a word of its own, its last lines say why.
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "command": ["/usr/local/bin/cairn"],
+            "securityContext": {
+                "allowPrivilegeEscalation": false,
+                "readOnlyRootFilesystem": true,
+                "capabilities": { "drop": ["ALL"] },
+            },
+        });
+        extended(container, own)
+    }
+
+    fn container(&self, number: i64) -> Value {
+        let probe = |path: &str| json!({ "path": path, "port": "metrics" });
+        let mut container = self.container_with(json!({
             "args": self.arguments(number),
             "env": [
                 { "name": "CAIRN_BOOTSTRAP_RECORD", "value": format!("/record/{RECORD_FILE}") },
@@ -516,18 +536,13 @@ impl Wanted<'_> {
                 "timeoutSeconds": 3,
                 "failureThreshold": 3,
             },
-            "securityContext": {
-                "allowPrivilegeEscalation": false,
-                "readOnlyRootFilesystem": true,
-                "capabilities": { "drop": ["ALL"] },
-            },
             "volumeMounts": [
                 { "name": "data", "mountPath": VOLUME },
                 // Whole, without subPath: a file mounted alone is never refreshed.
                 { "name": "record", "mountPath": "/record", "readOnly": true },
                 { "name": "marks", "mountPath": "/marks" },
             ],
-        });
+        }));
         match (&self.spec.pod.resources, self.requests) {
             (Some(resources), _) => container["resources"] = value(resources),
             (None, Some(requests)) => container["resources"] = json!({ "requests": requests }),
@@ -616,6 +631,13 @@ impl Wanted<'_> {
         );
         arguments
     }
+}
+
+fn extended(mut object: Value, more: Value) -> Value {
+    if let (Some(fields), Value::Object(more)) = (object.as_object_mut(), more) {
+        fields.extend(more);
+    }
+    object
 }
 
 fn port(name: &str, port: i32) -> Value {

@@ -16,6 +16,7 @@ use proto::etcdserverpb::{
     alarm_request::AlarmAction, auth_client::AuthClient, cluster_client::ClusterClient,
     downgrade_request::DowngradeAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
+use record::backup::Report;
 use spans::{Within, attribute};
 use tonic::{
     body::Body,
@@ -193,6 +194,12 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         address: &str,
         limit: Duration,
     ) -> impl Future<Output = Result<Shown, String>> + Send;
+    /// What the archiver at this address reports, within this time.
+    fn backup_report(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Report, String>> + Send;
     /// What one member says of itself, within this time.
     fn status(
         &self,
@@ -388,6 +395,14 @@ impl Etcd for Grpc {
 
     async fn shows(&self, address: &str, limit: Duration) -> Result<Shown, String> {
         self.dialer.shows(address, limit).await
+    }
+
+    async fn backup_report(&self, address: &str, limit: Duration) -> Result<Report, String> {
+        let page = self
+            .dialer
+            .metrics_page(address, record::backup::REPORT_PATH, limit)
+            .await?;
+        serde_json::from_str(&page).map_err(|error| error.to_string())
     }
 
     async fn status(&self, address: &str, limit: Duration) -> Result<Answer, String> {

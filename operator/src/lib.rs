@@ -2,7 +2,7 @@
 //!
 //! Owns: what of Kubernetes and etcd is looked at ([`observe`]), what is done next ([`plan`], pure
 //! and total), how it is done without taking over what is not ours ([`act`], [`desired`]), what is
-//! told about it ([`report`]), its certificates ([`pki`]), that only one operator does it
+//! told about it ([`report`]), its certificates ([`pki`]), its backups ([`backup`]), that only one operator does it
 //! ([`lease`]), and none under an older CRD ([`kind`]).
 //!
 //! Must never know: RocksDB, raft, the server's files. It keeps no truth in memory: killed at any
@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 pub mod act;
+pub mod backup;
 pub mod desired;
 pub mod drain;
 pub mod etcd;
@@ -131,16 +132,24 @@ pub enum Error {
 impl Error {
     /// Whether the object changed between the look and the write: the next pass looks again.
     pub fn is_conflict(&self) -> bool {
-        matches!(self, Self::Api { source, .. } if matches!(source.as_ref(), kube::Error::Api(status) if status.code == 409))
+        self.status_code() == Some(409)
+    }
+
+    /// The HTTP status code with which the API server refused a request.
+    pub fn status_code(&self) -> Option<u16> {
+        match self {
+            Self::Api { source, .. } if let kube::Error::Api(status) = source.as_ref() => {
+                Some(status.code)
+            }
+            _ => None,
+        }
     }
 
     /// In one word why trying again is of no use until somebody acts, when it is so: what was asked for
     /// is not valid or not allowed, or another one's.
     pub fn refusal(&self) -> Option<&'static str> {
         let refused = match self {
-            Self::Api { source, .. } => {
-                matches!(source.as_ref(), kube::Error::Api(status) if [400, 403, 422].contains(&status.code))
-            }
+            Self::Api { .. } => matches!(self.status_code(), Some(400 | 403 | 422)),
             Self::Spec { .. } | Self::NameConflict { .. } => true,
             _ => false,
         };

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use crds::EtcdCluster;
+use crds::{EtcdBackup, EtcdCluster, EtcdRestore};
 use futures::{
     Stream, StreamExt,
     future::{join_all, ready},
@@ -31,7 +31,9 @@ use kube::{
     runtime::{controller, reflector::ObjectRef, watcher},
 };
 use operator::{
-    Settings, drain,
+    Settings,
+    backup::requests,
+    drain,
     etcd::Grpc,
     kind,
     lease::{Candidate, Fence},
@@ -513,6 +515,8 @@ async fn controller(
         .watches(apis.of::<PersistentVolumeClaim>(), ours, |claim| {
             by_label(&claim)
         })
+        .reconcile_on(requests::watch(apis.of::<EtcdBackup>(), context.fence()))
+        .reconcile_on(requests::watch(apis.of::<EtcdRestore>(), context.fence()))
         .reconcile_all_on(apis.cordons())
         .graceful_shutdown_on(ended)
         .run(run, on_error, context.clone())

@@ -103,6 +103,22 @@ pub const COVER: &str = "cairn.dev/tls";
 /// clients have changed over to it.
 pub const CLIENTS_MOVED: &str = "cairn.dev/clients-moved";
 
+/// Value of [`COMPONENT`] for the archiver.
+pub const ARCHIVER_COMPONENT: &str = "archiver";
+/// Value of [`COMPONENT`] for pods that take one base, or restore one moment.
+pub const TASK_COMPONENT: &str = "backup-task";
+/// Label of the PVC with an archive: the name of its cluster. The PVC does not have [`CLUSTER`], so a command that deletes
+/// the PVCs of a cluster by that label keeps the backups.
+pub const BACKUP_OF: &str = "cairn.dev/backup-of";
+/// Label of pods that mount an archive: a hash of the PVC's name.
+pub const ARCHIVE: &str = "cairn.dev/archive";
+/// Annotation of an EtcdBackup that shows a scheduled base: the name of the base.
+pub const BASE: &str = "cairn.dev/base";
+/// Annotation of the PVC that a restore fills: its progress, as JSON.
+pub const RESTORE: &str = "cairn.dev/restore";
+/// Finalizer of an EtcdCluster with `spec.backup.beforeDeletion`.
+pub const FINAL_BACKUP: &str = "cairn.dev/final-backup";
+
 /// Port for clients.
 pub const CLIENT_PORT: i32 = 2379;
 /// Port for other members.
@@ -229,6 +245,26 @@ impl Names {
     /// The Secret with what the operator shows, when that comes from elsewhere. It is never mounted.
     pub fn caller_secret(&self) -> String {
         format!("{}-operator-tls", self.cluster)
+    }
+
+    /// The archiver's Deployment; also its NetworkPolicy and the PVC of the archive.
+    pub fn archiver(&self) -> String {
+        format!("{}-backup", self.cluster)
+    }
+
+    /// The Secret with the archiver's client certificate.
+    pub fn archiver_secret(&self) -> String {
+        format!("{}-backup-tls", self.cluster)
+    }
+
+    /// The pod that takes a base for `purpose`.
+    pub fn backup_pod(&self, purpose: &str) -> String {
+        format!("{}-backup-{purpose}", self.cluster)
+    }
+
+    /// The pod that restores the data of a member.
+    pub fn restore_pod(&self, number: i64) -> String {
+        format!("{}-restore", self.member(number))
     }
 
     /// Whether an object of this name would stand in this cluster's way.

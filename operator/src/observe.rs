@@ -22,7 +22,7 @@ use crds::{
     EtcdCluster, EtcdClusterSpec, EtcdClusterStatus, quantity,
     status::{LogEntry, TlsStatus},
 };
-use futures::future::join;
+use futures::future::join3;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::{
@@ -42,6 +42,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     Error, Settings,
+    backup::{self, Backups},
     desired::{self, Made, Wanted, covers},
     etcd::{Alarm, Etcd, Hash, Member},
     names::{self, Names},
@@ -52,9 +53,12 @@ use crate::{
 
 use self::{
     answers::{answers, members},
-    member::{record_seen, set_seen, volume_seen},
+    member::{record_seen, set_seen},
     node::nodes,
-    pod::pod_seen,
+};
+pub(crate) use self::{
+    member::volume_seen,
+    pod::{pod_seen, task_end, trouble_of_backup},
 };
 pub use self::{
     member::{Seen, Set, Volume, Written},
@@ -133,6 +137,8 @@ pub struct Observed {
     pub compacted: Option<bool>,
     /// The cluster's certificates.
     pub pki: Pki,
+    /// Its backups and restores.
+    pub backups: Backups,
     /// What went wrong in this operator's last try.
     pub failure: Option<Failure>,
     /// Steps that failed and that nothing else rests on, by their names.
@@ -282,6 +288,16 @@ pub async fn observe<E: Etcd>(
         hashing: false,
         compacted: None,
         pki: Pki::default(),
+        backups: Backups {
+            finalizers: cluster.finalizers().to_vec(),
+            created: cluster.creation_timestamp().map(|time| time.0),
+            deleted: cluster
+                .metadata
+                .deletion_timestamp
+                .as_ref()
+                .map(|time| time.0),
+            ..Backups::default()
+        },
         failure,
         put_off: BTreeMap::new(),
         last_seen: None,
@@ -289,7 +305,7 @@ pub async fn observe<E: Etcd>(
         names: names.clone(),
     };
     observed.pki.take_cluster(&cluster.metadata);
-    objects(client, &wanted, &mut observed).await?;
+    let pods = objects(client, &wanted, &mut observed).await?;
     // Now it is known whether its members speak TLS, and what they run.
     let (own, version) = (observed.names.clone(), observed.version());
     let requests = observed.status.requests.clone();
@@ -297,11 +313,17 @@ pub async fn observe<E: Etcd>(
     wanted.requests = requests.as_ref();
     observed.template = wanted.made();
     given::take(client, &mut observed).await?;
+    Box::pin(backup::observe::take(client, &wanted, &pods, &mut observed)).await?;
     classes(client, &mut observed).await?;
     nodes(client, &mut observed).await?;
     let etcd = etcd.reaching(&observed.reach());
-    let questions = join(answers(&etcd, &observed), look::shown(&etcd, &observed));
-    let (answers, shown) = questions.await;
+    let questions = join3(
+        answers(&etcd, &observed),
+        look::shown(&etcd, &observed),
+        backup::observe::ask_archiver(&etcd, &observed),
+    );
+    let (answers, shown, report) = questions.await;
+    observed.backups.report = report;
     observed.pki.take_shown(shown);
     members(&etcd, &mut observed, answers).await;
     Ok(Some(observed))
@@ -320,7 +342,7 @@ pub(crate) async fn read<T>(
     }
 }
 
-async fn list<K>(client: &Client, names: &Names, what: &str) -> Result<Vec<K>, Error>
+pub(crate) async fn list<K>(client: &Client, names: &Names, what: &str) -> Result<Vec<K>, Error>
 where
     K: kube::Resource<DynamicType = (), Scope = kube::core::NamespaceResourceScope>
         + Clone
@@ -346,7 +368,12 @@ async fn secrets(
     }
 }
 
-async fn objects(client: &Client, wanted: &Wanted<'_>, to: &mut Observed) -> Result<(), Error> {
+/// Takes in the objects with the cluster's label. Returns the pods that are no members.
+async fn objects(
+    client: &Client,
+    wanted: &Wanted<'_>,
+    to: &mut Observed,
+) -> Result<Vec<Pod>, Error> {
     let names = wanted.names;
     let (sets, secrets, volumes, maps, pods, services, budgets, policies) = tokio::try_join!(
         list::<StatefulSet>(client, names, "StatefulSets"),
@@ -358,6 +385,9 @@ async fn objects(client: &Client, wanted: &Wanted<'_>, to: &mut Observed) -> Res
         list::<PodDisruptionBudget>(client, names, "PodDisruptionBudgets"),
         list::<NetworkPolicy>(client, names, "NetworkPolicies"),
     )?;
+    let number_of = |pod: &Pod| names.number(pod.name_any().strip_suffix("-0")?);
+    let (pods, other_pods): (Vec<Pod>, Vec<Pod>) =
+        pods.into_iter().partition(|pod| number_of(pod).is_some());
     // Those of an earlier cluster of the name say nothing of this one.
     let own = |metadata: &ObjectMeta| is_labelled(metadata, names);
     let own_sets: Vec<&StatefulSet> = sets.iter().filter(|set| own(&set.metadata)).collect();
@@ -398,6 +428,9 @@ async fn objects(client: &Client, wanted: &Wanted<'_>, to: &mut Observed) -> Res
     for volume in volumes {
         // A claim has no owner while it is to outlive the cluster: its label says whose it is.
         let seen = volume_seen(&volume, &names.uid);
+        if backup::observe::take_staged(to, &volume, &seen) {
+            continue;
+        }
         if seen.retired_by.is_some() && is_labelled(&volume.metadata, names) {
             let number = names.number(&volume.name_any());
             to.retired.extend(number.map(|number| (number, seen)));
@@ -413,11 +446,7 @@ async fn objects(client: &Client, wanted: &Wanted<'_>, to: &mut Observed) -> Res
         }
     }
     for pod in pods {
-        let number = pod.name_any();
-        let number = number
-            .strip_suffix("-0")
-            .and_then(|member| names.number(member));
-        if let Some(number) = number.filter(|_| is_labelled(&pod.metadata, names)) {
+        if let Some(number) = number_of(&pod).filter(|_| is_labelled(&pod.metadata, names)) {
             let member = to.members.entry(number).or_default();
             let mut seen = pod_seen(&pod);
             seen.take_hash(member.set.as_ref());
@@ -439,10 +468,15 @@ async fn objects(client: &Client, wanted: &Wanted<'_>, to: &mut Observed) -> Res
                 intact: covers(&policy, &wanted.network_policy()?),
                 target: Target::of(&policy.metadata),
             });
+        } else if own(&policy.metadata) && policy.name_any() == names.archiver() {
+            to.backups.policy = Some(Policy {
+                intact: covers(&policy, &wanted.backup_policy()?),
+                target: Target::of(&policy.metadata),
+            });
         }
     }
     to.foreign.sort();
-    Ok(())
+    Ok(other_pods)
 }
 
 fn service_seen(service: &Service, wanted: &Wanted<'_>, to: &mut Observed) -> Result<(), Error> {
@@ -484,7 +518,7 @@ fn budget_seen(
     Ok(())
 }
 
-fn is_labelled(metadata: &ObjectMeta, names: &Names) -> bool {
+pub(crate) fn is_labelled(metadata: &ObjectMeta, names: &Names) -> bool {
     let labels = metadata.labels.as_ref();
     labels.and_then(|labels| labels.get(names::CLUSTER_UID)) == Some(&names.uid)
 }

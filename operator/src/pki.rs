@@ -430,6 +430,8 @@ pub struct Pki {
     pub given: BTreeMap<Side, Given>,
     /// What the operator showed of those, last.
     pub caller: Option<Caller>,
+    /// The archiver's Secret, with its certificate and key.
+    pub archiver: Option<(Target, Pair)>,
     /// What asks for new CAs, on the cluster's object.
     pub asked: Option<String>,
     /// Names of new CAs that all clients trust, by the word of a user.
@@ -627,6 +629,8 @@ pub enum Step {
         /// The Secret that is there.
         replaces: Option<Target>,
     },
+    /// Write the archiver's client certificate.
+    CertifyArchiver,
     /// Touch a pod, so that its kubelet shows it the new files at once.
     Tell {
         /// The member.
@@ -678,6 +682,7 @@ impl Step {
             Self::Certify { .. } => "CertifyMember",
             Self::Equip { .. } => "EquipClients",
             Self::Keep { .. } => "KeepCaller",
+            Self::CertifyArchiver => "CertifyArchiver",
             Self::Tell { .. } => "TellCertificates",
             Self::Note { .. } => "NoteCertificates",
             Self::Discard { .. } => "DiscardSecret",

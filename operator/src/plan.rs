@@ -10,6 +10,8 @@
 //! last and by the spec's rules.
 
 mod alarms;
+mod backup;
+mod backup_status;
 mod begin;
 mod certificates;
 mod defrag;
@@ -22,6 +24,7 @@ mod operation;
 mod recover;
 mod remount;
 mod repair;
+mod restore;
 mod roll;
 mod step;
 mod still;
@@ -32,11 +35,13 @@ mod version;
 
 use crds::EtcdClusterStatus;
 
+pub use backup_status::{condition as backup_condition, status as backup_status};
 pub use begin::record;
 pub use certificates::condition as certificates_condition;
 pub use facts::{Facts, quorum};
 pub use leave::{departing, leaving};
 pub use recover::recovered;
+pub use restore::is_restoring;
 pub use roll::{Outlook, outlook, unmade};
 pub use step::Step;
 pub use still::is_asleep;
@@ -51,6 +56,7 @@ use crate::{
 use self::{
     Decide::{Look, Note},
     alarms::alarms,
+    backup::{back_up_before_deletion, maintain_backups},
     begin::{podless, undrained, unreached, unscheduled, unstarted},
     certificates::{certificates, is_pending, renew},
     defrag::defragment,
@@ -64,6 +70,7 @@ use self::{
     recover::{recover_quorum, refuse_recovery, remember, report_stale_recovery},
     remount::remount_volumes,
     repair::{misnamed, replace_member, report_lost_quorum, wrong_flags},
+    restore::{prepare_restore, switch_to_restored_member},
     roll::{note_halted, update_crowding_members, update_failed_members, update_member},
     still::{report_refused_fence, stop_or_start_members},
     storage::{
@@ -147,6 +154,7 @@ impl Rule {
 pub const RULES: &[Rule] = &[
     // The cluster may be deleted at any moment, also while it is paused or something is wrong.
     Rule::new("KeepVolumes", Look(keep_volumes)),
+    Rule::new("BackUpBeforeDeletion", Look(back_up_before_deletion)),
     Rule::new("AwaitDeletion", Look(await_deletion)),
     // Nothing is changed of a cluster that is paused, or that needs a name that another object has. Of one that runs
     // the certificates are renewed: they expire all the same.
@@ -154,12 +162,18 @@ pub const RULES: &[Rule] = &[
     Rule::new("ResolveNameConflicts", Look(resolve_name_conflicts)),
     // Before every rule that may wait for long: certificates expire whatever else is wrong.
     Rule::new("MaintainCertificates", Look(maintain_certificates)),
+    // While a restore stops the old members and starts the new one there are two clusters. No rule below may see that.
+    Rule::new("SwitchToRestoredMember", Note(switch_to_restored_member)),
     // Clients are led away from members of another cluster, and nothing else is changed.
     Rule::new("IsolateForeignMembers", Look(isolate_foreign_members)),
     // Services, NetworkPolicy and PodDisruptionBudget. The budget is raised before the change that it is for.
     Rule::new("MaintainSharedObjects", Look(maintain_shared_objects)),
     Rule::new("MaintainMemberObjects", Note(maintain_member_objects)),
     Rule::new("SetVolumeOwners", Look(set_volume_owners)),
+    // Backups matter most while something below waits. These two never wait, except that a cluster that is to start from a
+    // backup is never created empty.
+    Rule::new("MaintainBackups", Look(maintain_backups)),
+    Rule::new("PrepareRestore", Look(prepare_restore)),
     // Without a quorum hardly anything below can be done. One member goes on alone when an annotation asks for it.
     Rule::new("RecoverQuorum", Note(recover_quorum)),
     // Hibernation and fenced members.
@@ -282,7 +296,7 @@ impl Verdict {
     }
 
     /// Whether it changes anything.
-    fn acts(&self) -> bool {
+    pub(crate) fn acts(&self) -> bool {
         !matches!(self.step, Step::Wait | Step::Rest)
     }
 
@@ -306,6 +320,7 @@ fn latch(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     remember(facts, status);
     note_halted(facts, status);
     let there = seen.members.keys().chain(seen.retired.keys());
+    let there = there.chain(seen.backups.staged.as_ref().map(|staged| &staged.member));
     let highest = there.copied().chain(facts.enlisted()).max();
     let next = highest.map_or(0, |highest| highest.saturating_add(1));
     status.next_member = status.next_member.max(next);

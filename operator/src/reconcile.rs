@@ -368,6 +368,11 @@ impl<E: Etcd> Context<E> {
         failed.map_or(Passed::Resting, |_| Passed::Again)
     }
 
+    /// The lease's fence.
+    pub fn fence(&self) -> Fence {
+        self.fence.clone()
+    }
+
     /// From now on nothing new is begun.
     pub fn end(&self) {
         self.ending.cancel();
@@ -574,6 +579,11 @@ impl<E: Etcd> Context<E> {
                 self.event(seen, kind, reason, "Certify", &note).await;
             }
             return;
+        }
+        if let Step::Backup(step) = step
+            && let Some((kind, reason, note)) = step.event()
+        {
+            return self.event(seen, kind, reason, "Backup", &note).await;
         }
         let (reason, action, number, words) = match step {
             Step::CreateSet(number) => ("MemberCreated", "Create", *number, "creating its pod"),

@@ -13,8 +13,8 @@ use crate::{
     etcd::AlarmKind,
     observe::Seen,
     plan::{
-        Because, Facts, Outlook, Verdict, certificates_condition, is_asleep, keeps, leaving,
-        nameless, outlook, quorum, unmade,
+        Because, Facts, Outlook, Verdict, backup_condition, backup_status, certificates_condition,
+        is_asleep, is_restoring, keeps, leaving, nameless, outlook, quorum, unmade,
     },
 };
 
@@ -28,7 +28,12 @@ const MAX_MESSAGE_BYTES: usize = 2048;
 /// What members and claims say that cannot be true of one cluster, a phrase each.
 pub fn odd_members(facts: &Facts<'_>) -> Vec<String> {
     let mut said: Vec<(String, String)> = Vec::new();
+    let backups = &facts.seen.backups;
     for (number, seen) in &facts.seen.members {
+        // The new member of a restore has another ID until the cut-over, and the old members from then on.
+        if backups.is_staged(*number) != backups.next_cluster_id().is_some() {
+            continue;
+        }
         let member = facts.seen.names.member(*number);
         if let Some(Ok(answer)) = &seen.answer
             && answer.cluster_id != 0
@@ -127,7 +132,25 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
     }
     status.endpoints = endpoints(facts);
     status.conditions = conditions(facts, verdict, status);
+    write_backups(facts, verdict, status);
     status.phase = Some(phase(facts, verdict, status));
+}
+
+/// What the archiver reports can differ in each pass, and a pass that writes the status does nothing else. So it is taken
+/// over only when no step is due.
+fn write_backups(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatus) {
+    let name = condition::BACKUP_HEALTHY;
+    let before = facts
+        .seen
+        .status
+        .conditions
+        .iter()
+        .find(|old| old.type_ == name);
+    let healthy = before.filter(|_| verdict.acts()).cloned().or_else(|| {
+        status.backup = backup_status(facts);
+        backup_condition(facts).map(|healthy| one(facts, name, healthy, status.observed_generation))
+    });
+    status.conditions.extend(healthy);
 }
 
 fn endpoints(facts: &Facts<'_>) -> Vec<String> {
@@ -312,6 +335,7 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
         () if seen.spec.paused => Phase::Paused,
         () if verdict.stalled.is_some() => Phase::Stalled,
         () if is_asleep(facts) => Phase::Hibernated,
+        () if is_restoring(facts) => Phase::Restoring,
         () if facts.cluster_id.is_none() => Phase::Creating,
         () if !available(facts) => {
             match status.operation.as_ref().map(|operation| operation.r#type) {
@@ -340,8 +364,11 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
     // Members serve while they are defragmented.
     let changing = status.operation.as_ref();
     let changing = changing.filter(|operation| operation.r#type != OperationType::Defragment);
-    let settled =
-        verdict.stalled.is_none() && changing.is_none() && !seen.deleting && (updated.0 || held);
+    let settled = verdict.stalled.is_none()
+        && changing.is_none()
+        && !seen.deleting
+        && !is_restoring(facts)
+        && (updated.0 || held);
     let because = verdict.stalled.as_ref().or(verdict.working.as_ref());
     let because = because.or((!updated.0).then_some(&updated.1));
     let count = format!(

@@ -241,6 +241,11 @@ impl Telemetry {
                 self.0.conditions.get_or_create(&label).set(holds.into());
             }
         }
+        if status.backup.is_none()
+            && let Some(label) = label.of(condition::BACKUP_HEALTHY)
+        {
+            self.0.conditions.remove(&label);
+        }
         let began = status.operation.as_ref();
         let began = began.map_or(0, |operation| operation.started_at.0.as_second());
         self.0.operations.get_or_create(&label).set(began);
@@ -467,7 +472,7 @@ mod tests {
         let page = include_str!("../../docs/metrics.md");
         let told: Vec<&str> = page
             .lines()
-            .filter(|line| line.starts_with("| `"))
+            .filter(|line| line.starts_with("| `cairn_operator"))
             .collect();
         assert_eq!(
             told,

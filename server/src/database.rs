@@ -50,6 +50,12 @@ impl Engines {
         }
     }
 
+    /// The same with a block cache of this size.
+    pub fn with_cache(mut self, bytes: usize) -> Self {
+        self.options.cache_bytes = bytes;
+        self
+    }
+
     /// Whether there is one.
     pub fn exists(&self) -> bool {
         engine::exists(&self.folder)

@@ -312,7 +312,7 @@ fn read_record(path: &Path) -> Result<Option<Record>, String> {
     }
 }
 
-fn read_identity(data_dir: &Path) -> anyhow::Result<Option<Identity>> {
+pub(crate) fn read_identity(data_dir: &Path) -> anyhow::Result<Option<Identity>> {
     let path = data_dir.join(IDENTITY_FILE);
     let Some(text) = read(&path)? else {
         return Ok(None);
@@ -341,7 +341,7 @@ fn read(path: &Path) -> anyhow::Result<Option<String>> {
 }
 
 /// Written beside and renamed, and synced with its folder: after a crash it is whole, old or new.
-fn write_synced(folder: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn write_synced(folder: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
     let path = folder.join(name);
     let beside = folder.join(format!("{name}.tmp"));
     let write = || -> std::io::Result<()> {

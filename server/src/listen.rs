@@ -132,6 +132,18 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// Those of a port that serves only short pages.
+    pub const PAGES: Self = Self {
+        max_concurrent_streams: 16,
+        keepalive_interval: KEEPALIVE.0,
+        keepalive_timeout: KEEPALIVE.1,
+        reuse_port: false,
+        names_local: false,
+        write_timeout: Some(Duration::from_secs(30)),
+        pings: None,
+        counted: false,
+    };
+
     /// Those of ports for clients and for metrics, but for the rule for pings.
     pub fn of(config: &Config) -> Self {
         // As in etcd either of the two turns the flags off, and Go's defaults hold.

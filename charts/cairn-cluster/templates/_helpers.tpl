@@ -43,11 +43,20 @@
 {{- dig "tls" "client" "secretRef" "operatorClient" $own .Values.spec -}}
 {{- end -}}
 
+{{/* Own and global pull secrets as a YAML list; empty without any. Takes the root and the own ones. Global ones may be plain names. */}}
+{{- define "cairn-cluster.pullSecrets" -}}
+{{- $secrets := last . | default list -}}
+{{- range ((first .).Values.global).imagePullSecrets -}}
+{{- $secrets = append $secrets (ternary (dict "name" .) . (kindIs "string" .)) -}}
+{{- end -}}
+{{- with $secrets }}{{ toYaml (uniq .) }}{{ end -}}
+{{- end -}}
+
 {{- define "cairn-cluster.testImage" -}}
 {{- $image := .Values.test.image -}}
 {{- $repository := $image.repository -}}
-{{- if $image.registry -}}
-{{- $repository = printf "%s/%s" (trimSuffix "/" $image.registry) $repository -}}
+{{- with $image.registry | default (.Values.global).imageRegistry -}}
+{{- $repository = printf "%s/%s" (trimSuffix "/" .) $repository -}}
 {{- end -}}
 {{- if $image.digest -}}
 {{- printf "%s@%s" $repository $image.digest -}}

@@ -1,3 +1,7 @@
+{{- $spec := deepCopy .Values.spec -}}
+{{- with include "cairn-cluster.pullSecrets" (list . ($spec.image).pullSecrets) -}}
+{{- $_ := set $spec "image" (set ($spec.image | default dict) "pullSecrets" (fromYamlArray .)) -}}
+{{- end -}}
 apiVersion: cairn.dev/v1alpha1
 kind: EtcdCluster
 metadata:
@@ -10,4 +14,4 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  {{- toYaml .Values.spec | nindent 2 }}
+  {{- toYaml $spec | nindent 2 }}

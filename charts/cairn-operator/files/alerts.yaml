@@ -157,3 +157,45 @@ groups:
         annotations:
           summary: A certificate of etcd member {{ $labels.pod }} in {{ $labels.namespace }} ends in {{ $value | humanizeDuration }}.
           description: It should have been replaced long before. After its end nobody connects any more.
+  - name: cairn-backups
+    rules:
+      - alert: EtcdBackupUnhealthy
+        expr: cairn_operator_cluster_condition{condition="BackupHealthy"} == 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: The backups of etcd cluster {{ $labels.namespace }}/{{ $labels.name }} have been unhealthy for half an hour.
+          description: The message of its condition BackupHealthy says why.
+      - alert: EtcdBackupLagging
+        expr: cairn_backup_lag_seconds > 60
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The archive of {{ $labels.job }} is {{ $value | humanizeDuration }} behind.
+          description: Writes of this time are lost if the cluster is lost now.
+      - alert: EtcdBackupMissing
+        expr: max by (namespace, job) (cairn_backup_problem{reason=~"BaseFailed|AwaitingBase|ListingFailed"}) == 1
+        for: 45m
+        labels:
+          severity: critical
+        annotations:
+          summary: A base of {{ $labels.job }} is overdue.
+          description: Without a base after a gap, new writes cannot be restored. Otherwise restores take longer and longer.
+      - alert: EtcdBackupVerificationFailed
+        expr: cairn_backup_problem{reason="VerificationFailed"} == 1
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: A test restore of {{ $labels.job }} failed.
+          description: The archive may be damaged, or members hold different data. The condition BackupHealthy says which.
+      - alert: EtcdBackupVolumeNearlyFull
+        expr: cairn_backup_problem{reason="ArchiveNearlyFull"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The volume with the archive of {{ $labels.job }} is nearly full.
+          description: On a full volume new writes are not backed up.

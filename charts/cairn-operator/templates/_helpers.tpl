@@ -53,17 +53,29 @@ app.kubernetes.io/component: operator
 {{- toYaml (merge $own .Values.podLabels) -}}
 {{- end -}}
 
-{{/* Registry and repository of an image. */}}
-{{- define "cairn-operator.repository" -}}
-{{- if .registry -}}
-{{- printf "%s/%s" (trimSuffix "/" .registry) .repository -}}
-{{- else -}}
-{{- .repository -}}
+{{/* Not by `default`, to which 0 is empty. */}}
+{{- define "cairn-operator.replicas" -}}
+{{- ternary .Values.replicas .Values.replicaCount (kindIs "invalid" .Values.replicaCount) -}}
 {{- end -}}
+
+{{/* Own and global pull secrets as a YAML list; empty without any. Takes the root and the own ones. Global ones may be plain names. */}}
+{{- define "cairn-operator.pullSecrets" -}}
+{{- $secrets := last . | default list -}}
+{{- range ((first .).Values.global).imagePullSecrets -}}
+{{- $secrets = append $secrets (ternary (dict "name" .) . (kindIs "string" .)) -}}
+{{- end -}}
+{{- with $secrets }}{{ toYaml (uniq .) }}{{ end -}}
+{{- end -}}
+
+{{/* Registry and repository of an image. Takes the root and the image's values. */}}
+{{- define "cairn-operator.repository" -}}
+{{- $image := last . -}}
+{{- with $image.registry | default ((first .).Values.global).imageRegistry }}{{ trimSuffix "/" . }}/{{ end -}}
+{{- $image.repository -}}
 {{- end -}}
 
 {{- define "cairn-operator.image" -}}
-{{- $repository := include "cairn-operator.repository" .Values.image -}}
+{{- $repository := include "cairn-operator.repository" (list . .Values.image) -}}
 {{- if .Values.image.digest -}}
 {{- printf "%s@%s" $repository .Values.image.digest -}}
 {{- else -}}
@@ -71,24 +83,18 @@ app.kubernetes.io/component: operator
 {{- end -}}
 {{- end -}}
 
-{{/* The pod is a restricted one in the sense of Kubernetes' pod security standards; no value loosens it. */}}
+{{/* The defaults meet the pod security standard `restricted`. Each field of the user's replaces the chart's. */}}
 {{- define "cairn-operator.podSecurity" -}}
-runAsNonRoot: true
-{{- with .Values.runAsUser }}
-runAsUser: {{ int64 . }}
-{{- end }}
-{{- with .Values.runAsGroup }}
-runAsGroup: {{ int64 . }}
-{{- end }}
-seccompProfile:
-  type: RuntimeDefault
+{{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") -}}
+{{- range $field, $id := pick .Values "runAsUser" "runAsGroup" }}{{ if $id }}{{ $_ := set $context $field (int64 $id) }}{{ end }}{{ end -}}
+{{- range $field, $value := .Values.podSecurityContext }}{{ $_ := set $context $field $value }}{{ end -}}
+{{- toYaml $context -}}
 {{- end -}}
 
 {{- define "cairn-operator.containerSecurity" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities:
-  drop: [ALL]
+{{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) -}}
+{{- range $field, $value := .Values.securityContext }}{{ $_ := set $context $field $value }}{{ end -}}
+{{- toYaml $context -}}
 {{- end -}}
 
 {{/* Where the test makes its cluster: the operator must run those there. */}}

@@ -11,7 +11,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [cairn.dev]
-    resources: [etcdclusters, etcdclusters/status, etcdclusters/scale]
+    resources: [etcdclusters, etcdclusters/status, etcdclusters/scale, etcdbackups, etcdrestores]
     verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -24,7 +24,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [cairn.dev]
-    resources: [etcdclusters]
+    resources: [etcdclusters, etcdbackups, etcdrestores]
     verbs: [create, update, patch, delete, deletecollection]
   - apiGroups: [cairn.dev]
     resources: [etcdclusters/scale]

@@ -1,10 +1,18 @@
 {{/* What the operator does to a cluster's objects, and no more: no exec, no rights to hand on. A test compares. */}}
 {{- define "cairn-operator.rights" }}
+  # patch is for the finalizer of spec.backup.beforeDeletion.
   - apiGroups: [cairn.dev]
     resources: [etcdclusters]
-    verbs: [get, list, watch]
+    verbs: [get, list, watch, patch]
+  # Scheduled bases are shown as objects.
   - apiGroups: [cairn.dev]
-    resources: [etcdclusters/status]
+    resources: [etcdbackups]
+    verbs: [get, list, watch, create, delete]
+  - apiGroups: [cairn.dev]
+    resources: [etcdrestores]
+    verbs: [list, watch]
+  - apiGroups: [cairn.dev]
+    resources: [etcdclusters/status, etcdbackups/status, etcdrestores/status]
     verbs: [update]
   # Where the API server asks for it before an object may be named as an owner that blocks its own deletion.
   - apiGroups: [cairn.dev]
@@ -14,6 +22,10 @@
   - apiGroups: [apps]
     resources: [statefulsets]
     verbs: [get, list, watch, create, update, patch, delete]
+  # The archiver.
+  - apiGroups: [apps]
+    resources: [deployments]
+    verbs: [get, list, create, update, delete]
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, create, patch, delete]
@@ -27,10 +39,10 @@
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, list, create, patch, delete]
-  # A member that takes on a change is evicted; one that does not run is deleted.
+  # A member that takes on a change is evicted; one that does not run is deleted. A backup or a restore is one pod.
   - apiGroups: [""]
     resources: [pods]
-    verbs: [list, watch, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [""]
     resources: [pods/eviction]
     verbs: [create]

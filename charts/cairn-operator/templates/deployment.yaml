@@ -1,3 +1,4 @@
+{{- $replicas := include "cairn-operator.replicas" . | int -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -6,14 +7,14 @@ metadata:
   labels:
     {{- include "cairn-operator.labels" . | nindent 4 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ $replicas }}
   # The only one goes when the next one is ready, which waits for its lease: one that does not start takes nobody's
   # place. Of several, which may have a node each, one makes room first.
   strategy:
     type: RollingUpdate
     rollingUpdate:
-      maxSurge: {{ ternary 0 1 (gt (int .Values.replicas) 1) }}
-      maxUnavailable: {{ ternary 1 0 (gt (int .Values.replicas) 1) }}
+      maxSurge: {{ ternary 0 1 (gt $replicas 1) }}
+      maxUnavailable: {{ ternary 1 0 (gt $replicas 1) }}
   selector:
     matchLabels:
       {{- include "cairn-operator.selector" . | nindent 6 }}
@@ -32,9 +33,9 @@ spec:
       enableServiceLinks: false
       securityContext:
         {{- include "cairn-operator.podSecurity" . | nindent 8 }}
-      {{- with .Values.imagePullSecrets }}
+      {{- with include "cairn-operator.pullSecrets" (list . .Values.imagePullSecrets) }}
       imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
+        {{- . | nindent 8 }}
       {{- end }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
@@ -63,6 +64,10 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             {{- include "cairn-operator.containerSecurity" . | nindent 12 }}
+          {{- with .Values.extraArgs }}
+          args:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           env:
             - name: POD_NAME
               valueFrom:
@@ -75,7 +80,7 @@ spec:
             - name: CAIRN_LEASE_NAME
               value: {{ include "cairn-operator.fullname" . | quote }}
             - name: CAIRN_SERVER_IMAGE
-              value: {{ include "cairn-operator.repository" .Values.serverImage | quote }}
+              value: {{ include "cairn-operator.repository" (list . .Values.serverImage) | quote }}
             - name: CAIRN_METRICS_ADDRESS
               value: {{ printf "0.0.0.0:%d" (int .Values.metrics.port) | quote }}
             - name: CAIRN_CLUSTER_DOMAIN

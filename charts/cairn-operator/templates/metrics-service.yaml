@@ -5,7 +5,7 @@ metadata:
   name: {{ include "cairn-operator.fullname" . }}-metrics
   namespace: {{ .Release.Namespace }}
   labels:
-    {{- include "cairn-operator.labels" . | nindent 4 }}
+    {{- toYaml (merge (include "cairn-operator.selector" . | fromYaml) (include "cairn-operator.labels" . | fromYaml)) | nindent 4 }}
   {{- with .Values.metrics.service.annotations }}
   annotations:
     {{- toYaml . | nindent 4 }}

@@ -1,4 +1,6 @@
 {{- if .Values.metrics.podMonitor.enabled }}
+{{- /* Scraped twice, each series of the operator would count twice. */}}
+{{- if not (.Values.metrics.serviceMonitor).enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
@@ -16,22 +18,24 @@ spec:
       interval: {{ .Values.metrics.podMonitor.interval }}
       # The namespace in its series is that of the cluster that they are about.
       honorLabels: true
+{{- end }}
+{{- range $component := list "member" "archiver" }}
 ---
-# The members of all clusters.
+# The {{ $component }}s of all clusters.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ include "cairn-operator.fullname" . }}-members
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "cairn-operator.fullname" $ }}-{{ $component }}s
+  namespace: {{ $.Release.Namespace }}
   labels:
-    {{- toYaml (merge (include "cairn-operator.labels" . | fromYaml) .Values.metrics.podMonitor.labels) | nindent 4 }}
+    {{- toYaml (merge (include "cairn-operator.labels" $ | fromYaml) $.Values.metrics.podMonitor.labels) | nindent 4 }}
 spec:
   selector:
     matchLabels:
       app.kubernetes.io/managed-by: cairn-operator
-      app.kubernetes.io/component: member
+      app.kubernetes.io/component: {{ $component }}
   namespaceSelector:
-    {{- with .Values.watchNamespaces }}
+    {{- with $.Values.watchNamespaces }}
     matchNames:
       {{- toYaml . | nindent 6 }}
     {{- else }}
@@ -40,11 +44,12 @@ spec:
   podMetricsEndpoints:
     - port: metrics
       path: /metrics
-      interval: {{ .Values.metrics.podMonitor.interval }}
+      interval: {{ $.Values.metrics.podMonitor.interval }}
       relabelings:
         # One job for each cluster: etcd's own alerts and dashboard take a job for a cluster.
         - sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_label_cairn_dev_cluster]
           separator: /
           targetLabel: job
-          replacement: etcd/$1
+          replacement: {{ ternary "etcd" "cairn-backup" (eq $component "member") }}/$1
+{{- end }}
 {{- end }}

@@ -1,5 +1,5 @@
-//! Writes what is made from the kinds: the CRD files, into `crds/yaml` and the operator's chart, and
-//! the schema of the cluster chart's values.
+//! Writes what is made from the kinds: the CRD files, into `crds/yaml` and the operator's chart,
+//! the schema of the cluster chart's values, and the API reference.
 
 use std::{error::Error, fs, path::Path};
 
@@ -14,5 +14,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let schema = root.join("charts/cairn-cluster/values.schema.json");
     fs::write(schema, crds::values::schema()?)?;
+    fs::write(root.join("docs/api.md"), crds::reference::page())?;
     Ok(())
 }

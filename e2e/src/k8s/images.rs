@@ -28,6 +28,8 @@ const PASSWD: &str = "root:x:0:0:root:/root:/sbin/nologin\n\
 const GROUP: &str = "root:x:0:\nnonroot:x:65532:\n";
 /// Where etcd's image begins, and its data lies when nothing else is said.
 const ETCD_FOLDER: &str = "/var/lib/etcd";
+/// The public CAs. Backups need them to reach an object store.
+const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// Names are looked for in files and in DNS.
 const NSSWITCH: &str = "hosts: files dns\n";
 /// Images are written in the same moment.
@@ -68,6 +70,10 @@ pub fn cairn(binary: &Path) -> Result<Image> {
     for tool in ["etcdctl", "etcdutl"] {
         image.program(&format!("/usr/local/bin/{tool}"), &crate::tool(tool))?;
     }
+    let authorities = fs::read_to_string(CA_BUNDLE);
+    let authorities =
+        authorities.context("no CA bundle; install the Debian package ca-certificates")?;
+    image.add(CA_BUNDLE, Entry::Text(authorities));
     image.add(ETCD_FOLDER, Entry::Scratch);
     ETCD_FOLDER.clone_into(&mut image.folder);
     image.command = vec!["/usr/local/bin/etcd".to_owned()];

@@ -28,7 +28,7 @@ pub use binaries::{build, helm, kubernetes};
 pub use cluster::{Kubernetes, Output};
 pub use control::control;
 pub use images::{Entry, Image, cairn, operator, tools};
-pub use layout::{Layout, Store};
+pub use layout::{CONTROL, Layout, Store};
 pub use node::node;
 pub use recycle::recycle;
 pub use supervise::{Options, down, supervise, up};

@@ -11,11 +11,12 @@ use serde_json::{Value, json};
 
 use super::{CLUSTER, documents, fields, file, only, render, try_render, used};
 
-/// What Kubernetes itself describes: examples need not have every field of it.
-const FOREIGN: [&str; 2] = ["/*", "/pod/resources/"];
+/// What Kubernetes itself describes, or examples show at another place: they need not have every field of it.
+const FOREIGN: [&str; 4] = ["/*", "/resources/", "/restore/s3/", "/restore/to/"];
 
 /// Commands that no story runs, and why.
-const EXCUSED: [(&str, &str); 25] = [
+const EXCUSED: [(&str, &str); 26] = [
+    ("cairn backup", NAMED),
     ("cairn backup run", NAMED),
     ("cairn check", NAMED),
     ("cairn snapshot", NAMED),

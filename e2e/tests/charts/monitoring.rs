@@ -309,6 +309,51 @@ const CASES: &[Case] = &[
         60,
         "b-0-0 in a ends in",
     ),
+    (
+        "EtcdBackupUnhealthy",
+        &[(
+            r#"cairn_operator_cluster_condition{condition="BackupHealthy",namespace="a",name="b"}"#,
+            "0x60",
+        )],
+        30,
+        "a/b have been unhealthy",
+    ),
+    (
+        "EtcdBackupLagging",
+        &[(
+            r#"cairn_backup_lag_seconds{job="cairn-backup/a/b"}"#,
+            "120x60",
+        )],
+        5,
+        "is 2m 0s behind",
+    ),
+    (
+        "EtcdBackupMissing",
+        &[(
+            r#"cairn_backup_problem{job="cairn-backup/a/b",reason="BaseFailed"}"#,
+            "1x60",
+        )],
+        45,
+        "is overdue",
+    ),
+    (
+        "EtcdBackupVerificationFailed",
+        &[(
+            r#"cairn_backup_problem{job="cairn-backup/a/b",reason="VerificationFailed"}"#,
+            "1x60",
+        )],
+        15,
+        "A test restore",
+    ),
+    (
+        "EtcdBackupVolumeNearlyFull",
+        &[(
+            r#"cairn_backup_problem{job="cairn-backup/a/b",reason="ArchiveNearlyFull"}"#,
+            "1x60",
+        )],
+        10,
+        "nearly full",
+    ),
 ];
 
 /// What looks like trouble and is as it should be: nobody fires. Series with their values minute by minute.
@@ -496,7 +541,10 @@ fn the_chart_hands_them_to_prometheus_and_grafana() {
 
     let monitors = of_kind(&objects, "PodMonitor");
     let endpoint = |monitor: &Value| monitor["spec"]["podMetricsEndpoints"][0].clone();
-    assert_eq!(monitors.len(), 2);
+    assert_eq!(monitors.len(), 3);
+    // etcd's own alerts count all pods of a job with etcd in its name as members.
+    let job = |at: usize| endpoint(monitors[at])["relabelings"][0]["replacement"].clone();
+    assert_eq!([job(1), job(2)], ["etcd/$1", "cairn-backup/$1"]);
     // The operator's series name the namespace of a cluster, and Prometheus must leave them so.
     assert_eq!(endpoint(monitors[0])["honorLabels"], true);
     assert_eq!(

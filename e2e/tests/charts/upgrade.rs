@@ -9,7 +9,7 @@ use e2e::{
 };
 use serde_json::Value;
 
-use crate::charts::{CLUSTER, NAMESPACE, OPERATOR, documents, of_kind, only, render, text};
+use crate::charts::{CLUSTER, NAMESPACE, OPERATOR, documents, of_kind, render, text};
 
 type Objects = BTreeMap<(String, String), Value>;
 
@@ -91,14 +91,19 @@ fn upgrade(operator: Vec<Value>, cluster: &[Value]) {
             assert_eq!(old.pointer(pointer), new.pointer(pointer), "{kind} {name}");
         }
     }
-    let schema = |objects: &Objects| {
-        let objects: Vec<Value> = objects.values().cloned().collect();
-        let crd = only(&objects, "CustomResourceDefinition").clone();
-        let schema = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
-        crd.pointer(schema).unwrap().clone()
-    };
     let mut found = Vec::new();
-    lost(&schema(&old), &schema(&new), "spec", &mut found);
+    for (key, crd) in old
+        .iter()
+        .filter(|(_, object)| object["kind"] == "CustomResourceDefinition")
+    {
+        let schema = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
+        lost(
+            crd.pointer(schema).unwrap(),
+            new[key].pointer(schema).unwrap(),
+            "spec",
+            &mut found,
+        );
+    }
     assert!(found.is_empty(), "{found:#?}");
     // A cluster of the other chart stays what it is.
     let new = render(CLUSTER, &[]);

@@ -201,7 +201,7 @@ fn page() -> String {
     let sources = sources();
     let mut page = String::from(
         "# What of etcd is there\n\nMade from the sources and the tests: `CAIRN_WRITE=1 make e2e ONLY=compatibility::` writes it, and the gate \
-         compares. Tests are those in `e2e/tests`, by file and name. Differences that a client can see stand in ARCHITECTURE.md, with \
+         compares. Tests are those in `e2e/tests`, by file and name. Differences that a client can see stand in [differences.md](differences.md), with \
          their reasons.\n\n",
     );
     rpcs(&mut page, &sources);

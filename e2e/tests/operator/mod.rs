@@ -6,6 +6,7 @@
 //! function that says what a user does and what must be true then. What the pages tell people to type is typed
 //! as it stands there (`Story::typed`).
 
+mod backups;
 mod load;
 mod nodes;
 mod quorum;

@@ -133,9 +133,7 @@ impl Story {
         let etcdutl = tool("etcdutl").display().to_string();
         let own: [(&str, &str); 1] = [("etcdutl", &etcdutl)];
         self.typed("docs/quorum.md", "snapshot restore", &own);
-        let page = pages::page("docs/quorum.md");
-        let (_, pod) = page.split_once("```yaml\n").unwrap();
-        let (pod, _) = pod.split_once("```").unwrap();
+        let pod = pages::yaml("docs/quorum.md", "kind: Pod");
         let tools = self.k8s.get(&["pod", TOOLS, "--namespace", NS]).unwrap();
         let image = text(&tools["spec"]["containers"][0]["image"]);
         let pod = pod.replace("busybox", &image);

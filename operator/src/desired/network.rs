@@ -1,17 +1,24 @@
 //! Who reaches the members over the network, and whom they reach.
 
+use http::Uri;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer};
 use serde_json::{Value, json};
 
 use crate::{
     Error,
-    names::{CLIENT_PORT, METRICS_PORT, PEER_PORT},
+    backup::bootstrap_source,
+    names::{
+        ARCHIVER_COMPONENT, CLIENT_PORT, CLUSTER_UID, COMPONENT, METRICS_PORT, PEER_PORT,
+        TASK_COMPONENT,
+    },
 };
 
 use super::{Wanted, mark_wanted, object, value};
 
 /// Where names are asked for. OpenShift's servers listen on the second one.
 const DNS_PORTS: [i32; 2] = [53, 5353];
+const HTTP_PORT: i32 = 80;
+const HTTPS_PORT: i32 = 443;
 
 fn tcp(ports: &[i32]) -> Value {
     let ports = ports.iter();
@@ -20,14 +27,17 @@ fn tcp(ports: &[i32]) -> Value {
         .collect()
 }
 
+fn dns() -> Value {
+    let dns = DNS_PORTS.iter().flat_map(|port| {
+        ["UDP", "TCP"].map(|protocol| json!({ "protocol": protocol, "port": port }))
+    });
+    json!({ "ports": dns.collect::<Vec<Value>>() })
+}
+
 impl Wanted<'_> {
-    /// The members' NetworkPolicy. They and the operator always reach each other.
-    pub fn network_policy(&self) -> Result<NetworkPolicy, Error> {
-        let said = &self.spec.network_policy;
-        let selector = json!({ "matchLabels": self.names.pod_selector() });
-        let members = json!({ "podSelector": selector });
+    fn operator_peer(&self) -> Value {
         // The labels that the operator's chart gives its pods whatever its values are.
-        let operator = json!({
+        json!({
             "namespaceSelector": {
                 "matchLabels": { "kubernetes.io/metadata.name": self.settings.namespace },
             },
@@ -35,25 +45,86 @@ impl Wanted<'_> {
                 "app.kubernetes.io/part-of": "cairn",
                 "app.kubernetes.io/component": "operator",
             } },
+        })
+    }
+
+    /// Selects the pods that back up and restore.
+    fn backup_selector(&self) -> Value {
+        json!({
+            "matchLabels": { CLUSTER_UID: self.names.uid },
+            "matchExpressions": [
+                { "key": COMPONENT, "operator": "In", "values": [ARCHIVER_COMPONENT, TASK_COMPONENT] },
+            ],
+        })
+    }
+
+    /// The NetworkPolicy of those pods. A policy cannot name a host, so it allows the store's port at any address.
+    pub fn backup_policy(&self) -> Result<NetworkPolicy, Error> {
+        let spec = self.spec;
+        let own = spec.backup.as_ref().and_then(|backup| backup.s3.as_ref());
+        let source = bootstrap_source(spec).and_then(|source| source.s3.as_ref());
+        let members = json!({ "podSelector": { "matchLabels": self.names.pod_selector() } });
+        let mut egress = vec![
+            json!({ "to": [members], "ports": tcp(&[CLIENT_PORT]) }),
+            dns(),
+        ];
+        for bucket in own.into_iter().chain(source) {
+            let url: Option<Uri> = bucket.endpoint.as_ref().and_then(|url| url.parse().ok());
+            let port = url.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from));
+            // HTTPS also for the token service of a web identity.
+            let ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
+            egress.push(json!({ "ports": tcp(&ports) }));
+        }
+        if !spec.network_policy.egress_to.is_empty() {
+            egress.push(json!({ "to": value(&spec.network_policy.egress_to) }));
+        }
+        let scrapers: Vec<Value> = match &spec.network_policy.metrics_from[..] {
+            [] => vec![json!({ "namespaceSelector": {} })],
+            peers => peers
+                .iter()
+                .map(value)
+                .chain([self.operator_peer()])
+                .collect(),
+        };
+        let mut policy = json!({
+            "metadata": self.metadata(self.names.archiver(), &self.names.labels()),
+            "spec": {
+                "podSelector": self.backup_selector(),
+                "policyTypes": ["Ingress", "Egress"],
+                "ingress": [{ "from": scrapers, "ports": tcp(&[METRICS_PORT]) }],
+                "egress": egress,
+            },
         });
+        mark_wanted(&mut policy);
+        object("the NetworkPolicy of backups", policy)
+    }
+
+    /// The members' NetworkPolicy. They and the operator always reach each other.
+    pub fn network_policy(&self) -> Result<NetworkPolicy, Error> {
+        let said = &self.spec.network_policy;
+        let selector = json!({ "matchLabels": self.names.pod_selector() });
+        let members = json!({ "podSelector": selector });
+        let operator = self.operator_peer();
         let from = |peers: &[NetworkPolicyPeer]| -> Vec<Value> {
             let peers = peers.iter().map(value);
             peers.chain([members.clone(), operator.clone()]).collect()
         };
         let mut clients = json!({ "ports": tcp(&[CLIENT_PORT]) });
         if !said.client_from.is_empty() {
-            clients["from"] = from(&said.client_from).into();
+            let backups = self
+                .spec
+                .backup
+                .as_ref()
+                .map(|_| json!({ "podSelector": self.backup_selector() }));
+            clients["from"] = from(&said.client_from).into_iter().chain(backups).collect();
         }
         let scrapers = match said.metrics_from.is_empty() {
             true => vec![json!({ "namespaceSelector": {} })],
             false => from(&said.metrics_from),
         };
-        let dns = DNS_PORTS.iter().flat_map(|port| {
-            ["UDP", "TCP"].map(|protocol| json!({ "protocol": protocol, "port": port }))
-        });
         let mut egress = vec![
             json!({ "to": [members], "ports": tcp(&[CLIENT_PORT, PEER_PORT]) }),
-            json!({ "ports": dns.collect::<Vec<Value>>() }),
+            dns(),
         ];
         if !said.egress_to.is_empty() {
             egress.push(json!({ "to": value(&said.egress_to) }));

@@ -171,7 +171,7 @@ fn quota(set: &StatefulSet) -> Option<u64> {
     bytes.parse().ok()
 }
 
-pub(super) fn volume_seen(volume: &PersistentVolumeClaim, cluster_uid: &str) -> Volume {
+pub(crate) fn volume_seen(volume: &PersistentVolumeClaim, cluster_uid: &str) -> Volume {
     let owners = volume
         .metadata
         .owner_references

@@ -96,7 +96,7 @@ impl PodSeen {
     }
 }
 
-pub(super) fn pod_seen(pod: &Pod) -> PodSeen {
+pub(crate) fn pod_seen(pod: &Pod) -> PodSeen {
     let status = pod.status.clone().unwrap_or_default();
     let conditions = status.conditions.as_deref().unwrap_or_default();
     let condition = |name| conditions.iter().find(|told| told.type_ == name);
@@ -149,6 +149,26 @@ pub(super) fn pod_seen(pod: &Pod) -> PodSeen {
         last_end,
         unprepared: unprepared.map(|time| time.0),
     }
+}
+
+/// How a pod ended that runs once: with its result, or with why it failed.
+pub(crate) fn task_end(pod: &Pod) -> Option<Result<String, String>> {
+    let status = pod.status.as_ref()?;
+    let container = server(status.container_statuses.as_deref().unwrap_or_default());
+    let ended = container.and_then(|container| container.state.as_ref()?.terminated.as_ref());
+    match ended.map(|ended| (ended.exit_code, ended.message.as_deref())) {
+        Some((0, result)) => Some(Ok(result.unwrap_or_default().to_owned())),
+        Some((1, Some(error))) => Some(Err(clause(error))),
+        None if status.phase.as_deref() != Some("Failed") => None,
+        _ => Some(Err(trouble_of_backup(
+            &trouble(pod).unwrap_or_else(|| "its pod failed".to_owned()),
+        ))),
+    }
+}
+
+/// The trouble of a pod that backs up or restores, whose resources are in another field than those of members.
+pub(crate) fn trouble_of_backup(trouble: &str) -> String {
+    trouble.replace("spec.pod.resources", "spec.backup.resources")
 }
 
 /// Why a server does not start, when it says that another start does not help.

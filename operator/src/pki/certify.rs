@@ -20,6 +20,7 @@ use super::{
     hosts,
     mint::{Mint, Order, Use},
     objects::{Files, bundles, data, digest, since},
+    reach::ROOT,
 };
 
 /// Kubernetes' type of a Secret with a certificate and its key.
@@ -177,16 +178,25 @@ impl<E: Etcd> Hands<'_, E> {
             Step::Keep { replaces } => {
                 let given = seen.pki.given.get(&Side::Client);
                 let given = given.ok_or_else(|| lost(Side::Client))?;
-                let Pair { certificates, key } = &given.caller;
-                let files = Files::from([file("tls.crt", certificates), file("tls.key", &key.0)]);
-                let name = names.caller_secret();
-                let Some(target) = replaces else {
-                    let secret = wanted.secret(name, PAIR, &BTreeMap::new(), &files)?;
-                    return self.create("Secret", seen, secret).await;
-                };
-                let change = of(target, json!({ "data": data(&files) }));
-                self.merge::<Secret>("keep what the operator shows", seen, &name, change)
-                    .await
+                self.write_pair(
+                    seen,
+                    wanted,
+                    names.caller_secret(),
+                    replaces.as_ref(),
+                    &given.caller,
+                )
+                .await
+            }
+            Step::CertifyArchiver => {
+                let replaces = seen.pki.archiver.as_ref().map(|(target, _)| target);
+                self.write_pair(
+                    seen,
+                    wanted,
+                    names.archiver_secret(),
+                    replaces,
+                    &for_archiver(self.mint, seen)?,
+                )
+                .await
             }
             Step::Tell { member, pod, shown } => {
                 self.note(seen, *member, pod, json!({ CERTIFICATES: shown }))
@@ -205,6 +215,24 @@ impl<E: Etcd> Hands<'_, E> {
             }
             _ => Ok(Outcome::NotYet),
         }
+    }
+
+    async fn write_pair(
+        &self,
+        seen: &Observed,
+        wanted: &Wanted<'_>,
+        name: String,
+        replaces: Option<&Target>,
+        Pair { certificates, key }: &Pair,
+    ) -> Result<Outcome, Error> {
+        let files = Files::from([file("tls.crt", certificates), file("tls.key", &key.0)]);
+        let Some(target) = replaces else {
+            let secret = wanted.secret(name, PAIR, &BTreeMap::new(), &files)?;
+            return self.create("Secret", seen, secret).await;
+        };
+        let change = of(target, json!({ "data": data(&files) }));
+        self.merge::<Secret>(&format!("update the Secret {name}"), seen, &name, change)
+            .await
     }
 
     async fn note(
@@ -352,4 +380,32 @@ fn for_clients(mint: &Mint, seen: &Observed, by_next: bool) -> Result<Files, Err
         ]);
     }
     Ok(files)
+}
+
+/// A certificate for the user root, which the journal requires. Without a CA of the cluster it is the operator's own.
+fn for_archiver(mint: &Mint, seen: &Observed) -> Result<Pair, Error> {
+    let issuer = match issuer(seen, Side::Client) {
+        Ok(issuer) => issuer,
+        Err(lost) => {
+            return seen
+                .pki
+                .caller
+                .clone()
+                .and_then(|caller| caller.pair)
+                .ok_or(lost);
+        }
+    };
+    let minted = mint(
+        Order::Leaf {
+            issuer,
+            name: ROOT,
+            hosts: &BTreeSet::new(),
+            r#use: Use::Client,
+        },
+        seen.now,
+    )?;
+    Ok(Pair {
+        certificates: minted.certificate,
+        key: Key(minted.key),
+    })
 }

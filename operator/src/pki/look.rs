@@ -101,6 +101,8 @@ impl Pki {
                 trusted: text(&data, "ca.crt"),
                 since: since(&secret.metadata),
             });
+        } else if name == names.archiver_secret() {
+            self.archiver = Some((target, Pair::of(&data)));
         } else if name == names.caller_secret() {
             let pair = Some(Pair::of(&data));
             self.caller = Some(Caller { target, pair });

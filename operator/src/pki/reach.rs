@@ -35,7 +35,7 @@ use super::{
 
 /// Common name of what the operator shows: with authentication switched on etcd takes it for the
 /// user who may do everything.
-const ROOT: &str = "root";
+pub(super) const ROOT: &str = "root";
 /// The longest page of metrics that is read.
 const MAX_PAGE_BYTES: usize = 8 << 20;
 /// How long a connection to a member may take.
@@ -304,6 +304,19 @@ impl Dialer {
         connected.map_err(failed)
     }
 
+    /// Reads a page from the metrics port of a pod.
+    pub(crate) async fn metrics_page(
+        &self,
+        address: &str,
+        path: &str,
+        limit: Duration,
+    ) -> Result<String, String> {
+        within(limit, async {
+            page(connect(address, self.ports.metrics).await?, address, path).await
+        })
+        .await
+    }
+
     /// What a member shows: whom it believes by its own word, and its certificates as they are seen
     /// by who shows it one of the newest CA. Each port has this long to answer; one that does not
     /// shows no certificate.
@@ -314,11 +327,7 @@ impl Dialer {
         let Some(secure) = &self.reach.secure else {
             return Err("it does not speak TLS".to_owned());
         };
-        let metrics = async {
-            let stream = connect(address, self.ports.metrics).await?;
-            page(stream, address, "/metrics").await
-        };
-        let page = within(limit, metrics).await?;
+        let page = self.metrics_page(address, "/metrics", limit).await?;
         let mut shown = Shown {
             client: said(&page, Side::Client),
             peer: said(&page, Side::Peer),

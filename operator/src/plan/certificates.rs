@@ -47,11 +47,12 @@ pub(super) fn due(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
             prove,
             equip,
             keep,
+            certify_archiver,
             |facts| rotate(facts, Side::Client),
             |facts| rotate(facts, Side::Peer),
             needless,
         ],
-        false => &[needless],
+        false => &[certify_archiver, needless],
     };
     looks.iter().filter_map(|look| look(facts))
 }
@@ -82,7 +83,7 @@ pub(super) fn renew(facts: &Facts<'_>) -> Option<Step> {
     if !facts.seen.names.cover().has_certificates() {
         return None;
     }
-    let looks: [Look; 5] = [publish, certify, prove, equip, keep];
+    let looks: [Look; 6] = [publish, certify, prove, equip, keep, certify_archiver];
     first(facts, looks.iter().filter_map(|look| look(facts)))
 }
 
@@ -372,6 +373,29 @@ fn keep(facts: &Facts<'_>) -> Option<Step> {
     (taken && !is_kept(facts, Side::Client)).then(|| Step::Keep {
         replaces: pki.caller.as_ref().map(|caller| caller.target.clone()),
     })
+}
+
+/// The archiver's client certificate, for as long as the cluster has backups and TLS.
+fn certify_archiver(facts: &Facts<'_>) -> Option<Step> {
+    let (seen, pki) = (facts.seen, &facts.seen.pki);
+    if seen.spec.backup.is_none() || !seen.names.cover().has_certificates() {
+        let (secret, _) = pki.archiver.clone().filter(|_| !seen.spec.paused)?;
+        return Some(Step::Discard {
+            name: seen.names.archiver_secret(),
+            secret,
+        });
+    }
+    let own = pki.archiver.as_ref().map(|(_, pair)| pair);
+    let is_current = match pki.client.as_ref().and_then(signer) {
+        Some(signer) => {
+            let own = own.and_then(|own| Certificate::read(&own.certificates).into_iter().next());
+            own.is_some_and(|own| {
+                own.issuer == signer.name && seen.now < own.renewal() && !own.is_early(seen.now)
+            })
+        }
+        None => own == Some(pki.caller.as_ref()?.pair.as_ref()?),
+    };
+    (!is_current).then_some(Step::CertifyArchiver)
 }
 
 /// Whether what the operator shows is the newest that was given.

@@ -44,8 +44,12 @@ impl<'a> Facts<'a> {
     pub fn of(seen: &'a Observed) -> Self {
         let list = seen.list.as_deref().unwrap_or_default();
         let (learners, voters) = list.iter().partition(|member| member.learner);
+        let latched = seen
+            .backups
+            .next_cluster_id()
+            .or(seen.status.cluster_id.as_ref());
         Self {
-            cluster_id: seen.status.cluster_id.clone().or_else(|| survived_id(seen)),
+            cluster_id: latched.cloned().or_else(|| survived_id(seen)),
             seen,
             voters,
             learners,
@@ -473,8 +477,9 @@ fn survived_id(seen: &Observed) -> Option<String> {
     let mut noted: Vec<String> = noted.chain(retired).collect();
     let answered = seen
         .members
-        .values()
-        .filter_map(|seen| seen.answer.as_ref()?.as_ref().ok());
+        .iter()
+        .filter(|(number, _)| !seen.backups.is_staged(**number))
+        .filter_map(|(_, seen)| seen.answer.as_ref()?.as_ref().ok());
     // A member that has not yet elected a leader, itself, has founded nothing that lasts.
     let answered = answered.filter(|answer| answer.leader != 0 && answer.cluster_id != 0);
     noted.extend(answered.map(|answer| hex(answer.cluster_id)));

@@ -34,6 +34,8 @@ pub(super) fn failures(facts: &Facts<'_>, step: &Step) -> usize {
 pub(super) fn refusal(facts: &Facts<'_>, step: &Step) -> Option<Because> {
     let put_off = facts.seen.put_off.get(step.key().as_ref())?;
     let what = match step {
+        // The cluster is ready without backups. BackupHealthy reports it.
+        Step::Backup(_) => return None,
         Step::CreateNetworkPolicy | Step::ApplyNetworkPolicy => "Correct spec.networkPolicy",
         Step::CreateClientService | Step::ApplyClientService => {
             "Correct spec.services.client, or revert manual changes to the Service"

@@ -14,6 +14,7 @@ use crate::observe::{FOREIGN_DATA, NodeSeen, Seen, Volume};
 use super::{
     Facts, Step, Verdict, hex, later,
     operation::{after, begin, operate},
+    restore::RETIRED_BY_RESTORE,
 };
 
 /// The next step of a member that leaves; `None` when nothing is left of it but its pod's end and
@@ -318,5 +319,7 @@ fn is_due(facts: &Facts<'_>, volume: &Volume) -> bool {
         .retired_at
         .zip(kept)
         .map(|(at, kept)| after(at, kept));
-    by(OperationType::Replace) && until.is_some_and(|until| until <= facts.seen.now)
+    let is_replaced =
+        by(OperationType::Replace) || volume.retired_by.as_deref() == Some(RETIRED_BY_RESTORE);
+    is_replaced && until.is_some_and(|until| until <= facts.seen.now)
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use record::Record;
 
-use crate::{etcd::Alarm, observe::Target, pki};
+use crate::{backup, etcd::Alarm, observe::Target, pki};
 
 /// One effect, or none.
 #[derive(Clone, Debug, PartialEq)]
@@ -226,10 +226,18 @@ pub enum Step {
     },
     /// Something about certificates.
     Certificates(pki::Step),
+    /// Something about backups and restores.
+    Backup(Box<backup::Step>),
     /// Nothing: something is under way.
     Wait,
     /// Nothing: all is as it should be, or somebody has to act.
     Rest,
+}
+
+impl From<backup::Step> for Step {
+    fn from(step: backup::Step) -> Self {
+        Self::Backup(Box::new(step))
+    }
 }
 
 impl Step {
@@ -253,6 +261,7 @@ impl Step {
                 | Self::MoveLeader { .. }
                 | Self::Downgrade(_)
                 | Self::Certificates(_)
+                | Self::Backup(_)
         )
     }
 
@@ -308,6 +317,7 @@ impl Step {
             Self::GrowVolume { .. } => "GrowVolume",
             Self::OwnVolume { .. } => "OwnVolume",
             Self::Certificates(step) => step.name(),
+            Self::Backup(step) => step.name(),
             Self::Wait => "Wait",
             Self::Rest => "Rest",
         }

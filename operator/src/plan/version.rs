@@ -5,7 +5,9 @@
 
 use crate::versions::{self, Number};
 
-use super::{Because, Facts, Outlook, Step, Verdict, later::is_put_off, roll::held};
+use super::{
+    Because, Facts, Outlook, Step, Verdict, backup::awaited_base, later::is_put_off, roll::held,
+};
 
 /// The spec's, when members can go there, and otherwise the one that they have.
 pub(super) fn version(facts: &Facts<'_>) -> String {
@@ -26,6 +28,16 @@ pub(super) fn refuse_version(facts: &Facts<'_>) -> Option<Verdict> {
     Some(Verdict::stalled("VersionRefused", message))
 }
 
+/// Whether the spec raises the version of existing members.
+pub(super) fn is_upgrade(facts: &Facts<'_>) -> bool {
+    let current = facts.seen.version();
+    facts.cluster_id.is_some()
+        && facts.seen.spec.version.as_deref().is_some_and(|wanted| {
+            versions::highest([wanted, &current].into_iter()) != Some(&current)
+                && obstacle(facts, wanted).is_none()
+        })
+}
+
 fn obstacle(facts: &Facts<'_>, wanted: &str) -> Option<String> {
     let from: Vec<&str> = facts.seen.versions().collect();
     versions::check(facts.seen.settings.releases, &from, wanted).err()
@@ -34,7 +46,9 @@ fn obstacle(facts: &Facts<'_>, wanted: &str) -> Option<String> {
 /// The version that is asked for, whether or not members can take it on already.
 fn wanted(facts: &Facts<'_>) -> String {
     match &facts.seen.spec.version {
-        Some(wanted) if obstacle(facts, wanted).is_none() => wanted.clone(),
+        Some(wanted) if obstacle(facts, wanted).is_none() && awaited_base(facts).is_none() => {
+            wanted.clone()
+        }
         _ => facts.seen.version(),
     }
 }
@@ -59,8 +73,11 @@ fn is_down(facts: &Facts<'_>, release: Number) -> bool {
     told(facts) == Some(Some(release)) && forms.all(|form| form <= release)
 }
 
-/// Why members do not take on an older version yet.
+/// Why members are not updated to another version yet.
 pub(super) fn outlook(facts: &Facts<'_>) -> Option<Outlook> {
+    if let Some(because) = awaited_base(facts) {
+        return Some(Outlook::Waits(because));
+    }
     let wanted = wanted(facts);
     let release = descent(facts, &wanted).filter(|release| !is_down(facts, *release))?;
     let voters: Vec<i64> = facts.voting().collect();

@@ -89,6 +89,9 @@ pub fn failure(code: u16, reason: &str, message: &str) -> Answer {
 pub fn kind(plural: &str) -> (&'static str, &'static str) {
     match plural {
         "etcdclusters" => ("cairn.dev/v1alpha1", "EtcdCluster"),
+        "etcdbackups" => ("cairn.dev/v1alpha1", "EtcdBackup"),
+        "etcdrestores" => ("cairn.dev/v1alpha1", "EtcdRestore"),
+        "deployments" => ("apps/v1", "Deployment"),
         "statefulsets" => ("apps/v1", "StatefulSet"),
         "persistentvolumeclaims" => ("v1", "PersistentVolumeClaim"),
         "configmaps" => ("v1", "ConfigMap"),

@@ -8,6 +8,7 @@
 
 mod alike;
 mod api;
+mod backups;
 mod beginnings;
 mod certificates;
 mod cost;
@@ -115,6 +116,8 @@ enum End {
     Gone,
     /// Ready, and after so many runs nothing is free in any database.
     Defragmented(usize),
+    /// This holds.
+    When(fn(&World) -> bool),
     /// Nothing is waited for.
     Any,
 }
@@ -412,6 +415,7 @@ impl Run {
                         .is_some_and(|told| told.status == "True" && told.reason == reason)
             }
             End::Gone | End::Defragmented(_) => false,
+            End::When(holds) => holds(&world),
             End::Any => true,
         }
     }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::model::{
     Do, End, Run, Scenario,
     api::{Api, Right},
+    backups,
     edited::neighbours,
     plan, replicas, runtime, sized,
     world::{NAMESPACE, World},
@@ -89,18 +90,21 @@ pub fn lives() -> Vec<Scenario> {
     elastic.tls.enabled = Some(true);
     let notes = &mut elastic.services.client.annotations;
     notes.insert("c".into(), "d".into());
-    vec![vec![
-        (Do::Create(elastic), End::Ready),
-        (Do::Spec(labelled), End::Ready),
-        (Do::Annotate(DEFRAGMENT, Some("now")), End::Ready),
-        (Do::Rotate("now"), End::Any),
-        (Do::Passes(140), End::Ready),
-        (Do::Spec(wrong), End::Stalled("InvalidExtraArgs")),
-        (Do::Spec(right), End::Ready),
-        (Do::Spec(replicas(5)), End::Ready),
-        (Do::Spec(replicas(1)), End::Ready),
-        (Do::Spec(open), End::Ready),
-    ]]
+    vec![
+        backups::whole_life(),
+        vec![
+            (Do::Create(elastic), End::Ready),
+            (Do::Spec(labelled), End::Ready),
+            (Do::Annotate(DEFRAGMENT, Some("now")), End::Ready),
+            (Do::Rotate("now"), End::Any),
+            (Do::Passes(140), End::Ready),
+            (Do::Spec(wrong), End::Stalled("InvalidExtraArgs")),
+            (Do::Spec(right), End::Ready),
+            (Do::Spec(replicas(5)), End::Ready),
+            (Do::Spec(replicas(1)), End::Ready),
+            (Do::Spec(open), End::Ready),
+        ],
+    ]
 }
 
 fn used() -> BTreeSet<Right> {
@@ -137,6 +141,14 @@ fn used() -> BTreeSet<Right> {
         });
         all.extend(asked);
     }
+    // An object that exists when it is created is read, as above. Pods and EtcdBackups have generated names.
+    let created = all.iter().filter(|(_, resource, verb)| {
+        ["deployments", "etcdbackups", "pods"].contains(&resource.as_str()) && verb == "create"
+    });
+    let read: Vec<Right> = created
+        .map(|(group, resource, _)| (group.clone(), resource.clone(), "get".to_owned()))
+        .collect();
+    all.extend(read);
     all
 }
 

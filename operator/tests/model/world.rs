@@ -6,6 +6,7 @@
 //! `servers.rs`, what etcd answers in `members.rs`, what people and mishaps do in `people.rs`, and what must always hold in
 //! `promises.rs`, and in `certificates.rs` of who believes whom.
 
+pub mod backups;
 pub mod certificates;
 mod kubelets;
 mod members;
@@ -141,6 +142,7 @@ pub struct World {
     pub mints: Mints,
     clusters: BTreeMap<u64, Cluster>,
     pub nodes: Nodes,
+    pub archive: backups::Archive,
     /// Members that never catch up, by name.
     pub slow: BTreeSet<String>,
     /// The member that is being defragmented, and until when.
@@ -287,6 +289,7 @@ impl World {
         self.end_the_removed();
         self.run_pods();
         self.show_pods();
+        self.run_backups();
         for id in self.clusters.keys().copied().collect::<Vec<_>>() {
             let quotas = self.quotas(id);
             let cluster = self.clusters.get_mut(&id).unwrap();
@@ -320,6 +323,7 @@ impl World {
             let ending = object["metadata"]["deletionTimestamp"].is_string();
             let free = match key.0.as_str() {
                 "persistentvolumeclaims" => !used.contains(&key.2),
+                "etcdclusters" => object["metadata"]["finalizers"][0].is_null(),
                 plural => plural != "pods",
             };
             if orphan || (ending && free) {

@@ -378,6 +378,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         deadline: Time(now),
     });
     let mut seen = Observed {
+        backups: Default::default(),
         names: names(),
         spec: EtcdClusterSpec {
             replicas: dice.pick(&[1, 3, 5]),

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 
 use crds::{
     cluster::{AntiAffinity, RepairMode, RetainPolicy},
+    requests::RestorePhase,
     status::{Operation, OperationType},
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator::{
+    backup::{Progress, Staged, Task},
     etcd::{Alarm, AlarmKind, Answer, Member},
-    names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, RECOVER},
+    names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP, RECOVER},
     observe::{
         DATA_LOST, DISK_FAILED, Foreign, NodeSeen, Observed, PodSeen, PutOff, Seen, Set, Volume,
     },
@@ -18,6 +20,7 @@ use operator::{
     versions::Release,
 };
 use record::{Action, Termination};
+use serde_json::{from_value, json};
 
 use crate::planner::{
     picture::{ago, in_peace, made},
@@ -162,6 +165,39 @@ fn forget_cluster(seen: &mut Observed) {
     }
 }
 
+fn back_up(seen: &mut Observed) {
+    seen.spec.backup = from_value(json!({ "volume": { "claimName": "backups" } })).unwrap();
+    seen.spec.network_policy.enabled = false;
+}
+
+fn delete_after_base(seen: &mut Observed, minutes: i64) {
+    back_up(seen);
+    seen.spec.backup.as_mut().unwrap().before_deletion = true;
+    seen.backups.finalizers = vec![FINAL_BACKUP.into()];
+    seen.backups.deleted = Some(ago(minutes));
+}
+
+/// A restore in this phase, whose status is not written now.
+fn restore(seen: &mut Observed, phase: RestorePhase) {
+    back_up(seen);
+    let request =
+        json!({ "metadata": { "name": "undo", "uid": "r" }, "spec": { "cluster": "db" } });
+    seen.backups.restores = vec![from_value(request).unwrap()];
+    let progress = Progress {
+        request: "r".into(),
+        phase,
+        since: ago(1),
+        peer_url: seen.names.peer_url(3),
+        ..Progress::default()
+    };
+    seen.backups.staged = (phase != RestorePhase::Pending).then(|| Staged {
+        member: 3,
+        volume: Volume::default(),
+        progress,
+    });
+    put_off(seen, "ReportRestore");
+}
+
 /// In the order of the planner.
 const TABLES: &[(&str, &[Row])] = &[
     (
@@ -190,6 +226,30 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "-",
             ),
+        ],
+    ),
+    (
+        "BackUpBeforeDeletion",
+        &[
+            (|seen| seen.backups.deleted = Some(ago(1)), "-"),
+            (|seen| delete_after_base(seen, 1), "StartBackup Deleting"),
+            (
+                |seen| {
+                    delete_after_base(seen, 1);
+                    seen.backups
+                        .tasks
+                        .insert("db-backup-final".into(), Task::default());
+                },
+                "Wait Deleting",
+            ),
+            (
+                |seen| {
+                    delete_after_base(seen, 1);
+                    put_off(seen, "StartBackup");
+                },
+                "SetFinalizer Deleting",
+            ),
+            (|seen| delete_after_base(seen, 16), "SetFinalizer Deleting"),
         ],
     ),
     (
@@ -266,6 +326,39 @@ const TABLES: &[(&str, &[Row])] = &[
         &[
             (|_| {}, "-"),
             (|seen| seen.names.secure = true, "FoundAuthority Certifying"),
+        ],
+    ),
+    (
+        "SwitchToRestoredMember",
+        &[
+            (|_| {}, "-"),
+            (|seen| restore(seen, RestorePhase::Restoring), "-"),
+            (
+                |seen| restore(seen, RestorePhase::Stopping),
+                "ScaleSet Restoring",
+            ),
+            (
+                |seen| {
+                    restore(seen, RestorePhase::Stopping);
+                    seen.backups.restores.clear();
+                },
+                "AdvanceRestore Restoring",
+            ),
+            (
+                |seen| {
+                    restore(seen, RestorePhase::Starting);
+                    seen.members.insert(3, Seen::default());
+                },
+                "WriteRecord Restoring",
+            ),
+            (
+                |seen| {
+                    restore(seen, RestorePhase::CuttingOver);
+                    seen.backups.restores.clear();
+                },
+                "DeleteSet Restoring",
+            ),
+            (|seen| restore(seen, RestorePhase::Failed), "-"),
         ],
     ),
     (
@@ -363,6 +456,65 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| seen.spec.storage.retain.on_delete = RetainPolicy::Delete,
                 "OwnVolume Arranging",
+            ),
+        ],
+    ),
+    (
+        "MaintainBackups",
+        &[
+            (|_| {}, "-"),
+            (back_up, "WriteArchiver"),
+            (
+                |seen| {
+                    back_up(seen);
+                    put_off(seen, "WriteArchiver");
+                },
+                "-",
+            ),
+            (
+                |seen| {
+                    back_up(seen);
+                    seen.backups.unreadable = Some("no CRD".into());
+                },
+                "-",
+            ),
+            (
+                |seen| seen.backups.archiver = Some(Default::default()),
+                "DeleteArchiver",
+            ),
+        ],
+    ),
+    (
+        "PrepareRestore",
+        &[
+            (back_up, "-"),
+            (|seen| restore(seen, RestorePhase::Pending), "BeginRestore"),
+            (
+                |seen| {
+                    restore(seen, RestorePhase::Pending);
+                    seen.put_off.clear();
+                    seen.spec.hibernated = true;
+                },
+                "ReportRestore",
+            ),
+            (
+                |seen| {
+                    restore(seen, RestorePhase::Failed);
+                    seen.backups.restores.clear();
+                },
+                "DeleteVolume",
+            ),
+            (
+                |seen| seen.spec.bootstrap = from_value(json!({ "restore": {} })).unwrap(),
+                "-",
+            ),
+            (
+                |seen| {
+                    seen.spec.bootstrap = from_value(json!({ "restore": {} })).unwrap();
+                    seen.members.clear();
+                    seen.status.cluster_id = None;
+                },
+                "BeginRestore Restoring",
             ),
         ],
     ),

@@ -1,6 +1,15 @@
 //! An archive that is open.
 
-use std::{fs::File, path::Path, sync::Arc, time::Duration};
+use std::{
+    fs::File,
+    io,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -14,7 +23,7 @@ use crate::{
     error::Error,
     layout::{
         BASES, Base, BaseName, FORMAT, HISTORY, History, HistoryId, LOG, LogName, MANIFEST,
-        Manifest,
+        Manifest, VERIFICATION, Verification,
     },
     log,
     place::{Place, Variables},
@@ -45,6 +54,36 @@ pub struct Archive {
     store: Arc<dyn ObjectStore>,
     place: Place,
     key: Option<SealKey>,
+    transferred: Arc<AtomicU64>,
+}
+
+/// A history with all that is in it.
+#[derive(Clone, Debug)]
+pub struct Listing {
+    /// The history.
+    pub history: History,
+    /// Its complete bases, the oldest first.
+    pub bases: Vec<Base>,
+    /// Its log objects, in the order that [`plan`] takes.
+    pub logs: Vec<LogName>,
+    /// Their size together, in bytes.
+    pub log_bytes: u64,
+}
+
+impl Listing {
+    /// The last time that is known of the history, in milliseconds since 1970.
+    pub fn until(&self) -> i64 {
+        let bases = self.bases.iter().map(|base| base.manifest.taken);
+        let times = bases.chain(self.logs.iter().map(|log| log.until));
+        times.max().unwrap_or(self.history.created)
+    }
+
+    /// The highest revision that is known of it.
+    pub fn revision(&self) -> i64 {
+        let bases = self.bases.iter().map(|base| base.manifest.revision);
+        let revisions = bases.chain(self.logs.iter().map(|log| log.revision));
+        revisions.max().unwrap_or_default()
+    }
 }
 
 impl Archive {
@@ -57,6 +96,7 @@ impl Archive {
             store: place.open(variables, create)?,
             place: place.clone(),
             key: None,
+            transferred: Arc::default(),
         };
         let formats = archive.folders(&Key::default()).await?;
         let is_later = |name: &&String| {
@@ -86,6 +126,31 @@ impl Archive {
         self.key.is_some()
     }
 
+    /// The fingerprint of the key, if there is one.
+    pub fn key_id(&self) -> Option<String> {
+        self.key.as_ref().map(SealKey::id)
+    }
+
+    /// Checks that the objects of a history can be decrypted.
+    ///
+    /// # Errors
+    /// There is no key, or another one.
+    pub fn check_key(&self, history: &History) -> Result<(), Error> {
+        let name = format!("history {}", history.id);
+        match (&history.key_id, self.key_id()) {
+            (Some(_), None) => Err(Error::Sealed(name)),
+            (Some(needed), Some(given)) if *needed != given => Err(Error::Place(format!(
+                "{name} is encrypted with another key: give the key that it was written with"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Bytes of bases that this archive and its clones have uploaded and downloaded so far.
+    pub fn transferred(&self) -> u64 {
+        self.transferred.load(Ordering::Relaxed)
+    }
+
     /// What the object at `path` is encrypted with, if it is `sealed`.
     fn seal(&self, path: &Key, sealed: bool) -> Result<Option<Seal>, Error> {
         match (sealed, &self.key) {
@@ -111,12 +176,7 @@ impl Archive {
         let names = self.folders(&Key::from(FORMAT)).await?;
         let ids = names.iter().filter_map(|name| name.parse().ok());
         let read = ids.map(|id: HistoryId| async move {
-            let key = folder(id).join(HISTORY);
-            match self.get_json::<History>(&key).await {
-                // Its first object was written, and this one not yet.
-                Err(error) if error.is_missing() => Ok(None),
-                read => read.map(Some),
-            }
+            self.get_json::<History>(&folder(id).join(HISTORY)).await
         });
         let found: Vec<Option<History>> =
             stream::iter(read).buffered(AT_ONCE).try_collect().await?;
@@ -139,35 +199,93 @@ impl Archive {
     /// # Errors
     /// The store's, or a damaged manifest.
     pub async fn bases(&self, history: HistoryId) -> Result<Vec<Base>, Error> {
-        let folder = folder(history).join(BASES);
-        let names = self.folders(&folder).await?;
-        let names = names.iter().filter_map(|name| BaseName::parse(name));
-        let read = names.map(|name| {
-            let key = folder.clone().join(name.to_string()).join(MANIFEST);
-            async move {
-                match self.get_json(&key).await {
-                    Ok(manifest) => Ok(Some(Base { name, manifest })),
-                    // An upload that goes on, or that broke off.
-                    Err(error) if error.is_missing() => Ok(None),
-                    Err(error) => Err(error),
-                }
-            }
-        });
+        let names = self.base_names(history).await?;
+        let read = names.into_iter().map(|name| self.base(history, name));
         let found: Vec<Option<Base>> = stream::iter(read).buffered(AT_ONCE).try_collect().await?;
         let mut found: Vec<Base> = found.into_iter().flatten().collect();
-        found.sort_by_key(|base| base.name);
+        found.sort_by_key(|base| (base.name.index, base.manifest.taken));
         Ok(found)
     }
 
-    /// The names of a history's log objects, in the order that [`plan`] takes.
+    async fn base_names(&self, history: HistoryId) -> Result<Vec<BaseName>, Error> {
+        let names = self.folders(&folder(history).join(BASES)).await?;
+        Ok(names
+            .iter()
+            .filter_map(|name| BaseName::parse(name))
+            .collect())
+    }
+
+    /// `None` without a readable manifest: the upload is not complete. A damaged small object must not keep all other
+    /// bases from being restored, so it counts as missing.
+    async fn base(&self, history: HistoryId, name: BaseName) -> Result<Option<Base>, Error> {
+        fn intact<T>(read: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
+            read.or_else(|error| {
+                if error.is_damage() {
+                    Ok(None)
+                } else {
+                    Err(error)
+                }
+            })
+        }
+        let key = |object| base_folder(history, name).join(object);
+        let Some(manifest) = intact(self.get_json(&key(MANIFEST)).await)? else {
+            return Ok(None);
+        };
+        let verification = intact(self.get_json(&key(VERIFICATION)).await)?;
+        Ok(Some(Base {
+            name,
+            manifest,
+            verification,
+        }))
+    }
+
+    /// Records the result of a test restore beside its base.
     ///
     /// # Errors
     /// The store's.
-    pub async fn logs(&self, history: HistoryId) -> Result<Vec<LogName>, Error> {
+    pub async fn put_verification(
+        &self,
+        history: HistoryId,
+        base: BaseName,
+        verification: &Verification,
+    ) -> Result<(), Error> {
+        self.put_json(&base_folder(history, base).join(VERIFICATION), verification)
+            .await
+    }
+
+    /// Lists all histories, the oldest first. This takes one request for 1000 log objects, and two for each base.
+    ///
+    /// # Errors
+    /// The store's, or a damaged object.
+    pub async fn list_all(&self) -> Result<Vec<Listing>, Error> {
+        let mut all = Vec::new();
+        for history in self.histories().await? {
+            all.push(self.list(history).await?);
+        }
+        Ok(all)
+    }
+
+    /// Lists one history.
+    ///
+    /// # Errors
+    /// The store's.
+    pub async fn list(&self, history: History) -> Result<Listing, Error> {
+        let bases = self.bases(history.id).await?;
+        let (logs, log_bytes) = self.logs(history.id).await?;
+        Ok(Listing {
+            history,
+            bases,
+            logs,
+            log_bytes,
+        })
+    }
+
+    /// The names of a history's log objects, sorted, and their size together.
+    async fn logs(&self, history: HistoryId) -> Result<(Vec<LogName>, u64), Error> {
         let folder = folder(history).join(LOG);
         let what = || format!("list {folder}");
         let mut objects = self.store.list(Some(&folder));
-        let mut found = Vec::new();
+        let (mut found, mut bytes) = (Vec::new(), 0);
         loop {
             let next = timeout(SILENCE, objects.try_next()).await;
             let next = next.map_err(|_| Error::timeout(what()))?;
@@ -176,6 +294,7 @@ impl Archive {
                 Some(object) => {
                     let name = object.location.filename().and_then(LogName::parse);
                     found.extend(name);
+                    bytes += object.size;
                 }
             }
             if found.len() > MAX_LOGS {
@@ -185,7 +304,7 @@ impl Archive {
             }
         }
         plan::sort(&mut found);
-        Ok(found)
+        Ok((found, bytes))
     }
 
     /// Writes a log object.
@@ -201,7 +320,7 @@ impl Archive {
         let key = folder(history).join(LOG).join(name.to_string());
         let seal = self.seal(&key, name.sealed)?;
         let bytes = spawn_blocking(move || log::encode(&object, seal.as_ref())).await;
-        let bytes = bytes.map_err(std::io::Error::other)??;
+        let bytes = bytes.map_err(io::Error::other)??;
         self.put(&key, bytes.into()).await
     }
 
@@ -215,7 +334,7 @@ impl Archive {
         let bytes = self.get(&key, MAX_OBJECT_BYTES).await?;
         let name = *name;
         let object = spawn_blocking(move || log::decode(&name, &bytes, seal.as_ref())).await;
-        object.map_err(std::io::Error::other)?
+        object.map_err(io::Error::other)?
     }
 
     /// Writes a base. The manifest, which makes it one, comes last; sizes and checksum in it are filled in here.
@@ -236,16 +355,16 @@ impl Archive {
             sealed: self.is_sealed(),
             ..manifest
         };
-        let folder = folder(history).join(BASES).join(name.to_string());
+        let folder = base_folder(history, name);
         let key = folder.clone().join(manifest.database());
         let seal = self.seal(&key, manifest.sealed)?;
         let failed = |error: object_store::Error| Error::store(format!("write {key}"), &error);
         let (parts, receiver) = mpsc::channel(WAITING);
         let compressing = spawn_blocking(move || compress(database, seal.as_ref(), &parts));
         let mut upload = self.store.put_multipart(&key).await.map_err(failed)?;
-        let uploaded = upload_parts(&mut *upload, receiver).await;
+        let uploaded = upload_parts(&mut *upload, receiver, &self.transferred).await;
         // The receiver is gone when an upload failed: then this ends too.
-        let sum = compressing.await.map_err(std::io::Error::other)?;
+        let sum = compressing.await.map_err(io::Error::other)?;
         let (sum, compressed_bytes) = match (sum, uploaded) {
             (Ok(sum), Ok(bytes)) => (sum, bytes),
             (sum, uploaded) => {
@@ -254,11 +373,14 @@ impl Archive {
                 uploaded.map_err(failed)?;
                 return Err(sum
                     .err()
-                    .unwrap_or_else(|| std::io::ErrorKind::Other.into())
+                    .unwrap_or_else(|| io::ErrorKind::Other.into())
                     .into());
             }
         };
-        upload.complete().await.map_err(failed)?;
+        if let Err(error) = upload.complete().await {
+            let _ = upload.abort().await;
+            return Err(failed(error));
+        }
         let manifest = Manifest {
             bytes: sum.bytes,
             sha256: sum.sha256,
@@ -266,7 +388,11 @@ impl Archive {
             ..manifest
         };
         self.put_json(&folder.join(MANIFEST), &manifest).await?;
-        Ok(Base { name, manifest })
+        Ok(Base {
+            name,
+            manifest,
+            verification: None,
+        })
     }
 
     /// Writes the database of a base to the file `to`.
@@ -274,10 +400,7 @@ impl Archive {
     /// # Errors
     /// The store's or the file's, or that the base is damaged.
     pub async fn get_base(&self, history: HistoryId, base: &Base, to: &Path) -> Result<(), Error> {
-        let key = folder(history)
-            .join(BASES)
-            .join(base.name.to_string())
-            .join(base.manifest.database());
+        let key = base_folder(history, base.name).join(base.manifest.database());
         let seal = self.seal(&key, base.manifest.sealed)?;
         let (pieces, receiver) = mpsc::channel(WAITING);
         let (to, limit) = (to.to_owned(), base.manifest.bytes);
@@ -294,6 +417,8 @@ impl Archive {
                     None => return Ok(()),
                     Some(piece) => {
                         let piece = piece.map_err(|error| Error::store(what(), &error))?;
+                        self.transferred
+                            .fetch_add(piece.len() as u64, Ordering::Relaxed);
                         if pieces.send(piece).await.is_err() {
                             // The file's error says why.
                             return Ok(());
@@ -304,7 +429,7 @@ impl Archive {
         }
         .await;
         drop(pieces);
-        let written = writing.await.map_err(std::io::Error::other)?;
+        let written = writing.await.map_err(io::Error::other)?;
         read?;
         let damaged = |problem: String| Error::Damaged {
             path: key.to_string(),
@@ -325,26 +450,68 @@ impl Archive {
         }
     }
 
-    /// Removes bases and log objects, the manifests first: a base that is half gone is none.
+    /// Deletes bases, then log objects.
     ///
     /// # Errors
-    /// The store's. What is left is removed by a later call.
+    /// The store's. A later call deletes the rest.
     pub async fn remove(
         &self,
         history: HistoryId,
-        bases: &[Base],
-        logs: impl Iterator<Item = &LogName>,
+        bases: &[BaseName],
+        logs: &[LogName],
     ) -> Result<(), Error> {
-        let folder = folder(history);
-        let of = |base: &Base| folder.clone().join(BASES).join(base.name.to_string());
-        let manifests = bases.iter().map(|base| of(base).join(MANIFEST));
-        self.delete(manifests.collect()).await?;
-        let databases = bases
-            .iter()
-            .map(|base| of(base).join(base.manifest.database()));
-        self.delete(databases.collect()).await?;
-        let keys = logs.map(|name| folder.clone().join(LOG).join(name.to_string()));
-        self.delete(keys.collect()).await
+        for base in bases {
+            let folder = base_folder(history, *base);
+            // The manifest first: after a crash a half-deleted base does not count as one.
+            self.delete(vec![folder.clone().join(MANIFEST)]).await?;
+            self.delete_folder(&folder).await?;
+        }
+        let key = |name: &LogName| folder(history).join(LOG).join(name.to_string());
+        self.delete(logs.iter().map(key).collect()).await
+    }
+
+    /// Deletes what is left of a history without bases.
+    ///
+    /// # Errors
+    /// The store's.
+    pub async fn remove_history(&self, history: HistoryId) -> Result<(), Error> {
+        self.delete_folder(&folder(history)).await
+    }
+
+    /// Deletes what interrupted uploads have left. An upload counts as interrupted when two later bases are complete.
+    ///
+    /// # Errors
+    /// The store's.
+    pub async fn remove_incomplete(&self, listing: &Listing) -> Result<(), Error> {
+        let (id, [.., later, _]) = (listing.history.id, &listing.bases[..]) else {
+            return Ok(());
+        };
+        for name in self.base_names(id).await? {
+            let is_listed = listing.bases.iter().any(|base| base.name == name);
+            if !is_listed && name.index < later.name.index && self.base(id, name).await?.is_none() {
+                self.delete_folder(&base_folder(id, name)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_folder(&self, folder: &Key) -> Result<(), Error> {
+        if let Place::Folder(root) = &self.place {
+            // The library neither lists the files of interrupted uploads nor deletes folders.
+            return match tokio::fs::remove_dir_all(root.join(folder.as_ref())).await {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+                _ => Ok(()),
+            };
+        }
+        let what = || format!("list {folder}");
+        let keys = self
+            .store
+            .list(Some(folder))
+            .map_ok(|object| object.location);
+        let keys = timeout(SILENCE, keys.try_collect()).await;
+        let keys = keys.map_err(|_| Error::timeout(what()))?;
+        self.delete(keys.map_err(|error| Error::store(what(), &error))?)
+            .await
     }
 
     async fn delete(&self, keys: Vec<Key>) -> Result<(), Error> {
@@ -398,16 +565,22 @@ impl Archive {
     }
 
     async fn put_json(&self, key: &Key, value: &impl Serialize) -> Result<(), Error> {
-        let bytes = serde_json::to_vec_pretty(value).map_err(std::io::Error::other)?;
+        let bytes = serde_json::to_vec_pretty(value).map_err(io::Error::other)?;
         self.put(key, bytes.into()).await
     }
 
-    async fn get_json<T: DeserializeOwned>(&self, key: &Key) -> Result<T, Error> {
-        let bytes = self.get(key, MAX_JSON_BYTES).await?;
-        serde_json::from_slice(&bytes).map_err(|error| Error::Damaged {
-            path: key.to_string(),
-            problem: error.to_string(),
-        })
+    /// `None` when the object does not exist.
+    async fn get_json<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, Error> {
+        let bytes = match self.get(key, MAX_JSON_BYTES).await {
+            Err(error) if error.is_missing() => return Ok(None),
+            read => read?,
+        };
+        serde_json::from_slice(&bytes)
+            .map(Some)
+            .map_err(|error| Error::Damaged {
+                path: key.to_string(),
+                problem: error.to_string(),
+            })
     }
 }
 
@@ -415,15 +588,21 @@ fn folder(history: HistoryId) -> Key {
     Key::from(FORMAT).join(history.to_string())
 }
 
+fn base_folder(history: HistoryId, base: BaseName) -> Key {
+    folder(history).join(BASES).join(base.to_string())
+}
+
 /// Uploads parts as they come, a few at once. Returns their bytes.
 async fn upload_parts(
     upload: &mut dyn MultipartUpload,
     mut parts: mpsc::Receiver<Bytes>,
+    transferred: &AtomicU64,
 ) -> object_store::Result<u64> {
     let mut bytes = 0;
     let mut uploads = stream::FuturesUnordered::new();
     while let Some(part) = parts.recv().await {
         bytes += part.len() as u64;
+        transferred.fetch_add(part.len() as u64, Ordering::Relaxed);
         uploads.push(upload.put_part(part.into()));
         if uploads.len() >= UPLOADS {
             uploads.try_next().await?;
@@ -455,10 +634,7 @@ mod tests {
             min_lease_ttl: 2,
             server_version: "3.7.0".to_owned(),
             member_id: "1f".to_owned(),
-            bytes: 0,
-            sha256: String::new(),
-            compressed_bytes: 0,
-            sealed: false,
+            ..Manifest::default()
         }
     }
 
@@ -474,6 +650,8 @@ mod tests {
             cluster_id: "1f".to_owned(),
             created: 5,
             parent: None,
+            start: None,
+            key_id: None,
         };
         archive.begin(&history).await.unwrap();
         let archive = Archive::open(&place, &none, false).await.unwrap();
@@ -528,7 +706,7 @@ mod tests {
             .put_log(history.id, &name, object.clone())
             .await
             .unwrap();
-        assert_eq!(archive.logs(history.id).await.unwrap(), [name]);
+        assert_eq!(archive.logs(history.id).await.unwrap().0, [name]);
         assert_eq!(archive.get_log(history.id, &name).await.unwrap(), object);
 
         // The same, encrypted: without the key, or with another one, nothing is read.
@@ -570,15 +748,15 @@ mod tests {
             );
         }
         archive
-            .remove(history.id, &[other_base], [sealed_name].iter())
+            .remove(history.id, &[other_base.name], &[sealed_name])
             .await
             .unwrap();
 
-        let (all, names) = (from_ref(&base), [name]);
-        archive.remove(history.id, all, names.iter()).await.unwrap();
-        archive.remove(history.id, all, names.iter()).await.unwrap();
+        let (all, names) = (&[base.name], &[name]);
+        archive.remove(history.id, all, names).await.unwrap();
+        archive.remove(history.id, all, names).await.unwrap();
         assert!(archive.bases(history.id).await.unwrap().is_empty());
-        assert!(archive.logs(history.id).await.unwrap().is_empty());
+        assert!(archive.logs(history.id).await.unwrap().0.is_empty());
         archive
             .put_log(history.id, &name, object.clone())
             .await
@@ -601,5 +779,36 @@ mod tests {
         fs::write(folder.path().join("archive/v2/x"), "").unwrap();
         let error = Archive::open(&place, &none, true).await.unwrap_err();
         assert!(matches!(error, Error::Newer(_)), "{error}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_upload_is_deleted_only_when_two_later_bases_are_complete() {
+        let folder = tempfile::tempdir().unwrap();
+        let place = Place::Folder(folder.path().to_owned());
+        let archive = Archive::open(&place, &Variables::new(), true)
+            .await
+            .unwrap();
+        let history = crate::plan::tests::history(1, 0);
+        let name = BaseName {
+            index: 5,
+            unique: 0,
+        };
+        let left = folder.path().join(base_folder(history.id, name).as_ref());
+        fs::create_dir_all(&left).unwrap();
+        fs::write(left.join("database.zst#1"), "half").unwrap();
+        for (index, stays) in [(4, true), (6, true), (7, false)] {
+            let manifest = Manifest {
+                index,
+                ..manifest()
+            };
+            archive
+                .put_base(history.id, tempfile::tempfile().unwrap(), manifest)
+                .await
+                .unwrap();
+            let listing = archive.list(history.clone()).await.unwrap();
+            archive.remove_incomplete(&listing).await.unwrap();
+            assert_eq!(left.exists(), stays, "{index}");
+        }
+        assert_eq!(archive.bases(history.id).await.unwrap().len(), 3);
     }
 }

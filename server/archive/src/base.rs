@@ -15,8 +15,10 @@ use crate::{
     seal::{Opened, Seal, Sealed},
 };
 
-/// Bytes of a part of an upload. S3 takes 10,000 parts: so a base may have 160 GB when it is compressed.
-const PART_BYTES: usize = 16 << 20;
+/// Minimum size of a part of an upload, as S3 requires it. Up to five parts are in memory.
+const MIN_PART_BYTES: usize = 5 << 20;
+/// S3 accepts 10,000 parts. The rest is for data that compression and encryption make longer.
+const MAX_PARTS: u64 = 9_000;
 /// Bytes that are read at once.
 const CHUNK: usize = 1 << 20;
 
@@ -33,8 +35,11 @@ pub(crate) fn compress(
     seal: Option<&Seal>,
     parts: &mpsc::Sender<Bytes>,
 ) -> io::Result<Sum> {
+    let size = usize::try_from(file.metadata()?.len() / MAX_PARTS).map_err(io::Error::other)?;
+    let size = size.max(MIN_PART_BYTES);
     let parts = Parts {
-        part: Vec::with_capacity(PART_BYTES),
+        size,
+        part: Vec::with_capacity(size),
         parts,
     };
     let (sum, parts) = match seal {
@@ -97,13 +102,14 @@ fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<Sum> {
 
 /// Cuts what is written into parts.
 struct Parts<'a> {
+    size: usize,
     part: Vec<u8>,
     parts: &'a mpsc::Sender<Bytes>,
 }
 
 impl Parts<'_> {
     fn send(&mut self) -> io::Result<()> {
-        let part = std::mem::replace(&mut self.part, Vec::with_capacity(PART_BYTES));
+        let part = std::mem::replace(&mut self.part, Vec::with_capacity(self.size));
         let sent = self.parts.blocking_send(part.into());
         // The upload has failed, and says why.
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
@@ -119,9 +125,9 @@ impl Parts<'_> {
 
 impl Write for Parts<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let n = bytes.len().min(PART_BYTES - self.part.len());
+        let n = bytes.len().min(self.size - self.part.len());
         self.part.extend_from_slice(&bytes[..n]);
-        if self.part.len() == PART_BYTES {
+        if self.part.len() == self.size {
             self.send()?;
         }
         Ok(n)

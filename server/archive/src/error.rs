@@ -22,7 +22,7 @@ pub enum Error {
     },
     /// An object does not hold what was written to it.
     #[error(
-        "{path} is damaged: {problem}. Copy it back from another copy of the archive, or restore from another base"
+        "{path} is damaged: {problem}. Copy it back from another copy of the archive, if there is one"
     )]
     Damaged {
         /// The object.
@@ -92,6 +92,11 @@ impl Error {
     /// Whether an object does not exist.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Store { missing: true, .. })
+    }
+
+    /// Whether an object is missing or has changed since it was written.
+    pub fn is_damage(&self) -> bool {
+        self.is_missing() || matches!(self, Self::Damaged { .. } | Self::WrongKey(_))
     }
 
     /// Whether the same request may succeed later.

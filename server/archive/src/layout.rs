@@ -5,10 +5,11 @@
 //! v1/<history>/history.json
 //! v1/<history>/bases/<index>-<unique>/database.zst
 //! v1/<history>/bases/<index>-<unique>/manifest.json
+//! v1/<history>/bases/<index>-<unique>/verification.json
 //! v1/<history>/log/<before>.<last>.<since>-<until>.<revision>.<unique>.zst
 //! ```
 //!
-//! Encrypted objects end in `.enc`.
+//! Encrypted objects end in `.enc`. `docs/archive.md` describes the objects.
 
 use std::{fmt, str::FromStr};
 
@@ -22,6 +23,7 @@ pub(crate) const BASES: &str = "bases";
 pub(crate) const LOG: &str = "log";
 const DATABASE: &str = "database.zst";
 pub(crate) const MANIFEST: &str = "manifest.json";
+pub(crate) const VERIFICATION: &str = "verification.json";
 const LOG_END: &str = "zst";
 const SEALED_END: &str = ".enc";
 
@@ -80,6 +82,12 @@ pub struct History {
     /// The history that it forked from, if that is known.
     #[serde(default)]
     pub parent: Option<Parent>,
+    /// The cluster's last entry when the history began: index, term and checksum. An etcd does not report it.
+    #[serde(default)]
+    pub start: Option<(u64, u64, u32)>,
+    /// The fingerprint of the key that its objects are encrypted with, if they are.
+    #[serde(default)]
+    pub key_id: Option<String>,
 }
 
 /// Where a history forked from another one.
@@ -92,7 +100,7 @@ pub struct Parent {
 }
 
 /// What a replay needs besides the database.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The last entry in the database.
     pub index: u64,
@@ -120,6 +128,20 @@ pub struct Manifest {
     /// Whether the database is encrypted.
     #[serde(default)]
     pub sealed: bool,
+    /// Whether the archiver took it by its schedule.
+    #[serde(default)]
+    pub scheduled: bool,
+}
+
+/// The result of the last test restore of a base.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verification {
+    /// When it ended, in milliseconds since 1970.
+    pub time: i64,
+    /// The index of the earlier base that was replayed up to this one. `None`: no log leads here.
+    pub from_index: Option<u64>,
+    /// What is damaged or differs. `None`: it passed.
+    pub problem: Option<String>,
 }
 
 impl Manifest {
@@ -170,6 +192,16 @@ pub struct Base {
     pub name: BaseName,
     /// What is known of it.
     pub manifest: Manifest,
+    /// Its last test restore, if there was one.
+    pub verification: Option<Verification>,
+}
+
+impl Base {
+    /// When it passed its last test restore, in milliseconds since 1970.
+    pub fn verified(&self) -> Option<i64> {
+        let verification = self.verification.as_ref()?;
+        verification.problem.is_none().then_some(verification.time)
+    }
 }
 
 /// The name of a log object. It says enough to choose objects without reading them.

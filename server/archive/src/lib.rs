@@ -1,7 +1,7 @@
 //! Backups of a cluster in an object store or a folder: databases, and the log between them.
 //!
 //! Owns: the layout of an archive and its version ([`LogName`], [`BaseName`]), the form of its objects, which of
-//! them lead to a moment ([`plan`]), and how a store is reached.
+//! them lead to a moment ([`plan`]), which are deleted ([`Retention`]), and how a store is reached.
 //!
 //! Must never know: how entries are read from a cluster, or what they do.
 //!
@@ -22,10 +22,13 @@ mod layout;
 mod log;
 mod place;
 pub mod plan;
+mod retention;
 mod seal;
 
-pub use archive::{Archive, MAX_LOG_BYTES};
+pub use archive::{Archive, Listing, MAX_LOG_BYTES};
 pub use error::Error;
-pub use layout::{Base, BaseName, History, HistoryId, LogName, Manifest, Parent};
+pub use layout::{Base, BaseName, History, HistoryId, LogName, Manifest, Parent, Verification};
+pub use log::decode_plain as decode_log;
 pub use place::{Place, Variables};
+pub use retention::{Expired, Retention};
 pub use seal::Key;

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 
 use prost::Message;
-use proto::cairnpb::LogObject;
+use proto::{cairnpb::LogObject, raftpb::Entry};
 
 use crate::{
     error::Error,
@@ -32,6 +32,14 @@ fn compress<W: Write>(object: &LogObject, to: W) -> std::io::Result<W> {
     encoder.include_checksum(true)?;
     encoder.write_all(&object.encode_to_vec())?;
     encoder.finish()
+}
+
+/// Reads a log object that is not encrypted.
+///
+/// # Errors
+/// It is damaged, or does not hold what its name says.
+pub fn decode_plain(name: &LogName, bytes: &[u8]) -> Result<LogObject, Error> {
+    decode(name, bytes, None)
 }
 
 /// Reads a log object, and checks that it holds what its name says.
@@ -71,15 +79,9 @@ pub(crate) fn decode(
             "it is another object than its name says".to_owned(),
         ));
     }
-    let mut next = name.before.index + 1;
-    for entry in &object.entries {
-        if entry.index() != next {
-            return Err(damaged(format!("entry {next} is missing")));
-        }
-        next += 1;
+    let expected = (name.before.index..name.last.index).map(|index| index + 1);
+    if !object.entries.iter().map(Entry::index).eq(expected) {
+        return Err(damaged("entries are missing in it".to_owned()));
     }
-    match next == name.last.index + 1 {
-        true => Ok(object),
-        false => Err(damaged(format!("entry {next} is missing"))),
-    }
+    Ok(object)
 }

@@ -125,8 +125,9 @@ impl Place {
 /// otherwise ask the network for some, at an address that is the cloud's on one machine and anybody's on another.
 fn s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3, Error> {
     let get = |name: &str| {
-        let value = variables.get(name);
-        value.filter(|value| !value.is_empty()).cloned()
+        // A Secret that was made of a file, or with `echo`, ends with a line break.
+        let value = variables.get(name).map(|value| value.trim());
+        value.filter(|value| !value.is_empty()).map(str::to_owned)
     };
     let region = get("AWS_REGION").or_else(|| get("AWS_DEFAULT_REGION"));
     let tls = Tls::load(
@@ -137,7 +138,17 @@ fn s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3
         },
     );
     let tls = tls.map_err(|error| Error::Place(format!("AWS_CA_BUNDLE: {error}")))?;
+    let virtual_hosted = match get("AWS_S3_ADDRESSING_STYLE").as_deref() {
+        None | Some("path" | "auto") => false,
+        Some("virtual") => true,
+        Some(other) => {
+            return Err(Error::Place(format!(
+                "AWS_S3_ADDRESSING_STYLE is {other:?}: set it to path or virtual"
+            )));
+        }
+    };
     let mut builder = AmazonS3Builder::new()
+        .with_virtual_hosted_style_request(virtual_hosted)
         .with_bucket_name(bucket)
         .with_region(region.unwrap_or_else(|| DEFAULT_REGION.to_owned()))
         .with_metadata_endpoint(NOWHERE)
@@ -160,7 +171,16 @@ fn s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3
         }
         builder = builder
             .with_allow_http(endpoint.starts_with("http://"))
-            .with_endpoint(endpoint);
+            // A bulk delete needs a checksum, and compatible stores disagree on which one.
+            .with_disable_bulk_delete(true)
+            .with_endpoint(if virtual_hosted {
+                endpoint.replacen("://", &format!("://{bucket}."), 1)
+            } else {
+                endpoint
+            });
+    }
+    if let Some(key) = get("AWS_SSE_KMS_KEY_ID") {
+        builder = builder.with_sse_kms_encryption(key);
     }
     let keys = (get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY"));
     let identity = (get("AWS_WEB_IDENTITY_TOKEN_FILE"), get("AWS_ROLE_ARN"));

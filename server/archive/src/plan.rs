@@ -69,12 +69,20 @@ pub enum Unreachable {
         until: i64,
     },
     /// Entries are missing before the moment.
-    #[error("the entries behind index {index}{} are missing in the archive; choose a moment before that, or one after the next base", at(*until))]
+    #[error("the entries behind index {index}{} are missing in the archive; restore the moment before with --to index={index}, or one after the next base", at(*until))]
     Gap {
         /// The last entry before the gap.
         index: u64,
         /// Its time; 0 when it is not known.
         until: i64,
+    },
+    /// No log is kept for the time.
+    #[error("there is no log for this time. The last base before it has index {index}{}: restore that one with --to index={index}", at(*taken))]
+    OnlyBase {
+        /// The last entry of the last base before the time.
+        index: u64,
+        /// When that base was taken.
+        taken: i64,
     },
     /// It is not known which entries were applied by then.
     #[error("it is not known which entries were applied by then: the members have no times between {} and {}. Choose a revision or an index instead: --to revision=N", time(*from), time(*to))]
@@ -155,13 +163,7 @@ pub fn choose<'a>(
         Stop::Revision(revision) => log.revision >= revision,
     };
     let is_there = match stop {
-        Stop::End => {
-            return Ok(Plan {
-                base,
-                objects,
-                stop,
-            });
-        }
+        Stop::End => false,
         Stop::Index(index) => base.name.index == index,
         Stop::Revision(revision) => base.manifest.revision == revision,
     };
@@ -193,7 +195,7 @@ pub fn choose<'a>(
     }
     match (stop, objects.last()) {
         // The last moment of an object can be older than its last entries: only the replay knows their revisions.
-        (Stop::Revision(_), Some(_)) => Ok(Plan {
+        (Stop::Revision(_), Some(_)) | (Stop::End, _) => Ok(Plan {
             base,
             objects,
             stop,
@@ -212,17 +214,29 @@ pub fn too_early(bases: &[Base]) -> Unreachable {
     })
 }
 
-/// Says why a time cannot be restored where no log has times.
+/// Says why a time cannot be restored for which there is no log.
 pub fn only_bases(bases: &[Base], time: i64) -> Unreachable {
-    match bases.last().map(|base| &base.manifest) {
-        Some(last) if bases.iter().any(|base| base.manifest.taken <= time) => {
-            Unreachable::TooLate {
-                index: last.index,
-                until: last.taken,
-            }
-        }
-        _ => too_early(bases),
+    match bases.iter().rfind(|base| base.manifest.taken <= time) {
+        Some(base) => Unreachable::OnlyBase {
+            index: base.name.index,
+            taken: base.manifest.taken,
+        },
+        None => too_early(bases),
     }
+}
+
+/// The last entry at `time`, if a later base shows that nothing was written since an earlier time. No log object covers
+/// such a time before the next write.
+pub fn idle_at(bases: &[Base], logs: &[LogName], time: i64) -> Option<u64> {
+    let later = &bases
+        .iter()
+        .find(|base| base.manifest.taken >= time)?
+        .manifest;
+    let by_base = |base: &Base| base.name.index == later.index && base.manifest.taken <= time;
+    let by_log = |log: &LogName| {
+        (log.last.index, log.revision) == (later.index, later.revision) && log.until <= time
+    };
+    (bases.iter().any(by_base) || logs.iter().any(by_log)).then_some(later.index)
 }
 
 /// The first object whose moments reach `time`: [`index_at`] finds the entry in them. `logs` are sorted.
@@ -253,7 +267,7 @@ pub fn index_at(moments: &[Moment], time: i64) -> Result<u64, Unreachable> {
         return Ok(found.index);
     }
     match at.checked_sub(1).map(|before| moments[before]) {
-        Some(before) if found.since - before.until <= MAX_STEP_MS => Ok(before.index),
+        Some(before) if found.since.saturating_sub(before.until) <= MAX_STEP_MS => Ok(before.index),
         Some(before) => unknown(before.until, found.since),
         None => unknown(0, found.since),
     }
@@ -302,18 +316,14 @@ pub fn stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
     found
 }
 
-/// What no moment from the time `since` on needs, in milliseconds since 1970: all bases before the last one that is
-/// older, and the log up to that one. `bases` and `logs` are sorted.
-pub fn expired<'a>(
-    bases: &'a [Base],
-    logs: &'a [LogName],
-    since: i64,
-) -> (&'a [Base], impl Iterator<Item = &'a LogName>) {
-    let first = bases.iter().rposition(|base| base.manifest.taken <= since);
-    let first = first.unwrap_or_default();
-    let index = bases.get(first).map_or(0, |base| base.name.index);
-    let logs = logs.iter().filter(move |log| log.last.index <= index);
-    (&bases[..first], logs)
+/// The base from which `base` is verified, with the log between the two: the last earlier one that had a test restore, so
+/// that no part of the log is left out, or else the one before. `None` when no log leads to `base`.
+pub fn leading_to<'a>(bases: &'a [Base], logs: &'a [LogName], base: &Base) -> Option<Plan<'a>> {
+    let earlier = &bases[..bases.iter().position(|other| other.name == base.name)?];
+    let tested = earlier.iter().rfind(|other| other.verification.is_some());
+    let stop = Stop::Index(base.name.index);
+    let mut candidates = tested.into_iter().chain(earlier.last());
+    candidates.find_map(|from| choose(std::slice::from_ref(from), logs, stop).ok())
 }
 
 /// The last entry that was archived, of those that continue each other up to the highest index. `logs` are sorted.
@@ -323,11 +333,11 @@ pub fn last(logs: &[LogName]) -> Option<Position> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::layout::{BaseName, Manifest};
+    use crate::layout::{BaseName, History, HistoryId, Manifest, Verification};
 
     fn position(index: u64) -> Position {
         Position {
@@ -338,11 +348,11 @@ mod tests {
     }
 
     /// The time and revision of an entry: one a second, each with a revision.
-    fn time_of(index: u64) -> i64 {
+    pub fn time_of(index: u64) -> i64 {
         1_798_000_000_000 + index as i64 * 1000
     }
 
-    fn log(before: u64, last: u64) -> LogName {
+    pub fn log(before: u64, last: u64) -> LogName {
         LogName {
             before: position(before),
             last: position(last),
@@ -354,7 +364,7 @@ mod tests {
         }
     }
 
-    fn base(index: u64) -> Base {
+    pub fn base(index: u64) -> Base {
         Base {
             name: BaseName { index, unique: 0 },
             manifest: Manifest {
@@ -364,18 +374,34 @@ mod tests {
                 revision: index as i64,
                 taken: time_of(index),
                 min_lease_ttl: 2,
-                server_version: String::new(),
-                member_id: String::new(),
-                bytes: 0,
-                sha256: String::new(),
-                compressed_bytes: 0,
-                sealed: false,
+                ..Manifest::default()
             },
+            verification: None,
+        }
+    }
+
+    pub fn verified(mut base: Base) -> Base {
+        base.verification = Some(Verification {
+            time: base.manifest.taken,
+            from_index: None,
+            problem: None,
+        });
+        base
+    }
+
+    pub fn history(id: u64, created: i64) -> History {
+        History {
+            id: HistoryId(id),
+            cluster_id: "1f".to_owned(),
+            created,
+            parent: None,
+            start: None,
+            key_id: None,
         }
     }
 
     /// Objects as one or two archivers leave them, some of them lost, and bases anywhere.
-    fn archives() -> impl Strategy<Value = (Vec<Base>, Vec<LogName>)> {
+    pub fn archives() -> impl Strategy<Value = (Vec<Base>, Vec<LogName>)> {
         let objects = prop::collection::vec((0..300u64, 1..40u64), 0..30);
         let regular = (1..40u64, any::<u64>()).prop_map(|(step, lost)| {
             let objects = (0..300 / step).map(|at| (at * step, step));
@@ -425,21 +451,6 @@ mod tests {
         }
 
         #[test]
-        fn what_is_kept_can_be_restored_as_before((bases, logs) in archives(), kept in 0..340u64) {
-            let since = time_of(kept);
-            let (old_bases, old_logs) = expired(&bases, &logs, since);
-            let old_logs: Vec<_> = old_logs.collect();
-            let left_bases: Vec<_> = bases.iter().filter(|base| !old_bases.contains(base)).cloned().collect();
-            let left_logs: Vec<_> = logs.iter().filter(|log| !old_logs.contains(log)).copied().collect();
-            prop_assert_eq!(bases.is_empty(), left_bases.is_empty());
-            for index in kept..340 {
-                let stop = Stop::Index(index);
-                let (before, after) = (choose(&bases, &logs, stop), choose(&left_bases, &left_logs, stop));
-                prop_assert_eq!(before.is_ok(), after.is_ok(), "{}", index);
-            }
-        }
-
-        #[test]
         fn a_time_is_an_index(first in 0..100u64, entries in 1..200u64, at in 0..300i64, off in 0..1000i64) {
             let moments: Vec<_> = (first..first + entries).map(|index| Moment {
                 index, revision: index as i64, since: time_of(index), until: time_of(index),
@@ -454,6 +465,29 @@ mod tests {
     }
 
     #[test]
+    fn verification_covers_the_log_since_the_last_one() {
+        let bases = [base(0), verified(base(10)), base(20), base(30)];
+        let from = |logs: &[LogName], at: usize| {
+            leading_to(&bases, logs, &bases[at])
+                .map(|plan| (plan.base.name.index, plan.objects.len()))
+        };
+        let logs = [log(0, 10), log(10, 20), log(20, 35), log(35, 40)];
+        assert_eq!(from(&logs, 3), Some((10, 2)));
+        assert_eq!(from(&logs[2..], 3), Some((20, 1)));
+        assert_eq!(from(&logs[3..], 3), None);
+        assert_eq!(from(&logs, 0), None);
+    }
+
+    #[test]
+    fn a_later_base_shows_that_a_cluster_was_idle() {
+        let mut bases = [base(0), base(10)];
+        bases[1].manifest.taken = time_of(500);
+        let at = |last, second| idle_at(&bases, &[log(0, last)], time_of(second));
+        assert_eq!(at(10, 200), Some(10));
+        assert_eq!([at(10, 9), at(10, 501), at(9, 200)], [None; 3]);
+    }
+
+    #[test]
     fn objects_of_another_history_do_not_continue() {
         let mut logs = vec![log(0, 10), log(10, 20), log(20, 30)];
         logs[1].before.checksum ^= 1;
@@ -463,6 +497,8 @@ mod tests {
         let gap = choose(&bases[..1], &logs, Stop::Index(15)).unwrap_err();
         assert!(matches!(gap, Unreachable::Gap { index: 10, .. }), "{gap}");
         assert!(choose(&bases, &logs, Stop::Index(25)).is_ok());
+        // The newest moment is never an older one without a word.
+        assert_eq!(choose(&bases[..1], &logs, Stop::End), Err(gap));
         assert_eq!(stretches(&bases, &logs).len(), 2);
         let late = choose(&bases, &logs, Stop::Index(31)).unwrap_err();
         assert!(

@@ -12,6 +12,7 @@ use std::{
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
     hkdf::{self, HKDF_SHA256},
+    hmac,
     rand::{SecureRandom, SystemRandom},
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -57,10 +58,18 @@ impl Key {
             Ok(text)
         };
         let text = read().map_err(|error| unusable(error.to_string()))?;
-        let bytes = BASE64_STANDARD.decode(text.trim()).ok();
+        let bytes = BASE64_STANDARD
+            .decode(text.trim_start_matches('\u{feff}').trim())
+            .ok();
         let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
         let bytes = bytes.ok_or_else(|| unusable("it is not 32 bytes in base64".to_owned()))?;
         Ok(Self(Arc::new(bytes)))
+    }
+
+    /// A fingerprint that distinguishes keys and reveals nothing of them: 16 hexadecimal digits.
+    pub(crate) fn id(&self) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0[..]);
+        hex::encode(&hmac::sign(&key, b"cairn key id").as_ref()[..8])
     }
 
     /// The key of one object.

@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use address::Url;
+
 use crate::{
     Client, Command, Error,
     calls::{
@@ -25,6 +27,14 @@ pub struct Backup {
     pub archive: String,
     /// The key that it is encrypted with, if it is.
     pub key_file: Option<PathBuf>,
+    /// Where temporary files go. If `None`, the system's folder, or beside the output of a restore.
+    pub scratch_dir: Option<PathBuf>,
+    /// Whether the output is JSON.
+    pub json: bool,
+    /// A file that also gets the result in JSON, or the error.
+    pub result_file: Option<PathBuf>,
+    /// Whether all members of the cluster are used, and not only the endpoints.
+    pub all_members: bool,
     /// What to do.
     pub task: BackupTask,
 }
@@ -33,41 +43,42 @@ pub struct Backup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupTask {
     /// To write the log of a cluster to it for as long as the process runs, and a base now and then.
-    Run {
-        /// How the cluster is reached.
-        client: Client,
-        /// Time between two bases.
-        base_interval: Duration,
-        /// How long each moment can be restored; for ever when zero.
-        keep: Duration,
-        /// Where a database lies before it is uploaded; the system's folder when `None`.
-        scratch_dir: Option<PathBuf>,
-    },
+    Run(Client, Box<BackupRun>),
     /// To write a base to it.
-    Now {
-        /// How the cluster is reached.
-        client: Client,
-        /// Where the database lies before it is uploaded; the system's folder when `None`.
-        scratch_dir: Option<PathBuf>,
+    Now(Client),
+    /// To show what can be restored.
+    List,
+    /// To restore bases as a test.
+    Verify {
+        /// The history; the newest one when empty.
+        history: String,
+        /// Whether all its bases are verified, and not only the newest.
+        all: bool,
     },
-    /// To say what can be restored.
-    List {
-        /// Whether in JSON.
-        json: bool,
-    },
-    /// To say who changed a key.
+    /// To show the changes of a key.
     Log {
         /// The key.
         key: String,
         /// The history; the newest one when empty.
         history: String,
-        /// Where states are put together; the system's folder when `None`.
-        scratch_dir: Option<PathBuf>,
-        /// Whether in JSON, one object a line.
-        json: bool,
     },
     /// To restore a moment.
     Restore(Box<BackupRestore>),
+}
+
+/// The settings of the archiver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupRun {
+    /// Time between two bases.
+    pub base_interval: Duration,
+    /// How long each moment can be restored.
+    pub keep: Duration,
+    /// Numbers of bases to keep besides: the last ones, hourly, daily, weekly and monthly.
+    pub keep_bases: [usize; 5],
+    /// Whether each new base is verified.
+    pub verify: bool,
+    /// Where metrics and status are served.
+    pub listen: Option<Url>,
 }
 
 /// What is restored, and what it becomes.
@@ -77,8 +88,8 @@ pub struct BackupRestore {
     pub to: String,
     /// The history; the only one that has the moment when empty.
     pub history: String,
-    /// Where the state is put together; beside the output when `None`.
-    pub scratch_dir: Option<PathBuf>,
+    /// Whether users and roles are those of the newest moment.
+    pub keep_users: bool,
     /// What comes of it.
     pub output: RestoreOutput,
 }
@@ -100,6 +111,8 @@ pub enum RestoreOutput {
         initial_cluster: BTreeMap<String, BTreeSet<String>>,
         /// What the cluster's ID is made of, besides the members.
         token: String,
+        /// Under an operator: the UID of the object that the cluster belongs to.
+        cluster_uid: Option<String>,
     },
 }
 
@@ -130,6 +143,30 @@ const WRITE_OUT: PFlag = PFlag::new(
 )
 .or('w');
 
+const OUTPUT: PFlag = PFlag::new("output", Takes::Text, "", "the same as --write-out").or('o');
+const RESULT_FILE: PFlag = PFlag::new(
+    "result-file",
+    Takes::Text,
+    "",
+    "also write the result as JSON, or the error, to this file, such as /dev/termination-log",
+);
+const CLUSTER: PFlag = PFlag::new(
+    "cluster",
+    Takes::Bool,
+    "false",
+    "use all endpoints from the cluster member list, also of members that are added later",
+);
+const HISTORY: PFlag = PFlag::new(
+    "history",
+    Takes::Text,
+    "",
+    "ID of the history to read, as 'cairn backup list' shows it (default the newest)",
+);
+
+const fn count(name: &'static str, usage: &'static str) -> PFlag {
+    PFlag::new(name, Takes::Uint32, "0", usage)
+}
+
 const COMMANDS: PGroup = PGroup {
     name: BACKUP,
     short: "Back up a cluster, and restore it to any moment",
@@ -149,6 +186,7 @@ const COMMANDS: PGroup = PGroup {
                 ),
                 CACERT,
                 CERT,
+                CLUSTER,
                 COMMAND_TIMEOUT,
                 DIAL_TIMEOUT,
                 ENCRYPTION_KEY_FILE,
@@ -158,12 +196,32 @@ const COMMANDS: PGroup = PGroup {
                     "keep",
                     Takes::Duration,
                     "0s",
-                    "how long each moment can be restored, such as 336h; older objects are deleted (default for ever)",
+                    "how long each moment can be restored, such as 336h; without any --keep flag nothing is deleted",
                 ),
+                count("keep-daily", "also keep the last base of this many days"),
+                count("keep-hourly", "also keep the last base of this many hours"),
+                count("keep-last", "also keep this many of the newest bases"),
+                count(
+                    "keep-monthly",
+                    "also keep the last base of this many months",
+                ),
+                count("keep-weekly", "also keep the last base of this many weeks"),
                 KEY,
+                PFlag::new(
+                    "listen-metrics-url",
+                    Takes::Text,
+                    "",
+                    "URL on which to serve /metrics, /status and /livez, such as http://127.0.0.1:2382",
+                ),
                 PASSWORD,
                 SCRATCH_DIR,
                 USER,
+                PFlag::new(
+                    "verify",
+                    Takes::Bool,
+                    "true",
+                    "verify each new base by a test restore; --scratch-dir then needs three times the size of the database",
+                ),
             ],
         },
         PCommand {
@@ -175,15 +233,19 @@ const COMMANDS: PGroup = PGroup {
                 ARCHIVE,
                 CACERT,
                 CERT,
+                CLUSTER,
                 COMMAND_TIMEOUT,
                 DIAL_TIMEOUT,
                 ENCRYPTION_KEY_FILE,
                 ENDPOINTS,
                 INSECURE_SKIP_TLS_VERIFY,
                 KEY,
+                OUTPUT,
                 PASSWORD,
+                RESULT_FILE,
                 SCRATCH_DIR,
                 USER,
+                WRITE_OUT,
             ],
         },
         PCommand {
@@ -191,7 +253,27 @@ const COMMANDS: PGroup = PGroup {
             name: "list",
             words: "",
             short: "Show what can be restored, from when to when",
-            flags: &[ARCHIVE, WRITE_OUT],
+            flags: &[ARCHIVE, ENCRYPTION_KEY_FILE, OUTPUT, WRITE_OUT],
+        },
+        PCommand {
+            group: BACKUP,
+            name: "verify",
+            words: "",
+            short: "Replay the log from one base to the next, and compare the result with that base",
+            flags: &[
+                PFlag::new(
+                    "all",
+                    Takes::Bool,
+                    "false",
+                    "verify all bases of the history, not only the newest",
+                ),
+                ARCHIVE,
+                ENCRYPTION_KEY_FILE,
+                HISTORY,
+                OUTPUT,
+                SCRATCH_DIR,
+                WRITE_OUT,
+            ],
         },
         PCommand {
             group: BACKUP,
@@ -201,13 +283,9 @@ const COMMANDS: PGroup = PGroup {
             flags: &[
                 ARCHIVE,
                 ENCRYPTION_KEY_FILE,
-                PFlag::new(
-                    "history",
-                    Takes::Text,
-                    "",
-                    "ID of the history to read, as 'cairn backup list' shows it (default the newest)",
-                ),
+                HISTORY,
                 PFlag::new("key", Takes::Text, "", "the key"),
+                OUTPUT,
                 SCRATCH_DIR,
                 WRITE_OUT,
             ],
@@ -219,6 +297,12 @@ const COMMANDS: PGroup = PGroup {
             short: "Restore a moment: as the data directory of a new member, or as a snapshot file",
             flags: &[
                 ARCHIVE,
+                PFlag::new(
+                    "cluster-uid",
+                    Takes::Text,
+                    "",
+                    "set by the operator: UID of the EtcdCluster that the data directory is for",
+                ),
                 PFlag::new(
                     "data-dir",
                     Takes::Text,
@@ -245,11 +329,19 @@ const COMMANDS: PGroup = PGroup {
                     "initial cluster token for the etcd cluster during restore bootstrap",
                 ),
                 PFlag::new(
+                    "keep-users",
+                    Takes::Bool,
+                    "false",
+                    "take users, roles and passwords from the newest moment of the archive",
+                ),
+                PFlag::new(
                     "name",
                     Takes::Text,
                     "default",
                     "human-readable name for this member",
                 ),
+                OUTPUT,
+                RESULT_FILE,
                 SCRATCH_DIR,
                 PFlag::new(
                     "snapshot",
@@ -269,6 +361,7 @@ const COMMANDS: PGroup = PGroup {
                     "",
                     "path to the WAL directory (use --data-dir if none given)",
                 ),
+                WRITE_OUT,
             ],
         },
     ],
@@ -299,41 +392,58 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
     if archive.is_empty() {
         return invalid("--archive is missing: give a folder, or s3://BUCKET/PREFIX");
     }
-    let scratch_dir = path("scratch-dir");
+    let format = if values.has("output") {
+        "output"
+    } else {
+        "write-out"
+    };
+    let json = match text(format).as_str() {
+        "" | "simple" => false,
+        "json" => true,
+        _ => return invalid(&format!("--{format} is neither simple nor json")),
+    };
     let task = match command.name {
         "run" => {
             let base_interval = command.duration(&values, "base-interval");
             if base_interval < SHORTEST_INTERVAL {
                 return invalid("--base-interval is less than a minute");
             }
-            BackupTask::Run {
-                client: Client::of(command, &values, env)?,
+            if text("keep").starts_with('-') {
+                return invalid("--keep is negative: give a time such as 336h");
+            }
+            let listen = match text("listen-metrics-url").as_str() {
+                "" => None,
+                url => match Url::parse(url) {
+                    Ok(url) if url.scheme() == "http" && url.port().is_some() => Some(url),
+                    _ => {
+                        return invalid(
+                            "--listen-metrics-url must have the form http://127.0.0.1:2382",
+                        );
+                    }
+                },
+            };
+            let counts = ["last", "hourly", "daily", "weekly", "monthly"];
+            let count = |name| command.number(&values, &format!("keep-{name}"));
+            let run = BackupRun {
                 base_interval,
                 keep: command.duration(&values, "keep"),
-                scratch_dir,
-            }
-        }
-        "now" => BackupTask::Now {
-            client: Client::of(command, &values, env)?,
-            scratch_dir,
-        },
-        "list" | "log" => {
-            let json = match text("write-out").as_str() {
-                "simple" => false,
-                "json" => true,
-                _ => return invalid("--write-out is neither simple nor json"),
+                keep_bases: counts.map(|name| count(name).try_into().unwrap_or(usize::MAX)),
+                verify: command.bool(&values, "verify"),
+                listen,
             };
-            match (command.name, text("key")) {
-                ("list", _) => BackupTask::List { json },
-                (_, key) if key.is_empty() => return invalid("--key is missing"),
-                (_, key) => BackupTask::Log {
-                    key,
-                    history: text("history"),
-                    scratch_dir,
-                    json,
-                },
-            }
+            BackupTask::Run(Client::of(command, &values, env)?, Box::new(run))
         }
+        "now" => BackupTask::Now(Client::of(command, &values, env)?),
+        "list" => BackupTask::List,
+        "verify" => BackupTask::Verify {
+            history: text("history"),
+            all: command.bool(&values, "all"),
+        },
+        "log" if text("key").is_empty() => return invalid("--key is missing"),
+        "log" => BackupTask::Log {
+            key: text("key"),
+            history: text("history"),
+        },
         _ => {
             let output = match (path("snapshot"), path("data-dir")) {
                 (Some(snapshot), None) => RestoreOutput::Snapshot(snapshot),
@@ -344,6 +454,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
                     initial_cluster: crate::initial_cluster(&text("initial-cluster"))
                         .map_err(|error| refused(&error.to_string()))?,
                     token: text("initial-cluster-token"),
+                    cluster_uid: values.has("cluster-uid").then(|| text("cluster-uid")),
                 },
                 (None, None) => {
                     return invalid(
@@ -357,7 +468,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
             BackupTask::Restore(Box::new(BackupRestore {
                 to: text("to"),
                 history: text("history"),
-                scratch_dir,
+                keep_users: command.bool(&values, "keep-users"),
                 output,
             }))
         }
@@ -365,6 +476,10 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
     Ok(Command::Backup(Box::new(Backup {
         archive,
         key_file: path("encryption-key-file"),
+        scratch_dir: path("scratch-dir"),
+        json,
+        result_file: path("result-file"),
+        all_members: command.bool(&values, "cluster"),
         task,
     })))
 }
@@ -384,7 +499,7 @@ mod tests {
         let all = [&["now", "--archive=/a"], args].concat();
         match run(&all, env) {
             Ok(Command::Backup(backup)) => match backup.task {
-                BackupTask::Now { client, .. } => client,
+                BackupTask::Now(client) => client,
                 task => panic!("{task:?}"),
             },
             other => panic!("{other:?}"),
@@ -426,6 +541,13 @@ mod tests {
             (&["list", "--archive=/a", "more"], "belongs to no flag"),
             (&["list", "--archive=/a", "-w", "yaml"], "--write-out"),
             (&["log", "--archive=/a"], "--key"),
+            (&["verify", "--archive=/a", "-o", "yaml"], "--output"),
+            (&["run", "--archive=/a", "--keep=-1h"], "--keep"),
+            (&["run", "--archive=/a", "--keep-daily=-1"], "--keep-daily"),
+            (
+                &["run", "--archive=/a", "--listen-metrics-url=:2382"],
+                "http://",
+            ),
             (&["restore", "--archive=/a"], "--data-dir"),
             (
                 &["restore", "--archive=/a", "--data-dir=d", "--snapshot=s"],
@@ -452,6 +574,6 @@ mod tests {
         let Command::Backup(backup) = json else {
             panic!("{json:?}")
         };
-        assert_eq!(backup.task, BackupTask::List { json: true });
+        assert_eq!((backup.task, backup.json), (BackupTask::List, true));
     }
 }

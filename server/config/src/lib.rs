@@ -37,7 +37,7 @@ use std::{
 };
 
 pub use address::Url;
-pub use backup::{Backup, BackupRestore, BackupTask, RestoreOutput};
+pub use backup::{Backup, BackupRestore, BackupRun, BackupTask, RestoreOutput};
 pub use calls::Client;
 pub use compaction::AutoCompaction;
 pub use discovery::{Discovery, Registry, Secret, Srv};
@@ -474,7 +474,7 @@ pub fn help() -> String {
          Answer clients with what members say, and ask those once for what many want.\n\n  \
          cairn snapshot save|status|verify|restore [--help]\n    \
          Save, inspect, check and restore snapshots of a cluster.\n\n  \
-         cairn backup run|now|list|log|restore [--help]\n    \
+         cairn backup run|now|list|verify|log|restore [--help]\n    \
          Back up a cluster, and restore it to any moment.\n",
     );
     let mut section = "";

@@ -1,5 +1,6 @@
 //! The list of targets.
 
+mod archive;
 mod database;
 mod framed;
 mod gateway;
@@ -48,6 +49,8 @@ pub const TARGETS: &[Target] = &[
     target!("wal-records", log::records, record_seeds, 1500),
     // A database of an etcd, or of a snapshot.
     target!("database", database::read, seeds, 1500),
+    // A log object of a backup.
+    target!("log-object", archive::log_object, seeds, 4000),
     // What other members send.
     target!("peer-streams", peer::streams, stream_seeds, 8000),
     target!("peer-requests", peer::requests, request_seeds, 3000),

@@ -83,6 +83,7 @@ targets! {
     wal_file "wal-file"
     wal_records "wal-records"
     database "database"
+    log_object "log-object"
     peer_streams "peer-streams"
     peer_requests "peer-requests"
     engine_files "engine-files"

@@ -6,7 +6,8 @@
 //! empty disk does nothing that one certain record, made for one certain pod, does not name.
 //!
 //! Owns: the [`Record`] (written by the operator, read by the server), the [`Identity`] (a file
-//! beside the data), the exit codes, the table, [`decide`], and the sizing of disks, [`room`].
+//! beside the data), the exit codes, the table, [`decide`], the sizing of disks, [`room`], and what
+//! backups report to the operator, [`backup`].
 //!
 //! Must never know: files, Kubernetes' API, or how a cluster is founded.
 //!
@@ -14,6 +15,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod backup;
 pub mod room;
 
 use serde::{Deserialize, Serialize};
@@ -71,7 +73,7 @@ pub enum Action {
     Join,
     /// Nothing: its data must be there.
     Run,
-    /// Begin from a snapshot. Not there yet: refused.
+    /// Reserved, and refused. Restored data are on the disk before their member starts.
     Restore,
     /// Nothing; with data, go on alone: what it has becomes the whole cluster, once for each record.
     ForceNew,

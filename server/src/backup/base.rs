@@ -1,49 +1,23 @@
 //! Takes databases from members and puts them into an archive.
 
 use std::{
+    cell::Cell,
     fs::File,
     io::{Seek, Write},
-    path::{Path, PathBuf},
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context, ensure};
 use archive::{Archive, Base, HistoryId, Manifest};
 use bolt::Database;
+use record::backup::BaseInfo;
 use tokio::task::spawn_blocking;
 
-use super::client::{Members, receive};
-
-/// A folder for files that are only needed for a while.
-#[derive(Clone, Debug)]
-pub(super) struct Scratch(PathBuf);
-
-impl Scratch {
-    /// # Errors
-    /// The folder cannot be written to.
-    pub fn new(folder: Option<&Path>) -> anyhow::Result<Self> {
-        let folder = folder.map_or_else(std::env::temp_dir, Path::to_owned);
-        let scratch = Self(folder);
-        scratch.file()?;
-        Ok(scratch)
-    }
-
-    /// A file without a name: it goes with the process, however that ends.
-    fn file(&self) -> anyhow::Result<File> {
-        tempfile::tempfile_in(&self.0).with_context(|| {
-            format!(
-                "could not make a temporary file in {}; name another folder with --scratch-dir",
-                self.0.display()
-            )
-        })
-    }
-}
-
-/// Now, in milliseconds since 1970.
-pub(super) fn now() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0, |now| now.as_millis() as i64)
-}
+use super::{
+    client::{Following, Members, Unopened, receive},
+    history, now,
+    progress::{during, size},
+    scratch::Scratch,
+};
 
 /// A database of a member, checked.
 pub(super) struct Taken {
@@ -53,17 +27,85 @@ pub(super) struct Taken {
     pub cluster_id: String,
 }
 
+/// `cairn backup now`: writes one base to the cluster's history, or to a new one.
+pub(super) async fn back_up_now(
+    archive: &Archive,
+    members: &Members,
+    scratch: &Scratch,
+) -> anyhow::Result<BaseInfo> {
+    let found = history::find(archive, members)
+        .await
+        .map(|found| found.history);
+    let (history, taken) = match found {
+        Ok(history) => (history, take_with_position(members, scratch, None).await?),
+        Err(history::Error::Members(Unopened::Unsupported)) => {
+            let taken = take(members, scratch, None).await?;
+            (
+                history::find_for_etcd(archive, &taken.cluster_id, &taken.manifest).await?,
+                taken,
+            )
+        }
+        Err(error) => return Err(error.into()),
+    };
+    ensure!(
+        taken.cluster_id == history.cluster_id,
+        "the endpoints lead to more than one cluster"
+    );
+    taken.upload(archive, history.id).await
+}
+
+/// Gets a database with the checksum of its last entry. By that the next backup recognizes the cluster, also when no log
+/// was archived. `previous` is the member that sent the last base.
+pub(super) async fn take_with_position(
+    members: &Members,
+    scratch: &Scratch,
+    previous: Option<&str>,
+) -> anyhow::Result<Taken> {
+    let mut following = members.follow(None).await?;
+    let mut taken = take(members, scratch, previous).await?;
+    let (found, needed) = (taken.manifest.index, following.after.index);
+    // The log in the archive may begin only there.
+    ensure!(
+        found >= needed,
+        "the member lags: its snapshot ends with entry {found}, and {needed} is needed"
+    );
+    taken.manifest.min_lease_ttl = following.opened.min_lease_ttl;
+    // The log may have been truncated during a long download.
+    taken.manifest.checksum = checksum_at(&mut following, found).await.ok();
+    Ok(taken)
+}
+
+/// Reads the journal up to the entry at `index`.
+async fn checksum_at(following: &mut Following, index: u64) -> anyhow::Result<u32> {
+    if following.after.index == index {
+        return Ok(following.after.checksum);
+    }
+    loop {
+        let entries = following.next().await?.entries;
+        if let Some(entry) = entries.iter().find(|entry| entry.index() == index) {
+            return Ok(state::journal::position(entry).checksum);
+        }
+    }
+}
+
 /// Gets the database of a member.
-///
-/// # Errors
-/// No member sends one, or it is damaged, or there is no room for it.
-pub(super) async fn take(members: &Members, scratch: &Scratch) -> anyhow::Result<Taken> {
-    let (status, mut blobs) = members.snapshot().await?;
-    let mut file = scratch.file()?;
-    receive(&mut blobs, |blob| {
+async fn take(
+    members: &Members,
+    scratch: &Scratch,
+    previous: Option<&str>,
+) -> anyhow::Result<Taken> {
+    let (status, mut blobs) = members.current_snapshot(previous).await?;
+    let mut file = scratch.create_file(status.db_size_in_use.try_into().unwrap_or_default())?;
+    let remaining = Cell::new(0);
+    let received = receive(&mut blobs, |blob| {
+        remaining.set(blob.remaining_bytes);
         file.write_all(&blob.blob)
             .context("could not write to the folder for temporary files; name a larger one with --scratch-dir")
-    })
+    });
+    during(
+        || format!("receiving the database: {} left", size(remaining.get())),
+        received,
+    )
     .await?;
     let taken = spawn_blocking(move || {
         let (index, term, revision) = contents(&file)?;
@@ -78,40 +120,54 @@ pub(super) async fn take(members: &Members, scratch: &Scratch) -> anyhow::Result
         manifest: Manifest {
             index,
             term,
-            checksum: None,
             revision,
             taken: now(),
-            min_lease_ttl: 0,
             server_version: status.version,
             member_id: format!("{:x}", header.member_id),
-            bytes: 0,
-            sha256: String::new(),
-            compressed_bytes: 0,
-            sealed: false,
+            ..Manifest::default()
         },
     })
 }
 
 impl Taken {
-    /// Refuses a database that ends before `index`: the log in the archive begins there, and would leave a gap.
-    ///
-    /// # Errors
-    /// The member lags.
-    pub fn reaches(&self, index: u64) -> anyhow::Result<()> {
-        let found = self.manifest.index;
-        ensure!(
-            found >= index,
-            "the member lags: its snapshot ends with entry {found}, and {index} is needed"
-        );
-        Ok(())
-    }
-
     /// Puts it into the archive.
-    ///
-    /// # Errors
-    /// The store's.
-    pub async fn put(self, archive: &Archive, history: HistoryId) -> anyhow::Result<Base> {
-        Ok(archive.put_base(history, self.file, self.manifest).await?)
+    pub async fn upload(self, archive: &Archive, history: HistoryId) -> anyhow::Result<BaseInfo> {
+        let before = archive.transferred();
+        let progress = || {
+            format!(
+                "uploading the base: {} so far",
+                size(archive.transferred() - before)
+            )
+        };
+        let base = during(
+            progress,
+            archive.put_base(history, self.file, self.manifest),
+        )
+        .await?;
+        Ok(describe(history, &base))
+    }
+}
+
+pub(super) fn describe(history: HistoryId, base: &Base) -> BaseInfo {
+    let Manifest {
+        index,
+        revision,
+        taken,
+        bytes,
+        compressed_bytes,
+        scheduled,
+        ..
+    } = base.manifest;
+    BaseInfo {
+        history: history.to_string(),
+        name: base.name.to_string(),
+        verified: base.verified(),
+        index,
+        revision,
+        taken,
+        bytes,
+        compressed_bytes,
+        scheduled,
     }
 }
 

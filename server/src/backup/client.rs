@@ -1,30 +1,24 @@
 //! The members of a cluster, as a backup reaches them.
 
-use std::{
-    error::Error as _,
-    iter::successors,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{error::Error as _, iter::successors, sync::Arc, time::Duration};
 
 use address::{Dial, Url, request_uri, server_name};
 use anyhow::{Context, anyhow, bail, ensure};
 use aws_lc_rs::digest;
 use config::Client;
-use hyper_rustls::HttpsConnector;
+use futures::future::join_all;
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use parking_lot::Mutex;
 use proto::{
     cairnpb::{FollowRequest, FollowResponse, Opened, Position, journal_client::JournalClient},
     etcdserverpb::{
-        AuthenticateRequest, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-        auth_client::AuthClient, maintenance_client::MaintenanceClient,
+        AuthenticateRequest, MemberListRequest, SnapshotRequest, SnapshotResponse, StatusRequest,
+        StatusResponse, auth_client::AuthClient, cluster_client::ClusterClient,
+        maintenance_client::MaintenanceClient,
     },
 };
 use tls::{Pair, ServerName, Tls};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::{
     Code, Request, Status, Streaming,
     metadata::{Ascii, MetadataValue},
@@ -47,6 +41,15 @@ const SILENCE: Duration = Duration::from_secs(60);
 /// How long a member may take to begin a snapshot: it reads its whole state first.
 const SNAPSHOT: Duration = Duration::from_secs(300);
 
+/// Members send something on a journal each second. One that is silent for so long is left.
+const JOURNAL_SILENCE: Duration = Duration::from_secs(10);
+/// How long a member that is down is waited for when the others no longer have an entry.
+const GAP_PATIENCE: Duration = Duration::from_secs(10);
+/// How often the followed member is checked by a linearizable request.
+const STALE_CHECK: Duration = Duration::from_secs(5);
+/// A member with more committed entries to apply is used last. etcd refuses writes from here on.
+const MAX_BACKLOG: u64 = 5000;
+
 type Token = MetadataValue<Ascii>;
 
 /// A member.
@@ -59,9 +62,11 @@ pub(super) struct Member {
 /// All members that were named. Clones are cheap and share connections.
 #[derive(Clone)]
 pub(crate) struct Members {
-    members: Arc<Vec<Member>>,
-    /// The one that is asked first.
-    first: Arc<AtomicUsize>,
+    endpoints: Arc<Vec<Member>>,
+    /// The members of the last member list, if all of them are to be used.
+    discovered: Option<Arc<Mutex<Vec<Member>>>>,
+    tls: Arc<Tls>,
+    dial_timeout: Duration,
     user: Option<(String, String)>,
     token: Arc<Mutex<Option<Token>>>,
     limit: Duration,
@@ -71,10 +76,24 @@ pub(crate) struct Members {
 pub(crate) struct Following {
     pub opened: Opened,
     pub after: Position,
-    pub responses: Streaming<FollowResponse>,
+    responses: Streaming<FollowResponse>,
     /// The first response, which may have entries already.
-    pub first: FollowResponse,
+    first: Option<FollowResponse>,
     pub endpoint: String,
+}
+
+impl Following {
+    /// The next response. No response is lost when this is cancelled.
+    pub(super) async fn next(&mut self) -> anyhow::Result<FollowResponse> {
+        if let Some(first) = self.first.take() {
+            return Ok(first);
+        }
+        match timeout(JOURNAL_SILENCE, self.responses.message()).await {
+            Ok(Ok(response)) => response.context("the member ended it"),
+            Ok(Err(status)) => bail!("{}", status.message()),
+            Err(_) => bail!("the member is silent"),
+        }
+    }
 }
 
 /// Why no member opens its journal.
@@ -114,6 +133,8 @@ impl Members {
                 ..tls::Options::default()
             },
         )?;
+        // The archiver runs for longer than a certificate is valid.
+        tokio::spawn(Arc::clone(&tls).follow());
         let members = client.endpoints.iter().map(|endpoint| {
             let channel = channel(endpoint, secure, &tls, client.dial_timeout);
             Ok(Member {
@@ -122,22 +143,68 @@ impl Members {
             })
         });
         Ok(Self {
-            members: Arc::new(members.collect::<anyhow::Result<_>>()?),
-            first: Arc::default(),
+            endpoints: Arc::new(members.collect::<anyhow::Result<_>>()?),
+            discovered: None,
+            tls,
+            dial_timeout: client.dial_timeout,
             user: client.user.clone(),
             token: Arc::default(),
             limit: client.dial_timeout + client.command_timeout,
         })
     }
 
-    /// All members, the one first that served last.
-    fn in_turn(&self) -> impl Iterator<Item = (usize, &Member)> {
-        let first = self.first.load(Ordering::Relaxed);
-        let count = self.members.len();
-        (0..count).map(move |at| {
-            let at = (first + at) % count;
-            (at, &self.members[at])
-        })
+    /// With `all`, the endpoints are only asked for the member list, and the members in it are used.
+    pub(super) fn discovering(mut self, all: bool) -> Self {
+        self.discovered = all.then(Arc::default);
+        self
+    }
+
+    /// The members to use now.
+    async fn current(&self) -> Vec<Member> {
+        let Some(discovered) = &self.discovered else {
+            return self.endpoints.to_vec();
+        };
+        let known = discovered.lock().clone();
+        for member in self.endpoints.iter().chain(&known) {
+            let Ok(urls) = self.list_voters(member, false).await else {
+                continue;
+            };
+            let connect = |endpoint: String| {
+                let same = known.iter().find(|known| known.endpoint == endpoint);
+                same.cloned().or_else(|| {
+                    let channel = channel(&endpoint, false, &self.tls, self.dial_timeout).ok()?;
+                    Some(Member { endpoint, channel })
+                })
+            };
+            let members: Vec<Member> = urls.into_iter().filter_map(connect).collect();
+            if !members.is_empty() {
+                discovered.lock().clone_from(&members);
+                return members;
+            }
+        }
+        self.endpoints.to_vec()
+    }
+
+    /// One client URL of each voter.
+    async fn list_voters(
+        &self,
+        member: &Member,
+        linearizable: bool,
+    ) -> Result<Vec<String>, Status> {
+        let list = self.ask(member, self.limit, async |channel, token| {
+            ClusterClient::new(channel)
+                .member_list(with(token, MemberListRequest { linearizable }))
+                .await
+        });
+        let voters = list
+            .await?
+            .into_inner()
+            .members
+            .into_iter()
+            .filter(|member| !member.is_learner);
+        Ok(voters
+            .filter_map(|member| member.client_ur_ls.into_iter().next())
+            .collect())
     }
 
     /// Asks a member something, with a token if the user has one. A token that has ended is replaced once.
@@ -179,9 +246,18 @@ impl Members {
     /// Opens the journal of a member, behind `after` or behind the newest entry. Only when no member has the next entry
     /// it counts as gone.
     pub(super) async fn follow(&self, after: Option<Position>) -> Result<Following, Unopened> {
-        let mut failed = Vec::new();
+        match self.follow_any(after).await {
+            Err((Unopened::Gone, true)) => sleep(GAP_PATIENCE).await,
+            followed => return followed.map_err(|(error, _)| error),
+        }
+        self.follow_any(after).await.map_err(|(error, _)| error)
+    }
+
+    /// An error comes with whether some members did not answer.
+    async fn follow_any(&self, after: Option<Position>) -> Result<Following, (Unopened, bool)> {
+        let (found, mut failed) = self.statuses().await;
         let (mut gone, mut unsupported) = (0, 0);
-        for (at, member) in self.in_turn() {
+        for (member, _) in &found {
             let opened = self.ask(member, self.limit, async |channel, token| {
                 let mut client =
                     JournalClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -195,12 +271,11 @@ impl Members {
                     let opened = first.opened.take();
                     match opened.and_then(|opened| Some((opened.after?, opened))) {
                         Some((after, opened)) => {
-                            self.first.store(at, Ordering::Relaxed);
                             return Ok(Following {
                                 opened,
                                 after,
                                 responses,
-                                first,
+                                first: Some(first),
                                 endpoint: member.endpoint.clone(),
                             });
                         }
@@ -210,33 +285,58 @@ impl Members {
                 Err(status) => status,
             };
             match status.code() {
-                Code::FailedPrecondition => return Err(Unopened::OtherHistory),
+                Code::FailedPrecondition => return Err((Unopened::OtherHistory, false)),
                 Code::OutOfRange => gone += 1,
                 Code::Unimplemented => unsupported += 1,
                 _ => failed.push(said(member, &status)),
             }
         }
-        match (failed.is_empty(), gone) {
-            (true, 1..) => Err(Unopened::Gone),
-            (true, 0) if unsupported > 0 => Err(Unopened::Unsupported),
-            _ => Err(Unopened::Failed(failed.join("; "))),
-        }
+        let error = match (failed.is_empty(), gone) {
+            (_, 1..) => Unopened::Gone,
+            (true, 0) if unsupported > 0 => Unopened::Unsupported,
+            _ => Unopened::Failed(failed.join("; ")),
+        };
+        Err((error, !failed.is_empty()))
     }
 
-    /// The members that answer, and why the others do not.
-    async fn statuses(&self) -> (Vec<(&Member, StatusResponse)>, Vec<String>) {
+    /// The members that answer, and why the others do not. Followers come first: they have less to do.
+    async fn statuses(&self) -> (Vec<(Member, StatusResponse)>, Vec<String>) {
+        let members = self.current().await;
+        let statuses = join_all(members.iter().map(|member| self.status(member))).await;
         let (mut found, mut failed) = (Vec::new(), Vec::new());
-        for (_, member) in self.in_turn() {
-            let status = self.ask(member, self.limit, async |channel, token| {
-                let request = with(token, StatusRequest {});
-                MaintenanceClient::new(channel).status(request).await
-            });
-            match status.await {
-                Ok(status) => found.push((member, status.into_inner())),
-                Err(status) => failed.push(said(member, &status)),
+        for (member, status) in members.into_iter().zip(statuses) {
+            match status {
+                Ok(status) => found.push((member, status)),
+                Err(status) => failed.push(said(&member, &status)),
             }
         }
+        found.sort_by_key(|(_, status)| (is_unfit(status), member_id(status) == status.leader));
         (found, failed)
+    }
+
+    async fn status(&self, member: &Member) -> Result<StatusResponse, Status> {
+        let status = self.ask(member, self.limit, async |channel, token| {
+            MaintenanceClient::new(channel)
+                .status(with(token, StatusRequest {}))
+                .await
+        });
+        Ok(status.await?.into_inner())
+    }
+
+    /// Returns when the member at `endpoint` is cut off from the quorum, or no longer applies entries. Its journal then
+    /// looks like that of an idle cluster.
+    pub(super) async fn wait_until_stale(&self, endpoint: &str) -> anyhow::Error {
+        let members = self.current().await;
+        let Some(member) = members.iter().find(|member| member.endpoint == endpoint) else {
+            sleep(STALE_CHECK).await;
+            return anyhow!("the member is not in the member list");
+        };
+        loop {
+            sleep(STALE_CHECK).await;
+            if let Err(status) = self.list_voters(member, true).await {
+                return anyhow!("the member is not up to date: {}", said(member, &status));
+            }
+        }
     }
 
     /// Looks whether a member answers.
@@ -258,12 +358,37 @@ impl Members {
     /// # Errors
     /// No member sends one.
     pub async fn snapshot(&self) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
-        let (mut found, mut failed) = self.statuses().await;
+        let (found, failed) = self.statuses().await;
+        self.open_snapshot(found, failed).await
+    }
+
+    /// The same with all writes that were acknowledged so far. It avoids the member with the ID `previous`: a verification
+    /// then compares two members.
+    pub(super) async fn current_snapshot(
+        &self,
+        previous: Option<&str>,
+    ) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
+        let (mut found, failed) = self.statuses().await;
         found.sort_by_key(|(_, status)| {
-            let own = status.header.as_ref().map(|header| header.member_id);
-            (status.is_learner, own == Some(status.leader))
+            (
+                is_unfit(status),
+                previous == Some(&format!("{:x}", member_id(status))),
+            )
         });
+        if let Some((member, _)) = found.first() {
+            // Without a quorum this fails, and what the member has is the best that there is.
+            let _ = self.list_voters(member, true).await;
+        }
+        self.open_snapshot(found, failed).await
+    }
+
+    async fn open_snapshot(
+        &self,
+        found: Vec<(Member, StatusResponse)>,
+        mut failed: Vec<String>,
+    ) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
         for (member, status) in found {
+            let member = &member;
             let opened = self.ask(member, SNAPSHOT, async |channel, token| {
                 let request = with(token, SnapshotRequest {});
                 MaintenanceClient::new(channel).snapshot(request).await
@@ -308,6 +433,16 @@ pub(crate) async fn receive(
         "the snapshot came damaged: its checksum does not fit"
     );
     Ok(())
+}
+
+fn member_id(status: &StatusResponse) -> u64 {
+    status.header.as_ref().map_or(0, |header| header.member_id)
+}
+
+/// Whether a member may lack entries that others have applied.
+fn is_unfit(status: &StatusResponse) -> bool {
+    let backlog = status.raft_index.saturating_sub(status.raft_applied_index);
+    status.is_learner || status.leader == 0 || backlog > MAX_BACKLOG
 }
 
 fn said(member: &Member, status: &Status) -> String {
@@ -360,8 +495,12 @@ fn channel(
     });
     let (tls, place) = (Arc::clone(tls), uri.clone());
     let connect = move |_: Uri| {
-        let (plain, tls, uri) = (plain.clone(), Arc::clone(&tls), place.clone());
+        let (mut plain, tls, uri) = (plain.clone(), Arc::clone(&tls), place.clone());
         async move {
+            if uri.scheme_str() == Some("http") {
+                // It needs no CAs, and the machine may have none.
+                return Ok(MaybeHttpsStream::Http(plain.call(uri).await?));
+            }
             let mut config = (*tls.client_config()?).clone();
             config.alpn_protocols = vec![b"h2".to_vec()];
             let name = |uri: &Uri| ServerName::try_from(server_name(uri));

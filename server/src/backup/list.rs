@@ -1,69 +1,112 @@
 //! `cairn backup list`: what an archive can restore.
 
-use std::io::Write;
-
 use archive::{
-    Archive,
+    Archive, Base, Listing,
     plan::{self, Stretch},
 };
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 
-/// Writes what can be restored, the oldest first.
-///
-/// # Errors
-/// The store's, or those of `out`.
-pub(super) async fn list(
-    archive: &Archive,
-    json: bool,
-    out: &mut impl Write,
-) -> anyhow::Result<()> {
-    let mut found = Vec::new();
-    for history in archive.histories().await? {
-        let (bases, logs) = (
-            archive.bases(history.id).await?,
-            archive.logs(history.id).await?,
-        );
-        let stretches = plan::stretches(&bases, &logs);
-        if json {
-            found.push(json!({
-                "history": history.id,
-                "clusterId": history.cluster_id,
-                "created": time(history.created),
-                "parent": history.parent,
-                "restorable": stretches.iter().map(to_json).collect::<Vec<_>>(),
-                "bases": bases.iter().map(|base| json!({
-                    "index": base.manifest.index,
-                    "revision": base.manifest.revision,
-                    "taken": time(base.manifest.taken),
-                    "bytes": base.manifest.bytes,
-                    "compressedBytes": base.manifest.compressed_bytes,
-                    "serverVersion": base.manifest.server_version,
-                })).collect::<Vec<_>>(),
-                "logObjects": logs.len(),
-            }));
-            continue;
-        }
-        writeln!(
-            out,
-            "History {} of cluster {}, begun {}",
+use super::{print_line, progress::size};
+
+/// Prints what can be restored, the oldest first.
+pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
+    let all = archive.list_all().await?;
+    if json {
+        let histories: Vec<Value> = all.iter().map(history_to_json).collect();
+        return print_line(&json!({ "histories": histories }).to_string());
+    }
+    if all.is_empty() {
+        return print_line(&format!("There is no backup in {} yet", archive.place()));
+    }
+    for Listing {
+        history,
+        bases,
+        logs,
+        log_bytes,
+    } in &all
+    {
+        let encrypted = history.key_id.as_ref().map_or("", |_| ", encrypted");
+        print_line(&format!(
+            "History {} of cluster {}, begun {}{encrypted}",
             history.id,
             history.cluster_id,
             time(history.created)
-        )?;
-        if stretches.is_empty() {
-            writeln!(out, "  nothing can be restored yet: there is no whole base")?;
+        ))?;
+        if bases.is_empty() {
+            print_line("  nothing can be restored yet: there is no complete base")?;
         }
-        for stretch in &stretches {
-            writeln!(out, "  {}", to_text(stretch))?;
+        let stretches = plan::stretches(bases, logs);
+        for line in stretches
+            .iter()
+            .map(to_text)
+            .chain(bases.iter().map(base_to_text))
+        {
+            print_line(&format!("  {line}"))?;
         }
-    }
-    match (json, archive.histories().await?.is_empty()) {
-        (true, _) => writeln!(out, "{}", json!({ "histories": found }))?,
-        (false, true) => writeln!(out, "There is no backup in {} yet", archive.place())?,
-        (false, false) => {}
+        print_line(&format!(
+            "  log objects: {}, {}",
+            logs.len(),
+            size(*log_bytes)
+        ))?;
     }
     Ok(())
+}
+
+fn history_to_json(
+    Listing {
+        history,
+        bases,
+        logs,
+        log_bytes,
+    }: &Listing,
+) -> Value {
+    let base = |base: &Base| {
+        json!({
+            "index": base.manifest.index,
+            "revision": base.manifest.revision,
+            "taken": time(base.manifest.taken),
+            "bytes": base.manifest.bytes,
+            "compressedBytes": base.manifest.compressed_bytes,
+            "serverVersion": base.manifest.server_version,
+            "memberId": base.manifest.member_id,
+            "verified": base.verified().map(time),
+            "problem": base.verification.as_ref().map(|of| &of.problem),
+        })
+    };
+    json!({
+        "history": history.id,
+        "clusterId": history.cluster_id,
+        "created": time(history.created),
+        "parent": history.parent,
+        "encrypted": history.key_id.is_some(),
+        "restorable": plan::stretches(bases, logs).iter().map(to_json).collect::<Vec<_>>(),
+        "bases": bases.iter().map(base).collect::<Vec<_>>(),
+        "logObjects": logs.len(),
+        "logBytes": log_bytes,
+    })
+}
+
+fn base_to_text(
+    Base {
+        manifest,
+        verification,
+        ..
+    }: &Base,
+) -> String {
+    let verified = match verification.as_ref().map(|of| (of.time, &of.problem)) {
+        None => "not verified".to_owned(),
+        Some((at, None)) => format!("verified {}", time(at)),
+        Some((_, Some(problem))) => format!("VERIFICATION FAILED: {problem}"),
+    };
+    format!(
+        "base of {}: revision {}, index {}, {} ({} compressed), {verified}",
+        time(manifest.taken),
+        manifest.revision,
+        manifest.index,
+        size(manifest.bytes),
+        size(manifest.compressed_bytes)
+    )
 }
 
 fn time(millis: i64) -> String {
@@ -86,7 +129,7 @@ fn to_text(stretch: &Stretch) -> String {
     )
 }
 
-fn to_json(stretch: &Stretch) -> serde_json::Value {
+fn to_json(stretch: &Stretch) -> Value {
     json!({
         "from": { "time": time(stretch.since), "revision": stretch.first_revision, "index": stretch.first },
         "to": { "time": time(stretch.until), "revision": stretch.last_revision, "index": stretch.last },

@@ -1,12 +1,6 @@
 //! `cairn backup log`: who changed a key, when, and from what to what. Entries are requests, so they are applied again, and
 //! what that did is shown; also what was refused.
 
-use std::{
-    io::{self, Write},
-    path::Path,
-};
-
-use anyhow::Context;
 use archive::Archive;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -22,9 +16,9 @@ use proto::{
 use serde_json::{Value, json};
 
 use super::{
-    moment,
+    moment, print_line,
     replay::{self, Done},
-    restore::scratch_folder,
+    scratch::Scratch,
 };
 
 /// Characters of a value that people are shown. JSON has all of it.
@@ -38,12 +32,12 @@ pub(super) async fn log(
     archive: &Archive,
     key: &str,
     history: &str,
-    scratch_dir: Option<&Path>,
+    scratch: &Scratch,
     json: bool,
 ) -> anyhow::Result<()> {
-    let folder = scratch_dir.map_or_else(std::env::temp_dir, Path::to_owned);
-    for found in moment::stretches(archive, history).await? {
-        let scratch = scratch_folder(&folder, found.base.manifest.bytes)?;
+    let all = archive.list_all().await?;
+    let stretches = moment::stretches(moment::select(archive, &all, history)?);
+    for found in stretches.filter(|found| !found.objects.is_empty()) {
         let key = Bytes::copy_from_slice(key.as_bytes());
         let show = move |done: &Done<'_>| -> anyhow::Result<()> {
             for change in changes(done, &key) {
@@ -51,11 +45,11 @@ pub(super) async fn log(
                     true => change.to_json().to_string(),
                     false => change.to_text(),
                 };
-                writeln!(io::stdout(), "{line}").context("could not write the changes")?;
+                print_line(&line)?;
             }
             Ok(())
         };
-        replay::replay(archive, &found, scratch.path(), Some(Box::new(show))).await?;
+        replay::replay(archive, &found, scratch, Some(Box::new(show))).await?;
     }
     Ok(())
 }

@@ -1,51 +1,86 @@
 //! `cairn backup`: writes an archive of a cluster, and restores a cluster from it.
 //!
-//! `run.rs` follows the journal of a cluster into an archive, `base.rs` takes databases, `client.rs` reaches the members.
-//! `moment.rs` finds what is to be restored, `replay.rs` puts a state together, `restore.rs` makes something of it, `log.rs`
-//! shows what changed on the way.
+//! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal, `upkeep.rs` takes, verifies and deletes
+//! bases, and `status.rs` reports on both. `history.rs` finds the cluster's history, `base.rs` takes a database, `client.rs`
+//! reaches the members.
+//!
+//! Reading: `moment.rs` finds the objects for a moment, and `replay.rs` builds its state, for `restore.rs`, `verify.rs` and
+//! `log.rs`.
 
 mod base;
 mod client;
+mod follow;
+mod history;
 mod list;
 mod log;
 mod moment;
+mod pending;
+mod progress;
 mod replay;
 mod restore;
+mod rows;
 mod run;
+mod scratch;
+mod status;
+mod upkeep;
+mod verify;
 
-use std::{io, process::ExitCode};
+use std::{
+    fs,
+    io::{self, Write},
+    process::ExitCode,
+    time::Duration,
+};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use archive::{Archive, Key, Place, Variables};
 pub(crate) use client::{Members, receive};
 use config::{Backup, BackupTask};
+use jiff::Timestamp;
+use serde::Serialize;
 
-use crate::{FAILED, failure, logging};
+use self::scratch::Scratch;
+use crate::{FAILED, failure, files, logging, snapshot::interrupted};
 
-/// Does what the command line asks for. An error is said on standard error, with what to do.
+/// How long threads get at the end to remove their temporary files. One may hang in a call that was given up.
+const CLEAN_UP: Duration = Duration::from_secs(2);
+
+/// Does what the command line asks for. An error goes to standard error, with what to do.
 pub(crate) fn start(backup: &Backup) -> ExitCode {
-    let begun = match backup.task {
-        // It runs as a service.
-        BackupTask::Run { .. } => logging::init_default(false),
-        _ => Ok(()),
-    };
-    let done = begun.and_then(|()| {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .build()
-            .context("could not start the runtime")?;
-        let done = runtime.block_on(run(backup));
-        // A thread may hang in a call that was given up.
-        runtime.shutdown_background();
+    // Archives and temporary files hold all keys, and password hashes.
+    files::keep_private();
+    // These run in the background in a small pod, and free megabytes for each log object. A restore needs speed instead.
+    if matches!(backup.task, BackupTask::Run(..) | BackupTask::Verify { .. }) {
+        crate::profile::disable_page_retention();
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
+    let done = runtime.context("could not start the runtime").and_then(|runtime| {
+        let is_service = matches!(backup.task, BackupTask::Run(..));
+        let done = runtime.block_on(async {
+            tokio::select! {
+                done = run(backup) => done,
+                // The archiver has entries to write first.
+                signal = interrupted(), if !is_service => signal.and(Err(anyhow!("interrupted; run the command again"))),
+            }
+        });
+        runtime.shutdown_timeout(CLEAN_UP);
         done
     });
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("Error: {}", failure::told(&error));
-            ExitCode::from(FAILED)
-        }
+    let Err(error) = done else {
+        return ExitCode::SUCCESS;
+    };
+    if error.is::<OutputClosed>() {
+        return ExitCode::SUCCESS;
     }
+    let error = failure::told(&error);
+    eprintln!("Error: {error}");
+    if let Some(path) = &backup.result_file {
+        let _ = fs::write(path, error);
+    }
+    ExitCode::from(FAILED)
 }
 
 async fn run(backup: &Backup) -> anyhow::Result<()> {
@@ -58,47 +93,84 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
         let archive = Archive::open(&place, &variables, create).await;
         archive.map(|archive| archive.with_key(key.clone()))
     };
+    let scratch = || {
+        Scratch::new(
+            backup
+                .scratch_dir
+                .clone()
+                .unwrap_or_else(std::env::temp_dir),
+        )
+    };
+    let members =
+        |client| Members::new(client).map(|members| members.discovering(backup.all_members));
     match &backup.task {
-        BackupTask::Run {
-            client,
-            base_interval,
-            keep,
-            scratch_dir,
-        } => {
-            let members = client::Members::new(client)?;
-            let scratch = base::Scratch::new(scratch_dir.as_deref())?;
-            let schedule = run::Schedule {
-                base_interval: *base_interval,
-                keep: *keep,
-            };
-            run::run(open(true).await?, members, schedule, scratch).await
+        BackupTask::Run(client, settings) => {
+            logging::init_default(false)?;
+            let (members, scratch) = (members(client)?, scratch()?);
+            run::run(open(true).await?, members, settings, scratch).await
         }
-        BackupTask::Now {
-            client,
-            scratch_dir,
-        } => {
-            let members = client::Members::new(client)?;
-            let scratch = base::Scratch::new(scratch_dir.as_deref())?;
-            // Without members nothing is made.
+        BackupTask::Now(client) => {
+            let (members, scratch) = (members(client)?, scratch()?);
+            // Without members nothing is created.
             members.check().await?;
-            run::now(open(true).await?, members, scratch).await
+            let base = base::back_up_now(&open(true).await?, &members, &scratch).await?;
+            let text = format!(
+                "Backed up revision {} (index {}) to {place}: {} bytes, {} compressed",
+                base.revision, base.index, base.bytes, base.compressed_bytes
+            );
+            print_result(backup, &base, &text)
         }
-        BackupTask::List { json } => {
-            list::list(&open(false).await?, *json, &mut io::stdout()).await
+        BackupTask::List => list::list(&open(false).await?, backup.json).await,
+        BackupTask::Verify { history, all } => {
+            verify::verify_history(&open(false).await?, history, *all, &scratch()?, backup.json)
+                .await
         }
-        BackupTask::Log {
-            key,
-            history,
-            scratch_dir,
-            json,
-        } => {
-            let archive = open(false).await?;
-            log::log(&archive, key, history, scratch_dir.as_deref(), *json).await
+        BackupTask::Log { key, history } => {
+            log::log(&open(false).await?, key, history, &scratch()?, backup.json).await
         }
         BackupTask::Restore(wanted) => {
-            let target = restore::Output::of(&wanted.output)?;
+            let output = restore::Output::of(&wanted.output)?;
             let to = moment::parse(&wanted.to)?;
-            restore::restore(open(false).await?, wanted, to, target).await
+            let restored = match output.check()? {
+                Some(earlier) => earlier,
+                None => {
+                    let folder = backup.scratch_dir.as_deref().unwrap_or(output.folder());
+                    let scratch = Scratch::new(folder.to_owned())?;
+                    restore::restore(&open(false).await?, wanted, to, output.clone(), &scratch)
+                        .await?
+                }
+            };
+            print_result(backup, &restored, &output.describe(&restored))
         }
     }
+}
+
+fn print_result(backup: &Backup, result: &impl Serialize, text: &str) -> anyhow::Result<()> {
+    let json = serde_json::to_string(result)?;
+    if let Some(path) = &backup.result_file {
+        fs::write(path, &json).with_context(|| format!("could not write {}", path.display()))?;
+    }
+    print_line(if backup.json { &json } else { text })
+}
+
+/// The reader of standard output has read enough, as `head` does. That is no failure.
+#[derive(Debug, thiserror::Error)]
+#[error("standard output is closed")]
+struct OutputClosed;
+
+fn print_line(line: &str) -> anyhow::Result<()> {
+    match writeln!(io::stdout(), "{line}") {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(OutputClosed.into()),
+        written => written.context("could not write to standard output"),
+    }
+}
+
+/// Now, in milliseconds since 1970.
+fn now() -> i64 {
+    Timestamp::now().as_millisecond()
+}
+
+/// The pause after so many failures in a row: one second, doubled each time up to `longest`.
+fn backoff(failures: u32, longest: Duration) -> Duration {
+    Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(longest)
 }

@@ -1,11 +1,18 @@
 //! Finds the moment that is to be restored: in which history, and from which base on.
 
+use std::time::Duration;
+
 use anyhow::{Context, bail};
 use archive::{
-    Archive, Base, History, HistoryId, LogName,
-    plan::{self, Stop, Target, Unreachable},
+    Archive, Base, HistoryId, Listing, LogName,
+    plan::{self, Plan, Stop, Target, Unreachable},
 };
 use jiff::Timestamp;
+
+use super::now;
+
+/// A running archiver has written a moment after this time, in milliseconds.
+const ARCHIVED_WITHIN_MS: i64 = 12_000;
 
 /// Reads what `--to` says.
 ///
@@ -38,53 +45,113 @@ pub(super) struct Found {
     pub base: Base,
     pub objects: Vec<LogName>,
     pub stop: Stop,
-    /// The highest revision that is known of the history. Clients may have seen it.
-    pub newest_revision: i64,
 }
 
-/// Why a history does not have a moment.
-#[derive(Debug, thiserror::Error)]
-enum Missing {
-    #[error(transparent)]
-    Archive(#[from] archive::Error),
-    #[error(transparent)]
-    Unreachable(#[from] Unreachable),
+impl Found {
+    pub fn new(listing: &Listing, plan: Plan<'_>) -> Self {
+        Self {
+            history: listing.history.id,
+            base: plan.base.clone(),
+            objects: plan.objects.into_iter().copied().collect(),
+            stop: plan.stop,
+        }
+    }
+
+    /// The same moment from the base before, if the log leads from there to it.
+    pub fn with_earlier_base(&self, all: &[Listing]) -> Option<Self> {
+        let listing = all
+            .iter()
+            .find(|listing| listing.history.id == self.history)?;
+        let earlier = &listing.bases[..listing.bases.iter().position(|base| *base == self.base)?];
+        plan::choose(earlier, &listing.logs, Stop::Index(self.base.name.index)).ok()?;
+        Some(Self::new(
+            listing,
+            plan::choose(earlier, &listing.logs, self.stop).ok()?,
+        ))
+    }
+}
+
+/// Lists an archive. For a time of the last seconds it first waits for the archiver.
+pub(super) async fn list_for(
+    archive: &Archive,
+    to: Target,
+) -> Result<Vec<Listing>, archive::Error> {
+    let all = archive.list_all().await?;
+    if let Target::Time(time) = to
+        && let left @ 0..=ARCHIVED_WITHIN_MS = time + ARCHIVED_WITHIN_MS - now()
+        && all
+            .iter()
+            .flat_map(|of| &of.logs)
+            .all(|log| log.until < time)
+    {
+        tokio::time::sleep(Duration::from_millis(left.unsigned_abs())).await;
+        return archive.list_all().await;
+    }
+    Ok(all)
+}
+
+/// The history with this ID, or without one the history that was written to last.
+///
+/// # Errors
+/// There is none, or the key is not its key.
+pub(super) fn select<'a>(
+    archive: &Archive,
+    all: &'a [Listing],
+    id: &str,
+) -> anyhow::Result<&'a Listing> {
+    let listing = if id.is_empty() {
+        let restorable = all.iter().filter(|listing| !listing.bases.is_empty());
+        restorable
+            .max_by_key(|listing| listing.until())
+            .with_context(|| format!("there is no backup in {} yet", archive.place()))?
+    } else {
+        let found = all
+            .iter()
+            .find(|listing| listing.history.id.to_string() == id);
+        found.with_context(|| {
+            format!("the archive has no history {id}: 'cairn backup list' shows those that it has")
+        })?
+    };
+    archive.check_key(&listing.history)?;
+    Ok(listing)
 }
 
 /// Finds a moment in one history of an archive, or in all of them.
 ///
 /// # Errors
 /// None has it, or several have.
-pub(super) async fn find(archive: &Archive, history: &str, to: Target) -> anyhow::Result<Found> {
-    let mut histories = archive.histories().await?;
-    if !history.is_empty() {
-        histories.retain(|found| found.id.to_string() == history);
-        if histories.is_empty() {
-            bail!(
-                "the archive has no history {history}: 'cairn backup list' shows those that it has"
-            );
-        }
-    }
+pub(super) async fn find(
+    archive: &Archive,
+    all: &[Listing],
+    history: &str,
+    to: Target,
+) -> anyhow::Result<Found> {
+    let listings = if history.is_empty() && to != Target::Newest && !all.is_empty() {
+        all
+    } else {
+        std::slice::from_ref(select(archive, all, history)?)
+    };
     let (mut found, mut missing) = (Vec::new(), Vec::new());
-    for history in &histories {
-        match in_history(archive, history, to).await {
-            Ok(one) => found.push(one),
-            Err(Missing::Unreachable(why)) if histories.len() == 1 => missing.push(why.to_string()),
-            Err(Missing::Unreachable(why)) => {
-                missing.push(format!("in history {} {why}", history.id));
-            }
-            Err(Missing::Archive(error)) => return Err(error.into()),
+    for listing in listings {
+        match plan_for(archive, listing, to).await {
+            Ok(plan) => found.push((listing, plan)),
+            Err(error) if !error.is::<Unreachable>() => return Err(error),
+            Err(why) if listings.len() == 1 => missing.push(why.to_string()),
+            Err(why) => missing.push(format!("in history {} {why}", listing.history.id)),
         }
     }
-    if to == Target::Newest {
-        // Of histories that follow each other the last one is meant.
-        found.sort_by_key(|(_, until)| *until);
-        found.drain(..found.len().saturating_sub(1));
+    // Only a replay shows whether the last entries of a history reach a revision. One that is known to reach it wins.
+    if let Target::Revision(revision) = to
+        && found
+            .iter()
+            .any(|(listing, _)| listing.revision() >= revision)
+    {
+        found.retain(|(listing, _)| listing.revision() >= revision);
     }
     if found.len() > 1 {
         let ids: Vec<String> = found
             .iter()
-            .map(|(one, _)| one.history.to_string())
+            .map(|(listing, _)| listing.history.id.to_string())
             .collect();
         bail!(
             "{} histories have this moment: {}. Choose one with --history; 'cairn backup list' shows them",
@@ -92,81 +159,69 @@ pub(super) async fn find(archive: &Archive, history: &str, to: Target) -> anyhow
             ids.join(", ")
         );
     }
-    match found.pop() {
-        Some((found, _)) => Ok(found),
-        None if missing.is_empty() => bail!("there is no backup in {} yet", archive.place()),
-        None => bail!(
+    let Some((listing, plan)) = found.pop() else {
+        bail!(
             "the archive does not have this moment ('cairn backup list' shows those that it has): {}",
             missing.join("; ")
-        ),
-    }
+        );
+    };
+    archive.check_key(&listing.history)?;
+    Ok(Found::new(listing, plan))
 }
 
-/// All that can be restored of a history, or of the newest one: for each stretch without a gap its first base and the log
-/// behind it.
-///
-/// # Errors
-/// There is no such history, or the store's.
-pub(super) async fn stretches(archive: &Archive, history: &str) -> anyhow::Result<Vec<Found>> {
-    let newest = find(archive, history, Target::Newest).await?;
-    let id = newest.history;
-    let (bases, logs) = (archive.bases(id).await?, archive.logs(id).await?);
-    let stretches = plan::stretches(&bases, &logs);
-    let found = stretches.iter().filter_map(|stretch| {
-        let base = bases.iter().find(|base| base.name.index == stretch.first)?;
-        let objects = plan::chain(&logs, stretch.first, base.manifest.term);
-        Some(Found {
-            history: id,
-            base: base.clone(),
-            objects: objects.into_iter().copied().collect(),
-            stop: Stop::End,
-            newest_revision: newest.newest_revision,
+/// All that can be restored of a history: for each stretch without a gap its first base and the log behind it.
+pub(super) fn stretches(listing: &Listing) -> impl Iterator<Item = Found> {
+    let Listing { bases, logs, .. } = listing;
+    plan::stretches(bases, logs)
+        .into_iter()
+        .filter_map(move |stretch| {
+            let base = bases.iter().find(|base| base.name.index == stretch.first)?;
+            let objects = plan::chain(logs, stretch.first, base.manifest.term);
+            Some(Found::new(
+                listing,
+                Plan {
+                    base,
+                    objects,
+                    stop: Stop::End,
+                },
+            ))
         })
-    });
-    Ok(found.collect())
 }
 
-/// What leads to a moment in one history, and the last time that is known of it.
-async fn in_history(
+async fn plan_for<'a>(
     archive: &Archive,
-    history: &History,
+    listing: &'a Listing,
     to: Target,
-) -> Result<(Found, i64), Missing> {
-    let (bases, logs) = (
-        archive.bases(history.id).await?,
-        archive.logs(history.id).await?,
-    );
+) -> anyhow::Result<Plan<'a>> {
     let stop = match to {
         Target::Newest => Stop::End,
         Target::Revision(revision) => Stop::Revision(revision),
         Target::Index(index) => Stop::Index(index),
-        Target::Time(time) => {
-            if logs.iter().all(|log| log.until == 0) {
-                return Err(plan::only_bases(&bases, time).into());
-            }
-            let object = plan::object_at(&logs, time)?;
-            let object = archive.get_log(history.id, object).await?;
-            let index = plan::index_at(&object.moments, time).map_err(|why| match why {
-                Unreachable::UnknownTime { from: 0, .. } => plan::too_early(&bases),
-                why => why,
-            });
-            Stop::Index(index?)
-        }
+        Target::Time(time) => Stop::Index(index_at(archive, listing, time).await?),
     };
-    let plan = plan::choose(&bases, &logs, stop)?;
-    let revisions = bases.iter().map(|base| base.manifest.revision);
-    let revisions = revisions.chain(logs.iter().map(|log| log.revision));
-    let times = bases.iter().map(|base| base.manifest.taken);
-    let times = times.chain(logs.iter().map(|log| log.until));
-    let until = times.max().unwrap_or_default();
-    let found = Found {
-        history: history.id,
-        base: plan.base.clone(),
-        objects: plan.objects.iter().map(|&log| *log).collect(),
-        stop: plan.stop,
-        newest_revision: revisions.max().unwrap_or_default(),
-    };
-    Ok((found, until))
+    Ok(plan::choose(&listing.bases, &listing.logs, stop)?)
+}
+
+async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Result<u64> {
+    let Listing {
+        history,
+        bases,
+        logs,
+        ..
+    } = listing;
+    if let Some(index) = plan::idle_at(bases, logs, time) {
+        return Ok(index);
+    }
+    if time < history.created || logs.iter().all(|log| log.until == 0) {
+        return Err(plan::only_bases(bases, time).into());
+    }
+    let object = plan::object_at(logs, time)?;
+    if time < object.since {
+        return Err(plan::only_bases(bases, time).into());
+    }
+    archive.check_key(history)?;
+    let object = archive.get_log(history.id, object).await?;
+    Ok(plan::index_at(&object.moments, time)?)
 }
 
 #[cfg(test)]

@@ -1,10 +1,6 @@
 //! Puts the state of a moment together: a base, and the entries behind it, applied as a member applies them.
 
-use std::{
-    path::Path,
-    sync::{Arc, mpsc},
-    time::Duration,
-};
+use std::{cell::Cell, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use archive::{Archive, Base, plan::Stop};
@@ -15,19 +11,29 @@ use proto::{
     cairnpb::{LogObject, Position},
     raftpb::Entry,
 };
+use record::room;
 use state::{
     Machine, Options, Outcome,
     journal::{position, without_members},
 };
-use tokio::task::spawn_blocking;
+use tokio::{sync::mpsc, task::spawn_blocking};
 
-use super::moment::Found;
-use crate::database::{Engines, Source};
+use super::{
+    moment::Found,
+    progress::{during, size},
+    scratch::{Scratch, Workspace},
+};
+use crate::{
+    database::{Engines, Source},
+    failure::Damaged,
+};
 
 /// Unflushed bytes of the engine at which it is flushed.
-const FLUSH_AT_BYTES: u64 = 64 << 20;
+const FLUSH_AT_BYTES: u64 = 32 << 20;
+/// The engine's block cache. Most rows are read once.
+const CACHE_BYTES: usize = 16 << 20;
 /// Log objects that are read ahead.
-const AHEAD: usize = 2;
+const AHEAD: usize = 4;
 /// Entries that are applied in one write, at most. An object has 4 MiB of them.
 const BATCH: usize = 4096;
 
@@ -42,64 +48,101 @@ pub(super) struct Done<'a> {
 /// Sees what each entry does.
 pub(super) type Observer = Box<dyn FnMut(&Done<'_>) -> anyhow::Result<()> + Send>;
 
-/// Makes the state of a moment below `folder`, which has room for the database and for an engine made of it.
+/// The state of a moment, in a temporary folder. The fields are dropped in this order: the engine is closed first.
+pub(super) struct Replayed {
+    pub machine: Machine<RocksEngine>,
+    _workspace: Workspace,
+}
+
+/// A base is missing or damaged. The one before may lead to the same moment.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(super) struct DamagedBase(archive::Error);
+
+/// Builds the state of a moment.
 ///
 /// # Errors
-/// What is missing or damaged in the archive, or that this version is too old for its log.
+/// What is missing or damaged in the archive, too little space, or that this version is too old for the log.
 pub(super) async fn replay(
     archive: &Archive,
     found: &Found,
-    folder: &Path,
+    scratch: &Scratch,
     observer: Option<Observer>,
-) -> anyhow::Result<Machine<RocksEngine>> {
-    let file = folder.join("database");
-    archive.get_base(found.history, &found.base, &file).await?;
-    let (base, engines) = (found.base.clone(), Engines::new(folder.join("engine")));
+) -> anyhow::Result<Replayed> {
+    let manifest = &found.base.manifest;
+    let workspace = scratch.create_workspace(
+        manifest
+            .bytes
+            .saturating_add(room::to_install(manifest.bytes)),
+    )?;
+    let file = workspace.path().join("database");
+    let before = archive.transferred();
+    let progress = || {
+        format!(
+            "downloading the base: {} of {}",
+            size(archive.transferred() - before),
+            size(manifest.compressed_bytes)
+        )
+    };
+    match during(
+        progress,
+        archive.get_base(found.history, &found.base, &file),
+    )
+    .await
+    {
+        Err(error) if error.is_damage() => return Err(DamagedBase(error).into()),
+        downloaded => downloaded?,
+    }
+    let (base, stop) = (found.base.clone(), found.stop);
+    let engines = Engines::new(workspace.path().join("engine")).with_cache(CACHE_BYTES);
     let opened = spawn_blocking(move || {
         let replay = Replay::open(&base, &file, &engines, observer)?;
         // The engine has all of it.
         std::fs::remove_file(&file)?;
         anyhow::Ok(replay)
     });
-    let mut replay = opened.await??;
-    let (objects, receiver) = mpsc::sync_channel::<LogObject>(1);
-    let stop = found.stop;
+    let mut replay = during(
+        || format!("importing the base: {}", size(manifest.bytes)),
+        opened,
+    )
+    .await??;
+    let (objects, mut receiver) = mpsc::channel::<Result<LogObject, archive::Error>>(1);
     let applying = spawn_blocking(move || {
-        while let Ok(object) = receiver.recv() {
-            replay.apply(object, stop)?;
+        while let Some(object) = receiver.blocking_recv() {
+            replay.apply(object?, stop)?;
         }
         replay.finish(stop)
     });
-    let read = found
-        .objects
-        .iter()
-        .map(|name| archive.get_log(found.history, name));
-    let mut read = stream::iter(read).buffered(AHEAD);
-    let mut failed = None;
-    while let Some(object) = read.next().await {
-        match object {
-            Ok(object) => {
-                let sent = {
-                    let objects = objects.clone();
-                    spawn_blocking(move || objects.send(object)).await?
-                };
-                if sent.is_err() {
-                    // The replay has failed, and says why.
-                    break;
-                }
-            }
-            Err(error) => {
-                failed = Some(error);
-                break;
-            }
+    let count = Cell::new(0);
+    let download = async {
+        let read = found
+            .objects
+            .iter()
+            .map(|name| archive.get_log(found.history, name));
+        let mut read = stream::iter(read).buffered(AHEAD);
+        // When the channel closes the replay has failed, and has the reason.
+        while let Some(object) = read.next().await
+            && objects.send(object).await.is_ok()
+        {
+            count.set(count.get() + 1);
         }
-    }
-    drop(objects);
-    let applied = applying.await?;
-    match failed {
-        Some(error) => Err(error.into()),
-        None => applied,
-    }
+        drop(objects);
+    };
+    during(
+        || {
+            format!(
+                "applying the log: {} of {} objects",
+                count.get(),
+                found.objects.len()
+            )
+        },
+        download,
+    )
+    .await;
+    Ok(Replayed {
+        machine: applying.await??,
+        _workspace: workspace,
+    })
 }
 
 struct Replay {
@@ -161,8 +204,10 @@ impl Replay {
         let same_checksum = !self.knows_checksum || known.checksum == self.last.checksum;
         ensure!(
             known.index == self.last.index && known.term == self.last.term && same_checksum,
-            "the archive has two entries {} in one history, which differ: restore from another base",
-            self.last.index
+            Damaged(format!(
+                "the archive has two entries {} in one history, which differ: restore a moment before it, or after the next base",
+                self.last.index
+            ))
         );
         if let Stop::Index(index) = stop {
             entries.retain(|entry| entry.index() <= index);

@@ -8,75 +8,57 @@ use std::{
 
 use ::restore::{Founding, FoundingMember, Revisions, Rows, Target};
 use anyhow::{Context, ensure};
-use archive::{Archive, plan};
+use archive::{Archive, Listing, plan};
 use aws_lc_rs::digest;
-use bytes::Bytes;
 use config::{BackupRestore, RestoreOutput};
-use engine::RocksEngine;
-use mvcc::Read;
-use prost::Message;
-use proto::leasepb::Lease;
-use record::room;
-use rustix::fs::statvfs;
-use state::{BucketSink, CopyError, Machine};
-use tempfile::TempDir;
+use record::{IDENTITY_FILE, Identity, backup::Restored};
 use tokio::task::spawn_blocking;
 
-use super::{moment, replay};
-use crate::node::sync_folder;
+use super::{
+    moment::{self, Found},
+    progress::during,
+    replay::{DamagedBase, Replayed, replay},
+    rows::{Restorable, Users},
+    scratch::Scratch,
+};
+use crate::{
+    guard::{read_identity, write_synced},
+    node::sync_folder,
+};
 
 /// The revision of a restored cluster rises by so much beyond the newest one in the archive: clients may have seen others
 /// that were not archived any more.
 const UNSEEN_REVISIONS: u64 = 1_000_000_000;
-/// The beginning of the names of folders in which states are put together.
-const SCRATCH: &str = ".cairn-restore-";
+/// Under an operator: the result of the restore, in the data directory.
+const RESULT_FILE: &str = "cairn-restored.json";
 /// Bytes that are written at once.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// What is made, checked before anything is read.
+/// What a restore creates.
+#[derive(Clone)]
 pub(super) enum Output {
     Snapshot(PathBuf),
-    Member { founding: Founding, target: Target },
+    Member {
+        founding: Founding,
+        target: Target,
+        cluster_uid: Option<String>,
+    },
 }
 
 impl Output {
     /// # Errors
-    /// Something is there already, or has no place.
+    /// The member is not in its cluster.
     pub fn of(output: &RestoreOutput) -> anyhow::Result<Self> {
         match output {
-            RestoreOutput::Snapshot(path) => {
-                ensure!(
-                    !path.exists(),
-                    "{} exists already: name a file that does not",
-                    path.display()
-                );
-                let folder = folder_of(path);
-                ensure!(
-                    path.file_name().is_some() && folder.is_dir(),
-                    "{} cannot be made: there is no folder {}",
-                    path.display(),
-                    folder.display()
-                );
-                Ok(Self::Snapshot(path.clone()))
-            }
+            RestoreOutput::Snapshot(path) => Ok(Self::Snapshot(path.clone())),
             RestoreOutput::Member {
                 data_dir,
                 wal_dir,
                 name,
                 initial_cluster,
                 token,
+                cluster_uid,
             } => {
-                for folder in [Some(data_dir), wal_dir.as_ref()].into_iter().flatten() {
-                    let is_empty = match fs::read_dir(folder) {
-                        Ok(mut names) => names.next().is_none(),
-                        Err(error) => error.kind() == io::ErrorKind::NotFound,
-                    };
-                    ensure!(
-                        is_empty,
-                        "{} is not an empty folder: name one that does not exist",
-                        folder.display()
-                    );
-                }
                 ensure!(
                     initial_cluster.contains_key(name),
                     "--initial-cluster has no member {name:?}: give --name as it stands there"
@@ -86,6 +68,7 @@ impl Output {
                     peer_urls: urls.iter().cloned().collect(),
                 });
                 Ok(Self::Member {
+                    cluster_uid: cluster_uid.clone(),
                     founding: Founding {
                         name: name.clone(),
                         members: members.collect(),
@@ -100,8 +83,64 @@ impl Output {
         }
     }
 
-    /// Where there should be room for the state, unless another folder is named.
-    fn folder(&self) -> &Path {
+    /// Checks that nothing is in the way. Returns the earlier result if the operator's pod runs a second time.
+    pub fn check(&self) -> anyhow::Result<Option<Restored>> {
+        let folder = self.folder();
+        ensure!(
+            folder.is_dir(),
+            "there is no folder {}: create it first",
+            folder.display()
+        );
+        match self {
+            Self::Snapshot(path) => ensure!(
+                !path.exists(),
+                "{} exists already: name a file that does not",
+                path.display()
+            ),
+            Self::Member {
+                founding,
+                target,
+                cluster_uid,
+            } => {
+                if let Some(uid) = cluster_uid
+                    && let Some(identity) = read_identity(&target.data_dir)?
+                    && (&identity.cluster_uid, &identity.member) == (uid, &founding.name)
+                    && let Ok(result) = fs::read(target.data_dir.join(RESULT_FILE))
+                {
+                    return Ok(Some(serde_json::from_slice(&result)?));
+                }
+                target.check()?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// What was created, and what to do next.
+    pub fn describe(&self, restored: &Restored) -> String {
+        let Restored {
+            revision,
+            index,
+            bump_revision,
+            ..
+        } = restored;
+        match self {
+            Self::Member {
+                founding, target, ..
+            } => format!(
+                "Restored revision {revision} (index {index}) to {path}. Start the member {} with --data-dir={path}",
+                founding.name,
+                path = target.data_dir.display()
+            ),
+            Self::Snapshot(path) => format!(
+                "Restored revision {revision} (index {index}) to the snapshot {path}. Create the data directory of each \
+                 member with: cairn snapshot restore {path} --bump-revision {bump_revision} --mark-compacted --data-dir …",
+                path = path.display()
+            ),
+        }
+    }
+
+    /// The folder that it is created in.
+    pub fn folder(&self) -> &Path {
         match self {
             Self::Snapshot(path) => folder_of(path),
             Self::Member { target, .. } => folder_of(&target.data_dir),
@@ -122,108 +161,134 @@ fn folder_of(path: &Path) -> &Path {
 /// # Errors
 /// Why it cannot be restored, with what to do. Nothing is left of it then.
 pub(super) async fn restore(
-    archive: Archive,
+    archive: &Archive,
     wanted: &BackupRestore,
     to: plan::Target,
     output: Output,
-) -> anyhow::Result<()> {
-    let found = moment::find(&archive, &wanted.history, to).await?;
-    let folder = wanted.scratch_dir.as_deref().unwrap_or(output.folder());
-    let scratch = scratch_folder(folder, found.base.manifest.bytes)?;
-    eprintln!(
-        "Restoring from the base at index {} and {} log objects behind it",
-        found.base.name.index,
-        found.objects.len()
-    );
-    let machine = replay::replay(&archive, &found, scratch.path(), None).await?;
-    let newest = found.newest_revision;
-    let made = spawn_blocking(move || {
-        let made = make(&machine, newest, &output);
-        // The engine is closed before its files go.
-        drop(machine);
-        drop(scratch);
-        made
+    scratch: &Scratch,
+) -> anyhow::Result<Restored> {
+    let all = moment::list_for(archive, to).await?;
+    let found = moment::find(archive, &all, &wanted.history, to).await?;
+    let users = if wanted.keep_users {
+        let newest = moment::find(archive, &all, "", plan::Target::Newest).await?;
+        let state = replay_from_any_base(archive, &all, newest, scratch).await?;
+        Some(Users::read(state.machine.published().view.snapshot())?)
+    } else {
+        None
+    };
+    let history = found.history.to_string();
+    let state = replay_from_any_base(archive, &all, found, scratch).await?;
+    // Of all histories: clients may have seen the revisions of an earlier restore.
+    let newest = all.iter().map(Listing::revision).max().unwrap_or_default();
+    let created = spawn_blocking(move || {
+        let state = state;
+        let published = state.machine.published();
+        let revision = published.view.revision();
+        let unseen = u64::try_from(newest.saturating_sub(revision)).unwrap_or_default();
+        let restored = Restored {
+            history,
+            index: published.applied.index,
+            revision,
+            bump_revision: unseen.saturating_add(UNSEEN_REVISIONS),
+            cluster_id: String::new(),
+        };
+        create(
+            &Restorable {
+                state: published.view.snapshot(),
+                users: users.as_ref(),
+            },
+            &output,
+            restored,
+        )
     });
-    println!("{}", made.await??);
-    Ok(())
+    during(|| "writing the restored database".to_owned(), created).await?
 }
 
-/// Makes a temporary folder in `folder`, which has room for a database of so many bytes and an engine made of it.
-///
-/// # Errors
-/// There is no room, or the folder cannot be written to.
-pub(super) fn scratch_folder(folder: &Path, bytes: u64) -> anyhow::Result<TempDir> {
-    has_room(folder, bytes)?;
-    let scratch = tempfile::Builder::new().prefix(SCRATCH).tempdir_in(folder);
-    scratch.with_context(|| {
-        format!(
-            "could not make a folder in {}; name another one with --scratch-dir",
-            folder.display()
-        )
-    })
-}
-
-/// Refuses a folder without room for a database of so many bytes and an engine made of it.
-fn has_room(folder: &Path, bytes: u64) -> anyhow::Result<()> {
-    let disk = statvfs(folder).with_context(|| {
-        format!(
-            "could not look how much room {} has; name another folder with --scratch-dir",
-            folder.display()
-        )
-    })?;
-    let (free, needed) = (
-        disk.f_bavail.saturating_mul(disk.f_frsize),
-        bytes.saturating_add(room::to_install(bytes)),
-    );
-    ensure!(
-        free >= needed,
-        "{} has {free} bytes free, and {needed} are needed to put the state together: name another folder with \
-         --scratch-dir",
-        folder.display()
-    );
-    Ok(())
-}
-
-/// Makes the output, and says what it is.
-fn make(machine: &Machine<RocksEngine>, newest: i64, output: &Output) -> anyhow::Result<String> {
-    let published = machine.published();
-    let revision = published.view.revision();
-    let rows = Restorable(published.view.snapshot());
-    let unseen = u64::try_from(newest.saturating_sub(revision)).unwrap_or_default();
-    let bump = unseen.saturating_add(UNSEEN_REVISIONS);
-    let index = published.applied.index;
-    match output {
-        Output::Member { founding, target } => {
-            let revisions = Revisions {
-                bump,
-                mark_compacted: true,
-            };
-            ::restore::restore_rows(&rows, founding, &revisions, target)?;
-            Ok(format!(
-                "Restored revision {revision} (index {index}) to {}. Start the member {} with --data-dir={}",
-                target.data_dir.display(),
-                founding.name,
-                target.data_dir.display()
-            ))
-        }
-        Output::Snapshot(path) => {
-            write_snapshot(&rows, path)
-                .with_context(|| format!("could not write {}", path.display()))?;
-            Ok(format!(
-                "Restored revision {revision} (index {index}) to the snapshot {path}. Make the data directory of each \
-                 member with: etcdutl snapshot restore {path} --bump-revision {bump} --mark-compacted --data-dir …",
-                path = path.display()
-            ))
+async fn replay_from_any_base(
+    archive: &Archive,
+    all: &[Listing],
+    mut found: Found,
+    scratch: &Scratch,
+) -> anyhow::Result<Replayed> {
+    loop {
+        eprintln!(
+            "Restoring from the base at index {} and {} log objects behind it",
+            found.base.name.index,
+            found.objects.len()
+        );
+        match (
+            replay(archive, &found, scratch, None).await,
+            found.with_earlier_base(all),
+        ) {
+            (Err(error), Some(earlier)) if error.is::<DamagedBase>() => {
+                eprintln!("Warning: {error}");
+                found = earlier;
+            }
+            (replayed, _) => return replayed,
         }
     }
+}
+
+fn create(rows: &impl Rows, output: &Output, mut restored: Restored) -> anyhow::Result<Restored> {
+    let revisions = Revisions {
+        bump: restored.bump_revision,
+        mark_compacted: true,
+    };
+    let create_member = |founding, target| {
+        ::restore::restore_rows(rows, founding, &revisions, target)
+            .map(|member| format!("{:x}", member.cluster_id))
+    };
+    match output {
+        Output::Snapshot(path) => write_snapshot(rows, path)
+            .with_context(|| format!("could not write {}", path.display()))?,
+        Output::Member {
+            founding,
+            target,
+            cluster_uid: None,
+        } => restored.cluster_id = create_member(founding, target)?,
+        Output::Member {
+            founding,
+            target,
+            cluster_uid: Some(uid),
+        } => {
+            // The bootstrap guard refuses data without an identity, so both get their place by one rename.
+            let workspace = Scratch::new(output.folder().to_owned())?.create_workspace(0)?;
+            let draft = Target {
+                data_dir: workspace.path().join("data"),
+                wal_dir: target.wal_dir.clone(),
+            };
+            restored.cluster_id = create_member(founding, &draft)?;
+            let identity = Identity {
+                cluster_uid: uid.clone(),
+                member: founding.name.clone(),
+                cluster_id: Some(restored.cluster_id.clone()),
+                last_record_id: None,
+                begun: None,
+                forcing: None,
+            };
+            write_synced(
+                &draft.data_dir,
+                IDENTITY_FILE,
+                &serde_json::to_vec(&identity)?,
+            )?;
+            write_synced(
+                &draft.data_dir,
+                RESULT_FILE,
+                &serde_json::to_vec(&restored)?,
+            )?;
+            fs::rename(&draft.data_dir, &target.data_dir)
+                .with_context(|| format!("could not create {}", target.data_dir.display()))?;
+            sync_folder(output.folder())?;
+        }
+    }
+    Ok(restored)
 }
 
 /// Writes a snapshot as etcd's tools read it, with its checksum at the end. The file has its name when it is whole.
 fn write_snapshot(rows: &impl Rows, path: &Path) -> anyhow::Result<()> {
     let folder = folder_of(path);
-    let draft = tempfile::Builder::new()
-        .prefix(SCRATCH)
-        .tempfile_in(folder)?;
+    let workspace = Scratch::new(folder.to_owned())?.create_workspace(0)?;
+    let draft = tempfile::NamedTempFile::new_in(workspace.path())?;
     write_summed(rows, draft.as_file())?;
     draft.as_file().sync_all()?;
     draft.persist_noclobber(path).map_err(|error| error.error)?;
@@ -255,63 +320,5 @@ impl Write for Summed<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
-    }
-}
-
-/// A state as a new cluster begins with it: without alarms, which were about the disks and members of the old one, and
-/// with the whole time for each lease. Renewals are in no entry, so what was left of a lease is not known.
-struct Restorable<'a, S>(&'a S);
-
-impl<S: Read> Rows for Restorable<'_, S> {
-    fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>> {
-        state::export(
-            self.0,
-            &mut Fresh {
-                sink,
-                bucket: Bucket::Other,
-            },
-        )
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Bucket {
-    Alarm,
-    Lease,
-    Other,
-}
-
-struct Fresh<'a, K> {
-    sink: &'a mut K,
-    bucket: Bucket,
-}
-
-impl<K: BucketSink> BucketSink for Fresh<'_, K> {
-    type Error = K::Error;
-
-    fn bucket(&mut self, name: &str) -> Result<(), K::Error> {
-        self.bucket = match name {
-            "alarm" => Bucket::Alarm,
-            "lease" => Bucket::Lease,
-            _ => Bucket::Other,
-        };
-        self.sink.bucket(name)
-    }
-
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), K::Error> {
-        match self.bucket {
-            Bucket::Alarm => Ok(()),
-            Bucket::Lease => match Lease::decode(Bytes::copy_from_slice(value)) {
-                Ok(lease) if lease.remaining_ttl != 0 => {
-                    let whole = Lease {
-                        remaining_ttl: 0,
-                        ..lease
-                    };
-                    self.sink.row(key, &whole.encode_to_vec())
-                }
-                _ => self.sink.row(key, value),
-            },
-            Bucket::Other => self.sink.row(key, value),
-        }
     }
 }

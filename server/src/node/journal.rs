@@ -38,6 +38,10 @@ const MAX_READERS: usize = 8;
 /// Between two looks for an entry that is applied and does not lie in the log yet.
 const AGAIN: Duration = Duration::from_millis(20);
 
+/// A reader that has all entries gets the next ones after this time, together. One read of the log and one message for
+/// each batch would slow the member down.
+const GATHER: Duration = Duration::from_millis(50);
+
 type Responses = mpsc::Receiver<Result<FollowResponse, Unfollowed>>;
 
 /// What a member keeps for readers of its journal.
@@ -91,9 +95,10 @@ pub(crate) async fn note(shared: Arc<Shared>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
+        // Before the clock is read: a restore to a time must not bring an entry from after it.
+        let published = shared.published.load();
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = now.map_or(0, |now| now.as_millis() as i64);
-        let published = shared.published.load();
         let revision = published.view.revision();
         let index = published.applied.index;
         shared.journal.note(index, revision, now);
@@ -219,6 +224,9 @@ async fn serve(
         };
         if responses.send(Ok(response)).await.is_err() {
             return Ok(());
+        }
+        if last >= applied {
+            sleep(GATHER).await;
         }
     }
 }

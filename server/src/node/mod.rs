@@ -63,7 +63,7 @@ pub(crate) use self::{
     founding::NoAnswer,
     shared::{Ended, Snapshot},
     snapshots::{Saved, Unsaved, received},
-    telemetry::process_metrics,
+    telemetry::{Text, process_metrics},
 };
 
 /// A running node.

@@ -20,7 +20,8 @@ use parking_lot::Mutex;
 use proto::etcdserverpb::AlarmType;
 use state::{Error, Published};
 
-use self::text::{Histogram, Text};
+use self::text::Histogram;
+pub(crate) use self::text::Text;
 use super::shared::{Shared, Snapshot};
 
 /// A read that needs no place in the log, in etcd's words, as [`state::request_type`] has them of others.

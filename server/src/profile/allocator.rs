@@ -2,7 +2,7 @@
 //! heap profiles. What RocksDB allocates goes past it.
 //!
 //! Without samples an allocation, and a free, looks at one variable more. jemalloc can take some itself,
-//! and costs more when it only could: ARCHITECTURE.md says how much.
+//! and costs more when it only could: server/README.md says how much.
 //!
 //! A sampled block begins at a page, so only what does is looked up when it is freed.
 
@@ -182,6 +182,25 @@ fn stack() -> Stack {
 /// Whether a block may be a sample. No sample is freed by who works on samples.
 fn may_be_sample(block: *mut u8) -> bool {
     block.addr().is_multiple_of(PAGE) && !IS_BUSY.get()
+}
+
+/// Returns freed pages to the system at once instead of within ten seconds, which costs page faults. Call it before
+/// threads are started: it sets the first arena, and those that are created later.
+#[allow(unsafe_code)]
+pub(crate) fn disable_page_retention() {
+    for name in [c"arena.0.dirty_decay_ms", c"arenas.dirty_decay_ms"] {
+        let mut millis: isize = 0;
+        // SAFETY: both settings are an ssize_t, which is only read during the call. A failure leaves the default.
+        unsafe {
+            tikv_jemalloc_sys::mallctl(
+                name.as_ptr(),
+                ptr::null_mut(),
+                ptr::null_mut(),
+                (&raw mut millis).cast(),
+                size_of::<isize>(),
+            );
+        }
+    }
 }
 
 /// jemalloc gives freed memory back and keeps its arenas apart; glibc's allocator does neither well

@@ -17,7 +17,7 @@ use axum::{
 
 use crate::failure;
 
-pub(crate) use allocator::{Allocator, begin};
+pub(crate) use allocator::{Allocator, begin, disable_page_retention};
 
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 

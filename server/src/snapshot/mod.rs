@@ -106,7 +106,7 @@ fn verify(file: &Path) -> Result<(), Refused> {
 }
 
 /// Waits for SIGINT or SIGTERM.
-async fn interrupted() -> anyhow::Result<()> {
+pub(crate) async fn interrupted() -> anyhow::Result<()> {
     let watch = |kind| signal(kind).context("could not watch for signals");
     let mut interrupt = watch(SignalKind::interrupt())?;
     let mut terminate = watch(SignalKind::terminate())?;

@@ -23,9 +23,9 @@ spec:
     runAsNonRoot: true
     seccompProfile:
       type: RuntimeDefault
-  {{- with .Values.test.imagePullSecrets }}
+  {{- with include "cairn-cluster.pullSecrets" (list . .Values.test.imagePullSecrets) }}
   imagePullSecrets:
-    {{- toYaml . | nindent 4 }}
+    {{- . | nindent 4 }}
   {{- end }}
   containers:
     - name: probe

@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "6"
+    cairn.dev/schema: "7"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -48,6 +48,539 @@ spec:
           spec:
             description: "An etcd cluster: its members, their volumes and its Services."
             properties:
+              backup:
+                description: Continuous backups, from which the cluster can be restored to any moment.
+                nullable: true
+                properties:
+                  baseInterval:
+                    description: >-
+                      Time between two bases, which are copies of the whole database. Each one is
+                      verified by a test restore. 24h if unset.
+                    maxLength: 21
+                    minLength: 2
+                    nullable: true
+                    pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: baseInterval is at least 1m
+                      rule: duration(self) >= duration('1m')
+                  beforeDeletion:
+                    default: false
+                    description: >-
+                      Takes a base before the cluster is deleted. The deletion waits for at most 15
+                      minutes.
+                    type: boolean
+                  beforeUpgrade:
+                    default: false
+                    description: >-
+                      Takes a base before members are updated to a higher spec.version. The update
+                      waits for it.
+                    type: boolean
+                  encryptionKeySecretRef:
+                    description: "Secret whose entry \"key\" encrypts the archive: 32 random bytes in base64. Keep a copy outside of Kubernetes: nothing can be restored without it."
+                    nullable: true
+                    properties:
+                      name:
+                        description: Name of the Secret.
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - name
+                    type: object
+                  keep:
+                    default: {}
+                    description: Which backups are kept.
+                    properties:
+                      daily:
+                        description: Also keeps the last base of this many days, in UTC.
+                        format: int32
+                        maximum: 1000.0
+                        minimum: 0.0
+                        nullable: true
+                        type: integer
+                      hourly:
+                        description: Also keeps the last base of this many hours.
+                        format: int32
+                        maximum: 1000.0
+                        minimum: 0.0
+                        nullable: true
+                        type: integer
+                      last:
+                        description: Also keeps this many of the newest bases.
+                        format: int32
+                        maximum: 1000.0
+                        minimum: 0.0
+                        nullable: true
+                        type: integer
+                      monthly:
+                        description: Also keeps the last base of this many months.
+                        format: int32
+                        maximum: 1000.0
+                        minimum: 0.0
+                        nullable: true
+                        type: integer
+                      weekly:
+                        description: Also keeps the last base of this many weeks.
+                        format: int32
+                        maximum: 1000.0
+                        minimum: 0.0
+                        nullable: true
+                        type: integer
+                      within:
+                        description: For how long every moment can be restored. 336h (14 days) if unset.
+                        maxLength: 21
+                        minLength: 2
+                        nullable: true
+                        pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                        type: string
+                        x-kubernetes-validations:
+                        - message: within is at least 1m
+                          rule: duration(self) >= duration('1m')
+                    type: object
+                  resources:
+                    description: >-
+                      Resources of the pods that back up and restore. If unset, they request 50m of
+                      CPU and 128Mi of memory.
+                    nullable: true
+                    properties:
+                      claims:
+                        description: |-
+                          Claims lists the names of resources, defined in spec.resourceClaims, that are used by this container.
+
+                          This is an alpha field and requires enabling the DynamicResourceAllocation feature gate.
+
+                          This field is immutable. It can only be set for containers.
+                        items:
+                          description: ResourceClaim references one entry in PodSpec.ResourceClaims.
+                          properties:
+                            name:
+                              description: >-
+                                Name must match the name of one entry in pod.spec.resourceClaims of the Pod
+                                where this field is used. It makes that resource available inside a container.
+                              type: string
+                            request:
+                              description: >-
+                                Request is the name chosen for a request in the referenced claim. If empty,
+                                everything from the claim is made available, otherwise only the result of this
+                                request.
+                              type: string
+                          required:
+                          - name
+                          type: object
+                        type: array
+                      limits:
+                        additionalProperties:
+                          description: |-
+                            Quantity is a fixed-point representation of a number. It provides convenient marshaling/unmarshaling in JSON and YAML, in addition to String() and AsInt64() accessors.
+
+                            The serialization format is:
+
+                            ``` <quantity>        ::= <signedNumber><suffix>
+
+                            	(Note that <suffix> may be empty, from the "" case in <decimalSI>.)
+
+                            <digit>           ::= 0 | 1 | ... | 9 <digits>          ::= <digit> | <digit><digits> <number>          ::= <digits> | <digits>.<digits> | <digits>. | .<digits> <sign>            ::= "+" | "-" <signedNumber>    ::= <number> | <sign><number> <suffix>          ::= <binarySI> | <decimalExponent> | <decimalSI> <binarySI>        ::= Ki | Mi | Gi | Ti | Pi | Ei
+
+                            	(International System of units; See: http://physics.nist.gov/cuu/Units/binary.html)
+
+                            <decimalSI>       ::= m | "" | k | M | G | T | P | E
+
+                            	(Note that 1024 = 1Ki but 1000 = 1k; I didn't choose the capitalization.)
+
+                            <decimalExponent> ::= "e" <signedNumber> | "E" <signedNumber> ```
+
+                            No matter which of the three exponent forms is used, no quantity may represent a number greater than 2^63-1 in magnitude, nor may it have more than 3 decimal places. Numbers larger or more precise will be capped or rounded up. (E.g.: 0.1m will rounded up to 1m.) This may be extended in the future if we require larger or smaller quantities.
+
+                            When a Quantity is parsed from a string, it will remember the type of suffix it had, and will use the same type again when it is serialized.
+
+                            Before serializing, Quantity will be put in "canonical form". This means that Exponent/suffix will be adjusted up or down (with a corresponding increase or decrease in Mantissa) such that:
+
+                            - No precision is lost - No fractional digits will be emitted - The exponent (or suffix) is as large as possible.
+
+                            The sign will be omitted unless the number is negative.
+
+                            Examples:
+
+                            - 1.5 will be serialized as "1500m" - 1.5Gi will be serialized as "1536Mi"
+
+                            Note that the quantity will NEVER be internally represented by a floating point number. That is the whole point of this exercise.
+
+                            Non-canonical values will still parse as long as they are well formed, but will be re-emitted in their canonical form. (So always use canonical form, or don't diff.)
+
+                            This format is intended to make it difficult to use these numbers without writing some sort of special handling code in the hopes that that will cause implementors to also use a fixed point implementation.
+                          x-kubernetes-int-or-string: true
+                        description: "Limits describes the maximum amount of compute resources allowed. More info: https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/"
+                        type: object
+                      requests:
+                        additionalProperties:
+                          description: |-
+                            Quantity is a fixed-point representation of a number. It provides convenient marshaling/unmarshaling in JSON and YAML, in addition to String() and AsInt64() accessors.
+
+                            The serialization format is:
+
+                            ``` <quantity>        ::= <signedNumber><suffix>
+
+                            	(Note that <suffix> may be empty, from the "" case in <decimalSI>.)
+
+                            <digit>           ::= 0 | 1 | ... | 9 <digits>          ::= <digit> | <digit><digits> <number>          ::= <digits> | <digits>.<digits> | <digits>. | .<digits> <sign>            ::= "+" | "-" <signedNumber>    ::= <number> | <sign><number> <suffix>          ::= <binarySI> | <decimalExponent> | <decimalSI> <binarySI>        ::= Ki | Mi | Gi | Ti | Pi | Ei
+
+                            	(International System of units; See: http://physics.nist.gov/cuu/Units/binary.html)
+
+                            <decimalSI>       ::= m | "" | k | M | G | T | P | E
+
+                            	(Note that 1024 = 1Ki but 1000 = 1k; I didn't choose the capitalization.)
+
+                            <decimalExponent> ::= "e" <signedNumber> | "E" <signedNumber> ```
+
+                            No matter which of the three exponent forms is used, no quantity may represent a number greater than 2^63-1 in magnitude, nor may it have more than 3 decimal places. Numbers larger or more precise will be capped or rounded up. (E.g.: 0.1m will rounded up to 1m.) This may be extended in the future if we require larger or smaller quantities.
+
+                            When a Quantity is parsed from a string, it will remember the type of suffix it had, and will use the same type again when it is serialized.
+
+                            Before serializing, Quantity will be put in "canonical form". This means that Exponent/suffix will be adjusted up or down (with a corresponding increase or decrease in Mantissa) such that:
+
+                            - No precision is lost - No fractional digits will be emitted - The exponent (or suffix) is as large as possible.
+
+                            The sign will be omitted unless the number is negative.
+
+                            Examples:
+
+                            - 1.5 will be serialized as "1500m" - 1.5Gi will be serialized as "1536Mi"
+
+                            Note that the quantity will NEVER be internally represented by a floating point number. That is the whole point of this exercise.
+
+                            Non-canonical values will still parse as long as they are well formed, but will be re-emitted in their canonical form. (So always use canonical form, or don't diff.)
+
+                            This format is intended to make it difficult to use these numbers without writing some sort of special handling code in the hopes that that will cause implementors to also use a fixed point implementation.
+                          x-kubernetes-int-or-string: true
+                        description: "Requests describes the minimum amount of compute resources required. If Requests is omitted for a container, it defaults to Limits if that is explicitly specified, otherwise to an implementation-defined value. Requests cannot exceed Limits. More info: https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/"
+                        type: object
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        memory and ephemeral-storage in resources.requests are at least 1Mi. Write
+                        512Mi, not 512, which is 512 bytes, and not 512m, which is half a byte
+                      rule: "!has(self.requests) || ['memory', 'ephemeral-storage'].all(name, !(name in self.requests) || quantity(string(self.requests[name])).compareTo(quantity('1Mi')) >= 0)"
+                    - message: >-
+                        memory and ephemeral-storage in resources.limits are at least 1Mi. Write 512Mi,
+                        not 512, which is 512 bytes, and not 512m, which is half a byte
+                      rule: "!has(self.limits) || ['memory', 'ephemeral-storage'].all(name, !(name in self.limits) || quantity(string(self.limits[name])).compareTo(quantity('1Mi')) >= 0)"
+                    - message: "cpu in resources.requests is less than 100. Write 500m for half a CPU: 500 is 500 CPUs"
+                      rule: "!has(self.requests) || !('cpu' in self.requests) || quantity(string(self.requests['cpu'])).isLessThan(quantity('100'))"
+                    - message: "cpu in resources.limits is less than 100. Write 500m for half a CPU: 500 is 500 CPUs"
+                      rule: "!has(self.limits) || !('cpu' in self.limits) || quantity(string(self.limits['cpu'])).isLessThan(quantity('100'))"
+                  s3:
+                    description: An S3 bucket for the archive.
+                    nullable: true
+                    properties:
+                      bucket:
+                        description: Name of the bucket. It must exist.
+                        maxLength: 255
+                        type: string
+                        x-kubernetes-validations:
+                        - message: "bucket is only the name, without s3:// and without a path: put the path into prefix"
+                          rule: self.matches('^[A-Za-z0-9][-A-Za-z0-9._]*$')
+                      caSecretRef:
+                        description: Secret whose ca.crt verifies the store, if it has a private CA.
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                      credentialsSecretRef:
+                        description: >-
+                          Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally
+                          AWS_SESSION_TOKEN.
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                      endpoint:
+                        description: URL of a store that is not Amazon's, without the bucket.
+                        maxLength: 512
+                        nullable: true
+                        type: string
+                        x-kubernetes-validations:
+                        - message: endpoint is a URL, such as https://s3.example.com
+                          rule: self.matches('^https?://[^/]')
+                      kmsKeyID:
+                        description: KMS key with which the store encrypts new objects (SSE-KMS).
+                        maxLength: 2048
+                        minLength: 1
+                        nullable: true
+                        type: string
+                      prefix:
+                        description: >-
+                          Path of the archive in the bucket. NAMESPACE/CLUSTER if unset. Each cluster
+                          needs its own.
+                        maxLength: 512
+                        minLength: 1
+                        nullable: true
+                        type: string
+                      region:
+                        description: Region of the bucket. us-east-1 if unset.
+                        maxLength: 64
+                        minLength: 1
+                        nullable: true
+                        type: string
+                      serviceAccountName:
+                        description: >-
+                          Service account of the pods that use the bucket, for a web identity such as IAM
+                          roles for service accounts.
+                        maxLength: 253
+                        nullable: true
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                      virtualHosted:
+                        default: false
+                        description: Puts the bucket into the host name of requests, and not into their path.
+                        type: boolean
+                    required:
+                    - bucket
+                    type: object
+                    x-kubernetes-validations:
+                    - message: set credentialsSecretRef, or serviceAccountName for a web identity
+                      rule: has(self.credentialsSecretRef) || has(self.serviceAccountName)
+                  scratch:
+                    description: >-
+                      A volume for temporary files, with three times the size of the database. If
+                      unset, they are on the node's disk.
+                    nullable: true
+                    properties:
+                      size:
+                        description: Size of the volume.
+                        x-kubernetes-int-or-string: true
+                        x-kubernetes-validations:
+                        - message: "size is at least 1Mi. Write 8Gi, not 8: a number without a unit counts bytes"
+                          rule: >-
+                            isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Mi'))
+                            >= 0
+                      storageClassName:
+                        description: Its StorageClass.
+                        maxLength: 253
+                        nullable: true
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                    required:
+                    - size
+                    type: object
+                  volume:
+                    description: A volume for the archive. The operator never deletes it.
+                    nullable: true
+                    properties:
+                      claimName:
+                        description: An existing PVC. The archive is in a folder with the name of the cluster.
+                        maxLength: 253
+                        nullable: true
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                      size:
+                        description: >-
+                          Size of the PVC CLUSTER-backup, which the operator creates. A larger size
+                          expands it.
+                        nullable: true
+                        x-kubernetes-int-or-string: true
+                        x-kubernetes-validations:
+                        - message: "size is at least 1Mi. Write 8Gi, not 8: a number without a unit counts bytes"
+                          rule: >-
+                            isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Mi'))
+                            >= 0
+                      storageClassName:
+                        description: StorageClass with which that PVC is created.
+                        maxLength: 253
+                        nullable: true
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        set either size, for a PVC that the operator creates, or only claimName, for
+                        one that exists
+                      rule: "has(self.claimName) ? !has(self.size) && !has(self.storageClassName) : has(self.size)"
+                type: object
+                x-kubernetes-validations:
+                - message: set either s3 or volume
+                  rule: has(self.s3) != has(self.volume)
+              bootstrap:
+                description: >-
+                  The data that a new cluster starts with. It has no effect on a cluster that has
+                  data.
+                nullable: true
+                properties:
+                  restore:
+                    description: Restores the data from an archive.
+                    nullable: true
+                    properties:
+                      cluster:
+                        description: >-
+                          Name of the cluster that was backed up. It is the folder on a volume, and part
+                          of the default prefix in a bucket. The name of this cluster if unset.
+                        maxLength: 253
+                        nullable: true
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                      encryptionKeySecretRef:
+                        description: Secret whose entry "key" decrypts the archive.
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                      s3:
+                        description: The bucket with the archive.
+                        nullable: true
+                        properties:
+                          bucket:
+                            description: Name of the bucket. It must exist.
+                            maxLength: 255
+                            type: string
+                            x-kubernetes-validations:
+                            - message: "bucket is only the name, without s3:// and without a path: put the path into prefix"
+                              rule: self.matches('^[A-Za-z0-9][-A-Za-z0-9._]*$')
+                          caSecretRef:
+                            description: Secret whose ca.crt verifies the store, if it has a private CA.
+                            nullable: true
+                            properties:
+                              name:
+                                description: Name of the Secret.
+                                maxLength: 253
+                                pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                type: string
+                            required:
+                            - name
+                            type: object
+                          credentialsSecretRef:
+                            description: >-
+                              Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally
+                              AWS_SESSION_TOKEN.
+                            nullable: true
+                            properties:
+                              name:
+                                description: Name of the Secret.
+                                maxLength: 253
+                                pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                type: string
+                            required:
+                            - name
+                            type: object
+                          endpoint:
+                            description: URL of a store that is not Amazon's, without the bucket.
+                            maxLength: 512
+                            nullable: true
+                            type: string
+                            x-kubernetes-validations:
+                            - message: endpoint is a URL, such as https://s3.example.com
+                              rule: self.matches('^https?://[^/]')
+                          kmsKeyID:
+                            description: KMS key with which the store encrypts new objects (SSE-KMS).
+                            maxLength: 2048
+                            minLength: 1
+                            nullable: true
+                            type: string
+                          prefix:
+                            description: >-
+                              Path of the archive in the bucket. NAMESPACE/CLUSTER if unset. Each cluster
+                              needs its own.
+                            maxLength: 512
+                            minLength: 1
+                            nullable: true
+                            type: string
+                          region:
+                            description: Region of the bucket. us-east-1 if unset.
+                            maxLength: 64
+                            minLength: 1
+                            nullable: true
+                            type: string
+                          serviceAccountName:
+                            description: >-
+                              Service account of the pods that use the bucket, for a web identity such as IAM
+                              roles for service accounts.
+                            maxLength: 253
+                            nullable: true
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                          virtualHosted:
+                            default: false
+                            description: Puts the bucket into the host name of requests, and not into their path.
+                            type: boolean
+                        required:
+                        - bucket
+                        type: object
+                        x-kubernetes-validations:
+                        - message: set credentialsSecretRef, or serviceAccountName for a web identity
+                          rule: has(self.credentialsSecretRef) || has(self.serviceAccountName)
+                      to:
+                        default: {}
+                        description: The moment to restore. The newest if unset.
+                        properties:
+                          history:
+                            description: >-
+                              ID of the history that has the moment. Each restore begins a new history.
+                              Needed only if several have the moment.
+                            nullable: true
+                            pattern: ^[0-9a-f]{16}$
+                            type: string
+                          index:
+                            description: The index of a log entry.
+                            format: int64
+                            minimum: 1.0
+                            nullable: true
+                            type: integer
+                          revision:
+                            description: A revision of the keys.
+                            format: int64
+                            minimum: 1.0
+                            nullable: true
+                            type: integer
+                          time:
+                            description: A time with its zone, for example 2026-12-24T18:00:00Z.
+                            maxLength: 40
+                            nullable: true
+                            type: string
+                            x-kubernetes-validations:
+                            - message: >-
+                                time has seconds and a zone, such as 2026-12-24T18:00:00Z or
+                                2026-12-24T19:00:00+01:00
+                              rule: >-
+                                self.matches('^[0-9]{4}-[0-9]{2}-[0-9]{2}[T
+                                ][0-9]{2}:[0-9]{2}:[0-9]{2}([.][0-9]+)?(Z|[-+][0-9]{2}:[0-9]{2})$')
+                        type: object
+                        x-kubernetes-validations:
+                        - message: set only one of time, revision and index
+                          rule: "(has(self.time) ? 1 : 0) + (has(self.revision) ? 1 : 0) + (has(self.index) ? 1 : 0) <= 1"
+                      volume:
+                        description: The volume with the archive.
+                        nullable: true
+                        properties:
+                          claimName:
+                            description: Name of the PVC.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - claimName
+                        type: object
+                    type: object
+                    x-kubernetes-validations:
+                    - message: set either s3 or volume
+                      rule: has(self.s3) != has(self.volume)
+                type: object
               defrag:
                 description: >-
                   When members are defragmented, which reclaims the space of deleted and
@@ -1240,10 +1773,57 @@ spec:
                 - count
                 - last
                 type: object
+              backup:
+                description: State of the backups.
+                nullable: true
+                properties:
+                  archive:
+                    default: ""
+                    description: Where the archive is.
+                    type: string
+                  history:
+                    description: ID of the history that is being written.
+                    nullable: true
+                    type: string
+                  lagSeconds:
+                    description: For how many seconds writes may be missing in the archive.
+                    format: int64
+                    nullable: true
+                    type: integer
+                  lastBase:
+                    description: When the newest base was taken.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  lastVerified:
+                    description: When a test restore passed last.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  recoverableFrom:
+                    description: >-
+                      From when on every moment can be restored. Moments before a gap or an earlier
+                      restore may be restorable too.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  recoverableTo:
+                    description: >-
+                      The last moment that can be restored. It does not advance while nothing is
+                      written.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  updatedAt:
+                    description: When one of these values last changed.
+                    format: date-time
+                    nullable: true
+                    type: string
+                type: object
               clusterID:
                 description: >-
-                  etcd's cluster ID in hexadecimal. It never changes. A member that reports
-                  another ID does not belong to this cluster.
+                  etcd's cluster ID in hexadecimal. Only a restore changes it. A member that
+                  reports another ID does not belong to this cluster.
                 nullable: true
                 type: string
               conditions:
@@ -1561,6 +2141,7 @@ spec:
                 description: Phase of the cluster.
                 enum:
                 - Creating
+                - Restoring
                 - Growing
                 - Shrinking
                 - Repairing

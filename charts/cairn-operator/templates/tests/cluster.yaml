@@ -13,10 +13,10 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
 spec:
   replicas: 1
-  {{- with .Values.imagePullSecrets }}
+  {{- with include "cairn-operator.pullSecrets" (list . .Values.imagePullSecrets) }}
   image:
     pullSecrets:
-      {{- toYaml . | nindent 6 }}
+      {{- . | nindent 6 }}
   {{- end }}
   tls:
     enabled: true

@@ -20,9 +20,9 @@ spec:
   enableServiceLinks: false
   securityContext:
     {{- include "cairn-operator.podSecurity" . | nindent 4 }}
-  {{- with .Values.imagePullSecrets }}
+  {{- with include "cairn-operator.pullSecrets" (list . .Values.imagePullSecrets) }}
   imagePullSecrets:
-    {{- toYaml . | nindent 4 }}
+    {{- . | nindent 4 }}
   {{- end }}
   {{- with .Values.nodeSelector }}
   nodeSelector:

@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -73,14 +72,13 @@ impl Real {
             _store: store,
             _folder: folder,
         };
-        let file = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../crds/yaml/etcdclusters.yaml"
-        );
-        let crd: Value = serde_saphyr::from_str(&fs::read_to_string(file).unwrap()).unwrap();
-        let kinds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-        real.until(&Method::POST, kinds, &crd);
-        real.until(&Method::GET, &path("etcdclusters", ""), &Value::Null);
+        for manifest in crds::manifests::all().unwrap() {
+            let crd: Value = serde_saphyr::from_str(&manifest.yaml).unwrap();
+            let kinds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+            real.until(&Method::POST, kinds, &crd);
+            let plural = crd["spec"]["names"]["plural"].as_str().unwrap();
+            real.until(&Method::GET, &path(plural, ""), &Value::Null);
+        }
         Arc::new(real)
     }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::model::{RELEASES, nodes::node_of, space::QUOTA};
 
-use super::{CLOSED, NAMESPACE, NO_IMAGE, World, claim_of, text};
+use super::{CLOSED, NAMESPACE, NO_IMAGE, World, backups::is_of_backups, claim_of, text};
 
 /// Ticks after which a kubelet shows a pod its record anew without being told.
 const LAG: u64 = 12;
@@ -39,7 +39,12 @@ impl World {
     }
 
     pub(super) fn run_pods(&mut self) {
-        for pod in self.store.all("pods") {
+        for pod in self
+            .store
+            .all("pods")
+            .into_iter()
+            .filter(|pod| !is_of_backups(pod))
+        {
             let uid = text(&pod["metadata"]["uid"]);
             if node_of(&pod).is_empty() || self.is_stuck(&pod) {
                 continue;
@@ -151,7 +156,12 @@ impl World {
 
     /// What Kubernetes tells of pods.
     pub(super) fn show_pods(&mut self) {
-        for pod in self.store.all("pods") {
+        for pod in self
+            .store
+            .all("pods")
+            .into_iter()
+            .filter(|pod| !is_of_backups(pod))
+        {
             let uid = text(&pod["metadata"]["uid"]);
             let name = text(&pod["metadata"]["name"]);
             let ended = pod["status"]["ended"].clone();

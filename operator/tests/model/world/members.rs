@@ -7,6 +7,7 @@ use operator::{
     pki::{Shown, reach::Reach},
 };
 use parking_lot::Mutex;
+use record::backup::Report;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -127,6 +128,11 @@ impl Etcd for Members {
             Ok(files.shown(&self.reach, world.now()))
         })
         .await
+    }
+
+    async fn backup_report(&self, _: &str, _: Duration) -> Result<Report, String> {
+        self.call(false, "backup report", |world| Ok(world.backup_report()))
+            .await
     }
 
     async fn status(&self, address: &str, limit: Duration) -> Result<Answer, String> {

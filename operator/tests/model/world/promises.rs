@@ -10,6 +10,7 @@ impl World {
     pub(super) fn check(&mut self) {
         self.check_certificates();
         self.check_calls();
+        self.check_restores();
         for id in self.clusters.keys().copied().collect::<Vec<_>>() {
             let cluster = &self.clusters[&id];
             let learners = cluster
@@ -100,6 +101,9 @@ impl World {
         let Some((cluster, member)) = disk.and_then(|disk| disk.data) else {
             return;
         };
+        if !self.archive.is_in_use(cluster) {
+            return;
+        }
         let members = self.clusters.get(&cluster).map(|cluster| &cluster.members);
         if members.is_some_and(|members| members.iter().any(|line| line.id == member)) {
             self.break_promise(format!("{plural} {name} of a member was deleted"));
@@ -224,7 +228,7 @@ impl World {
         // Nobody has a pod that could be evicted.
         let sets = self.store.all("statefulsets");
         let asleep = sets.iter().all(|set| set["spec"]["replicas"] == 0);
-        if voters < 2 || !lives || asleep {
+        if voters < 2 || !self.archive.is_in_use(cluster) || !lives || asleep {
             return;
         }
         let budgets = self.store.all("poddisruptionbudgets");

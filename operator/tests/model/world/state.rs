@@ -27,6 +27,7 @@ impl Hash for World {
             books,
             clusters,
             nodes,
+            archive,
             slow,
             defragmenting,
             clients,
@@ -60,13 +61,14 @@ impl Hash for World {
             log: _,
         } = self;
         store.hash(state);
-        let all: [&dyn Debug; 24] = [
+        let all: [&dyn Debug; 25] = [
             tick,
             disks,
             lives,
             books,
             clusters,
             nodes,
+            archive,
             slow,
             defragmenting,
             clients,

@@ -1,0 +1,6 @@
+# Backups to an existing PVC, and a cluster that starts from it.
+spec:
+  backup:
+    volume: {claimName: backups}
+  bootstrap:
+    restore: {volume: {claimName: backups}, to: {index: 815}}

@@ -1,0 +1,271 @@
+//! The parts of an `EtcdCluster` that are about backups: `spec.backup`, `spec.bootstrap` and `status.backup`.
+
+use k8s_openapi::{
+    api::core::v1::ResourceRequirements,
+    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time},
+};
+use kube::{KubeSchema, core::Rule};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::{cpu_rule, memory_rule, size_rule};
+
+/// The name of an object.
+pub(crate) const NAME: &str = "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
+/// What [`crate::duration`] reads.
+pub(crate) const DURATION: &str = "^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$";
+
+/// Continuous backups, from which the cluster can be restored to any moment.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(validation = one_store_rule())]
+pub struct Backup {
+    /// An S3 bucket for the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub s3: Option<Bucket>,
+    /// A volume for the archive. The operator never deletes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<ArchiveVolume>,
+    /// Secret whose entry "key" encrypts the archive: 32 random bytes in base64. Keep a copy outside of Kubernetes: nothing can be restored without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption_key_secret_ref: Option<SecretRef>,
+    /// Time between two bases, which are copies of the whole database. Each one is verified by a test restore. 24h if unset.
+    #[schemars(regex(pattern = DURATION), length(min = 2, max = 21))]
+    #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("baseInterval is at least 1m"))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base_interval: Option<String>,
+    /// Which backups are kept.
+    #[serde(default)]
+    pub keep: Keep,
+    /// Takes a base before members are updated to a higher spec.version. The update waits for it.
+    #[serde(default)]
+    pub before_upgrade: bool,
+    /// Takes a base before the cluster is deleted. The deletion waits for at most 15 minutes.
+    #[serde(default)]
+    pub before_deletion: bool,
+    /// A volume for temporary files, with three times the size of the database. If unset, they are on the node's disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scratch: Option<ScratchVolume>,
+    /// Resources of the pods that back up and restore. If unset, they request 50m of CPU and 128Mi of memory.
+    #[x_kube(
+        validation = memory_rule("requests"),
+        validation = memory_rule("limits"),
+        validation = cpu_rule("requests"),
+        validation = cpu_rule("limits")
+    )]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<ResourceRequirements>,
+}
+
+fn one_store_rule() -> Rule {
+    Rule::new("has(self.s3) != has(self.volume)").message("set either s3 or volume")
+}
+
+/// A Secret in the namespace of the cluster.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct SecretRef {
+    /// Name of the Secret.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    pub name: String,
+}
+
+/// A bucket of Amazon S3 or a compatible store.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("has(self.credentialsSecretRef) || has(self.serviceAccountName)").message("set credentialsSecretRef, or serviceAccountName for a web identity"))]
+pub struct Bucket {
+    /// Name of the bucket. It must exist.
+    #[schemars(length(max = 255))]
+    #[x_kube(validation = Rule::new("self.matches('^[A-Za-z0-9][-A-Za-z0-9._]*$')").message("bucket is only the name, without s3:// and without a path: put the path into prefix"))]
+    pub bucket: String,
+    /// Path of the archive in the bucket. NAMESPACE/CLUSTER if unset. Each cluster needs its own.
+    #[schemars(length(min = 1, max = 512))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// Region of the bucket. us-east-1 if unset.
+    #[schemars(length(min = 1, max = 64))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// URL of a store that is not Amazon's, without the bucket.
+    #[schemars(length(max = 512))]
+    #[x_kube(validation = Rule::new("self.matches('^https?://[^/]')").message("endpoint is a URL, such as https://s3.example.com"))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+    /// Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally AWS_SESSION_TOKEN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials_secret_ref: Option<SecretRef>,
+    /// Service account of the pods that use the bucket, for a web identity such as IAM roles for service accounts.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_account_name: Option<String>,
+    /// Secret whose ca.crt verifies the store, if it has a private CA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret_ref: Option<SecretRef>,
+    /// KMS key with which the store encrypts new objects (SSE-KMS).
+    #[serde(rename = "kmsKeyID")]
+    #[schemars(length(min = 1, max = 2048))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kms_key_id: Option<String>,
+    /// Puts the bucket into the host name of requests, and not into their path.
+    #[serde(default)]
+    pub virtual_hosted: bool,
+}
+
+/// A volume for an archive.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("has(self.claimName) ? !has(self.size) && !has(self.storageClassName) : has(self.size)").message("set either size, for a PVC that the operator creates, or only claimName, for one that exists"))]
+pub struct ArchiveVolume {
+    /// Size of the PVC CLUSTER-backup, which the operator creates. A larger size expands it.
+    #[x_kube(validation = size_rule("size"))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<Quantity>,
+    /// StorageClass with which that PVC is created.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_class_name: Option<String>,
+    /// An existing PVC. The archive is in a folder with the name of the cluster.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim_name: Option<String>,
+}
+
+/// A volume that is created and deleted with its pod.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct ScratchVolume {
+    /// Size of the volume.
+    #[x_kube(validation = size_rule("size"))]
+    pub size: Quantity,
+    /// Its StorageClass.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_class_name: Option<String>,
+}
+
+/// Which backups are kept. The last verified base and the log behind it are always kept.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct Keep {
+    /// For how long every moment can be restored. 336h (14 days) if unset.
+    #[schemars(regex(pattern = DURATION), length(min = 2, max = 21))]
+    #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("within is at least 1m"))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub within: Option<String>,
+    /// Also keeps this many of the newest bases.
+    #[schemars(range(min = 0, max = 1000))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last: Option<i32>,
+    /// Also keeps the last base of this many hours.
+    #[schemars(range(min = 0, max = 1000))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hourly: Option<i32>,
+    /// Also keeps the last base of this many days, in UTC.
+    #[schemars(range(min = 0, max = 1000))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub daily: Option<i32>,
+    /// Also keeps the last base of this many weeks.
+    #[schemars(range(min = 0, max = 1000))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weekly: Option<i32>,
+    /// Also keeps the last base of this many months.
+    #[schemars(range(min = 0, max = 1000))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub monthly: Option<i32>,
+}
+
+/// The data that a new cluster starts with.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct Bootstrap {
+    /// Restores the data from an archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<BootstrapRestore>,
+}
+
+/// An archive, and a moment in it.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(validation = one_store_rule())]
+pub struct BootstrapRestore {
+    /// Name of the cluster that was backed up. It is the folder on a volume, and part of the default prefix in a bucket. The name of this cluster if unset.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    /// The bucket with the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub s3: Option<Bucket>,
+    /// The volume with the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<ExistingVolume>,
+    /// Secret whose entry "key" decrypts the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption_key_secret_ref: Option<SecretRef>,
+    /// The moment to restore. The newest if unset.
+    #[serde(default)]
+    pub to: Moment,
+}
+
+/// A PVC in the namespace of the cluster.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct ExistingVolume {
+    /// Name of the PVC.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    pub claim_name: String,
+}
+
+/// A moment in an archive. Without time, revision and index it is the newest one.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("(has(self.time) ? 1 : 0) + (has(self.revision) ? 1 : 0) + (has(self.index) ? 1 : 0) <= 1").message("set only one of time, revision and index"))]
+pub struct Moment {
+    /// A time with its zone, for example 2026-12-24T18:00:00Z.
+    #[schemars(length(max = 40))]
+    #[x_kube(validation = Rule::new("self.matches('^[0-9]{4}-[0-9]{2}-[0-9]{2}[T ][0-9]{2}:[0-9]{2}:[0-9]{2}([.][0-9]+)?(Z|[-+][0-9]{2}:[0-9]{2})$')").message("time has seconds and a zone, such as 2026-12-24T18:00:00Z or 2026-12-24T19:00:00+01:00"))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<String>,
+    /// A revision of the keys.
+    #[schemars(range(min = 1))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<i64>,
+    /// The index of a log entry.
+    #[schemars(range(min = 1))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<i64>,
+    /// ID of the history that has the moment. Each restore begins a new history. Needed only if several have the moment.
+    #[schemars(regex(pattern = "^[0-9a-f]{16}$"))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<String>,
+}
+
+/// State of the backups, as the archiver last reported it.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupStatus {
+    /// Where the archive is.
+    #[serde(default)]
+    pub archive: String,
+    /// ID of the history that is being written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<String>,
+    /// From when on every moment can be restored. Moments before a gap or an earlier restore may be restorable too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recoverable_from: Option<Time>,
+    /// The last moment that can be restored. It does not advance while nothing is written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recoverable_to: Option<Time>,
+    /// For how many seconds writes may be missing in the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_seconds: Option<i64>,
+    /// When the newest base was taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_base: Option<Time>,
+    /// When a test restore passed last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_verified: Option<Time>,
+    /// When one of these values last changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub updated_at: Option<Time>,
+}

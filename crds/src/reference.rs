@@ -1,0 +1,104 @@
+//! The API reference, `docs/api.md`: every field of every kind, from the schemas.
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
+    JSONSchemaProps as Schema, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
+};
+use kube::CustomResourceExt;
+
+use crate::{EtcdBackup, EtcdCluster, EtcdRestore};
+
+const HEAD: &str = "# API reference
+
+The kinds of `cairn.dev/v1alpha1`. [clusters.md](clusters.md) and [backups-kubernetes.md](backups-kubernetes.md) have examples.
+
+This page is generated from the CRDs by `crdgen`. To change it, change the comments in `crds/src`.
+";
+/// Fields with a type of Kubernetes, which documents their parts itself.
+const KUBERNETES_TYPES: [&str; 3] = ["conditions", "resources", "tolerations"];
+
+/// The page, in Markdown.
+pub fn page() -> String {
+    let mut page = HEAD.to_owned();
+    for crd in [EtcdCluster::crd(), EtcdBackup::crd(), EtcdRestore::crd()] {
+        let versions = crd.spec.versions.iter();
+        let schemas =
+            versions.filter_map(|version| version.schema.as_ref()?.open_api_v3_schema.as_ref());
+        for (part, schema) in schemas
+            .flat_map(properties)
+            .filter(|(name, _)| *name != "metadata")
+        {
+            page += &format!(
+                "\n## {} {part}\n\n| field | type | default | description |\n|---|---|---|---|\n",
+                crd.spec.names.kind
+            );
+            write_rows(&mut page, "", schema);
+        }
+    }
+    page
+}
+
+fn properties(schema: &Schema) -> impl Iterator<Item = (&String, &Schema)> {
+    schema.properties.iter().flatten()
+}
+
+fn items(schema: &Schema) -> Option<&Schema> {
+    match &schema.items {
+        Some(JSONSchemaPropsOrArray::Schema(item)) => Some(item),
+        _ => None,
+    }
+}
+
+fn write_rows(page: &mut String, prefix: &str, parent: &Schema) {
+    for (name, field) in properties(parent) {
+        let default = match &field.default {
+            // The defaults of an object stand in the rows of its fields.
+            Some(default) if !default.0.is_object() && !default.0.is_null() => {
+                format!("`{}`", default.0)
+            }
+            _ if parent
+                .required
+                .iter()
+                .flatten()
+                .any(|required| required == name) =>
+            {
+                "required".to_owned()
+            }
+            _ => String::new(),
+        };
+        let description = field
+            .description
+            .as_deref()
+            .unwrap_or_default()
+            .replace('\n', " ")
+            .replace('|', "\\|");
+        *page += &format!(
+            "| `{prefix}{name}` | {} | {default} | {description} |\n",
+            type_name(field)
+        );
+        if KUBERNETES_TYPES.contains(&name.as_str()) {
+            continue;
+        }
+        match items(field) {
+            Some(item) => write_rows(page, &format!("{prefix}{name}[]."), item),
+            None => write_rows(page, &format!("{prefix}{name}."), field),
+        }
+    }
+}
+
+fn type_name(schema: &Schema) -> String {
+    if let Some(values) = &schema.enum_ {
+        let values = values.iter().filter(|value| !value.0.is_null());
+        let values: Vec<_> = values
+            .map(|value| format!("`{}`", value.0).replace('"', ""))
+            .collect();
+        values.join(", ")
+    } else if let Some(item) = items(schema) {
+        format!("list of {}", type_name(item))
+    } else if let Some(JSONSchemaPropsOrBool::Schema(value)) = &schema.additional_properties {
+        format!("map of {}", type_name(value))
+    } else if schema.x_kubernetes_int_or_string == Some(true) {
+        "quantity".to_owned()
+    } else {
+        schema.type_.clone().unwrap_or_default()
+    }
+}

@@ -1,0 +1,204 @@
+//! `EtcdBackup` and `EtcdRestore`: each is carried out once, for one cluster.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::{CustomResource, KubeSchema};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::backup::{DURATION, Moment, NAME};
+
+/// A base: a copy of the whole database in the archive of a cluster. Create one to take a base now.
+#[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[kube(
+    group = "cairn.dev",
+    version = "v1alpha1",
+    kind = "EtcdBackup",
+    namespaced,
+    status = "EtcdBackupStatus",
+    derive = "PartialEq",
+    doc = "A base: a copy of the whole database in the archive of a cluster. Create one to take a base now.",
+    selectable = ".spec.cluster",
+    validation = Rule::new("self.spec == oldSelf.spec").message("the spec of an EtcdBackup cannot be changed: create another one"),
+    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
+    printcolumn(name = "Status", type_ = "string", json_path = ".status.phase"),
+    printcolumn(name = "Revision", type_ = "integer", json_path = ".status.revision"),
+    printcolumn(name = "Size", type_ = "string", json_path = ".status.size"),
+    printcolumn(name = "Taken", type_ = "date", json_path = ".status.takenAt"),
+    printcolumn(name = "Verified", type_ = "date", json_path = ".status.verifiedAt"),
+    printcolumn(name = "Message", type_ = "string", json_path = ".status.message", priority = 1)
+)]
+#[serde(rename_all = "camelCase")]
+pub struct EtcdBackupSpec {
+    /// Name of an EtcdCluster in this namespace. It must have spec.backup.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    pub cluster: String,
+}
+
+/// State of a base.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct EtcdBackupStatus {
+    /// Phase of the backup.
+    #[serde(default)]
+    pub phase: BackupPhase,
+    /// What it waits for, or why it failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub message: Option<String>,
+    /// ID of its history in the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<String>,
+    /// Name of its folder in the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<String>,
+    /// Index of its last log entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<i64>,
+    /// Revision of its keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<i64>,
+    /// Its size in the archive, rounded up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<String>,
+    /// When it was taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taken_at: Option<Time>,
+    /// When the operator saw that it is in the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub completed_at: Option<Time>,
+    /// When it passed a test restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_at: Option<Time>,
+}
+
+/// Phase of a backup.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BackupPhase {
+    /// It waits for the cluster, or for another backup.
+    #[default]
+    Pending,
+    /// The base is being taken.
+    Running,
+    /// The base is in the archive.
+    Completed,
+    /// There is no base. It is not retried.
+    Failed,
+    /// The base is no longer in the archive.
+    Expired,
+}
+
+impl EtcdBackup {
+    /// Its phase; pending without a status.
+    pub fn phase(&self) -> BackupPhase {
+        self.status
+            .as_ref()
+            .map(|status| status.phase)
+            .unwrap_or_default()
+    }
+
+    /// Whether its base has yet to be taken.
+    pub fn is_open(&self) -> bool {
+        matches!(self.phase(), BackupPhase::Pending | BackupPhase::Running)
+    }
+}
+
+/// Takes a cluster back to an earlier moment, in place. All later writes are undone.
+#[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[kube(
+    group = "cairn.dev",
+    version = "v1alpha1",
+    kind = "EtcdRestore",
+    namespaced,
+    status = "EtcdRestoreStatus",
+    derive = "PartialEq",
+    doc = "Takes a cluster back to an earlier moment, in place. All later writes are undone.",
+    selectable = ".spec.cluster",
+    validation = Rule::new("self.spec == oldSelf.spec").message("the spec of an EtcdRestore cannot be changed: create another one"),
+    printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.cluster"),
+    printcolumn(name = "Status", type_ = "string", json_path = ".status.phase"),
+    printcolumn(name = "Revision", type_ = "integer", json_path = ".status.revision"),
+    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
+    printcolumn(name = "Message", type_ = "string", json_path = ".status.message")
+)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("has(self.to) != has(self.backup)").message("set either to or backup. For the newest moment write to: {}"))]
+pub struct EtcdRestoreSpec {
+    /// Name of an EtcdCluster in this namespace. It is restored from the archive in its spec.backup.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    pub cluster: String,
+    /// The moment to restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<Moment>,
+    /// Name of an EtcdBackup to restore, in place of a moment.
+    #[schemars(length(max = 253), regex(pattern = NAME))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+    /// Keeps the current users, roles and passwords. Otherwise they are those of the moment.
+    #[serde(default)]
+    pub keep_users: bool,
+    /// Takes no base of the current data first. Use it when that fails, for example because the archive is full.
+    #[serde(default)]
+    pub skip_safety_backup: bool,
+    /// Maximum time for which the cluster is stopped. After it the restore fails, and the old members start again. 15m if unset.
+    #[schemars(regex(pattern = DURATION), length(min = 2, max = 21))]
+    #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("maxDowntime is at least 1m"))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_downtime: Option<String>,
+}
+
+/// State of a restore.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct EtcdRestoreStatus {
+    /// Phase of the restore.
+    #[serde(default)]
+    pub phase: RestorePhase,
+    /// What is in progress, or why it failed.
+    #[serde(default)]
+    pub message: String,
+    /// The first member of the restored cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<String>,
+    /// Revision of the keys at the restored moment. The restored cluster continues with a much higher one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<i64>,
+    /// ID of the history before the restore. Restore that history to undo this restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_history: Option<String>,
+}
+
+/// Phase of a restore.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RestorePhase {
+    /// It has not begun.
+    #[default]
+    Pending,
+    /// A base of the current data is being taken. The cluster serves.
+    BackingUp,
+    /// The moment is being restored to a new volume. The cluster serves.
+    Restoring,
+    /// The old members are being stopped.
+    Stopping,
+    /// The new member starts.
+    Starting,
+    /// Clients are routed to the new member. The restore can no longer be cancelled.
+    CuttingOver,
+    /// The cluster serves the restored data, and grows to its size again.
+    Completed,
+    /// The cluster continues with its old members and their data. The restore is not retried.
+    Failed,
+}
+
+impl EtcdRestore {
+    /// Its phase; pending without a status.
+    pub fn phase(&self) -> RestorePhase {
+        self.status
+            .as_ref()
+            .map(|status| status.phase)
+            .unwrap_or_default()
+    }
+
+    /// Whether it has neither completed nor failed.
+    pub fn is_open(&self) -> bool {
+        !matches!(self.phase(), RestorePhase::Completed | RestorePhase::Failed)
+    }
+}

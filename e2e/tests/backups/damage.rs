@@ -1,0 +1,137 @@
+//! Archives that are damaged, wrong or old.
+
+use e2e::{process::copy, root};
+
+use super::*;
+
+/// Three bases with one log object between each two, and one behind the last. The newest revision is 4.
+fn write_archive(store: &Store, folder: &Path, key: &str) {
+    fs::create_dir_all(folder).unwrap();
+    let (mut server, etcdctl) = single(Kind::Cairn, folder, &[]);
+    store.take_base(&server);
+    let _archiver = Archiver::start(
+        store,
+        &server,
+        &folder.join("archiver.log"),
+        &["--verify=false"],
+    );
+    for round in 0..3 {
+        let revision = put(&etcdctl, key);
+        store.wait_for(revision);
+        if round < 2 {
+            store.take_base(&server);
+        }
+    }
+    server.kill();
+}
+
+/// The objects whose path has these words, in their order.
+fn objects(store: &Store, words: &str) -> Vec<PathBuf> {
+    let mut found = files(Path::new(&store.place));
+    found.retain(|path| path.to_str().unwrap().contains(words));
+    found.sort();
+    found
+}
+
+#[test]
+fn missing_changed_and_cut_objects_are_noticed() {
+    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, diverged) = (Store::folder(folder.path()), Store::folder(other.path()));
+    std::thread::scope(|scope| {
+        scope.spawn(|| write_archive(&diverged, other.path(), "other"));
+        write_archive(&store, folder.path(), "key");
+    });
+    assert_eq!(
+        store
+            .ok(&["verify", "--all"])
+            .matches("equals the base")
+            .count(),
+        2
+    );
+    let (logs, bases) = (objects(&store, "/log/"), objects(&store, "database"));
+    let snapshot = folder.path().join("snapshot");
+    let restore = ["restore", "--snapshot", snapshot.to_str().unwrap()];
+    let changes: [fn(&mut Vec<u8>); 3] = [
+        |bytes| *bytes.last_mut().unwrap() ^= 1,
+        |bytes| bytes.truncate(bytes.len() / 2),
+        Vec::clear,
+    ];
+    for change in changes {
+        for (path, is_restorable) in [(&logs[1], true), (&bases[2], true), (&logs[2], false)] {
+            let whole = fs::read(path).unwrap();
+            let mut changed = whole.clone();
+            change(&mut changed);
+            fs::write(path, changed).unwrap();
+            store.refuses(&["verify"], "is damaged");
+            if is_restorable {
+                assert!(store.ok(&["list"]).contains("VERIFICATION FAILED"));
+                assert!(store.ok(&restore).contains("revision 4 "));
+                fs::remove_file(&snapshot).unwrap();
+            } else {
+                store.refuses(&restore, "is damaged");
+                assert!(!snapshot.exists());
+            }
+            fs::write(path, whole).unwrap();
+        }
+    }
+
+    // An intact base of a member with other keys.
+    for name in ["database", "manifest"] {
+        fs::copy(&objects(&diverged, name)[2], &objects(&store, name)[2]).unwrap();
+    }
+    store.refuses(&["verify"], "keys differ");
+
+    // The newest moment is behind a missing object.
+    fs::remove_dir_all(bases[2].parent().unwrap()).unwrap();
+    fs::remove_file(&logs[1]).unwrap();
+    store.refuses(&restore, "are missing in the archive");
+    store.refuses(&["verify"], "are missing in the archive");
+}
+
+#[test]
+fn bases_of_an_etcd_are_restored_and_another_key_begins_another_history() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut store = Store::folder(folder.path());
+    let (server, etcdctl) = single(Kind::Etcd, folder.path(), &[]);
+    let key = folder.path().join("key");
+    store.key = Some(key.display().to_string());
+    let histories = ["A", "E"].map(|letter| {
+        fs::write(&key, letter.repeat(43) + "=\r\n").unwrap();
+        put(&etcdctl, letter);
+        store.take_base(&server)["history"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    });
+    store.ok(&["verify"]);
+    store.refuses(&["verify", "--history", &histories[0]], "another key");
+    let (_server, restored) = store.start_restored(&folder.path().join("restored"), &[]);
+    assert_eq!(ok(restored.run(&["get", "", "--prefix"])), "A\n1\nE\n1\n");
+    store.refuses(&["run", "--endpoints", server.url()], "cairn backup now");
+    store.key = None;
+    store.refuses(&["verify"], "--encryption-key-file");
+}
+
+/// `e2e/archives/README.md` says what is in them.
+#[test]
+fn an_archive_of_every_released_format_is_restored() {
+    let archives = fs::read_dir(root().join("e2e/archives"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let archives: Vec<PathBuf> = archives.filter(|path| path.is_dir()).collect();
+    assert!(!archives.is_empty());
+    for archive in archives {
+        let folder = tempfile::tempdir().unwrap();
+        let mut store = Store::folder(folder.path());
+        copy(&archive, Path::new(&store.place));
+        store.key = Some(format!("{}/key", store.place));
+        assert!(store.ok(&["verify", "--all"]).contains("equals the base"));
+        let (_server, restored) = store.start_restored(folder.path(), &["--to=revision=3"]);
+        assert_eq!(
+            ok(restored.run(&["get", "", "--prefix"])),
+            "base\n1\nlog\n2\n"
+        );
+        assert_eq!(ok(restored.run(&["user", "list"])), "ann\n");
+        assert!(ok(restored.run(&["lease", "list"])).contains("found 1 leases"));
+    }
+}

@@ -1,0 +1,213 @@
+//! Reads what exists of a cluster's backups. A cluster without backups costs no request here.
+
+use std::{fmt::Debug, time::Duration};
+
+use crds::{backup::Backup, requests::RestorePhase};
+use k8s_openapi::api::{
+    apps::v1::Deployment,
+    core::v1::{PersistentVolumeClaim, Pod, Secret},
+};
+use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::NamespaceResourceScope};
+use record::backup::Report;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::{Progress, Staged, Task};
+use crate::{
+    Error,
+    desired::{Wanted, hash},
+    etcd::Etcd,
+    names::{
+        ARCHIVER_COMPONENT, BACKUP_OF, COMPONENT, Names, RESTORE, TASK_COMPONENT, TEMPLATE_HASH,
+        WANTED,
+    },
+    observe::{
+        Observed, Target, Volume, annotation, bounded, is_labelled, list, pod_seen, read, task_end,
+        volume_seen,
+    },
+};
+
+/// How long the archiver has to answer.
+const CALL: Duration = Duration::from_secs(3);
+
+/// Takes in a PVC that a restore fills. Returns whether it is no member's yet: the other rules do not see it until its
+/// member is to start.
+pub(crate) fn take_staged(
+    to: &mut Observed,
+    claim: &PersistentVolumeClaim,
+    volume: &Volume,
+) -> bool {
+    let progress =
+        annotation(&claim.metadata, RESTORE).filter(|_| is_labelled(&claim.metadata, &to.names));
+    let progress: Option<Progress> = progress.and_then(|json| serde_json::from_str(&json).ok());
+    let Some((member, progress)) = to.names.number(&claim.name_any()).zip(progress) else {
+        return false;
+    };
+    let is_hidden = !matches!(
+        progress.phase,
+        RestorePhase::Starting | RestorePhase::CuttingOver
+    );
+    // The PVC of a failed restore may be terminating for long, on a failed node.
+    if to
+        .backups
+        .staged
+        .as_ref()
+        .is_none_or(|other| other.member < member)
+    {
+        to.backups.staged = Some(Staged {
+            member,
+            volume: volume.clone(),
+            progress,
+        });
+    }
+    is_hidden
+}
+
+/// Takes in the pods of backups among `pods`, and reads the other objects.
+pub(crate) async fn take(
+    client: &Client,
+    wanted: &Wanted<'_>,
+    pods: &[Pod],
+    to: &mut Observed,
+) -> Result<(), Error> {
+    let names = wanted.names;
+    let pods_of = |component: &'static str| {
+        pods.iter().filter(move |pod| {
+            is_labelled(&pod.metadata, names)
+                && pod
+                    .labels()
+                    .get(COMPONENT)
+                    .is_some_and(|own| own == component)
+        })
+    };
+    let backups = &mut to.backups;
+    backups.tasks = pods_of(TASK_COMPONENT)
+        .map(|pod| {
+            (
+                pod.name_any(),
+                Task {
+                    pod: pod_seen(pod),
+                    ended: task_end(pod),
+                },
+            )
+        })
+        .collect();
+    let restores = backups
+        .staged
+        .as_ref()
+        .is_some_and(|staged| !staged.progress.is_bootstrap);
+    let had_backups = to.status.backup.is_some() || pods_of(ARCHIVER_COMPONENT).next().is_some();
+    if wanted.spec.backup.is_none() && !had_backups && !restores {
+        return Ok(());
+    }
+    let listed = tokio::try_join!(
+        list::<Deployment>(client, names, "Deployments"),
+        list_requests(client, names),
+        list_requests(client, names)
+    );
+    let deployments;
+    (deployments, backups.requests, backups.restores) = match listed {
+        // Members are still repaired when a CRD or a permission for backups is missing.
+        Err(error) if matches!(error.status_code(), Some(403 | 404)) => {
+            backups.unreadable = Some(error.to_string());
+            return Ok(());
+        }
+        listed => listed?,
+    };
+    let mut desired = Deployment::default();
+    if let Some(backup) = &wanted.spec.backup {
+        (backups.secrets, backups.missing_secret) = read_secrets(client, names, backup).await?;
+        desired = wanted.archiver(backup, &backups.secrets, wanted.spec.hibernated)?;
+        if backup
+            .volume
+            .as_ref()
+            .is_some_and(|volume| volume.size.is_some())
+        {
+            let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &names.namespace);
+            let claim = read(
+                "read the PVC of the archive",
+                api.get_opt(&names.archiver()),
+            )
+            .await?;
+            let claim = claim.filter(|claim| claim.labels().get(BACKUP_OF) == Some(&names.cluster));
+            backups.volume = claim.map(|claim| volume_seen(&claim, &names.uid));
+        }
+    }
+    // Not field by field: admission webhooks rewrite images and add sidecars.
+    let essence = |of: &Deployment| {
+        (
+            annotation(&of.metadata, WANTED),
+            of.spec.as_ref().and_then(|spec| spec.replicas),
+        )
+    };
+    let own = deployments
+        .iter()
+        .find(|own| own.name_any() == names.archiver() && is_labelled(&own.metadata, names));
+    backups.archiver =
+        own.map(|own| (Target::of(&own.metadata), essence(own) == essence(&desired)));
+    let template = desired
+        .spec
+        .and_then(|spec| annotation(&spec.template.metadata?, TEMPLATE_HASH));
+    let current = pods_of(ARCHIVER_COMPONENT)
+        .map(pod_seen)
+        .filter(|pod| !pod.deleting && Some(&pod.made.whole) == template.as_ref());
+    backups.archiver_pod = current.max_by_key(|pod| (pod.ready, pod.created));
+    Ok(())
+}
+
+/// The EtcdBackups or EtcdRestores of a cluster, the oldest first.
+async fn list_requests<K>(client: &Client, names: &Names) -> Result<Vec<K>, Error>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + DeserializeOwned
+        + Debug,
+{
+    let api: Api<K> = Api::namespaced(client.clone(), &names.namespace);
+    let selector = ListParams::default().fields(&format!("spec.cluster={}", names.cluster));
+    let mut items = read(&format!("list {}s", K::kind(&())), api.list(&selector))
+        .await?
+        .items;
+    items.sort_by_key(|item| item.creation_timestamp());
+    Ok(items)
+}
+
+/// A hash of the Secrets that the spec names, and what is missing of them.
+async fn read_secrets(
+    client: &Client,
+    names: &Names,
+    backup: &Backup,
+) -> Result<(String, Option<String>), Error> {
+    let api: Api<Secret> = Api::namespaced(client.clone(), &names.namespace);
+    let bucket = backup.s3.clone().unwrap_or_default();
+    // The UID salts the hash, which is public.
+    let (mut contents, mut missing) = (vec![json!(names.uid)], None);
+    for (secret, keys) in [
+        (&backup.encryption_key_secret_ref, &["key"][..]),
+        (
+            &bucket.credentials_secret_ref,
+            &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
+        ),
+        (&bucket.ca_secret_ref, &["ca.crt"]),
+    ] {
+        let Some(secret) = secret else { continue };
+        let found = read("read a Secret of spec.backup", api.get_opt(&secret.name)).await?;
+        let data = found.and_then(|found| found.data).unwrap_or_default();
+        if let Some(key) = keys.iter().find(|key| !data.contains_key(**key)) {
+            missing = Some(format!(
+                "create the Secret {} with the entry {key}: spec.backup names it",
+                secret.name
+            ));
+        }
+        contents.push(json!(data));
+    }
+    Ok((hash(&json!(contents)), missing))
+}
+
+/// What the archiver reports, if it runs and answers.
+pub(crate) async fn ask_archiver<E: Etcd>(etcd: &E, of: &Observed) -> Option<Report> {
+    let pod = of.backups.archiver_pod.as_ref().filter(|pod| pod.ready)?;
+    bounded(etcd.backup_report(pod.ip.as_ref()?, CALL))
+        .await
+        .ok()
+}

@@ -1,0 +1,323 @@
+//! The objects that back up and restore. All their pods run `cairn backup` from the image of the members.
+
+use std::collections::BTreeMap;
+
+use crds::{
+    EtcdBackup,
+    backup::{ArchiveVolume, Backup, Moment},
+};
+use k8s_openapi::api::{
+    apps::v1::Deployment,
+    core::v1::{PersistentVolumeClaim, Pod},
+};
+use serde_json::{Value, json};
+
+use super::{VOLUME, Wanted, hash, mark_wanted, object, value};
+use crate::{
+    Error,
+    backup::{Location, Store},
+    names::{
+        ARCHIVE, ARCHIVER_COMPONENT, BACKUP_OF, BASE, CLUSTER_UID, COMPONENT, METRICS_PORT,
+        SERVING, TASK_COMPONENT, TEMPLATE_HASH,
+    },
+    pki::Side,
+};
+
+const DEFAULT_KEEP: &str = "336h";
+/// The entries of a Secret with credentials, each with whether it may be missing.
+const CREDENTIALS: [(&str, bool); 3] = [
+    ("AWS_ACCESS_KEY_ID", false),
+    ("AWS_SECRET_ACCESS_KEY", false),
+    ("AWS_SESSION_TOKEN", true),
+];
+/// The pod's user reads Secrets by its group.
+const SECRET_MODE: i32 = 0o440;
+
+/// A pod that is being put together.
+#[derive(Default)]
+struct PodParts {
+    args: Vec<String>,
+    env: Vec<Value>,
+    mounts: Vec<Value>,
+    volumes: Vec<Value>,
+    labels: BTreeMap<String, String>,
+    /// Further fields of the pod's spec.
+    spec: Value,
+}
+
+impl PodParts {
+    /// A pod that runs `command` on an archive.
+    fn new(command: &str, location: &Location) -> Self {
+        let mut parts = Self {
+            args: vec!["backup".to_owned(), command.to_owned()],
+            ..Self::default()
+        };
+        match &location.store {
+            Store::Volume(claim) => {
+                parts.flag("archive", format!("/archive/{}", location.path));
+                parts.mount(
+                    "archive",
+                    "/archive",
+                    json!({ "persistentVolumeClaim": { "claimName": claim } }),
+                );
+                // Most volumes attach to one node at a time. The scheduler lets the first of these pods choose it.
+                parts.labels.insert(ARCHIVE.to_owned(), hash(&json!(claim)));
+                let term = json!({
+                    "topologyKey": "kubernetes.io/hostname",
+                    "labelSelector": { "matchLabels": parts.labels },
+                });
+                parts.spec["affinity"]["podAffinity"] =
+                    json!({ "requiredDuringSchedulingIgnoredDuringExecution": [term] });
+            }
+            Store::Bucket(bucket) => {
+                parts.flag("archive", location);
+                let ca = bucket
+                    .ca_secret_ref
+                    .as_ref()
+                    .map(|secret| parts.mount_secret("store-ca", &secret.name, "ca.crt"));
+                for (name, setting) in [
+                    ("AWS_REGION", bucket.region.as_deref()),
+                    ("AWS_ENDPOINT_URL", bucket.endpoint.as_deref()),
+                    ("AWS_SSE_KMS_KEY_ID", bucket.kms_key_id.as_deref()),
+                    (
+                        "AWS_S3_ADDRESSING_STYLE",
+                        bucket.virtual_hosted.then_some("virtual"),
+                    ),
+                    ("AWS_CA_BUNDLE", ca.as_deref()),
+                ] {
+                    parts
+                        .env
+                        .extend(setting.map(|setting| json!({ "name": name, "value": setting })));
+                }
+                if let Some(secret) = &bucket.credentials_secret_ref {
+                    parts.env.extend(CREDENTIALS.map(|(key, optional)| {
+                        let entry =
+                            json!({ "name": secret.name, "key": key, "optional": optional });
+                        json!({ "name": key, "valueFrom": { "secretKeyRef": entry } })
+                    }));
+                }
+                if let Some(account) = &bucket.service_account_name {
+                    parts.spec["serviceAccountName"] = json!(account);
+                }
+            }
+        }
+        if let Some(secret) = &location.key_secret {
+            let file = parts.mount_secret("encryption", secret, "key");
+            parts.flag("encryption-key-file", file);
+        }
+        parts
+    }
+
+    fn flag(&mut self, name: &str, setting: impl std::fmt::Display) {
+        self.args.push(format!("--{name}={setting}"));
+    }
+
+    fn mount(&mut self, name: &str, path: &str, mut volume: Value) {
+        volume["name"] = json!(name);
+        self.volumes.push(volume);
+        self.mounts.push(json!({ "name": name, "mountPath": path }));
+    }
+
+    /// Mounts one entry of a Secret, and returns its path.
+    fn mount_secret(&mut self, name: &str, secret: &str, key: &str) -> String {
+        let items = json!([{ "key": key, "path": key }]);
+        let source = json!({ "secretName": secret, "items": items, "defaultMode": SECRET_MODE });
+        self.mount(name, &format!("/{name}"), json!({ "secret": source }));
+        format!("/{name}/{key}")
+    }
+}
+
+impl Wanted<'_> {
+    /// The archiver. `secrets` is a hash of the Secrets that it reads only at its start: a change restarts it.
+    pub fn archiver(
+        &self,
+        backup: &Backup,
+        secrets: &str,
+        stopped: bool,
+    ) -> Result<Deployment, Error> {
+        let mut parts = self.client_parts("run", backup);
+        parts.flag(
+            "listen-metrics-url",
+            format!("http://0.0.0.0:{METRICS_PORT}"),
+        );
+        if let Some(interval) = &backup.base_interval {
+            parts.flag("base-interval", interval);
+        }
+        let keep = &backup.keep;
+        parts.flag("keep", keep.within.as_deref().unwrap_or(DEFAULT_KEEP));
+        for (flag, count) in [
+            ("last", keep.last),
+            ("hourly", keep.hourly),
+            ("daily", keep.daily),
+            ("weekly", keep.weekly),
+            ("monthly", keep.monthly),
+        ] {
+            parts
+                .args
+                .extend(count.map(|count| format!("--keep-{flag}={count}")));
+        }
+        let mut template = self.template(parts, ARCHIVER_COMPONENT);
+        let container = &mut template["spec"]["containers"][0];
+        let page = json!({ "path": "/livez", "port": "metrics" });
+        container["ports"] = json!([{ "name": "metrics", "containerPort": METRICS_PORT }]);
+        container["readinessProbe"] =
+            json!({ "httpGet": page, "periodSeconds": 5, "timeoutSeconds": 5 });
+        container["livenessProbe"] =
+            json!({ "httpGet": page, "timeoutSeconds": 5, "failureThreshold": 18 });
+        template["metadata"]["annotations"][TEMPLATE_HASH] =
+            json!(hash(&json!([template, secrets])));
+        let mut deployment = json!({
+            "metadata": self.metadata(self.names.archiver(), &self.names.labels()),
+            "spec": {
+                "replicas": i32::from(!stopped),
+                "revisionHistoryLimit": 1,
+                // Recreate would wait for ever for a pod on a failed node. Two archivers at once are harmless.
+                "strategy": { "type": "RollingUpdate", "rollingUpdate": { "maxSurge": 0, "maxUnavailable": 1 } },
+                "selector": { "matchLabels": { CLUSTER_UID: self.names.uid, COMPONENT: ARCHIVER_COMPONENT } },
+                "template": template,
+            },
+        });
+        mark_wanted(&mut deployment);
+        object("the archiver", deployment)
+    }
+
+    /// The PVC of the archive. It has no owner: backups outlive their cluster.
+    pub fn archive_volume(&self, volume: &ArchiveVolume) -> Result<PersistentVolumeClaim, Error> {
+        let claim = json!({
+            "metadata": { "name": self.names.archiver(), "labels": { BACKUP_OF: self.names.cluster } },
+            "spec": claim_spec(&value(&volume.size), volume.storage_class_name.as_deref()),
+        });
+        object("the PVC of the archive", claim)
+    }
+
+    /// A pod that takes one base.
+    pub fn backup_pod(&self, name: &str, backup: &Backup) -> Result<Pod, Error> {
+        self.task(name, self.client_parts("now", backup))
+    }
+
+    /// A pod that restores a moment to the PVC of a member, as the only member of a new cluster.
+    pub fn restore_pod(
+        &self,
+        number: i64,
+        from: &Location,
+        to: &Moment,
+        keep_users: bool,
+    ) -> Result<Pod, Error> {
+        let (names, member) = (self.names, self.names.member(number));
+        let mut parts = PodParts::new("restore", from);
+        parts.mount(
+            "data",
+            VOLUME,
+            json!({ "persistentVolumeClaim": { "claimName": member } }),
+        );
+        parts.flag("data-dir", format!("{VOLUME}/data"));
+        parts.flag("name", &member);
+        // Numbers of members are never used again, so this gives another cluster ID.
+        parts.flag(
+            "initial-cluster",
+            format!("{member}={}", names.peer_url(number)),
+        );
+        parts.flag("initial-cluster-token", names.token());
+        parts.flag("cluster-uid", &names.identity);
+        parts.flag("keep-users", keep_users);
+        let moment = [
+            to.time.as_ref().map(|time| format!("--to={time}")),
+            to.revision
+                .map(|revision| format!("--to=revision={revision}")),
+            to.index.map(|index| format!("--to=index={index}")),
+            to.history
+                .as_ref()
+                .map(|history| format!("--history={history}")),
+        ];
+        parts.args.extend(moment.into_iter().flatten());
+        self.task(&names.restore_pod(number), parts)
+    }
+
+    /// An EtcdBackup that shows a scheduled base, or without `base` requests one.
+    pub fn backup_request(&self, name: &str, base: Option<&str>) -> Result<EtcdBackup, Error> {
+        let mut metadata = self.metadata(name.to_owned(), &self.names.labels());
+        if let Some(base) = base {
+            metadata["annotations"] = json!({ BASE: base });
+        }
+        object(
+            "the EtcdBackup",
+            json!({ "metadata": metadata, "spec": { "cluster": self.names.cluster } }),
+        )
+    }
+
+    /// A pod that reads from the members and writes to the archive.
+    fn client_parts(&self, command: &str, backup: &Backup) -> PodParts {
+        let names = self.names;
+        let mut parts = PodParts::new(command, &Location::of_backup(names, backup));
+        parts.flag("endpoints", names.endpoint(&names.service_host()));
+        parts.flag("cluster", true);
+        if names.cover().has_certificates() {
+            let sources = json!([
+                { "secret": { "name": names.archiver_secret() } },
+                { "configMap": { "name": names.trust() } },
+            ]);
+            parts.mount(
+                "client-tls",
+                "/tls",
+                json!({ "projected": { "defaultMode": SECRET_MODE, "sources": sources } }),
+            );
+            parts.flag("cacert", format!("/tls/{}", Side::Client.bundle()));
+            parts.flag("cert", "/tls/tls.crt");
+            parts.flag("key", "/tls/tls.key");
+        }
+        let scratch = backup.scratch.as_ref().map(|scratch| {
+            let spec = claim_spec(&value(&scratch.size), scratch.storage_class_name.as_deref());
+            json!({ "ephemeral": { "volumeClaimTemplate": { "spec": spec } } })
+        });
+        parts.mount(
+            "scratch",
+            "/scratch",
+            scratch.unwrap_or(json!({ "emptyDir": {} })),
+        );
+        parts.flag("scratch-dir", "/scratch");
+        parts
+    }
+
+    /// A pod and no Job: the result is in the container's termination message, and a sidecar would keep a Job from ending.
+    fn task(&self, name: &str, mut parts: PodParts) -> Result<Pod, Error> {
+        parts.flag("result-file", "/dev/termination-log");
+        parts.spec["restartPolicy"] = json!("Never");
+        let mut pod = self.template(parts, TASK_COMPONENT);
+        pod["metadata"]["name"] = json!(name);
+        pod["metadata"]["ownerReferences"] = json!([self.owner()]);
+        object("the pod", pod)
+    }
+
+    fn template(&self, mut parts: PodParts, component: &str) -> Value {
+        let mut labels = self.spec.pod.labels.clone();
+        labels.remove(SERVING);
+        labels.extend(self.names.labels().into_iter().chain(parts.labels));
+        labels.insert(COMPONENT.to_owned(), component.to_owned());
+        let resources = self
+            .spec
+            .backup
+            .as_ref()
+            .and_then(|backup| backup.resources.as_ref());
+        let default = json!({ "requests": { "cpu": "50m", "memory": "128Mi" } });
+        let container = self.container_with(json!({
+            "args": parts.args,
+            "env": parts.env,
+            "volumeMounts": parts.mounts,
+            "resources": resources.map_or(default, value),
+        }));
+        parts.spec["containers"] = json!([container]);
+        parts.spec["volumes"] = json!(parts.volumes);
+        json!({
+            "metadata": { "labels": labels, "annotations": self.spec.pod.annotations },
+            "spec": self.pod_with(parts.spec),
+        })
+    }
+}
+
+fn claim_spec(size: &Value, class: Option<&str>) -> Value {
+    json!({
+        "accessModes": ["ReadWriteOnce"],
+        "resources": { "requests": { "storage": size } },
+        "storageClassName": class,
+    })
+}

@@ -1,0 +1,160 @@
+//! What the status of a cluster says of its backups.
+
+use std::time::Duration;
+
+use crds::backup::BackupStatus;
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use super::{Because, Facts, backup::due, operation::after};
+use crate::{backup::Location, clause, observe::trouble_of_backup};
+
+/// Minimum time between two writes of the status for values that change all the time.
+const UPDATE_EVERY: Duration = Duration::from_secs(20);
+/// A shorter lag is reported as none: members send something only once a second.
+const MIN_LAG_SECONDS: i64 = 3;
+/// The archiver's reasons that this version knows.
+const REASONS: [&str; 9] = [
+    "StoreFailing",
+    "ClusterUnreachable",
+    "ListingFailed",
+    "BaseFailed",
+    "AwaitingBase",
+    "ArchiveLagging",
+    "VerificationFailed",
+    "RetentionFailed",
+    "ArchiveNearlyFull",
+];
+
+/// A time in milliseconds as Kubernetes stores it, which is in whole seconds.
+pub(super) fn stored_time(millis: i64) -> Option<Time> {
+    Timestamp::from_second(millis / 1000).ok().map(Time)
+}
+
+/// `status.backup`. Without a report the last values stay: they say what can be restored when the cluster is down.
+pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
+    let (seen, before) = (facts.seen, facts.seen.status.backup.clone());
+    let Some(spec) = &seen.spec.backup else {
+        // By it the next pass knows that an archiver is left.
+        return before.filter(|_| seen.backups.archiver.is_some());
+    };
+    let archive = Location::of_backup(&seen.names, spec).to_string();
+    let before = before
+        .filter(|before| before.archive == archive)
+        .unwrap_or(BackupStatus {
+            archive,
+            ..BackupStatus::default()
+        });
+    let Some(report) = seen
+        .backups
+        .report
+        .as_ref()
+        .filter(|report| report.recoverable_from.is_some())
+    else {
+        return Some(BackupStatus {
+            lag_seconds: None,
+            ..before
+        });
+    };
+    let steady = BackupStatus {
+        history: Some(report.history.clone()),
+        // Rounded up, so that this very time can be restored.
+        recoverable_from: report
+            .recoverable_from
+            .and_then(|from| stored_time(from.saturating_add(999))),
+        last_base: report.last_base.and_then(stored_time),
+        last_verified: report.last_verified.and_then(stored_time),
+        ..before.clone()
+    };
+    let is_recent = before
+        .updated_at
+        .as_ref()
+        .is_some_and(|at| seen.now < after(at.0, UPDATE_EVERY));
+    if is_recent && steady == before {
+        return Some(before);
+    }
+    let lag = i64::try_from(report.lag_seconds).unwrap_or(i64::MAX);
+    let mut status = BackupStatus {
+        recoverable_to: report
+            .recoverable_to
+            .and_then(stored_time)
+            .max(steady.recoverable_from.clone()),
+        lag_seconds: Some(if lag < MIN_LAG_SECONDS { 0 } else { lag }),
+        ..steady
+    };
+    if status != before {
+        status.updated_at = stored_time(seen.now.as_millisecond());
+    }
+    Some(status)
+}
+
+/// The condition BackupHealthy; `None` without `spec.backup`.
+pub fn condition(facts: &Facts<'_>) -> Option<(bool, Because)> {
+    facts.seen.spec.backup.as_ref()?;
+    Some(match problem(facts) {
+        _ if facts.seen.spec.hibernated => (
+            true,
+            Because::new(
+                "Hibernated",
+                "the archiver is stopped, and the archive is kept",
+            ),
+        ),
+        Some(problem) => (false, problem),
+        None => (
+            true,
+            Because::new(
+                "Archiving",
+                "the archive is up to date; status.backup says which moments can be restored",
+            ),
+        ),
+    })
+}
+
+fn problem(facts: &Facts<'_>) -> Option<Because> {
+    let (seen, backups) = (facts.seen, &facts.seen.backups);
+    if let Some(error) = &backups.unreadable {
+        let message = format!("{error}. Install all CRDs and permissions of the operator's chart");
+        return Some(Because::new("RequestRefused", message));
+    }
+    if let Some(missing) = &backups.missing_secret {
+        return Some(Because::new("SecretMissing", missing));
+    }
+    if let Some(failed) = due(facts).find_map(|step| seen.put_off.get(step.name())) {
+        return Some(Because::new(
+            failed.refused.unwrap_or("RequestFailed"),
+            &failed.message,
+        ));
+    }
+    let Some(report) = &backups.report else {
+        let (pod, name) = (backups.archiver_pod.as_ref(), seen.names.archiver());
+        return Some(
+            match pod.and_then(|pod| pod.trouble.as_ref().or(pod.last_end.as_ref())) {
+                Some(trouble) => Because::new(
+                    "ArchiverFailing",
+                    format!("the archiver does not run: {}", trouble_of_backup(trouble)),
+                ),
+                None if pod.is_some_and(|pod| pod.ready) => Because::new(
+                    "ArchiverFailing",
+                    "the archiver does not answer the operator: check the NetworkPolicies of its pod",
+                ),
+                None => Because::new(
+                    "ArchiverStarting",
+                    format!("waiting for the pod of the Deployment {name}"),
+                ),
+            },
+        );
+    };
+    if let Some(problem) = report.problems.first() {
+        let reason = REASONS.into_iter().find(|known| *known == problem.reason);
+        return Some(Because::new(
+            reason.unwrap_or("ArchiverFailing"),
+            clause(&problem.message),
+        ));
+    }
+    (Some(&report.cluster_id) != facts.cluster_id.as_ref()).then(|| {
+        Because::new(
+            "AwaitingBase",
+            "the archiver has not reached the restored cluster yet",
+        )
+    })
+}

@@ -1,0 +1,695 @@
+//! Restores: in place by an EtcdRestore, and of a new cluster by `spec.bootstrap.restore`.
+//!
+//! Both fill the PVC of one new member, which becomes the whole cluster; others join it as after any creation.
+//!
+//! ```text
+//! BackingUp -> Restoring -> Stopping -> Starting -> CuttingOver -> (an ordinary member)
+//!     '------------'-----------'-----------'--> Failed -> (the PVC is deleted)
+//! ```
+//!
+//! The first two phases touch nothing of the old cluster, and find every wrong bucket, key, time and size. The write of
+//! CuttingOver decides: before it no client reaches the new member, and after it no old member starts again.
+
+use std::time::Duration;
+
+use crds::{
+    EtcdClusterStatus, EtcdRestore,
+    backup::Moment,
+    duration,
+    requests::{BackupPhase, EtcdRestoreStatus, RestorePhase},
+    status::{OperationType, condition},
+};
+use kube::ResourceExt;
+use record::{
+    Action,
+    backup::{BaseInfo, Restored},
+};
+use serde_json::json;
+
+use super::{
+    Facts, Step, Verdict, hex, later, operation::after, quorum, record, still::scale,
+    version::refuse_version,
+};
+use crate::{
+    backup::{
+        Location, Progress, START_TIMEOUT, Staged, Step as BackupStep, bootstrap_source,
+        requests::{NO_BACKUP, Request},
+    },
+    desired::hash,
+    observe::Seen,
+    pki::Side,
+};
+
+/// The reason on the PVCs of old members whose data are in a safety base.
+pub(super) const RETIRED_BY_RESTORE: &str = "Restore";
+const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(900);
+/// An EtcdRestore that has not begun after this time fails. A forgotten one must not undo the writes of weeks.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(3600);
+/// After so long without a quorum no safety base is taken.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
+/// When the failed restore of a new cluster is retried.
+const RETRY_AFTER: Duration = Duration::from_secs(120);
+
+/// Whether a new cluster has yet to get its data from a backup.
+pub(super) fn awaits_bootstrap(facts: &Facts<'_>) -> bool {
+    let seen = facts.seen;
+    let is_new = facts.cluster_id.is_none()
+        && seen.retired.is_empty()
+        && seen
+            .members
+            .keys()
+            .all(|number| seen.backups.is_staged(*number) || !facts.traces(*number));
+    is_new && bootstrap_source(&seen.spec).is_some()
+}
+
+/// Whether a restore keeps the cluster from serving.
+pub fn is_restoring(facts: &Facts<'_>) -> bool {
+    let phase = facts
+        .seen
+        .backups
+        .staged
+        .as_ref()
+        .map(|staged| staged.progress.phase);
+    awaits_bootstrap(facts)
+        || matches!(
+            phase,
+            Some(RestorePhase::Stopping | RestorePhase::Starting | RestorePhase::CuttingOver)
+        )
+}
+
+/// The pod that the restore in progress waits for.
+pub(super) fn current_pod(facts: &Facts<'_>) -> Option<String> {
+    let (names, staged) = (&facts.seen.names, facts.seen.backups.staged.as_ref()?);
+    match staged.progress.phase {
+        RestorePhase::BackingUp => Some(names.backup_pod(&format!("safety{}", staged.member))),
+        RestorePhase::Restoring => Some(names.restore_pod(staged.member)),
+        _ => None,
+    }
+}
+
+/// All of a restore that happens beside the old cluster's ordinary life.
+pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
+    let restore = Restore::in_progress(facts);
+    if awaits_bootstrap(facts) && !facts.seen.spec.hibernated {
+        return refuse_version(facts).or_else(|| Some(bootstrap(facts, restore.as_ref())));
+    }
+    if facts.seen.backups.unreadable.is_some() {
+        return None;
+    }
+    let own = restore.as_ref().and_then(Restore::prepare);
+    let others = facts.seen.backups.restores.iter().filter(|request| {
+        request.is_open()
+            && restore
+                .as_ref()
+                .is_none_or(|restore| restore.request != Some(request))
+    });
+    let others = others.filter_map(|request| admit(facts, request, restore.as_ref()));
+    later::first(facts, own.into_iter().chain(others)).map(Verdict::waiting)
+}
+
+/// All of a restore during which no other rule may decide.
+pub(super) fn switch_to_restored_member(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+) -> Option<Verdict> {
+    let restore = Restore::in_progress(facts)?;
+    let (step, message) = match restore.progress().phase {
+        RestorePhase::Stopping => restore.stop_old_members(),
+        RestorePhase::Starting => restore.start_new_member(),
+        RestorePhase::CuttingOver => {
+            // These were about the old members.
+            (status.abandoned, status.reclaimed, status.halted) = (None, None, None);
+            (
+                restore.cut_over(),
+                "routing clients to the restored member".to_owned(),
+            )
+        }
+        RestorePhase::Failed => (
+            remove_member(restore.staged.member, restore.member()?)?,
+            restore.progress().failure.clone(),
+        ),
+        _ => return None,
+    };
+    // After a failure it is found again, as when a status is lost.
+    status.operation = None;
+    let report = restore.report(restore.progress().phase, &message);
+    Some(Verdict::working(
+        later::first(facts, report.into_iter()).unwrap_or(step),
+        "Restoring",
+        message,
+    ))
+}
+
+/// Identifies an attempt to restore a new cluster: a change of any of these fields begins another one.
+fn bootstrap_id(facts: &Facts<'_>) -> String {
+    let seen = facts.seen;
+    let resources = seen.spec.backup.as_ref().map(|backup| &backup.resources);
+    hash(&json!([
+        seen.spec.bootstrap,
+        seen.spec.storage,
+        seen.template.spec,
+        resources
+    ]))
+}
+
+fn bootstrap(facts: &Facts<'_>, restore: Option<&Restore<'_>>) -> Verdict {
+    let seen = facts.seen;
+    let step = match restore {
+        Some(restore) => restore.prepare().unwrap_or(Step::Wait),
+        None => begin(facts, None),
+    };
+    let task = current_pod(facts).and_then(|pod| seen.backups.tasks.get(&pod));
+    let failed = task.and_then(|task| task.result::<Restored>(seen.now)?.err());
+    let refused = seen
+        .put_off
+        .get(step.name())
+        .filter(|failed| failed.refused.is_some());
+    if let Some(error) = failed.as_ref().or(refused.map(|refused| &refused.message)) {
+        let message = format!(
+            "{error}. Correct spec.bootstrap.restore, or what the message names; the restore is retried"
+        );
+        return Verdict {
+            step,
+            ..Verdict::stalled("RestoreFailed", message)
+        };
+    }
+    let trouble = task
+        .filter(|task| task.ended.is_none())
+        .and_then(|task| task.pod.trouble.as_deref());
+    Verdict::working(
+        step,
+        "Restoring",
+        with_detail("restoring the first member from the backup", trouble),
+    )
+}
+
+fn with_detail(message: &str, detail: Option<&str>) -> String {
+    detail.map_or_else(
+        || message.to_owned(),
+        |detail| format!("{message}: {detail}"),
+    )
+}
+
+fn begin(facts: &Facts<'_>, request: Option<&EtcdRestore>) -> Step {
+    let member = facts.seen.status.next_member;
+    let backs_up = request.is_some_and(|request| !request.spec.skip_safety_backup);
+    let progress = Progress {
+        request: request
+            .and_then(ResourceExt::uid)
+            .unwrap_or_else(|| bootstrap_id(facts)),
+        is_bootstrap: request.is_none(),
+        phase: if backs_up {
+            RestorePhase::BackingUp
+        } else {
+            RestorePhase::Restoring
+        },
+        since: facts.seen.now,
+        peer_url: facts.seen.names.peer_url(member),
+        ..Progress::default()
+    };
+    BackupStep::BeginRestore(member, progress).into()
+}
+
+/// Begins an EtcdRestore, or refuses it. `None` while a restore that has ended is cleared away.
+fn admit(facts: &Facts<'_>, request: &EtcdRestore, other: Option<&Restore<'_>>) -> Option<Step> {
+    let seen = facts.seen;
+    let created = request.creation_timestamp().map_or(seen.now, |time| time.0);
+    let refusal = if !request.is_pending() {
+        "the PVC of the restored member was deleted".to_owned()
+    } else if facts.cluster_id.is_none() || Some(created) <= seen.backups.created {
+        "the cluster did not exist yet: use spec.bootstrap.restore to create a cluster from a backup".to_owned()
+    } else if after(created, BEGIN_TIMEOUT) < seen.now {
+        "the restore did not begin within an hour: create it again".to_owned()
+    } else if let Some(other) = other {
+        let other = other.request.filter(|other| other.is_open())?;
+        format!("the EtcdRestore {} is in progress", other.name_any())
+    } else if let Some(obstacle) = obstacle(facts).or_else(|| moment(facts, request).err()) {
+        obstacle
+    } else {
+        return Some(begin(facts, Some(request)));
+    };
+    Some(BackupStep::ReportRestore(request.failed(&refusal)).into())
+}
+
+/// Why a cluster cannot be restored in place now.
+fn obstacle(facts: &Facts<'_>) -> Option<String> {
+    let seen = facts.seen;
+    let recovers = seen
+        .status
+        .operation
+        .as_ref()
+        .is_some_and(|operation| operation.r#type == OperationType::Recover);
+    let obstacles = [
+        (seen.spec.backup.is_none(), NO_BACKUP),
+        (
+            seen.spec.hibernated,
+            "the cluster is hibernated: set spec.hibernated to false first",
+        ),
+        (
+            recovers,
+            "a quorum recovery is in progress: wait for it, or remove its annotation",
+        ),
+    ];
+    let found = obstacles.into_iter().find(|(holds, _)| *holds);
+    found
+        .map(|(_, message)| message.to_owned())
+        .or_else(|| seen.backups.missing_secret.clone())
+}
+
+/// The moment that a request names.
+fn moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, String> {
+    let Some(name) = &request.spec.backup else {
+        return Ok(request.spec.to.clone().unwrap_or_default());
+    };
+    let mut backups = facts.seen.backups.requests.iter();
+    let backup = backups
+        .find(|backup| backup.name_any() == *name && backup.phase() == BackupPhase::Completed);
+    let status = backup.and_then(|backup| backup.status.clone());
+    let status =
+        status.ok_or_else(|| format!("this cluster has no completed EtcdBackup {name}"))?;
+    Ok(Moment {
+        index: status.index,
+        history: status.history,
+        ..Moment::default()
+    })
+}
+
+/// Deletes the StatefulSet of a member, then its record.
+fn remove_member(member: i64, seen: &Seen) -> Option<Step> {
+    match &seen.set {
+        Some(set) if set.deleting => Some(Step::Wait),
+        Some(set) => Some(Step::DeleteSet {
+            member,
+            set: set.target.clone(),
+        }),
+        None => Some(Step::DeleteRecord {
+            member,
+            record: seen.record.as_ref()?.target.clone(),
+        }),
+    }
+}
+
+/// The restore in progress.
+struct Restore<'a> {
+    facts: &'a Facts<'a>,
+    staged: &'a Staged,
+    /// `None` for a new cluster, and when the EtcdRestore was deleted.
+    request: Option<&'a EtcdRestore>,
+}
+
+impl<'a> Restore<'a> {
+    fn in_progress(facts: &'a Facts<'a>) -> Option<Self> {
+        let backups = &facts.seen.backups;
+        let staged = backups.staged.as_ref()?;
+        let is_over = staged.progress.phase == RestorePhase::Failed
+            && staged.volume.deleting
+            && !facts.traces(staged.member);
+        let request = backups
+            .restores
+            .iter()
+            .find(|request| request.metadata.uid.as_ref() == Some(&staged.progress.request));
+        (!is_over).then_some(Self {
+            facts,
+            staged,
+            request,
+        })
+    }
+
+    fn progress(&self) -> &'a Progress {
+        &self.staged.progress
+    }
+
+    fn member(&self) -> Option<&'a Seen> {
+        self.facts.seen.members.get(&self.staged.member)
+    }
+
+    fn old_members(&self) -> impl Iterator<Item = (i64, &'a Seen)> {
+        let members = self
+            .facts
+            .seen
+            .members
+            .iter()
+            .map(|(number, seen)| (*number, seen));
+        members.filter(|(number, _)| *number != self.staged.member)
+    }
+
+    fn advance(&self, phase: RestorePhase, change: impl FnOnce(&mut Progress)) -> Step {
+        let mut progress = Progress {
+            phase,
+            since: self.facts.seen.now,
+            ..self.progress().clone()
+        };
+        change(&mut progress);
+        BackupStep::AdvanceRestore(
+            self.staged.member,
+            self.staged.volume.target.clone(),
+            Some(progress),
+        )
+        .into()
+    }
+
+    fn fail(&self, why: &str) -> Step {
+        self.advance(RestorePhase::Failed, |progress| {
+            progress.failure = format!("{why}. The cluster keeps its data")
+        })
+    }
+
+    /// Writes the status of the EtcdRestore, unless it is so already, or final.
+    fn report(&self, phase: RestorePhase, message: &str) -> Option<Step> {
+        let (request, progress) = (
+            self.request.filter(|request| request.is_open())?,
+            self.progress(),
+        );
+        let status = Some(EtcdRestoreStatus {
+            phase,
+            message: message.to_owned(),
+            member: Some(self.facts.seen.names.member(self.staged.member)),
+            revision: progress.restored.as_ref().map(|restored| restored.revision),
+            previous_history: progress.saved_in.clone(),
+        });
+        (request.status != status).then(|| {
+            BackupStep::ReportRestore(Box::new(EtcdRestore {
+                status,
+                ..request.clone()
+            }))
+            .into()
+        })
+    }
+
+    /// Gives up, if the restore is no longer wanted or possible.
+    fn cancel(&self) -> Option<Step> {
+        let (facts, progress, volume) = (self.facts, self.progress(), &self.staged.volume);
+        let why = if volume.deleting || volume.lost {
+            "the PVC of the restored member was deleted".to_owned()
+        } else if progress.peer_url != facts.seen.names.peer_url(self.staged.member) {
+            "spec.tls.enabled changed during the restore".to_owned()
+        } else if progress.is_bootstrap {
+            let is_wanted = awaits_bootstrap(facts)
+                && !facts.seen.spec.hibernated
+                && progress.request == bootstrap_id(facts);
+            (!is_wanted).then(|| "the spec has changed".to_owned())?
+        } else if self.request.is_none_or(|request| {
+            !request.is_open() || request.metadata.deletion_timestamp.is_some()
+        }) {
+            "the restore was cancelled".to_owned()
+        } else {
+            obstacle(facts)?
+        };
+        Some(self.fail(&why))
+    }
+
+    /// The next step while the old members run.
+    fn prepare(&self) -> Option<Step> {
+        let Staged {
+            member,
+            volume,
+            progress,
+        } = self.staged;
+        match progress.phase {
+            // The status first: without the PVC a pending request would begin again.
+            RestorePhase::Failed => {
+                self.report(progress.phase, &progress.failure)
+                    .or(Some(Step::DeleteVolume {
+                        member: *member,
+                        volume: volume.target.clone(),
+                    }))
+            }
+            // A creation of the PVC that timed out can arrive after the number was given to another member.
+            _ if self.member().is_some() => Some(self.fail("another member got the same name")),
+            RestorePhase::BackingUp => self.cancel().or_else(|| self.take_safety_base()),
+            _ => self.cancel().or_else(|| self.fill_volume()),
+        }
+    }
+
+    fn take_safety_base(&self) -> Option<Step> {
+        let seen = self.facts.seen;
+        let available = seen
+            .status
+            .conditions
+            .iter()
+            .find(|condition| condition.type_ == condition::AVAILABLE);
+        let is_down = available.is_some_and(|available| {
+            available.status != "True"
+                && after(available.last_transition_time.0, QUORUM_TIMEOUT) <= seen.now
+        });
+        let pod = current_pod(self.facts)?;
+        match self.result::<BaseInfo>(&pod) {
+            Some(Ok(base)) => Some(self.advance(RestorePhase::Restoring, |progress| {
+                progress.saved_in = Some(base.history)
+            })),
+            _ if is_down => Some(self.advance(RestorePhase::Restoring, |_| {})),
+            Some(Err(error)) => Some(self.fail(&format!(
+                "the safety backup failed: {error}. To restore without one, set skipSafetyBackup"
+            ))),
+            None => {
+                let start = seen
+                    .list
+                    .as_ref()
+                    .map(|_| BackupStep::StartBackup(pod.clone()));
+                self.await_task(&pod, start, "taking a base of the current data")
+            }
+        }
+    }
+
+    fn fill_volume(&self) -> Option<Step> {
+        let (seen, member) = (self.facts.seen, self.staged.member);
+        let pod = current_pod(self.facts)?;
+        match (self.result::<Restored>(&pod), self.request) {
+            (Some(Ok(_)), Some(_)) if !self.can_certify() => {
+                let host = seen.names.host(member);
+                Some(self.fail(&format!(
+                    "there is no certificate for {host}: see the condition TLSReady and spec.tls"
+                )))
+            }
+            (Some(Ok(restored)), _) => Some(self.advance(RestorePhase::Stopping, |progress| {
+                progress.restored = Some(restored)
+            })),
+            (Some(Err(error)), Some(_)) => Some(self.fail(&error)),
+            (Some(Err(_)), None) => {
+                let failed = &seen.backups.tasks.get(&pod)?.pod;
+                let is_due = !failed.deleting
+                    && after(failed.since.or(failed.created)?, RETRY_AFTER) <= seen.now;
+                is_due.then(|| BackupStep::DeleteTask(pod, failed.target.clone()).into())
+            }
+            (None, request) => {
+                let (from, to) = match request.map(|request| moment(self.facts, request)) {
+                    Some(Ok(to)) => (
+                        Location::of_backup(&seen.names, seen.spec.backup.as_ref()?),
+                        to,
+                    ),
+                    Some(Err(error)) => return Some(self.fail(&error)),
+                    None => bootstrap_source(&seen.spec).map(|source| {
+                        (Location::of_source(&seen.names, source), source.to.clone())
+                    })?,
+                };
+                let keep_users = request.is_some_and(|request| request.spec.keep_users);
+                let message = format!("pod {pod} restores the data to a new volume");
+                self.await_task(
+                    &pod,
+                    Some(BackupStep::StartRestore {
+                        member,
+                        from,
+                        to,
+                        keep_users,
+                    }),
+                    &message,
+                )
+            }
+        }
+    }
+
+    fn result<T: serde::de::DeserializeOwned>(&self, pod: &str) -> Option<Result<T, String>> {
+        self.facts
+            .seen
+            .backups
+            .tasks
+            .get(pod)?
+            .result(self.facts.seen.now)
+    }
+
+    /// Starts the pod of this phase, and reports what holds it up.
+    fn await_task(&self, pod: &str, start: Option<BackupStep>, message: &str) -> Option<Step> {
+        let (seen, progress) = (self.facts.seen, self.progress());
+        if let Some(task) = seen.backups.tasks.get(pod) {
+            return self.report(
+                progress.phase,
+                &with_detail(message, task.pod.trouble.as_deref()),
+            );
+        }
+        let failed = start
+            .as_ref()
+            .and_then(|start| seen.put_off.get(start.name()))
+            .map(|failed| &failed.message[..]);
+        match failed {
+            Some(error)
+                if self.request.is_some() && after(progress.since, START_TIMEOUT) < seen.now =>
+            {
+                Some(self.fail(error))
+            }
+            _ => self
+                .report(progress.phase, &with_detail(message, failed))
+                .or(start.map(Step::from)),
+        }
+    }
+
+    /// Whether the new member will get its certificates. This is checked while the old members still serve.
+    fn can_certify(&self) -> bool {
+        let (seen, member) = (self.facts.seen, self.staged.member);
+        let mut given = seen
+            .pki
+            .given
+            .values()
+            .filter_map(|given| given.certificate());
+        !seen.names.cover().has_certificates()
+            || (Side::ALL
+                .iter()
+                .all(|side| seen.pki.can_certify(*side, member))
+                && given.all(|own| own.is_for(&seen.names.host(member))))
+    }
+
+    /// Takes `step`, unless the restore is cancelled or the cluster has been stopped for too long.
+    fn unless_overdue(&self, step: Step, message: String) -> (Step, String) {
+        let overdue = self.request.and_then(|request| {
+            let limit = request.spec.max_downtime.as_deref().and_then(duration::of);
+            let is_overdue = after(self.progress().since, limit.unwrap_or(DEFAULT_MAX_DOWNTIME))
+                < self.facts.seen.now;
+            is_overdue.then(|| self.fail(&format!("maxDowntime passed while {message}")))
+        });
+        (self.cancel().or(overdue).unwrap_or(step), message)
+    }
+
+    fn stop_old_members(&self) -> (Step, String) {
+        let facts = self.facts;
+        // A sidecar would keep the volume attached.
+        let pod = facts.seen.names.restore_pod(self.staged.member);
+        let task = facts
+            .seen
+            .backups
+            .tasks
+            .get(&pod)
+            .filter(|task| !task.pod.deleting);
+        let delete = task.map(|task| BackupStep::DeleteTask(pod, task.pod.target.clone()).into());
+        let stop = delete.or_else(|| {
+            self.old_members()
+                .find_map(|(number, seen)| scale(number, seen, true))
+        });
+        let alive = self.old_members().filter(|(_, seen)| {
+            seen.pod.is_some() || seen.set.as_ref().is_some_and(|set| !set.idle)
+        });
+        let alive: Vec<i64> = alive.map(|(number, _)| number).collect();
+        let are_stuck = alive
+            .iter()
+            .all(|number| facts.late(*number, Duration::ZERO).is_some());
+        let voters = usize::try_from(facts.seen.status.replicas).unwrap_or_default();
+        let mut message = "stopping the old members".to_owned();
+        let step = match stop {
+            Some(step) => step,
+            // Pods on unreachable nodes may still run. Fewer than a quorum accept no write.
+            None if are_stuck && alive.len() < quorum(voters) => self
+                .advance(RestorePhase::Starting, |progress| {
+                    progress.since = self.progress().since
+                }),
+            None if are_stuck => {
+                message += &format!(
+                    ": {} may still run and accept writes. Switch their nodes off and taint them as out-of-service",
+                    facts.named(alive)
+                );
+                Step::Wait
+            }
+            None => Step::Wait,
+        };
+        self.unless_overdue(step, message)
+    }
+
+    fn start_new_member(&self) -> (Step, String) {
+        let (facts, member) = (self.facts, self.staged.member);
+        let pod = self.member().and_then(|seen| seen.pod.as_ref());
+        let message = with_detail(
+            "starting the restored member",
+            pod.and_then(|pod| pod.trouble.as_deref()),
+        );
+        let restored = self
+            .progress()
+            .restored
+            .as_ref()
+            .map(|restored| &restored.cluster_id);
+        let serves = facts.healthy(member)
+            && pod.is_some_and(|pod| pod.ready)
+            && facts
+                .answer(member)
+                .map(|answer| hex(answer.cluster_id))
+                .as_ref()
+                == restored;
+        let step = match pod.and_then(|pod| pod.refused.as_ref()) {
+            Some(refused) if self.request.is_some() => self.fail(&format!(
+                "the restored member does not start: {}",
+                refused.message
+            )),
+            _ if serves => self.advance(RestorePhase::CuttingOver, |_| {}),
+            _ => self.create_member().unwrap_or(Step::Wait),
+        };
+        self.unless_overdue(step, message)
+    }
+
+    /// The record says `run` from the start: should the volume be empty, no empty cluster is created.
+    fn create_member(&self) -> Option<Step> {
+        let (member, seen) = (self.staged.member, self.member()?);
+        if seen.record.is_none() {
+            let record = record(self.facts, member, Action::Run, None);
+            return Some(Step::WriteRecord {
+                member,
+                record,
+                volume_uid: None,
+                replaces: None,
+            });
+        }
+        (seen.set.is_none() && self.facts.certified(member)).then_some(Step::CreateSet(member))
+    }
+
+    fn cut_over(&self) -> Step {
+        let (seen, member) = (self.facts.seen, self.staged.member);
+        // Only the pod, to end the downtime. The ordinary rules label its template next.
+        let pod = self
+            .member()
+            .and_then(|seen| seen.pod.as_ref())
+            .filter(|pod| !pod.serving && !pod.deleting);
+        let serve = pod.map(|pod| Step::ServePod {
+            member,
+            pod: pod.target.uid.clone(),
+        });
+        // Without a safety base the old volumes may hold writes that are nowhere else: they are never deleted.
+        let by = match self.progress().saved_in {
+            Some(_) => RETIRED_BY_RESTORE,
+            None => OperationType::Recover.name(),
+        };
+        let retire = |(member, seen): (i64, &Seen)| {
+            remove_member(member, seen).or_else(|| {
+                Some(Step::RetireVolume {
+                    member,
+                    volume: seen.volume.as_ref()?.target.clone(),
+                    by,
+                })
+            })
+        };
+        // A lost status is rebuilt from the IDs on all PVCs, which must agree.
+        let old = seen
+            .retired
+            .iter()
+            .find(|(_, volume)| volume.cluster_id.is_some());
+        let forget = old.map(|(number, volume)| {
+            BackupStep::ForgetClusterId(*number, volume.target.clone()).into()
+        });
+        serve
+            .or_else(|| self.old_members().find_map(retire))
+            .or(forget)
+            .or_else(|| {
+                self.report(
+                    RestorePhase::Completed,
+                    "the cluster serves the restored data",
+                )
+            })
+            .unwrap_or_else(|| {
+                BackupStep::AdvanceRestore(member, self.staged.volume.target.clone(), None).into()
+            })
+    }
+}

@@ -1,0 +1,245 @@
+//! What `cairn backup` does in the pods of the archiver and of tasks, and the promises of a restore.
+
+use std::collections::BTreeSet;
+
+use operator::{
+    etcd::Member,
+    names::{ARCHIVER_COMPONENT, COMPONENT, RESTORE, SERVING, TASK_COMPONENT},
+};
+use record::{
+    Identity,
+    backup::{BaseInfo, Problem, Report, Restored},
+};
+use serde_json::{Value, json};
+
+use super::{Cluster, Disk, NAMESPACE, World, kubelets::flag, text};
+use crate::model::level::Level;
+
+/// No archive has this moment.
+pub const TOO_EARLY: &str = "2001-01-01T00:00:00Z";
+const HISTORY: &str = "00000000000000aa";
+
+#[derive(Clone, Debug, Default)]
+pub struct Archive {
+    /// The newest first.
+    pub bases: Vec<BaseInfo>,
+    /// Whether the store refuses writes.
+    pub is_full: bool,
+    /// Restored clusters before their cut-over.
+    staged: BTreeSet<u64>,
+    /// Clusters that a restored one has replaced.
+    replaced: BTreeSet<u64>,
+    /// How many restores were cut over.
+    pub restores: usize,
+}
+
+impl Archive {
+    /// Whether the members of a cluster have the data that count.
+    pub fn is_in_use(&self, cluster: u64) -> bool {
+        !self.staged.contains(&cluster) && !self.replaced.contains(&cluster)
+    }
+}
+
+pub fn is_of_backups(pod: &Value) -> bool {
+    let component = &pod["metadata"]["labels"][COMPONENT];
+    component == ARCHIVER_COMPONENT || component == TASK_COMPONENT
+}
+
+impl World {
+    pub(super) fn run_backups(&mut self) {
+        for deployment in self.store.all("deployments") {
+            let name = text(&deployment["metadata"]["name"]);
+            let pod = format!("{name}-g{}", deployment["metadata"]["generation"]);
+            self.store.objects.retain(|(plural, _, other), _| {
+                plural != "pods" || *other == pod || !other.starts_with(&format!("{name}-g"))
+            });
+            if deployment["spec"]["replicas"] == 1 {
+                let mut new = deployment["spec"]["template"].clone();
+                new["metadata"]["name"] = json!(pod);
+                let uid = &deployment["metadata"]["uid"];
+                new["metadata"]["ownerReferences"] = json!([{ "apiVersion": "apps/v1", "kind": "Deployment", "name": name, "uid": uid }]);
+                self.store.create("pods", NAMESPACE, new);
+            }
+        }
+        for pod in self
+            .store
+            .all("pods")
+            .into_iter()
+            .filter(|pod| is_of_backups(pod) && pod["metadata"]["deletionTimestamp"].is_null())
+        {
+            let command = text(&pod["spec"]["containers"][0]["args"][1]);
+            let result = match (pod["status"]["phase"].as_str(), &command[..]) {
+                (None, _) => None,
+                (Some("Running"), "run") if self.archive.bases.is_empty() => {
+                    let _ = self.take_base(true);
+                    continue;
+                }
+                (Some("Running"), "now") => Some(self.take_base(false)),
+                (Some("Running"), "restore") => Some(self.restore(&pod)),
+                _ => continue,
+            };
+            let ended =
+                |code, message| json!({ "terminated": { "exitCode": code, "message": message } });
+            let (phase, ready, state) = match result {
+                None => ("Running", "True", json!({ "running": {} })),
+                Some(Ok(result)) => ("Succeeded", "False", ended(0, result.to_string())),
+                Some(Err(error)) => ("Failed", "False", ended(1, error.to_owned())),
+            };
+            let status = json!({
+                "phase": phase,
+                "podIP": pod["metadata"]["uid"],
+                "conditions": [{ "type": "Ready", "status": ready, "lastTransitionTime": self.store.now }],
+                "containerStatuses": [{
+                    "name": "cairn", "image": "", "imageID": "", "ready": ready == "True", "restartCount": 0,
+                    "state": state,
+                }],
+            });
+            self.store
+                .tell("pods", &text(&pod["metadata"]["name"]), status);
+        }
+    }
+
+    fn serving_cluster(&self) -> Option<u64> {
+        self.clusters
+            .keys()
+            .copied()
+            .find(|id| self.archive.is_in_use(*id) && self.leader(*id).is_some())
+    }
+
+    pub fn take_base(&mut self, scheduled: bool) -> Result<Value, &'static str> {
+        self.serving_cluster().ok_or("no member answers")?;
+        if self.archive.is_full {
+            return Err("no space left on device");
+        }
+        let base = BaseInfo {
+            history: HISTORY.to_owned(),
+            name: format!("base-{}", self.tick),
+            index: self.tick,
+            taken: self.now().as_millisecond(),
+            scheduled,
+            ..BaseInfo::default()
+        };
+        self.archive.bases.insert(0, base.clone());
+        Ok(json!(base))
+    }
+
+    fn restore(&mut self, pod: &Value) -> Result<Value, &'static str> {
+        if flag(pod, "to").as_deref() == Some(TOO_EARLY) {
+            return Err("the archive does not have this moment");
+        }
+        let pair = flag(pod, "initial-cluster").unwrap();
+        let (name, url) = pair.split_once('=').unwrap();
+        let claim = self
+            .store
+            .get("persistentvolumeclaims", NAMESPACE, name)
+            .ok_or("no volume")?;
+        let claim = text(&claim["metadata"]["uid"]);
+        if !self.disks.contains_key(&claim) {
+            let (cluster, id) = (self.fresh(), self.fresh());
+            let members = vec![Member {
+                id,
+                name: name.to_owned(),
+                peer_urls: vec![url.to_owned()],
+                learner: false,
+            }];
+            self.clusters.insert(
+                cluster,
+                Cluster {
+                    members,
+                    level: Level::new((3, 7)),
+                    ..Cluster::default()
+                },
+            );
+            self.archive.staged.insert(cluster);
+            let identity = Identity {
+                cluster_uid: flag(pod, "cluster-uid").unwrap(),
+                member: name.to_owned(),
+                cluster_id: None,
+                last_record_id: None,
+                begun: None,
+                forcing: None,
+            };
+            self.disks.insert(
+                claim.clone(),
+                Disk {
+                    identity: Some(identity),
+                    data: Some((cluster, id)),
+                },
+            );
+        }
+        let (cluster, _) = self.disks[&claim].data.unwrap();
+        Ok(json!(Restored {
+            revision: 7,
+            cluster_id: format!("{cluster:x}"),
+            ..Restored::default()
+        }))
+    }
+
+    /// The times differ in each report, as on a busy cluster.
+    pub(super) fn backup_report(&self) -> Report {
+        let now = Some(self.now().as_millisecond());
+        let problem = |reason: &str| Problem {
+            reason: reason.to_owned(),
+            message: "it fails".to_owned(),
+        };
+        let problems = [
+            self.archive.is_full.then(|| problem("StoreFailing")),
+            self.archive
+                .bases
+                .is_empty()
+                .then(|| problem("AwaitingBase")),
+        ];
+        Report {
+            history: HISTORY.to_owned(),
+            cluster_id: format!("{:x}", self.serving_cluster().unwrap_or_default()),
+            recoverable_from: self.archive.bases.last().map(|base| base.taken),
+            recoverable_to: now,
+            listed: now,
+            bases: self.archive.bases.clone(),
+            problems: problems.into_iter().flatten().collect(),
+            ..Report::default()
+        }
+    }
+
+    /// No client reaches a restored cluster before the cut-over, and the old one has no quorum from then on.
+    pub(super) fn check_restores(&mut self) {
+        if self.archive.staged.is_empty() && self.archive.replaced.is_empty() {
+            return;
+        }
+        for claim in self.store.all("persistentvolumeclaims") {
+            let disk = self.disks.get(&text(&claim["metadata"]["uid"]));
+            if text(&claim["metadata"]["annotations"][RESTORE]).contains("CuttingOver")
+                && let Some((cluster, _)) = disk.and_then(|disk| disk.data)
+                && self.archive.staged.remove(&cluster)
+            {
+                self.archive.restores += 1;
+                self.archive
+                    .replaced
+                    .extend(self.clusters.keys().filter(|other| **other != cluster));
+            }
+        }
+        for pod in self.store.all("pods") {
+            let runs = self
+                .lives
+                .get(&text(&pod["metadata"]["uid"]))
+                .and_then(|life| life.runs);
+            if pod["metadata"]["labels"][SERVING] == "true"
+                && runs.is_some_and(|(cluster, _)| self.archive.staged.contains(&cluster))
+            {
+                self.break_promise(
+                    "clients reach a restored member before the cut-over".to_owned(),
+                );
+            }
+        }
+        for old in self.archive.replaced.clone() {
+            // Also members beyond a partition.
+            let running = self
+                .lives
+                .values()
+                .filter(|life| life.runs.is_some_and(|(of, _)| of == old));
+            if 2 * running.count() > self.clusters[&old].voters().count() {
+                self.break_promise("the old cluster has a quorum after the cut-over".to_owned());
+            }
+        }
+    }
+}

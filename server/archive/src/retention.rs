@@ -1,0 +1,277 @@
+//! Which objects of an archive are deleted. Pure: it works on listings.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use jiff::{Timestamp, tz::TimeZone};
+
+use crate::{Base, BaseName, HistoryId, Listing, LogName};
+
+/// Minimum age of a history before anything of earlier ones is deleted. A cluster that is recreated empty by mistake must
+/// not delete the old backups at its start.
+const SUCCESSOR_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// What is kept. An object stays if any rule keeps it. Without any rule everything stays.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retention {
+    /// Every moment of this time.
+    pub within: Duration,
+    /// So many of the newest bases.
+    pub last: usize,
+    /// The last base of each of so many hours that have one.
+    pub hourly: usize,
+    /// The same for days, in UTC.
+    pub daily: usize,
+    /// The same for weeks, which begin on Monday.
+    pub weekly: usize,
+    /// The same for months.
+    pub monthly: usize,
+}
+
+/// What is deleted of one history.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Expired {
+    /// The history.
+    pub history: HistoryId,
+    /// Bases.
+    pub bases: Vec<BaseName>,
+    /// Log objects.
+    pub logs: Vec<LogName>,
+    /// Whether nothing is left of the history.
+    pub is_all: bool,
+}
+
+impl Retention {
+    /// What is deleted at `now`, in milliseconds since 1970, of the `current` history and of those that ended before it.
+    /// The newest base, the last verified one and the log behind them always stay.
+    pub fn expired(&self, all: &[Listing], current: HistoryId, now: i64) -> Vec<Expired> {
+        let current = all.iter().find(|listing| listing.history.id == current);
+        let Some(current) = current.filter(|_| *self != Self::default()) else {
+            return Vec::new();
+        };
+        let ago =
+            |time: Duration| now.saturating_sub(time.as_millis().try_into().unwrap_or(i64::MAX));
+        let created = current.history.created;
+        let verified = current.bases.iter().rfind(|base| base.verified().is_some());
+        let is_established = verified.is_some() && created <= ago(self.within.max(SUCCESSOR_AGE));
+        let earlier: Vec<&Listing> = all
+            .iter()
+            .filter(|other| other.history.id != current.history.id)
+            .filter(|other| is_established && other.until() <= created)
+            .collect();
+        let bases = earlier
+            .iter()
+            .chain([&current])
+            .flat_map(|listing| listing.bases.iter().map(|base| (listing.history.id, base)));
+        let counted = self.kept_by_count(bases.collect());
+        // Bases from `first` on stay, with their log.
+        let expire = |listing: &Listing, first: usize| {
+            let history = listing.history.id;
+            let names = listing.bases[..first].iter().map(|base| base.name);
+            let bases: Vec<_> = names
+                .filter(|name| !counted.contains(&(history, *name)))
+                .collect();
+            let index = listing
+                .bases
+                .get(first)
+                .map_or(u64::MAX, |base| base.name.index);
+            let logs = listing.logs.iter().filter(|log| log.last.index <= index);
+            Expired {
+                history,
+                is_all: bases.len() == listing.bases.len(),
+                bases,
+                logs: logs.copied().collect(),
+            }
+        };
+        let mut expired: Vec<Expired> = earlier
+            .iter()
+            .map(|listing| expire(listing, listing.bases.len()))
+            .collect();
+        // Only old bases in a row count: after a clock was set back a new base can look old.
+        let old = current
+            .bases
+            .iter()
+            .take_while(|base| base.manifest.taken <= ago(self.within));
+        if let Some(window) = old.count().checked_sub(1) {
+            let verified = current.bases.iter().position(|base| Some(base) == verified);
+            expired.push(expire(
+                current,
+                verified.map_or(window, |at| at.min(window)),
+            ));
+        }
+        expired.retain(|of| of.is_all || !of.bases.is_empty() || !of.logs.is_empty());
+        expired
+    }
+
+    /// The bases that the rules with a number keep. `bases` are in the order in which they were taken.
+    fn kept_by_count(&self, bases: Vec<(HistoryId, &Base)>) -> BTreeSet<(HistoryId, BaseName)> {
+        let newest_first = || bases.iter().rev();
+        let mut kept: Vec<_> = newest_first().take(self.last).collect();
+        let rules = [
+            (self.hourly, "%F %H"),
+            (self.daily, "%F"),
+            (self.weekly, "%G %V"),
+            (self.monthly, "%Y %m"),
+        ];
+        for (count, period) in rules {
+            let mut periods = BTreeSet::new();
+            let last_of_each = newest_first().filter(|(_, base)| {
+                let taken = Timestamp::from_millisecond(base.manifest.taken).unwrap_or_default();
+                periods.insert(taken.to_zoned(TimeZone::UTC).strftime(period).to_string())
+            });
+            kept.extend(last_of_each.take(count));
+        }
+        kept.into_iter()
+            .map(|(history, base)| (*history, base.name))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::plan::{
+        Stop, choose,
+        tests::{archives, base, history, log, time_of, verified},
+    };
+
+    /// Entries of a day: the fixtures have one a second.
+    const DAY: u64 = 86_400;
+
+    fn listing(id: u64, bases: Vec<Base>, logs: Vec<LogName>) -> Listing {
+        let created = bases.first().map_or(0, |base| base.manifest.taken);
+        Listing {
+            history: history(id, created),
+            bases,
+            logs,
+            log_bytes: 0,
+        }
+    }
+
+    /// One verified base and one log object for each day. Day 0 is Wednesday, 2026-12-23.
+    fn days(id: u64, days: std::ops::Range<u64>) -> Listing {
+        let bases = days.clone().map(|day| verified(base(day * DAY)));
+        listing(
+            id,
+            bases.collect(),
+            days.map(|day| log(day * DAY, (day + 1) * DAY)).collect(),
+        )
+    }
+
+    fn within(seconds: u64) -> Retention {
+        Retention {
+            within: Duration::from_secs(seconds),
+            ..Retention::default()
+        }
+    }
+
+    /// What is left when the last history is the current one.
+    fn prune(retention: Retention, mut all: Vec<Listing>, now: u64) -> Vec<Listing> {
+        for expired in retention.expired(&all, all.last().unwrap().history.id, time_of(now)) {
+            let at = all
+                .iter()
+                .position(|of| of.history.id == expired.history)
+                .unwrap();
+            all[at]
+                .bases
+                .retain(|base| !expired.bases.contains(&base.name));
+            all[at].logs.retain(|log| !expired.logs.contains(log));
+            if expired.is_all {
+                all.remove(at);
+            }
+        }
+        all
+    }
+
+    fn days_left(retention: Retention, all: Vec<Listing>, today: u64) -> Vec<u64> {
+        let left = prune(retention, all, today * DAY).into_iter();
+        left.flat_map(|of| of.bases)
+            .map(|base| base.name.index / DAY)
+            .collect()
+    }
+
+    proptest! {
+        #[test]
+        fn the_window_and_all_since_the_last_verified_base_stay_restorable(
+            (mut bases, logs) in archives(), window in 1..340u64, at in 0..8usize, last in 0..3usize,
+        ) {
+            let mut from = 340 - window;
+            if let Some(base) = bases.get_mut(at) {
+                *base = verified(base.clone());
+                from = from.min(base.name.index);
+            }
+            let retention = Retention { last, ..within(window) };
+            let left = prune(retention, vec![listing(1, bases.clone(), logs.clone())], 340).remove(0);
+            prop_assert_eq!(bases.last(), left.bases.last());
+            for stop in (from..340).map(Stop::Index) {
+                let (before, after) = (choose(&bases, &logs, stop), choose(&left.bases, &left.logs, stop));
+                prop_assert_eq!(before.is_ok(), after.is_ok(), "{:?}", stop);
+            }
+        }
+    }
+
+    #[test]
+    fn numbers_keep_the_last_base_of_each_period() {
+        let none = Retention::default();
+        for (retention, expected) in [
+            (within(2 * DAY), vec![47, 48, 49]),
+            (Retention { last: 2, ..none }, vec![48, 49]),
+            (
+                Retention {
+                    hourly: 2,
+                    daily: 3,
+                    ..none
+                },
+                vec![47, 48, 49],
+            ),
+            // Sundays.
+            (Retention { weekly: 3, ..none }, vec![39, 46, 49]),
+            // The last days of December and January.
+            (
+                Retention {
+                    monthly: 12,
+                    ..within(DAY)
+                },
+                vec![8, 39, 48, 49],
+            ),
+            (none, (0..50).collect()),
+        ] {
+            assert_eq!(
+                days_left(retention, vec![days(1, 0..50)], 49),
+                expected,
+                "{retention:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn earlier_histories_stay_until_their_successor_is_established() {
+        let left = |earlier, current: Listing, today| {
+            prune(within(DAY), vec![days(1, earlier), current], today * DAY).len()
+        };
+        assert_eq!(left(0..3, days(2, 100..106), 106), 2);
+        assert_eq!(left(0..3, days(2, 100..107), 107), 1);
+        // Another cluster that wrote to the same archive at the same time.
+        assert_eq!(left(0..102, days(2, 100..107), 107), 2);
+        assert_eq!(
+            left(0..3, listing(2, vec![base(100 * DAY)], Vec::new()), 107),
+            2
+        );
+        let monthly = Retention {
+            monthly: 2,
+            ..Retention::default()
+        };
+        assert_eq!(
+            days_left(monthly, vec![days(1, 0..3), days(2, 100..108)], 107),
+            [2, 107]
+        );
+    }
+
+    #[test]
+    fn a_clock_that_was_set_back_deletes_nothing_of_the_window() {
+        let mut listing = days(1, 0..5);
+        listing.bases[3].manifest.taken = 0;
+        assert_eq!(days_left(within(3 * DAY), vec![listing], 4), [1, 2, 3, 4]);
+    }
+}

@@ -1,0 +1,87 @@
+//! What `cairn backup` reports in JSON, and the operator reads. The two may have different versions, so every field is
+//! optional when it is read, and none is ever renamed. Times are milliseconds since 1970.
+
+use serde::{Deserialize, Serialize};
+
+/// Where the archiver serves its [`Report`].
+pub const REPORT_PATH: &str = "/status";
+/// Maximum number of bases in a [`Report`].
+pub const MAX_REPORTED_BASES: usize = 2000;
+
+/// The state of an archiver.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Report {
+    /// The history that it writes; empty until it has reached the cluster.
+    pub history: String,
+    /// The ID of the cluster that it follows, in hexadecimal.
+    #[serde(rename = "clusterID")]
+    pub cluster_id: String,
+    /// From when on every moment can be restored. `None` until there is a base that the log continues.
+    pub recoverable_from: Option<i64>,
+    /// Until when. It does not advance while nothing is written.
+    pub recoverable_to: Option<i64>,
+    /// For how long writes may be missing in the archive.
+    pub lag_seconds: u64,
+    /// When the newest base of the history was taken.
+    pub last_base: Option<i64>,
+    /// When a test restore of the history passed last.
+    pub last_verified: Option<i64>,
+    /// When `bases` were listed.
+    pub listed: Option<i64>,
+    /// The newest bases of all histories, the newest first.
+    pub bases: Vec<BaseInfo>,
+    /// What is wrong, the most urgent first.
+    pub problems: Vec<Problem>,
+}
+
+/// Something that endangers the backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Problem {
+    /// One word, as a condition has it.
+    pub reason: String,
+    /// What happened, and what to do.
+    pub message: String,
+}
+
+/// A base. Also the result of `cairn backup now`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BaseInfo {
+    /// Its history.
+    pub history: String,
+    /// The name of its folder.
+    pub name: String,
+    /// Its last entry.
+    pub index: u64,
+    /// The revision of its keys.
+    pub revision: i64,
+    /// When it was taken.
+    pub taken: i64,
+    /// The size of the database.
+    pub bytes: u64,
+    /// Its size in the archive.
+    pub compressed_bytes: u64,
+    /// When it passed a test restore.
+    pub verified: Option<i64>,
+    /// Whether the archiver took it by its schedule.
+    pub scheduled: bool,
+}
+
+/// The result of `cairn backup restore`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Restored {
+    /// The history that has the moment.
+    pub history: String,
+    /// The last entry that was applied.
+    pub index: u64,
+    /// The revision of the keys at the moment.
+    pub revision: i64,
+    /// By how much the revision of the new cluster must be higher. A data directory has this already.
+    pub bump_revision: u64,
+    /// The ID of the new cluster in hexadecimal; empty for a snapshot.
+    #[serde(rename = "clusterID")]
+    pub cluster_id: String,
+}

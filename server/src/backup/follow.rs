@@ -1,0 +1,237 @@
+//! Archives the journal of a cluster. One log object is uploaded at a time, so a crash leaves no hole before a later one.
+
+use std::time::Duration;
+
+use archive::{Archive, History, LogName};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, OptionFuture},
+};
+use proto::cairnpb::{FollowResponse, Position};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
+use tracing::{info, warn};
+
+use super::{
+    backoff,
+    client::{Following, Members, Unopened},
+    history::{self, Continued},
+    pending::Pending,
+    status::{Reason, Status},
+};
+
+/// The longest pause between two attempts. Members keep their log only for a while.
+const MAX_BACKOFF: Duration = Duration::from_secs(8);
+
+/// How far the log is archived.
+#[derive(Clone, Debug)]
+pub(super) struct Archived {
+    pub history: History,
+    /// The entry behind which this process has archived all others.
+    pub start: u64,
+    /// The last of them.
+    pub last: Position,
+}
+
+impl Archived {
+    fn at(history: History, last: Position) -> Self {
+        Self {
+            history,
+            start: last.index,
+            last,
+        }
+    }
+}
+
+pub(super) struct Follower {
+    archive: Archive,
+    members: Members,
+    status: Status,
+    archived: watch::Sender<Archived>,
+    pending: Pending,
+    upload: Option<BoxFuture<'static, LogName>>,
+}
+
+impl Follower {
+    /// Waits until the cluster and the store answer.
+    pub async fn begin(
+        archive: Archive,
+        members: Members,
+        status: Status,
+    ) -> anyhow::Result<(Self, Following)> {
+        let Continued {
+            history, following, ..
+        } = find_history(&archive, &members, &status).await?;
+        let follower = Self {
+            archive,
+            members,
+            status,
+            archived: watch::Sender::new(Archived::at(history, following.after)),
+            pending: Pending::after(following.after),
+            upload: None,
+        };
+        Ok((follower, following))
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Archived> {
+        self.archived.subscribe()
+    }
+
+    /// Follows the cluster for as long as there is one.
+    pub async fn follow(&mut self, mut following: Following) -> anyhow::Result<()> {
+        loop {
+            info!(
+                endpoint = following.endpoint,
+                index = self.pending.last.index,
+                "following the journal"
+            );
+            self.status.clear(Reason::ClusterUnreachable);
+            let (members, endpoint) = (self.members.clone(), following.endpoint.clone());
+            let error = tokio::select! {
+                Err(error) = self.read(&mut following) => error,
+                error = members.wait_until_stale(&endpoint) => error,
+            };
+            drop(following);
+            warn!(endpoint, %error, "the journal broke off");
+            // The cluster may be lost for good: then these entries exist nowhere else.
+            self.flush().await;
+            following = self.reopen().await?;
+        }
+    }
+
+    async fn read(
+        &mut self,
+        following: &mut Following,
+    ) -> anyhow::Result<std::convert::Infallible> {
+        loop {
+            let due = self.pending.due().filter(|_| self.upload.is_none());
+            tokio::select! {
+                biased;
+                Some(name) = OptionFuture::from(self.upload.as_mut()) => self.end_upload(&name),
+                Some(()) = OptionFuture::from(due.map(sleep_until)) => self.begin_upload(),
+                response = following.next(), if !self.pending.is_full() => self.append(response?)?,
+            }
+        }
+    }
+
+    fn append(&mut self, response: FollowResponse) -> anyhow::Result<()> {
+        let mut state = self.status.lock();
+        let clock = response.moments.last().map(|moment| moment.until);
+        state.member_clock = clock.or(state.member_clock);
+        self.pending.append(response)?;
+        if self.upload.is_none() {
+            state.complete_at = self.pending.since.unwrap_or_else(Instant::now);
+        }
+        Ok(())
+    }
+
+    /// Continues at any member that has the next entry, or else behind a gap or in another history.
+    async fn reopen(&mut self) -> anyhow::Result<Following> {
+        for failures in 1.. {
+            match self.members.follow(Some(self.pending.last)).await {
+                Ok(following)
+                    if format!("{:x}", following.opened.cluster_id)
+                        == self.archived.borrow().history.cluster_id =>
+                {
+                    return Ok(following);
+                }
+                Err(error @ Unopened::Failed(_)) => self.status.fail(
+                    Reason::ClusterUnreachable,
+                    &history::Error::from(error).into(),
+                ),
+                _ => break,
+            }
+            sleep(backoff(failures, MAX_BACKOFF)).await;
+        }
+        let Continued {
+            history, following, ..
+        } = find_history(&self.archive, &self.members, &self.status).await?;
+        self.pending = Pending::after(following.after);
+        self.archived
+            .send_replace(Archived::at(history, following.after));
+        Ok(following)
+    }
+
+    /// Archives all entries that were read, however long the store takes.
+    pub async fn flush(&mut self) {
+        loop {
+            match self.upload.as_mut() {
+                Some(upload) => {
+                    let name = upload.await;
+                    self.end_upload(&name);
+                }
+                None if self.pending.since.is_some() => self.begin_upload(),
+                None => return,
+            }
+        }
+    }
+
+    fn begin_upload(&mut self) {
+        let (name, object) = self.pending.cut_object(self.archive.is_sealed());
+        let (archive, status) = (self.archive.clone(), self.status.clone());
+        let history = self.archived.borrow().history.id;
+        let upload = async move {
+            let mut failures = 0;
+            while let Err(error) = archive.put_log(history, &name, object.clone()).await {
+                status.fail(Reason::StoreFailing, &error.into());
+                failures += 1;
+                sleep(backoff(failures, MAX_BACKOFF)).await;
+            }
+            status.clear(Reason::StoreFailing);
+            name
+        };
+        self.upload = Some(upload.boxed());
+    }
+
+    fn end_upload(&mut self, name: &LogName) {
+        self.upload = None;
+        self.archived
+            .send_modify(|archived| archived.last = name.last);
+        let mut state = self.status.lock();
+        state.log_objects += 1;
+        state.complete_at = self.pending.since.unwrap_or_else(Instant::now);
+        state.report.recoverable_to = state.report.recoverable_to.max(Some(name.until));
+    }
+}
+
+async fn find_history(
+    archive: &Archive,
+    members: &Members,
+    status: &Status,
+) -> anyhow::Result<Continued> {
+    let mut failures = 0;
+    let continued = loop {
+        let error = match history::find(archive, members).await {
+            Ok(continued) => break continued,
+            Err(error) => error,
+        };
+        let reason = match &error {
+            history::Error::Archive(error) if error.is_transient() => Reason::StoreFailing,
+            history::Error::Members(Unopened::Failed(_) | Unopened::Gone) => {
+                Reason::ClusterUnreachable
+            }
+            _ => return Err(error.into()),
+        };
+        status.fail(reason, &error.into());
+        failures += 1;
+        sleep(backoff(failures, MAX_BACKOFF)).await;
+    };
+    status.clear(Reason::StoreFailing);
+    let mut state = status.lock();
+    state.report.history = continued.history.id.to_string();
+    state
+        .report
+        .cluster_id
+        .clone_from(&continued.history.cluster_id);
+    (state.report.recoverable_from, state.report.recoverable_to) = (None, None);
+    if let Some(last) = continued.gap_after {
+        warn!(
+            last,
+            "entries are missing in the archive: no member has them any more. A new base follows"
+        );
+        state.gaps += 1;
+    }
+    Ok(continued)
+}

@@ -1,0 +1,121 @@
+//! Entries between the journal and the archive, and when they become a log object.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use archive::{LogName, MAX_LOG_BYTES};
+use proto::{
+    cairnpb::{FollowResponse, LogObject, Moment, Position},
+    raftpb::Entry,
+};
+use tokio::time::Instant;
+
+/// A log object is written when its first entry has waited for so long. With the upload the archive is then at most
+/// ten seconds behind.
+const WRITE_EVERY: Duration = Duration::from_secs(8);
+/// It waits so much longer for the time of its last entry, which members tell once a second.
+const WAIT_FOR_TIME: Duration = Duration::from_millis(1500);
+/// Entries that are read during an upload. With a slow store objects grow to this size, which needs fewer round trips.
+const MAX_PENDING_BYTES: usize = 2 * MAX_LOG_BYTES;
+
+/// Entries that are read and not archived yet.
+#[derive(Debug)]
+pub(super) struct Pending {
+    before: Position,
+    pub last: Position,
+    entries: Vec<Entry>,
+    bytes: usize,
+    moments: Vec<Moment>,
+    /// When the first of them came.
+    pub since: Option<Instant>,
+}
+
+impl Pending {
+    pub fn after(before: Position) -> Self {
+        Self {
+            before,
+            last: before,
+            entries: Vec::new(),
+            bytes: 0,
+            moments: Vec::new(),
+            since: None,
+        }
+    }
+
+    /// # Errors
+    /// The entries do not continue those before.
+    pub fn append(&mut self, response: FollowResponse) -> anyhow::Result<()> {
+        for entry in response.entries {
+            let position = state::journal::position(&entry);
+            if position.index != self.last.index + 1 {
+                bail!(
+                    "entry {} came behind entry {}",
+                    position.index,
+                    self.last.index
+                );
+            }
+            self.last = position;
+            self.bytes += size_of::<Entry>() + entry.data.as_ref().map_or(0, bytes::Bytes::len);
+            self.entries.push(entry);
+            self.since.get_or_insert_with(Instant::now);
+        }
+        for moment in response.moments {
+            match self.moments.last_mut() {
+                Some(last) if last.index == moment.index => {
+                    last.since = last.since.min(moment.since);
+                    last.until = last.until.max(moment.until);
+                }
+                // Another member has noted other moments before this one.
+                Some(last) if last.index > moment.index => {}
+                _ => self.moments.push(moment),
+            }
+        }
+        if self.entries.is_empty() {
+            // An idle cluster: only the last one counts.
+            let old = self.moments.len().saturating_sub(1);
+            self.moments.drain(..old);
+        }
+        Ok(())
+    }
+
+    /// Whether no more entries are to be read.
+    pub fn is_full(&self) -> bool {
+        self.bytes >= MAX_PENDING_BYTES
+    }
+
+    /// When it is to be written.
+    pub fn due(&self) -> Option<Instant> {
+        let is_timed = |moment: &Moment| moment.index == self.last.index;
+        let wait = if self.bytes >= MAX_LOG_BYTES {
+            Duration::ZERO
+        } else if self.moments.last().is_some_and(is_timed) {
+            WRITE_EVERY
+        } else {
+            WRITE_EVERY + WAIT_FOR_TIME
+        };
+        self.since.map(|since| since + wait)
+    }
+
+    /// Takes out all entries, as a log object.
+    pub fn cut_object(&mut self, sealed: bool) -> (LogName, LogObject) {
+        let newest = self.moments.last().copied();
+        let name = LogName {
+            before: self.before,
+            last: self.last,
+            since: self.moments.first().map_or(0, |moment| moment.since),
+            until: newest.map_or(0, |moment| moment.until),
+            revision: newest.map_or(0, |moment| moment.revision),
+            unique: rand::random(),
+            sealed,
+        };
+        let object = LogObject {
+            before: Some(self.before),
+            last: Some(self.last),
+            entries: std::mem::take(&mut self.entries),
+            moments: std::mem::take(&mut self.moments),
+        };
+        *self = Self::after(self.last);
+        self.moments.extend(newest);
+        (name, object)
+    }
+}

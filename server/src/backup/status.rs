@@ -1,0 +1,298 @@
+//! What the archiver reports: `/status` for the operator, `/metrics` for Prometheus.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use archive::Place;
+use axum::{Json, Router, extract, routing::get};
+use parking_lot::{Mutex, MutexGuard};
+use record::backup::{Problem, REPORT_PATH, Report};
+use rustix::fs::statvfs;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+use tracing::error;
+
+use crate::{
+    failure,
+    node::{Text, process_metrics},
+};
+
+/// A longer lag is a problem. It is below ten seconds when all is healthy.
+const MAX_LAG: Duration = Duration::from_secs(60);
+/// How often the free space of an archive's volume is measured.
+const SPACE_EVERY: Duration = Duration::from_secs(30);
+/// A volume is nearly full with less free space than this, and two bases.
+const MIN_FREE_BYTES: u64 = 256 << 20;
+
+/// What can be wrong, the most urgent first. The names are the reasons of the condition `BackupHealthy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reason {
+    StoreFailing,
+    ClusterUnreachable,
+    ListingFailed,
+    BaseFailed,
+    AwaitingBase,
+    ArchiveLagging,
+    VerificationFailed,
+    RetentionFailed,
+    ArchiveNearlyFull,
+}
+
+impl Reason {
+    const ALL: [Self; 9] = [
+        Self::StoreFailing,
+        Self::ClusterUnreachable,
+        Self::ListingFailed,
+        Self::BaseFailed,
+        Self::AwaitingBase,
+        Self::ArchiveLagging,
+        Self::VerificationFailed,
+        Self::RetentionFailed,
+        Self::ArchiveNearlyFull,
+    ];
+}
+
+/// The archiver's state. Clones share it.
+#[derive(Clone)]
+pub(super) struct Status(Arc<Mutex<State>>);
+
+pub(super) struct State {
+    /// Without lag and problems, which are computed when it is read.
+    pub report: Report,
+    /// When the archive last had all entries that the member had sent.
+    pub complete_at: Instant,
+    /// The last time that a member reported, in milliseconds since 1970.
+    pub member_clock: Option<i64>,
+    pub log_objects: u64,
+    pub gaps: u64,
+    pub archive_bytes: u64,
+    free_bytes: Option<u64>,
+    failures: BTreeMap<Reason, String>,
+}
+
+impl Status {
+    pub fn new() -> Self {
+        Self(Arc::new(Mutex::new(State {
+            report: Report::default(),
+            complete_at: Instant::now(),
+            member_clock: None,
+            log_objects: 0,
+            gaps: 0,
+            archive_bytes: 0,
+            free_bytes: None,
+            failures: BTreeMap::new(),
+        })))
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock()
+    }
+
+    /// Logs a failure, and reports it until it is cleared.
+    pub fn fail(&self, reason: Reason, error: &anyhow::Error) {
+        let error = failure::told(error);
+        error!(?reason, error, "the backup has a problem; retrying");
+        self.lock().failures.insert(reason, error);
+    }
+
+    pub fn clear(&self, reason: Reason) {
+        self.lock().failures.remove(&reason);
+    }
+
+    /// Measures the free space of an archive in a folder, for ever.
+    pub async fn watch_space(self, place: Place) {
+        while let Place::Folder(path) = place.clone() {
+            let disk = spawn_blocking(move || statvfs(path).ok())
+                .await
+                .ok()
+                .flatten();
+            self.lock().free_bytes = disk.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+            sleep(SPACE_EVERY).await;
+        }
+    }
+
+    pub fn router(&self) -> Router {
+        Router::new()
+            .route("/livez", get(async || "ok\n"))
+            .route(
+                REPORT_PATH,
+                get(async |status: extract::State<Self>| Json(status.lock().full_report())),
+            )
+            .route(
+                "/metrics",
+                get(async |status: extract::State<Self>| {
+                    process_metrics() + &status.lock().metrics()
+                }),
+            )
+            .with_state(self.clone())
+    }
+}
+
+impl State {
+    fn problems(&self) -> BTreeMap<Reason, String> {
+        let base = self
+            .report
+            .bases
+            .first()
+            .map_or(0, |base| base.compressed_bytes);
+        let mut problems = self.failures.clone();
+        for (reason, holds, message) in [
+            (
+                Reason::AwaitingBase,
+                self.report.recoverable_from.is_none(),
+                "new writes can be restored once the next base is archived",
+            ),
+            (
+                Reason::ArchiveLagging,
+                self.complete_at.elapsed() > MAX_LAG,
+                "the archive is more than a minute behind the cluster: check the speed of the store",
+            ),
+            (
+                Reason::ArchiveNearlyFull,
+                self.free_bytes
+                    .is_some_and(|free| free < MIN_FREE_BYTES + 2 * base),
+                "the volume of the archive is nearly full: expand it, or keep fewer backups",
+            ),
+        ] {
+            problems.extend(holds.then(|| (reason, message.to_owned())));
+        }
+        problems
+    }
+
+    fn full_report(&self) -> Report {
+        let problems = self.problems().into_iter();
+        Report {
+            recoverable_to: self.report.recoverable_from.and(self.report.recoverable_to),
+            lag_seconds: self.complete_at.elapsed().as_secs(),
+            problems: problems
+                .map(|(reason, message)| Problem {
+                    reason: format!("{reason:?}"),
+                    message,
+                })
+                .collect(),
+            ..self.report.clone()
+        }
+    }
+
+    fn metrics(&self) -> String {
+        let (mut text, report) = (Text::default(), self.full_report());
+        for (name, help, time) in [
+            (
+                "cairn_backup_recoverable_from_timestamp_seconds",
+                "First moment that can be restored, after the last gap",
+                report.recoverable_from,
+            ),
+            (
+                "cairn_backup_recoverable_to_timestamp_seconds",
+                "Last moment that can be restored",
+                report.recoverable_to,
+            ),
+            (
+                "cairn_backup_last_base_timestamp_seconds",
+                "When the newest base was taken",
+                report.last_base,
+            ),
+            (
+                "cairn_backup_last_verified_timestamp_seconds",
+                "When a test restore passed last",
+                report.last_verified,
+            ),
+        ] {
+            text.gauge(
+                name,
+                &format!("{help}; 0 if there is none."),
+                time.unwrap_or_default() as f64 / 1000.0,
+            );
+        }
+        text.gauge(
+            "cairn_backup_lag_seconds",
+            "For how long writes may be missing in the archive.",
+            report.lag_seconds as f64,
+        );
+        text.gauge(
+            "cairn_backup_archive_bytes",
+            "Size of the archive when it was last listed.",
+            self.archive_bytes as f64,
+        );
+        if let Some(free) = self.free_bytes {
+            text.gauge(
+                "cairn_backup_archive_free_bytes",
+                "Free space on the volume of the archive.",
+                free as f64,
+            );
+        }
+        text.counter(
+            "cairn_backup_log_objects_total",
+            "Log objects that were written.",
+            self.log_objects as f64,
+        );
+        text.counter(
+            "cairn_backup_gaps_total",
+            "Times that no member had the next entry any more.",
+            self.gaps as f64,
+        );
+        let (name, problems) = ("cairn_backup_problem", self.problems());
+        text.family(
+            name,
+            "gauge",
+            "Whether the backup has a problem, by reason.",
+        );
+        for reason in Reason::ALL {
+            text.value(
+                name,
+                &format!("reason=\"{reason:?}\""),
+                u8::from(problems.contains_key(&reason)).into(),
+            );
+        }
+        text.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn problems_are_reported_with_the_most_urgent_first() {
+        let status = Status::new();
+        let reasons = || status.lock().problems().into_keys().collect::<Vec<_>>();
+        assert_eq!(reasons(), [Reason::AwaitingBase]);
+        status.lock().report.recoverable_from = Some(1);
+        status.lock().free_bytes = Some(MIN_FREE_BYTES);
+        assert_eq!(reasons(), []);
+        sleep(2 * MAX_LAG).await;
+        status.lock().free_bytes = Some(MIN_FREE_BYTES - 1);
+        status.fail(Reason::StoreFailing, &anyhow::anyhow!("503"));
+        assert_eq!(
+            reasons(),
+            [
+                Reason::StoreFailing,
+                Reason::ArchiveLagging,
+                Reason::ArchiveNearlyFull
+            ]
+        );
+    }
+
+    #[test]
+    fn every_reason_and_metric_is_documented() {
+        for reason in Reason::ALL {
+            assert!(
+                include_str!("../../../docs/conditions.md").contains(&format!("`{reason:?}`")),
+                "{reason:?}"
+            );
+        }
+        let status = Status::new();
+        status.lock().free_bytes = Some(0);
+        let metrics = status.lock().metrics();
+        for name in metrics
+            .lines()
+            .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
+        {
+            assert!(
+                include_str!("../../../docs/metrics.md").contains(name),
+                "{name}"
+            );
+        }
+    }
+}
