@@ -118,6 +118,13 @@ impl Process {
         fs::read_to_string(&self.log).unwrap()
     }
 
+    /// The most resident memory that it has had, in MiB; `None` after its end.
+    pub fn peak_mib(&self) -> Option<f64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
+        let kib = status.split_once("VmHWM:")?.1.split_whitespace().next()?;
+        Some(kib.parse::<f64>().ok()? / 1024.0)
+    }
+
     /// Whether it runs.
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()

@@ -5,9 +5,11 @@
 //! Start reading here, then `work.rs` (what a line does), `side.rs` (the servers that it is done
 //! to) and `report.rs` (the table and the rules). `foreign.rs` is the cross-check with the load
 //! generator of etcd itself: `bench --foreign`. `scale.rs` looks at how Cairn grows: `bench --scale`.
+//! `backups.rs` measures backups and restores: `bench --backups 1000`.
 
 #![allow(clippy::unwrap_used)]
 
+mod backups;
 mod foreign;
 mod report;
 mod scale;
@@ -63,6 +65,9 @@ struct Arguments {
     /// Measure how Cairn alone grows instead, up to ten million keys
     #[arg(long)]
     scale: bool,
+    /// Measure backups and restores instead, of a store with so many megabytes
+    #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    backups: Option<u64>,
     /// Where to keep the report
     #[arg(long)]
     keep: Option<PathBuf>,
@@ -256,21 +261,23 @@ async fn main() -> ExitCode {
     let report = Report::beside(arguments.other());
     let mut bench = Bench { arguments, report };
     bench.report.machine(bench.rounds(), bench.time());
-    if bench.arguments.foreign {
-        let (only, rounds) = (bench.arguments.only.clone(), bench.rounds());
-        foreign::run(&mut bench.report, &only, rounds).await;
+    let (rounds, time) = (bench.rounds(), bench.time());
+    let kept = if bench.arguments.foreign {
+        foreign::run(&mut bench.report, &bench.arguments.only, rounds).await;
+        true
     } else if bench.arguments.scale {
         scale::run(&mut bench.report, bench.arguments.quick).await;
+        scale::verdict(&mut bench.report)
+    } else if let Some(megabytes) = bench.arguments.backups {
+        backups::measure_leader(&mut bench.report, rounds, time).await;
+        backups::measure_commands(&mut bench.report, megabytes).await;
+        backups::verdict(&mut bench.report)
     } else {
         bench.report.head();
         for stage in [Stage::One, Stage::Three, Stage::Million] {
             bench.stage(stage).await;
         }
-    }
-    let kept = match (bench.arguments.foreign, bench.arguments.scale) {
-        (true, _) => true,
-        (_, true) => scale::verdict(&mut bench.report),
-        _ => bench.report.verdict(),
+        bench.report.verdict()
     };
     if let Some(path) = keep {
         bench.report.keep(&path);

@@ -24,7 +24,7 @@ const FILL_PUTS: u64 = 100;
 /// Transactions that fill the store at once.
 const FILL_CLIENTS: usize = 32;
 /// Bytes that the store may hold before the servers refuse to write.
-const QUOTA: &str = "--quota-backend-bytes=8000000000";
+const QUOTA: &str = "--quota-backend-bytes=32000000000";
 /// The longest answer that the client takes.
 pub const MAX_ANSWER: usize = 64 << 20;
 /// How long a new cluster may take to answer.
@@ -64,6 +64,16 @@ impl Side {
 
     /// Puts keys under a prefix, as fast as it goes.
     pub async fn fill(&self, prefix: &str, keys: u64) {
+        self.fill_with(prefix, keys, put).await;
+    }
+
+    /// The same with the requests that `put` creates of prefix, key and size.
+    pub async fn fill_with(
+        &self,
+        prefix: &str,
+        keys: u64,
+        put: fn(&str, u64, usize) -> PutRequest,
+    ) {
         let next = Arc::new(AtomicU64::new(0));
         let mut tasks = tokio::task::JoinSet::new();
         for client in 0..FILL_CLIENTS {

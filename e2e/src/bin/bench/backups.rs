@@ -1,0 +1,197 @@
+//! What backups cost: speed and memory of each command beside etcd's snapshots, and what an archiver takes from a busy leader.
+
+use std::{
+    fs,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use e2e::{Kind, Process, program, tool};
+use proto::etcdserverpb::PutRequest;
+use rand::RngCore;
+
+use crate::{
+    Figure,
+    report::{Report, median},
+    side::{self, Side, VALUE},
+    work::{self, Work},
+};
+
+/// Bytes of a value in the large store, about as in Kubernetes.
+const LARGE_VALUE: usize = 2000;
+/// Most memory of the archiver while it archives, in MiB.
+const ARCHIVING_MIB: f64 = 100.0;
+/// Most memory of a verification, in MiB.
+const VERIFYING_MIB: f64 = 300.0;
+/// The leader's CPU time per put with an archiver, as a multiple of that without. Throughput has no rule: here the archiver
+/// shares the cores with the leader.
+const LEADER_CPU: f64 = 1.05;
+/// Time in which the archiver writes all that it has read.
+const ARCHIVER_LAG: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const ARCHIVE: &str = "--archive=archive --encryption-key-file=key --scratch-dir=.";
+
+/// A working directory with a key, for one archive.
+struct Workspace(tempfile::TempDir);
+
+impl Workspace {
+    fn new() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("key"), "A".repeat(43) + "=").unwrap();
+        Self(folder)
+    }
+
+    fn spawn(&self, program: &Path, arguments: &str) -> Process {
+        let mut command = Command::new(program);
+        command.current_dir(&self.0);
+        let arguments: Vec<&str> = arguments.split(' ').collect();
+        Process::of(command, &self.0.path().join("log"), &arguments, &[])
+    }
+
+    fn start_archiver(&self, side: &Side) -> Process {
+        let arguments = format!(
+            "backup run {ARCHIVE} --verify=false --endpoints={}",
+            side.url()
+        );
+        let mut archiver = self.spawn(&program(Kind::Cairn), &arguments);
+        archiver.wait_for("archived a base");
+        archiver
+    }
+
+    /// Runs a command to its end. Returns its seconds and its peak memory in MiB.
+    fn measure(&self, program: &Path, arguments: &str) -> (f64, f64) {
+        let began = Instant::now();
+        let mut process = self.spawn(program, arguments);
+        let mut peak = 0.0;
+        while process.is_running() {
+            peak = process.peak_mib().unwrap_or(peak);
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let seconds = began.elapsed().as_secs_f64();
+        assert!(process.wait_end().success(), "{}", process.log());
+        let restored = self.0.path().join("restored");
+        if restored.exists() {
+            fs::remove_dir_all(restored).unwrap();
+        }
+        (seconds, peak)
+    }
+}
+
+/// A put whose value compresses to half of its size.
+fn half_random_put(prefix: &str, key: u64, bytes: usize) -> PutRequest {
+    let mut value = vec![b'v'; bytes];
+    rand::rng().fill_bytes(&mut value[..bytes / 2]);
+    PutRequest {
+        value: value.into(),
+        ..side::put(prefix, key, 0)
+    }
+}
+
+/// Measures each command on a store with `megabytes` of values.
+pub async fn measure_commands(report: &mut Report, megabytes: u64) {
+    let keys = megabytes * 1_000_000 / LARGE_VALUE as u64;
+    report.say(&format!(
+        "{keys} keys with {megabytes} MB of values; each command runs once"
+    ));
+    let mut row = |name: &str, (seconds, peak): (f64, f64)| {
+        let speed = megabytes as f64 / seconds;
+        report.say(&format!(
+            "{name:<36} {seconds:>7.1} s {speed:>6.0} MB/s {peak:>6.0} MiB"
+        ));
+        peak
+    };
+
+    let (workspace, cairn) = (Workspace::new(), program(Kind::Cairn));
+    let side = Side::start(Kind::Cairn, 1, LARGE_VALUE).await;
+    let mut archiver = workspace.start_archiver(&side);
+    let began = Instant::now();
+    side.fill_with("many/", keys, half_random_put).await;
+    let seconds = began.elapsed().as_secs_f64();
+    tokio::time::sleep(ARCHIVER_LAG).await;
+    let archiving = row(
+        "cairn backup run, during the fill",
+        (seconds, archiver.peak_mib().unwrap()),
+    );
+    archiver.signal("TERM");
+    archiver.wait_end();
+    // Otherwise the first restore would not replay all of the log.
+    assert_eq!(
+        archiver.log().matches("archived a base").count(),
+        1,
+        "the archiver fell behind"
+    );
+
+    let backup =
+        |arguments: &str| workspace.measure(&cairn, &format!("backup {arguments} {ARCHIVE}"));
+    row(
+        "cairn backup restore, from the log",
+        backup("restore --data-dir=restored"),
+    );
+    let base = row(
+        "cairn backup now",
+        backup(&format!("now --endpoints={}", side.url())),
+    );
+    row(
+        "cairn backup restore, from a base",
+        backup("restore --data-dir=restored"),
+    );
+    let verifying = row("cairn backup verify", backup("verify"));
+    let save = |side: &Side| format!("snapshot save saved.db --endpoints={}", side.url());
+    let restore = "snapshot restore saved.db --data-dir=restored";
+    row(
+        "cairn snapshot save",
+        workspace.measure(&cairn, &save(&side)),
+    );
+    row("cairn snapshot restore", workspace.measure(&cairn, restore));
+    drop((side, workspace));
+
+    let (side, workspace) = (
+        Side::start(Kind::Etcd, 1, LARGE_VALUE).await,
+        Workspace::new(),
+    );
+    side.fill_with("many/", keys, half_random_put).await;
+    row(
+        "etcdctl snapshot save, of etcd",
+        workspace.measure(&tool("etcdctl"), &save(&side)),
+    );
+    row(
+        "etcdutl snapshot restore",
+        workspace.measure(&tool("etcdutl"), restore),
+    );
+
+    report.hold("MiB while archiving", archiving.max(base), ARCHIVING_MIB);
+    report.hold("MiB while verifying", verifying, VERIFYING_MIB);
+}
+
+/// Measures puts at two members in turns, of which one has an archiver.
+pub async fn measure_leader(report: &mut Report, rounds: u64, time: Duration) {
+    let start = || Side::start(Kind::Cairn, 1, VALUE);
+    let (sides, workspace) = ([start().await, start().await], Workspace::new());
+    let _archiver = workspace.start_archiver(&sides[1]);
+    let mut turns = [Vec::new(), Vec::new()];
+    for round in 0..rounds {
+        for at in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
+            turns[at].push(work::turn(&sides[at], Work::Put, 256, time).await);
+        }
+    }
+    let mut compare = |name: &str, figure: Figure| {
+        let [without, with] = turns
+            .each_ref()
+            .map(|turns| median(turns.iter().map(figure)));
+        let ratio = with / without;
+        report.say(&format!("put-256, {name:<8} {without:>9.1} without an archiver {with:>9.1} with one {ratio:>6.2}"));
+        ratio
+    };
+    compare("per s", |turn| turn.per_second);
+    compare("p99 ms", |turn| turn.p99_millis);
+    let cpu = compare("cpu us", |turn| turn.cpu_micros);
+    report.hold("the leader's CPU with an archiver", cpu, LEADER_CPU);
+}
+
+/// Reports whether the rules are kept.
+pub fn verdict(report: &mut Report) -> bool {
+    report.conclude(&format!(
+        "at most {ARCHIVING_MIB} MiB to archive, {VERIFYING_MIB} MiB to verify, and {LEADER_CPU} times the leader's CPU per put"
+    ))
+}
