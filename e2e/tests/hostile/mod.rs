@@ -1,6 +1,6 @@
 //! Clients that mean ill, or do not care: they hold their requests back, do not take their answers,
 //! ask for everything at once or send what is no HTTP/2. The server's memory stays below what
-//! ARCHITECTURE.md says ("Limits"), and others are served all the while.
+//! docs/limits.md says, and others are served all the while.
 
 mod early;
 mod frames;
