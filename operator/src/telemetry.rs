@@ -472,7 +472,8 @@ mod tests {
         let page = include_str!("../../docs/metrics.md");
         let told: Vec<&str> = page
             .lines()
-            .filter(|line| line.starts_with("| `cairn_operator"))
+            // The server's tests check the archiver's metrics.
+            .filter(|line| line.starts_with("| `") && !line.starts_with("| `cairn_backup_"))
             .collect();
         assert_eq!(
             told,
