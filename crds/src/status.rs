@@ -128,6 +128,15 @@ pub struct EtcdClusterStatus {
     pub conditions: Vec<Condition>,
 }
 
+impl EtcdClusterStatus {
+    /// The condition of this type.
+    pub fn condition(&self, name: &str) -> Option<&Condition> {
+        self.conditions
+            .iter()
+            .find(|condition| condition.type_ == name)
+    }
+}
+
 /// A lost quorum, and how the cluster continued.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]

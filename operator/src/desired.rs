@@ -338,13 +338,9 @@ impl Wanted<'_> {
         if self.names.identity != self.names.uid {
             metadata["annotations"][IDENTITY] = json!(self.names.identity);
         }
-        let mut spec = json!({
-            "accessModes": ["ReadWriteOnce"],
-            "resources": { "requests": { "storage": value(&storage.size) } },
-        });
+        let spec = claim_spec(&value(&storage.size), storage.storage_class_name.as_deref());
         if let Some(class) = &storage.storage_class_name {
             metadata["annotations"][CLASS] = json!(class);
-            spec["storageClassName"] = json!(class);
         }
         object("the PVC", json!({ "metadata": metadata, "spec": spec }))
     }
@@ -631,6 +627,14 @@ impl Wanted<'_> {
         );
         arguments
     }
+}
+
+fn claim_spec(size: &Value, class: Option<&str>) -> Value {
+    json!({
+        "accessModes": ["ReadWriteOnce"],
+        "resources": { "requests": { "storage": size } },
+        "storageClassName": class,
+    })
 }
 
 fn extended(mut object: Value, more: Value) -> Value {

@@ -11,7 +11,7 @@ use crds::{
     status::{LogEntry, OperationType, TlsChange, condition},
 };
 use jiff::Timestamp;
-use k8s_openapi::{api::core::v1::ObjectReference, apimachinery::pkg::apis::meta::v1::Condition};
+use k8s_openapi::api::core::v1::ObjectReference;
 use kube::{
     Client, ResourceExt,
     core::{DeserializeGuard, Resource},
@@ -438,8 +438,10 @@ impl<E: Etcd> Context<E> {
     }
 
     async fn announce_status(&self, seen: &Observed, status: &EtcdClusterStatus) {
-        let before = find(&seen.status, condition::STALLED);
-        if let Some(stalled) = find(status, condition::STALLED).filter(|now| now.status == "True")
+        let before = seen.status.condition(condition::STALLED);
+        if let Some(stalled) = status
+            .condition(condition::STALLED)
+            .filter(|now| now.status == "True")
             && before
                 .is_none_or(|before| before.status != "True" || before.reason != stalled.reason)
         {
@@ -497,16 +499,18 @@ impl<E: Etcd> Context<E> {
             self.event(seen, Kind::Normal, "ClusterFounded", "Bootstrap", &note)
                 .await;
         }
-        let was_ready =
-            find(&seen.status, condition::READY).is_some_and(|old| old.status == "True");
-        if let Some(ready) = find(status, condition::READY) {
+        let was_ready = seen
+            .status
+            .condition(condition::READY)
+            .is_some_and(|old| old.status == "True");
+        if let Some(ready) = status.condition(condition::READY) {
             let is_ready = ready.status == "True";
             if is_ready && !was_ready {
                 self.event(seen, Kind::Normal, "Ready", "Observe", &ready.message)
                     .await;
             } else if was_ready && !is_ready {
                 // Which member it is, and what is wrong with it.
-                let members = find(status, condition::ALL_MEMBERS_READY);
+                let members = status.condition(condition::ALL_MEMBERS_READY);
                 let members = members.filter(|told| told.status == "False");
                 let note = &members.unwrap_or(ready).message;
                 self.event(seen, Kind::Warning, "NotReady", "Observe", note)
@@ -642,13 +646,6 @@ fn reference(names: &Names) -> ObjectReference {
         uid: Some(names.uid.clone()),
         ..ObjectReference::default()
     }
-}
-
-fn find<'a>(status: &'a EtcdClusterStatus, name: &str) -> Option<&'a Condition> {
-    status
-        .conditions
-        .iter()
-        .find(|condition| condition.type_ == name)
 }
 
 /// Some time around this one, so that many objects do not come at once.

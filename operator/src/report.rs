@@ -140,12 +140,7 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
 /// over only when no step is due.
 fn write_backups(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatus) {
     let name = condition::BACKUP_HEALTHY;
-    let before = facts
-        .seen
-        .status
-        .conditions
-        .iter()
-        .find(|old| old.type_ == name);
+    let before = facts.seen.status.condition(name);
     let healthy = before.filter(|_| verdict.acts()).cloned().or_else(|| {
         status.backup = backup_status(facts);
         backup_condition(facts).map(|healthy| one(facts, name, healthy, status.observed_generation))
@@ -580,12 +575,7 @@ fn one(
     observed_generation: Option<i64>,
 ) -> Condition {
     let status = if holds { "True" } else { "False" };
-    let before = facts
-        .seen
-        .status
-        .conditions
-        .iter()
-        .find(|old| old.type_ == name);
+    let before = facts.seen.status.condition(name);
     let since = before
         .filter(|before| before.status == status)
         .map(|before| before.last_transition_time.clone());

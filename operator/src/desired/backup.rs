@@ -12,7 +12,7 @@ use k8s_openapi::api::{
 };
 use serde_json::{Value, json};
 
-use super::{VOLUME, Wanted, hash, mark_wanted, object, value};
+use super::{VOLUME, Wanted, claim_spec, hash, mark_wanted, object, value};
 use crate::{
     Error,
     backup::{Location, Store},
@@ -312,12 +312,4 @@ impl Wanted<'_> {
             "spec": self.pod_with(parts.spec),
         })
     }
-}
-
-fn claim_spec(size: &Value, class: Option<&str>) -> Value {
-    json!({
-        "accessModes": ["ReadWriteOnce"],
-        "resources": { "requests": { "storage": size } },
-        "storageClassName": class,
-    })
 }

@@ -423,11 +423,7 @@ impl<'a> Restore<'a> {
 
     fn take_safety_base(&self) -> Option<Step> {
         let seen = self.facts.seen;
-        let available = seen
-            .status
-            .conditions
-            .iter()
-            .find(|condition| condition.type_ == condition::AVAILABLE);
+        let available = seen.status.condition(condition::AVAILABLE);
         let is_down = available.is_some_and(|available| {
             available.status != "True"
                 && after(available.last_transition_time.0, QUORUM_TIMEOUT) <= seen.now

@@ -216,15 +216,15 @@ async fn replay_from_any_base(
             found.base.name.index,
             found.objects.len()
         );
-        match (
-            replay(archive, &found, scratch, None).await,
-            found.with_earlier_base(all),
-        ) {
-            (Err(error), Some(earlier)) if error.is::<DamagedBase>() => {
+        match replay(archive, &found, scratch, None).await {
+            Err(error) if error.is::<DamagedBase>() => {
+                let Some(earlier) = found.with_earlier_base(all) else {
+                    return Err(error);
+                };
                 eprintln!("Warning: {error}");
                 found = earlier;
             }
-            (replayed, _) => return replayed,
+            replayed => return replayed,
         }
     }
 }

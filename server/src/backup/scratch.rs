@@ -6,10 +6,10 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use rustix::fs::statvfs;
 use tempfile::TempDir;
 
 use super::progress::size;
+use crate::node::free_bytes;
 
 /// The beginning of the names of temporary folders.
 const PREFIX: &str = ".cairn-restore-";
@@ -72,8 +72,7 @@ impl Scratch {
     }
 
     fn check_space(&self, needed: u64) -> anyhow::Result<()> {
-        let disk = statvfs(&self.0).with_context(|| self.unusable())?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let free = free_bytes(&self.0).with_context(|| self.unusable())?;
         ensure!(
             free >= needed,
             "{} has {} free, and temporary files need {}: use a larger volume, or another --scratch-dir",

@@ -6,7 +6,6 @@ use archive::Place;
 use axum::{Json, Router, extract, routing::get};
 use parking_lot::{Mutex, MutexGuard};
 use record::backup::{Problem, REPORT_PATH, Report};
-use rustix::fs::statvfs;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
@@ -15,7 +14,7 @@ use tracing::error;
 
 use crate::{
     failure,
-    node::{Text, process_metrics},
+    node::{Text, free_bytes, process_metrics},
 };
 
 /// A longer lag is a problem. It is below ten seconds when all is healthy.
@@ -103,11 +102,8 @@ impl Status {
     /// Measures the free space of an archive in a folder, for ever.
     pub async fn watch_space(self, place: Place) {
         while let Place::Folder(path) = place.clone() {
-            let disk = spawn_blocking(move || statvfs(path).ok())
-                .await
-                .ok()
-                .flatten();
-            self.lock().free_bytes = disk.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+            let free = spawn_blocking(move || free_bytes(&path).ok()).await;
+            self.lock().free_bytes = free.ok().flatten();
             sleep(SPACE_EVERY).await;
         }
     }

@@ -136,7 +136,7 @@ impl Policy {
 }
 
 /// Bytes that are free on the disk of a folder.
-pub(super) fn free_bytes(folder: &Path) -> io::Result<u64> {
+pub(crate) fn free_bytes(folder: &Path) -> io::Result<u64> {
     OsVfs::new().free_bytes(folder)
 }
 

@@ -59,6 +59,7 @@ use crate::{addresses, memory::Shares, security::Secured};
 pub(crate) use self::{
     backend::NodeBackend,
     bootstrap::{Places, has_data, make_private, owner, sync_folder},
+    disk::free_bytes,
     forced::Unfit,
     founding::NoAnswer,
     shared::{Ended, Snapshot},

@@ -11,14 +11,13 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use config::Client;
-use rustix::fs::statvfs;
 use tokio::{select, time::timeout};
 
 use super::{INTERRUPTED, Refused, SIGNALED, interrupted};
 use crate::{
     backup::{Members, receive},
     export::folder_of,
-    node::sync_folder,
+    node::{free_bytes, sync_folder},
 };
 
 /// The end of the name of a file that is not whole.
@@ -124,8 +123,7 @@ async fn fetch(client: &Client, path: &Path) -> anyhow::Result<String> {
 
 /// Refuses a disk that is too small before it is filled.
 fn has_room(path: &Path, bytes: u64) -> anyhow::Result<()> {
-    let disk = statvfs(folder_of(path))?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let free = free_bytes(folder_of(path))?;
     ensure!(
         free >= bytes,
         "the snapshot needs {bytes} bytes more, and {} has {free} free: free space there or choose another disk",
