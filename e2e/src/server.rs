@@ -46,12 +46,16 @@ pub enum Kind {
     Etcd36,
 }
 
+/// Names and values of environment variables.
+type Environment = Vec<(&'static str, String)>;
+
 /// A running member. Dropping it kills the process.
 pub struct Server {
     kind: Kind,
     failpoints: Option<Failpoints>,
     child: Child,
     arguments: Vec<String>,
+    environment: Environment,
     log: PathBuf,
     url: String,
 }
@@ -148,6 +152,7 @@ pub struct Member {
     flags: Vec<String>,
     failpoints: Option<String>,
     disk: Option<PathBuf>,
+    environment: Environment,
 }
 
 impl Member {
@@ -161,6 +166,7 @@ impl Member {
             flags: Vec::new(),
             failpoints: None,
             disk: None,
+            environment: Vec::new(),
         }
     }
 
@@ -174,6 +180,12 @@ impl Member {
     /// The same with its data, and not what it writes to its log, below `disk`.
     pub fn with_data_on(mut self, disk: &Path) -> Self {
         self.disk = Some(disk.to_owned());
+        self
+    }
+
+    /// The same with these environment variables.
+    pub fn with_environment(mut self, environment: Environment) -> Self {
+        self.environment = environment;
         self
     }
 
@@ -232,7 +244,8 @@ impl Member {
         arguments.extend(self.flags.iter().cloned());
         let log = folder.join(format!("{}.log", self.name));
         let failpoints = self.failpoints.as_deref().map(Failpoints::new);
-        Server::launch(self.kind, failpoints, arguments, log, url)
+        let environment = self.environment.clone();
+        Server::launch(self.kind, failpoints, arguments, environment, log, url)
     }
 }
 
@@ -268,21 +281,23 @@ impl Server {
             "--initial-cluster=m=http://127.0.0.1:2".to_owned(),
         ];
         arguments.extend(more.iter().map(|&argument| argument.to_owned()));
-        Self::launch(kind, None, arguments, log, url)
+        Self::launch(kind, None, arguments, Vec::new(), log, url)
     }
 
     fn launch(
         kind: Kind,
         failpoints: Option<Failpoints>,
         arguments: Vec<String>,
+        environment: Environment,
         log: PathBuf,
         url: String,
     ) -> Self {
         Self {
             kind,
-            child: spawn(kind, failpoints.as_ref(), &arguments, &log),
+            child: spawn(kind, failpoints.as_ref(), &arguments, &environment, &log),
             failpoints,
             arguments,
+            environment,
             log,
             url,
         }
@@ -350,7 +365,13 @@ impl Server {
     pub fn relaunch(&mut self) {
         self.check();
         let failpoints = self.failpoints.as_ref();
-        self.child = spawn(self.kind, failpoints, &self.arguments, &self.log);
+        self.child = spawn(
+            self.kind,
+            failpoints,
+            &self.arguments,
+            &self.environment,
+            &self.log,
+        );
     }
 
     /// Its failpoints.
@@ -421,7 +442,13 @@ pub fn program(kind: Kind) -> PathBuf {
     }
 }
 
-fn spawn(kind: Kind, failpoints: Option<&Failpoints>, arguments: &[String], log: &Path) -> Child {
+fn spawn(
+    kind: Kind,
+    failpoints: Option<&Failpoints>,
+    arguments: &[String],
+    environment: &Environment,
+    log: &Path,
+) -> Child {
     let binary = match failpoints {
         Some(_) => failpoints::program(),
         None => program(kind),
@@ -431,6 +458,7 @@ fn spawn(kind: Kind, failpoints: Option<&Failpoints>, arguments: &[String], log:
         .args(arguments)
         // Nothing from outside may set a flag.
         .env_clear()
+        .envs(environment.iter().cloned())
         .envs(
             failpoints
                 .map(Failpoints::environment)

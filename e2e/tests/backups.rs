@@ -1,5 +1,6 @@
 //! Backups to any moment: `cairn backup` against servers, on a folder and on a real S3 server.
 
+mod clocks;
 mod clusters;
 mod damage;
 mod stores;

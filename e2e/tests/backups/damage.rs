@@ -75,6 +75,15 @@ fn missing_changed_and_cut_objects_are_noticed() {
         }
     }
 
+    let manifest = &objects(&store, "manifest")[2];
+    let whole = fs::read(manifest).unwrap();
+    fs::write(manifest, &whole[..whole.len() / 2]).unwrap();
+    store.refuses(&["verify"], "is damaged");
+    assert!(store.ok(&["list"]).contains("DAMAGED"));
+    assert!(store.ok(&restore).contains("revision 4 "));
+    fs::remove_file(&snapshot).unwrap();
+    fs::write(manifest, whole).unwrap();
+
     // An intact base of a member with other keys.
     for name in ["database", "manifest"] {
         fs::copy(&objects(&diverged, name)[2], &objects(&store, name)[2]).unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crds::backup::BackupStatus;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use record::backup::Reason;
 
 use super::{Because, Facts, backup::due, operation::after};
 use crate::{backup::Location, clause, observe::trouble_of_backup};
@@ -13,18 +14,6 @@ use crate::{backup::Location, clause, observe::trouble_of_backup};
 const UPDATE_EVERY: Duration = Duration::from_secs(20);
 /// A shorter lag is reported as none: members send something only once a second.
 const MIN_LAG_SECONDS: i64 = 3;
-/// The archiver's reasons that this version knows.
-const REASONS: [&str; 9] = [
-    "StoreFailing",
-    "ClusterUnreachable",
-    "ListingFailed",
-    "BaseFailed",
-    "AwaitingBase",
-    "ArchiveLagging",
-    "VerificationFailed",
-    "RetentionFailed",
-    "ArchiveNearlyFull",
-];
 
 /// A time in milliseconds as Kubernetes stores it, which is in whole seconds.
 pub(super) fn stored_time(millis: i64) -> Option<Time> {
@@ -145,7 +134,8 @@ fn problem(facts: &Facts<'_>) -> Option<Because> {
         );
     };
     if let Some(problem) = report.problems.first() {
-        let reason = REASONS.into_iter().find(|known| *known == problem.reason);
+        let mut known = Reason::ALL.into_iter().map(Reason::name);
+        let reason = known.find(|known| *known == problem.reason);
         return Some(Because::new(
             reason.unwrap_or("ArchiverFailing"),
             clause(&problem.message),

@@ -64,6 +64,10 @@ pub struct Listing {
     pub history: History,
     /// Its complete bases, the oldest first.
     pub bases: Vec<Base>,
+    /// Bases without a manifest: their upload runs, or was interrupted.
+    pub incomplete: Vec<BaseName>,
+    /// Bases whose manifest cannot be read.
+    pub damaged: Vec<BaseName>,
     /// Its log objects, in the order that [`plan`] takes.
     pub logs: Vec<LogName>,
     /// Their size together, in bytes.
@@ -71,11 +75,28 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// The last time that is known of the history, in milliseconds since 1970.
+    /// When the history began, in milliseconds since 1970. The log corrects an archiver whose clock was ahead.
+    pub fn since(&self) -> i64 {
+        let first = self.logs.iter().find(|log| log.until != 0);
+        first.map_or(self.history.created, |log| {
+            log.until.min(self.history.created)
+        })
+    }
+
+    /// The time of its last entries. Earlier objects can have later times, by a clock that was ahead.
     pub fn until(&self) -> i64 {
-        let bases = self.bases.iter().map(|base| base.manifest.taken);
-        let times = bases.chain(self.logs.iter().map(|log| log.until));
-        times.max().unwrap_or(self.history.created)
+        let log = self.logs.iter().rfind(|log| log.until != 0);
+        let is_newer = |base: &&Base| log.is_none_or(|log| log.last.index <= base.name.index);
+        let base = self.bases.last().filter(is_newer);
+        let times = [
+            log.map(|log| log.until),
+            base.map(|base| base.manifest.taken),
+        ];
+        times
+            .into_iter()
+            .flatten()
+            .max()
+            .unwrap_or(self.history.created)
     }
 
     /// The highest revision that is known of it.
@@ -194,19 +215,6 @@ impl Archive {
             .await
     }
 
-    /// The bases of a history that are whole, the oldest first.
-    ///
-    /// # Errors
-    /// The store's, or a damaged manifest.
-    pub async fn bases(&self, history: HistoryId) -> Result<Vec<Base>, Error> {
-        let names = self.base_names(history).await?;
-        let read = names.into_iter().map(|name| self.base(history, name));
-        let found: Vec<Option<Base>> = stream::iter(read).buffered(AT_ONCE).try_collect().await?;
-        let mut found: Vec<Base> = found.into_iter().flatten().collect();
-        found.sort_by_key(|base| (base.name.index, base.manifest.taken));
-        Ok(found)
-    }
-
     async fn base_names(&self, history: HistoryId) -> Result<Vec<BaseName>, Error> {
         let names = self.folders(&folder(history).join(BASES)).await?;
         Ok(names
@@ -215,23 +223,16 @@ impl Archive {
             .collect())
     }
 
-    /// `None` without a readable manifest: the upload is not complete. A damaged small object must not keep all other
-    /// bases from being restored, so it counts as missing.
+    /// `None` without a manifest: the upload is not complete. A damaged result of a verification counts as none.
     async fn base(&self, history: HistoryId, name: BaseName) -> Result<Option<Base>, Error> {
-        fn intact<T>(read: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
-            read.or_else(|error| {
-                if error.is_damage() {
-                    Ok(None)
-                } else {
-                    Err(error)
-                }
-            })
-        }
         let key = |object| base_folder(history, name).join(object);
-        let Some(manifest) = intact(self.get_json(&key(MANIFEST)).await)? else {
+        let Some(manifest) = self.get_json(&key(MANIFEST)).await? else {
             return Ok(None);
         };
-        let verification = intact(self.get_json(&key(VERIFICATION)).await)?;
+        let verification = match self.get_json(&key(VERIFICATION)).await {
+            Err(error) if error.is_damage() => None,
+            read => read?,
+        };
         Ok(Some(Base {
             name,
             manifest,
@@ -270,11 +271,27 @@ impl Archive {
     /// # Errors
     /// The store's.
     pub async fn list(&self, history: History) -> Result<Listing, Error> {
-        let bases = self.bases(history.id).await?;
-        let (logs, log_bytes) = self.logs(history.id).await?;
+        let id = history.id;
+        let names = self.base_names(id).await?;
+        let read = stream::iter(names).map(|name| async move { (name, self.base(id, name).await) });
+        let mut read = read.buffered(AT_ONCE);
+        let (mut bases, mut incomplete, mut damaged) = (Vec::new(), Vec::new(), Vec::new());
+        while let Some((name, base)) = read.next().await {
+            match base {
+                Ok(Some(base)) => bases.push(base),
+                Ok(None) => incomplete.push(name),
+                // It must not keep all other bases from being restored.
+                Err(error) if error.is_damage() => damaged.push(name),
+                Err(error) => return Err(error),
+            }
+        }
+        bases.sort_by_key(|base| (base.name.index, base.manifest.taken));
+        let (logs, log_bytes) = self.logs(id).await?;
         Ok(Listing {
             history,
             bases,
+            incomplete,
+            damaged,
             logs,
             log_bytes,
         })
@@ -486,10 +503,10 @@ impl Archive {
         let (id, [.., later, _]) = (listing.history.id, &listing.bases[..]) else {
             return Ok(());
         };
-        for name in self.base_names(id).await? {
-            let is_listed = listing.bases.iter().any(|base| base.name == name);
-            if !is_listed && name.index < later.name.index && self.base(id, name).await?.is_none() {
-                self.delete_folder(&base_folder(id, name)).await?;
+        for name in &listing.incomplete {
+            // A slow upload may have ended since the listing.
+            if name.index < later.name.index && self.base(id, *name).await?.is_none() {
+                self.delete_folder(&base_folder(id, *name)).await?;
             }
         }
         Ok(())
@@ -668,7 +685,8 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(base.manifest.bytes, content.len() as u64);
-        assert_eq!(archive.bases(history.id).await.unwrap(), from_ref(&base));
+        let bases = async || archive.list(history.clone()).await.unwrap().bases;
+        assert_eq!(bases().await, from_ref(&base));
         let copy = folder.path().join("copy");
         archive.get_base(history.id, &base, &copy).await.unwrap();
         assert_eq!(fs::read(&copy).unwrap(), content);
@@ -755,7 +773,7 @@ mod tests {
         let (all, names) = (&[base.name], &[name]);
         archive.remove(history.id, all, names).await.unwrap();
         archive.remove(history.id, all, names).await.unwrap();
-        assert!(archive.bases(history.id).await.unwrap().is_empty());
+        assert!(bases().await.is_empty());
         assert!(archive.logs(history.id).await.unwrap().0.is_empty());
         archive
             .put_log(history.id, &name, object.clone())
@@ -796,6 +814,13 @@ mod tests {
         let left = folder.path().join(base_folder(history.id, name).as_ref());
         fs::create_dir_all(&left).unwrap();
         fs::write(left.join("database.zst#1"), "half").unwrap();
+        // Its database can still be restored by hand.
+        let damaged = BaseName { index: 3, ..name };
+        let kept = folder
+            .path()
+            .join(base_folder(history.id, damaged).as_ref());
+        fs::create_dir_all(&kept).unwrap();
+        fs::write(kept.join(MANIFEST), "{").unwrap();
         for (index, stays) in [(4, true), (6, true), (7, false)] {
             let manifest = Manifest {
                 index,
@@ -809,6 +834,7 @@ mod tests {
             archive.remove_incomplete(&listing).await.unwrap();
             assert_eq!(left.exists(), stays, "{index}");
         }
-        assert_eq!(archive.bases(history.id).await.unwrap().len(), 3);
+        let listing = archive.list(history).await.unwrap();
+        assert_eq!((listing.bases.len(), listing.damaged), (3, vec![damaged]));
     }
 }

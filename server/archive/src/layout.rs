@@ -211,7 +211,7 @@ pub struct LogName {
     pub before: Position,
     /// The last entry.
     pub last: Position,
-    /// The first time that its moments know, in milliseconds since 1970; 0 when they know none.
+    /// The earliest time that its moments know, in milliseconds since 1970; 0 when they know none.
     pub since: i64,
     /// The last one.
     pub until: i64,

@@ -1,7 +1,7 @@
 //! Backups of a cluster in an object store or a folder: databases, and the log between them.
 //!
 //! Owns: the layout of an archive and its version ([`LogName`], [`BaseName`]), the form of its objects, which of
-//! them lead to a moment ([`plan`]), which are deleted ([`Retention`]), and how a store is reached.
+//! them lead to a moment ([`plan`], [`timeline`]), which are deleted ([`Retention`]), and how a store is reached.
 //!
 //! Must never know: how entries are read from a cluster, or what they do.
 //!
@@ -24,6 +24,7 @@ mod place;
 pub mod plan;
 mod retention;
 mod seal;
+pub mod timeline;
 
 pub use archive::{Archive, Listing, MAX_LOG_BYTES};
 pub use error::Error;

@@ -5,10 +5,6 @@ use proto::cairnpb::{Moment, Position};
 
 use crate::layout::{Base, LogName};
 
-/// Members note once a second which entry is the last one. With more time than this between two notes it is not known
-/// when the entries between them were applied.
-const MAX_STEP_MS: i64 = 5_000;
-
 /// What is to be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
@@ -45,7 +41,7 @@ pub struct Plan<'a> {
 }
 
 /// Why nothing leads to a moment.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Unreachable {
     /// There is no base.
     #[error("there is no whole base in this history yet")]
@@ -91,6 +87,14 @@ pub enum Unreachable {
         from: i64,
         /// The first one behind it.
         to: i64,
+    },
+    /// A clock showed the time twice.
+    #[error("the archive has this time twice: a clock was set back, or a member lagged. Choose one of the two moments: --to index={} (revision {}) or --to index={} (revision {})", first.index, first.revision, last.index, last.revision)]
+    TimeRepeated {
+        /// The first moment with the time.
+        first: Moment,
+        /// The last one.
+        last: Moment,
     },
 }
 
@@ -214,65 +218,6 @@ pub fn too_early(bases: &[Base]) -> Unreachable {
     })
 }
 
-/// Says why a time cannot be restored for which there is no log.
-pub fn only_bases(bases: &[Base], time: i64) -> Unreachable {
-    match bases.iter().rfind(|base| base.manifest.taken <= time) {
-        Some(base) => Unreachable::OnlyBase {
-            index: base.name.index,
-            taken: base.manifest.taken,
-        },
-        None => too_early(bases),
-    }
-}
-
-/// The last entry at `time`, if a later base shows that nothing was written since an earlier time. No log object covers
-/// such a time before the next write.
-pub fn idle_at(bases: &[Base], logs: &[LogName], time: i64) -> Option<u64> {
-    let later = &bases
-        .iter()
-        .find(|base| base.manifest.taken >= time)?
-        .manifest;
-    let by_base = |base: &Base| base.name.index == later.index && base.manifest.taken <= time;
-    let by_log = |log: &LogName| {
-        (log.last.index, log.revision) == (later.index, later.revision) && log.until <= time
-    };
-    (bases.iter().any(by_base) || logs.iter().any(by_log)).then_some(later.index)
-}
-
-/// The first object whose moments reach `time`: [`index_at`] finds the entry in them. `logs` are sorted.
-///
-/// # Errors
-/// No object does.
-pub fn object_at(logs: &[LogName], time: i64) -> Result<&LogName, Unreachable> {
-    let timed = || logs.iter().filter(|log| log.until != 0);
-    timed().find(|log| log.until >= time).ok_or_else(|| {
-        let last = logs.last().map_or(0, |log| log.last.index);
-        let until = timed().map(|log| log.until).max().unwrap_or_default();
-        Unreachable::TooLate { index: last, until }
-    })
-}
-
-/// The last entry that was applied at `time`, by the moments of one object in their order. Of clocks that jumped the
-/// earlier entry counts: a restore must not bring what came after the moment.
-///
-/// # Errors
-/// The moments do not say it.
-pub fn index_at(moments: &[Moment], time: i64) -> Result<u64, Unreachable> {
-    let unknown = |from, to| Err(Unreachable::UnknownTime { from, to });
-    let Some(at) = moments.iter().position(|moment| moment.until >= time) else {
-        return unknown(moments.last().map_or(0, |moment| moment.until), time);
-    };
-    let found = moments[at];
-    if found.since <= time {
-        return Ok(found.index);
-    }
-    match at.checked_sub(1).map(|before| moments[before]) {
-        Some(before) if found.since.saturating_sub(before.until) <= MAX_STEP_MS => Ok(before.index),
-        Some(before) => unknown(before.until, found.since),
-        None => unknown(0, found.since),
-    }
-}
-
 /// A stretch of a history in which each moment can be restored.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Stretch {
@@ -303,13 +248,19 @@ pub fn stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
         }
         let chain = chain(logs, index, manifest.term);
         let timed = chain.iter().rfind(|log| log.until != 0);
+        // The archiver's clock was ahead if the whole log behind the base is older than the base.
+        let is_from_future = timed.is_some_and(|log| log.until < manifest.taken);
+        let behind = chain
+            .iter()
+            .find(|log| is_from_future && log.before.index >= index && log.until != 0);
+        let since = behind.map_or(manifest.taken, |log| log.until);
         found.push(Stretch {
             first: index,
             first_revision: manifest.revision,
-            since: manifest.taken,
+            since,
             last: chain.last().map_or(index, |log| log.last.index),
             last_revision: timed.map_or(0, |log| log.revision).max(manifest.revision),
-            until: timed.map_or(0, |log| log.until).max(manifest.taken),
+            until: timed.map_or(0, |log| log.until).max(since),
             bases: 1,
         });
     }
@@ -449,19 +400,6 @@ pub(crate) mod tests {
             let listed = stretches.iter().any(|s| (s.first..=s.last).contains(&index));
             prop_assert_eq!(listed, reachable);
         }
-
-        #[test]
-        fn a_time_is_an_index(first in 0..100u64, entries in 1..200u64, at in 0..300i64, off in 0..1000i64) {
-            let moments: Vec<_> = (first..first + entries).map(|index| Moment {
-                index, revision: index as i64, since: time_of(index), until: time_of(index),
-            }).collect();
-            let time = time_of(0) + at * 1000 + off;
-            let (from, to) = (time_of(first), time_of(first + entries - 1));
-            match index_at(&moments, time) {
-                Ok(index) => prop_assert_eq!(index as i64, at),
-                Err(_) => prop_assert!(time < from || time > to),
-            }
-        }
     }
 
     #[test]
@@ -476,15 +414,6 @@ pub(crate) mod tests {
         assert_eq!(from(&logs[2..], 3), Some((20, 1)));
         assert_eq!(from(&logs[3..], 3), None);
         assert_eq!(from(&logs, 0), None);
-    }
-
-    #[test]
-    fn a_later_base_shows_that_a_cluster_was_idle() {
-        let mut bases = [base(0), base(10)];
-        bases[1].manifest.taken = time_of(500);
-        let at = |last, second| idle_at(&bases, &[log(0, last)], time_of(second));
-        assert_eq!(at(10, 200), Some(10));
-        assert_eq!([at(10, 9), at(10, 501), at(9, 200)], [None; 3]);
     }
 
     #[test]
@@ -510,28 +439,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_members_did_not_note_is_not_guessed() {
-        let moment = |index, since, until| Moment {
-            index,
-            revision: 1,
-            since,
-            until,
+    fn a_base_from_the_future_does_not_move_what_can_be_restored() {
+        let mut bases = [base(0)];
+        bases[0].manifest.taken = time_of(1_000_000);
+        let [stretch] = stretches(&bases, &[log(0, 10), log(10, 20)])[..] else {
+            panic!("one stretch");
         };
-        // Idle until 90 s, then a restart of the member, then a clock that was set back.
-        let moments = [
-            moment(5, 1_000, 90_000),
-            moment(9, 91_000, 92_000),
-            moment(40, 200_000, 200_000),
-            moment(50, 150_000, 150_000),
-            moment(60, 201_000, 201_000),
-        ];
-        assert_eq!(index_at(&moments, 60_000), Ok(5));
-        assert_eq!(index_at(&moments, 90_500), Ok(5));
-        assert_eq!(index_at(&moments, 92_000), Ok(9));
-        assert!(index_at(&moments, 150_000).is_err());
-        assert!(index_at(&moments, 200_500).is_err());
-        assert!(index_at(&moments, 500).is_err());
-        assert!(index_at(&moments, 300_000).is_err());
-        assert!(index_at(&[], 1).is_err());
+        assert_eq!((stretch.since, stretch.until), (time_of(10), time_of(20)));
     }
 }

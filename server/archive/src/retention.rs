@@ -9,6 +9,8 @@ use crate::{Base, BaseName, HistoryId, Listing, LogName};
 /// Minimum age of a history before anything of earlier ones is deleted. A cluster that is recreated empty by mistake must
 /// not delete the old backups at its start.
 const SUCCESSOR_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A base that is newer than the clock by so many milliseconds was taken by a wrong clock.
+const FUTURE_MS: i64 = 3_600_000;
 
 /// What is kept. An object stays if any rule keeps it. Without any rule everything stays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,17 +69,20 @@ impl Retention {
         let expire = |listing: &Listing, first: usize| {
             let history = listing.history.id;
             let names = listing.bases[..first].iter().map(|base| base.name);
-            let bases: Vec<_> = names
+            let mut bases: Vec<_> = names
                 .filter(|name| !counted.contains(&(history, *name)))
                 .collect();
+            let is_all = bases.len() == listing.bases.len();
             let index = listing
                 .bases
                 .get(first)
                 .map_or(u64::MAX, |base| base.name.index);
+            // A base with a damaged manifest has no time. It goes with the log around it.
+            bases.extend(listing.damaged.iter().filter(|name| name.index < index));
             let logs = listing.logs.iter().filter(|log| log.last.index <= index);
             Expired {
                 history,
-                is_all: bases.len() == listing.bases.len(),
+                is_all,
                 bases,
                 logs: logs.copied().collect(),
             }
@@ -86,12 +91,14 @@ impl Retention {
             .iter()
             .map(|listing| expire(listing, listing.bases.len()))
             .collect();
-        // Only old bases in a row count: after a clock was set back a new base can look old.
-        let old = current
+        // Only old bases in a row count: after a clock was set back a new base can look old. One from the future does not
+        // end the row, or nothing would be deleted until its time.
+        let is_old = |base: &Base| base.manifest.taken <= ago(self.within);
+        let row = current
             .bases
             .iter()
-            .take_while(|base| base.manifest.taken <= ago(self.within));
-        if let Some(window) = old.count().checked_sub(1) {
+            .take_while(|base| is_old(base) || base.manifest.taken > now.saturating_add(FUTURE_MS));
+        if let Some(window) = current.bases[..row.count()].iter().rposition(is_old) {
             let verified = current.bases.iter().position(|base| Some(base) == verified);
             expired.push(expire(
                 current,
@@ -144,6 +151,8 @@ mod tests {
         Listing {
             history: history(id, created),
             bases,
+            incomplete: Vec::new(),
+            damaged: Vec::new(),
             logs,
             log_bytes: 0,
         }
@@ -266,6 +275,24 @@ mod tests {
             days_left(monthly, vec![days(1, 0..3), days(2, 100..108)], 107),
             [2, 107]
         );
+    }
+
+    #[test]
+    fn a_base_from_the_future_does_not_stop_the_retention() {
+        let mut listing = days(1, 0..9);
+        for day in [1, 7] {
+            listing.bases[day].manifest.taken = time_of(365 * DAY);
+        }
+        assert_eq!(days_left(within(2 * DAY), vec![listing], 8), [6, 7, 8]);
+    }
+
+    #[test]
+    fn a_damaged_base_stays_as_long_as_the_log_around_it() {
+        let mut listing = days(1, 0..9);
+        let [old, new] = [2, 7].map(|day| base(day * DAY + 1).name);
+        listing.damaged = vec![old, new];
+        let expired = within(2 * DAY).expired(&[listing], HistoryId(1), time_of(8 * DAY));
+        assert!(expired[0].bases.contains(&old) && !expired[0].bases.contains(&new));
     }
 
     #[test]

@@ -35,11 +35,64 @@ pub struct Report {
     pub problems: Vec<Problem>,
 }
 
+/// What can be wrong with a backup, the most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    /// The store refuses writes, or does not answer.
+    StoreFailing,
+    /// No member sends its journal.
+    ClusterUnreachable,
+    /// The archive cannot be listed.
+    ListingFailed,
+    /// The last base could not be taken.
+    BaseFailed,
+    /// No base leads to the newest entries yet.
+    AwaitingBase,
+    /// The archive is far behind the cluster.
+    ArchiveLagging,
+    /// A test restore failed, or could not be run.
+    VerificationFailed,
+    /// Old objects could not be deleted.
+    RetentionFailed,
+    /// The volume of the archive has little free space.
+    ArchiveNearlyFull,
+}
+
+impl Reason {
+    /// All reasons that this version knows.
+    pub const ALL: [Self; 9] = [
+        Self::StoreFailing,
+        Self::ClusterUnreachable,
+        Self::ListingFailed,
+        Self::BaseFailed,
+        Self::AwaitingBase,
+        Self::ArchiveLagging,
+        Self::VerificationFailed,
+        Self::RetentionFailed,
+        Self::ArchiveNearlyFull,
+    ];
+
+    /// Its name in reports, in metrics and in the condition `BackupHealthy`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::StoreFailing => "StoreFailing",
+            Self::ClusterUnreachable => "ClusterUnreachable",
+            Self::ListingFailed => "ListingFailed",
+            Self::BaseFailed => "BaseFailed",
+            Self::AwaitingBase => "AwaitingBase",
+            Self::ArchiveLagging => "ArchiveLagging",
+            Self::VerificationFailed => "VerificationFailed",
+            Self::RetentionFailed => "RetentionFailed",
+            Self::ArchiveNearlyFull => "ArchiveNearlyFull",
+        }
+    }
+}
+
 /// Something that endangers the backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Problem {
-    /// One word, as a condition has it.
+    /// The name of a [`Reason`]. A newer archiver may have others.
     pub reason: String,
     /// What happened, and what to do.
     pub message: String,

@@ -8,6 +8,7 @@ use futures::{
     future::{BoxFuture, OptionFuture},
 };
 use proto::cairnpb::{FollowResponse, Position};
+use record::backup::Reason;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -19,7 +20,7 @@ use super::{
     client::{Following, Members, Unopened},
     history::{self, Continued},
     pending::Pending,
-    status::{Reason, Status},
+    status::Status,
 };
 
 /// The longest pause between two attempts. Members keep their log only for a while.
@@ -192,7 +193,10 @@ impl Follower {
         let mut state = self.status.lock();
         state.log_objects += 1;
         state.complete_at = self.pending.since.unwrap_or_else(Instant::now);
-        state.report.recoverable_to = state.report.recoverable_to.max(Some(name.until));
+        // Not the latest time so far: a clock may have been ahead.
+        if name.until != 0 {
+            state.report.recoverable_to = Some(name.until);
+        }
     }
 }
 

@@ -79,7 +79,7 @@ pub(super) async fn find_for_etcd(
     taken: &Manifest,
 ) -> Result<History, archive::Error> {
     if let Some(newest) = candidates(archive, cluster_id).await?.into_iter().next() {
-        let bases = archive.bases(newest.id).await?;
+        let bases = archive.list(newest.clone()).await?.bases;
         let precedes = |Base { manifest, .. }: &Base| {
             manifest.index <= taken.index && manifest.term <= taken.term
         };

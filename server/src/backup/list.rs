@@ -22,8 +22,10 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
     for Listing {
         history,
         bases,
+        damaged,
         logs,
         log_bytes,
+        ..
     } in &all
     {
         let encrypted = history.key_id.as_ref().map_or("", |_| ", encrypted");
@@ -41,6 +43,11 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
             .iter()
             .map(to_text)
             .chain(bases.iter().map(base_to_text))
+            .chain(
+                damaged
+                    .iter()
+                    .map(|name| format!("base {name}: DAMAGED, its manifest cannot be read")),
+            )
         {
             print_line(&format!("  {line}"))?;
         }
@@ -57,8 +64,10 @@ fn history_to_json(
     Listing {
         history,
         bases,
+        damaged,
         logs,
         log_bytes,
+        ..
     }: &Listing,
 ) -> Value {
     let base = |base: &Base| {
@@ -82,6 +91,7 @@ fn history_to_json(
         "encrypted": history.key_id.is_some(),
         "restorable": plan::stretches(bases, logs).iter().map(to_json).collect::<Vec<_>>(),
         "bases": bases.iter().map(base).collect::<Vec<_>>(),
+        "damagedBases": damaged.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "logObjects": logs.len(),
         "logBytes": log_bytes,
     })

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use archive::{
     Archive, Base, HistoryId, Listing, LogName,
     plan::{self, Plan, Stop, Target, Unreachable},
+    timeline,
 };
 use jiff::Timestamp;
 
@@ -13,6 +14,10 @@ use super::now;
 
 /// A running archiver has written a moment after this time, in milliseconds.
 const ARCHIVED_WITHIN_MS: i64 = 12_000;
+/// Maximum number of log objects that are read to find a time. Each jump of a clock and each further archiver adds some.
+const MAX_OBJECTS_AT_TIME: usize = 256;
+/// Clocks of machines differ by less than so many milliseconds, unless one is wrong.
+const MAX_SKEW_MS: i64 = 3_600_000;
 
 /// Reads what `--to` says.
 ///
@@ -81,7 +86,7 @@ pub(super) async fn list_for(
         && let left @ 0..=ARCHIVED_WITHIN_MS = time + ARCHIVED_WITHIN_MS - now()
         && all
             .iter()
-            .flat_map(|of| &of.logs)
+            .filter_map(|of| of.logs.last())
             .all(|log| log.until < time)
     {
         tokio::time::sleep(Duration::from_millis(left.unsigned_abs())).await;
@@ -100,10 +105,17 @@ pub(super) fn select<'a>(
     id: &str,
 ) -> anyhow::Result<&'a Listing> {
     let listing = if id.is_empty() {
-        let restorable = all.iter().filter(|listing| !listing.bases.is_empty());
-        restorable
+        let restorable = || all.iter().filter(|listing| !listing.bases.is_empty());
+        let newest = restorable()
             .max_by_key(|listing| listing.until())
-            .with_context(|| format!("there is no backup in {} yet", archive.place()))?
+            .with_context(|| format!("there is no backup in {} yet", archive.place()))?;
+        ensure!(
+            restorable().count() == 1 || newest.until() <= now() + MAX_SKEW_MS,
+            "history {} ends in the future, so it is not known which history is the newest. Check the clock of this \
+             machine, or choose one with --history; 'cairn backup list' shows them",
+            newest.history.id
+        );
+        newest
     } else {
         let found = all
             .iter()
@@ -203,25 +215,30 @@ async fn plan_for<'a>(
 }
 
 async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Result<u64> {
-    let Listing {
-        history,
-        bases,
-        logs,
-        ..
-    } = listing;
-    if let Some(index) = plan::idle_at(bases, logs, time) {
-        return Ok(index);
+    let history = &listing.history;
+    // The first moment of a history can reach back into the one before it.
+    let objects = timeline::objects_at(&listing.logs, time).filter(|_| time >= listing.since());
+    let objects: Vec<&LogName> = objects.collect();
+    ensure!(
+        objects.len() <= MAX_OBJECTS_AT_TIME,
+        "the clock of a member passed this time too often: choose a revision instead, --to revision=N"
+    );
+    let mut moments = Vec::new();
+    for name in objects {
+        archive.check_key(history)?;
+        moments.push(archive.get_log(history.id, name).await?.moments);
     }
-    if time < history.created || logs.iter().all(|log| log.until == 0) {
-        return Err(plan::only_bases(bases, time).into());
+    let noted = if moments.is_empty() {
+        Err(timeline::not_covered(listing, time))
+    } else {
+        timeline::index_at(&moments, time)
+    };
+    match noted {
+        Err(why) if !matches!(why, Unreachable::TimeRepeated { .. }) => {
+            Ok(timeline::idle_at(&listing.bases, &listing.logs, time).ok_or(why)?)
+        }
+        noted => Ok(noted?),
     }
-    let object = plan::object_at(logs, time)?;
-    if time < object.since {
-        return Err(plan::only_bases(bases, time).into());
-    }
-    archive.check_key(history)?;
-    let object = archive.get_log(history.id, object).await?;
-    Ok(plan::index_at(&object.moments, time)?)
 }
 
 #[cfg(test)]

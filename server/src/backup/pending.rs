@@ -17,6 +17,8 @@ const WRITE_EVERY: Duration = Duration::from_secs(8);
 const WAIT_FOR_TIME: Duration = Duration::from_millis(1500);
 /// Entries that are read during an upload. With a slow store objects grow to this size, which needs fewer round trips.
 const MAX_PENDING_BYTES: usize = 2 * MAX_LOG_BYTES;
+/// Maximum number of moments that are kept of an idle cluster. A change of the member and a jump of its clock each add one.
+const MAX_IDLE_MOMENTS: usize = 1024;
 
 /// Entries that are read and not archived yet.
 #[derive(Debug)]
@@ -61,9 +63,8 @@ impl Pending {
         }
         for moment in response.moments {
             match self.moments.last_mut() {
-                Some(last) if last.index == moment.index => {
-                    last.since = last.since.min(moment.since);
-                    last.until = last.until.max(moment.until);
+                Some(last) if (last.index, last.since) == (moment.index, moment.since) => {
+                    *last = moment;
                 }
                 // Another member has noted other moments before this one.
                 Some(last) if last.index > moment.index => {}
@@ -71,8 +72,10 @@ impl Pending {
             }
         }
         if self.entries.is_empty() {
-            // An idle cluster: only the last one counts.
-            let old = self.moments.len().saturating_sub(1);
+            // An idle cluster: only the moments of its last entry count.
+            let newest = self.moments.last().map(|moment| moment.index);
+            self.moments.retain(|moment| Some(moment.index) == newest);
+            let old = self.moments.len().saturating_sub(MAX_IDLE_MOMENTS);
             self.moments.drain(..old);
         }
         Ok(())
@@ -99,11 +102,14 @@ impl Pending {
     /// Takes out all entries, as a log object.
     pub fn cut_object(&mut self, sealed: bool) -> (LogName, LogObject) {
         let newest = self.moments.last().copied();
+        // Not those of the first and the last moment: a clock may have jumped in between.
+        let since = self.moments.iter().map(|moment| moment.since).min();
+        let until = self.moments.iter().map(|moment| moment.until).max();
         let name = LogName {
             before: self.before,
             last: self.last,
-            since: self.moments.first().map_or(0, |moment| moment.since),
-            until: newest.map_or(0, |moment| moment.until),
+            since: since.unwrap_or_default(),
+            until: until.unwrap_or_default(),
             revision: newest.map_or(0, |moment| moment.revision),
             unique: rand::random(),
             sealed,

@@ -22,6 +22,7 @@ use super::{
     scratch::Scratch,
 };
 use crate::{
+    export::folder_of,
     guard::{read_identity, write_synced},
     node::sync_folder,
 };
@@ -146,14 +147,6 @@ impl Output {
             Self::Member { target, .. } => folder_of(&target.data_dir),
         }
     }
-}
-
-/// The folder that a path is in; a name alone is in the working directory.
-fn folder_of(path: &Path) -> &Path {
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
-    folder.unwrap_or(Path::new("."))
 }
 
 /// Restores a moment.

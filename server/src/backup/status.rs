@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use archive::Place;
 use axum::{Json, Router, extract, routing::get};
 use parking_lot::{Mutex, MutexGuard};
-use record::backup::{Problem, REPORT_PATH, Report};
+use record::backup::{Problem, REPORT_PATH, Reason, Report};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
@@ -23,34 +23,6 @@ const MAX_LAG: Duration = Duration::from_secs(60);
 const SPACE_EVERY: Duration = Duration::from_secs(30);
 /// A volume is nearly full with less free space than this, and two bases.
 const MIN_FREE_BYTES: u64 = 256 << 20;
-
-/// What can be wrong, the most urgent first. The names are the reasons of the condition `BackupHealthy`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reason {
-    StoreFailing,
-    ClusterUnreachable,
-    ListingFailed,
-    BaseFailed,
-    AwaitingBase,
-    ArchiveLagging,
-    VerificationFailed,
-    RetentionFailed,
-    ArchiveNearlyFull,
-}
-
-impl Reason {
-    const ALL: [Self; 9] = [
-        Self::StoreFailing,
-        Self::ClusterUnreachable,
-        Self::ListingFailed,
-        Self::BaseFailed,
-        Self::AwaitingBase,
-        Self::ArchiveLagging,
-        Self::VerificationFailed,
-        Self::RetentionFailed,
-        Self::ArchiveNearlyFull,
-    ];
-}
 
 /// The archiver's state. Clones share it.
 #[derive(Clone)]
@@ -163,7 +135,7 @@ impl State {
             lag_seconds: self.complete_at.elapsed().as_secs(),
             problems: problems
                 .map(|(reason, message)| Problem {
-                    reason: format!("{reason:?}"),
+                    reason: reason.name().to_owned(),
                     message,
                 })
                 .collect(),
@@ -237,7 +209,7 @@ impl State {
         for reason in Reason::ALL {
             text.value(
                 name,
-                &format!("reason=\"{reason:?}\""),
+                &format!("reason=\"{}\"", reason.name()),
                 u8::from(problems.contains_key(&reason)).into(),
             );
         }
@@ -274,7 +246,8 @@ mod tests {
     fn every_reason_and_metric_is_documented() {
         for reason in Reason::ALL {
             assert!(
-                include_str!("../../../docs/conditions.md").contains(&format!("`{reason:?}`")),
+                include_str!("../../../docs/conditions.md")
+                    .contains(&format!("`{}`", reason.name())),
                 "{reason:?}"
             );
         }

@@ -6,9 +6,9 @@ use std::{cmp::Reverse, time::Duration};
 use anyhow::{Context, anyhow};
 use archive::{Archive, Base, Listing, Retention, plan};
 use config::BackupRun;
-use record::backup::MAX_REPORTED_BASES;
+use record::backup::{MAX_REPORTED_BASES, Reason};
 use tokio::{sync::watch, time::timeout};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{
     backoff, base,
@@ -16,7 +16,7 @@ use super::{
     follow::Archived,
     now,
     scratch::Scratch,
-    status::{Reason, Status},
+    status::Status,
     verify,
 };
 
@@ -165,9 +165,10 @@ impl Upkeep {
         report.recoverable_from = stretch.map(|stretch| stretch.since);
         report.recoverable_to = report
             .recoverable_to
-            .max(stretch.map(|stretch| stretch.until));
+            .or(stretch.map(|stretch| stretch.until))
+            .max(report.recoverable_from);
         report.last_base = bases.last().map(|base| base.manifest.taken);
-        report.last_verified = bases.iter().filter_map(Base::verified).max();
+        report.last_verified = bases.iter().rev().find_map(Base::verified);
         Ok(Survey {
             all,
             current,
@@ -246,6 +247,10 @@ impl Upkeep {
 
     /// Returns whether anything has expired.
     async fn delete_expired(&self, survey: &Survey) -> anyhow::Result<bool> {
+        if let Err(error) = self.archive.remove_incomplete(survey.listing()).await {
+            // Without a retention the credentials need not allow deletions.
+            warn!(%error, "could not delete an interrupted upload");
+        }
         let [last, hourly, daily, weekly, monthly] = self.settings.keep_bases;
         let retention = Retention {
             within: self.settings.keep,
@@ -272,7 +277,6 @@ impl Upkeep {
             }
             info!(history = %of.history, bases = of.bases.len(), "log-objects" = of.logs.len(), "deleted old objects");
         }
-        self.archive.remove_incomplete(survey.listing()).await?;
         Ok(!expired.is_empty())
     }
 }

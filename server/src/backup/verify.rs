@@ -37,7 +37,12 @@ pub(super) async fn verify_history(
 ) -> anyhow::Result<()> {
     let mut listing = moment::select(archive, &archive.list_all().await?, history)?.clone();
     let (id, count) = (listing.history.id, listing.bases.len());
-    let mut problems = Vec::new();
+    let newest = listing.bases.last().map_or(0, |base| base.name.index);
+    let damaged = listing.damaged.iter();
+    let mut problems: Vec<String> = damaged
+        .filter(|name| all || name.index >= newest)
+        .map(|name| format!("the manifest of the base {name} is damaged"))
+        .collect();
     // The exit code is the result, also when nothing reads the output.
     let print = |object: serde_json::Value, text: String| {
         drop(print_line(&if json { object.to_string() } else { text }))

@@ -8,6 +8,7 @@ use std::{
 };
 
 use api::{Backend as _, backend::Unfollowed};
+use archive::timeline::MAX_STEP_MS;
 use parking_lot::Mutex;
 use proto::{
     cairnpb::{FollowResponse, Moment, Opened, Position},
@@ -63,7 +64,11 @@ impl Journal {
     /// Notes that the entry at `index` is the last one now, in milliseconds since 1970.
     fn note(&self, index: u64, revision: i64, now: i64) {
         let mut moments = self.moments.lock();
-        if let Some(last) = moments.back_mut().filter(|last| last.index == index) {
+        // A span must not cover a jump of the clock: a restore would take all times in it for this entry.
+        let continues = |last: &&mut Moment| {
+            last.index == index && last.until.abs_diff(now) <= MAX_STEP_MS.unsigned_abs()
+        };
+        if let Some(last) = moments.back_mut().filter(continues) {
             last.until = last.until.max(now);
             return;
         }
@@ -251,6 +256,13 @@ mod tests {
         assert_eq!(spans(7, 8), [(5, 10, 11), (8, 12, 12)]);
         assert_eq!(spans(8, 8), [(8, 12, 12)]);
         assert_eq!(spans(9, 20), [(9, 13, 13)]);
+        for now in [90_000, 91_000, 15] {
+            journal.note(9, 9, now);
+        }
+        assert_eq!(
+            spans(8, 9)[1..],
+            [(9, 13, 13), (9, 90_000, 91_000), (9, 15, 15)]
+        );
         for index in 0..2 * MAX_MOMENTS as u64 {
             journal.note(10 + index, 1, 20);
         }

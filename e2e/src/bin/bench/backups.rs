@@ -8,7 +8,7 @@ use std::{
 };
 
 use e2e::{Kind, Process, program, tool};
-use proto::etcdserverpb::PutRequest;
+use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 use rand::RngCore;
 
 use crate::{
@@ -29,6 +29,10 @@ const VERIFYING_MIB: f64 = 300.0;
 const LEADER_CPU: f64 = 1.05;
 /// Time in which the archiver writes all that it has read.
 const ARCHIVER_LAG: Duration = Duration::from_secs(10);
+/// Bytes a second that the cluster writes while a base is taken under load.
+const LOAD_BYTES_PER_SECOND: usize = 20_000_000;
+/// Puts of one transaction of that load.
+const LOAD_PUTS: usize = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const ARCHIVE: &str = "--archive=archive --encryption-key-file=key --scratch-dir=.";
 
@@ -49,12 +53,16 @@ impl Workspace {
         Process::of(command, &self.0.path().join("log"), &arguments, &[])
     }
 
-    fn start_archiver(&self, side: &Side) -> Process {
+    fn spawn_archiver(&self, side: &Side) -> Process {
         let arguments = format!(
             "backup run {ARCHIVE} --verify=false --endpoints={}",
             side.url()
         );
-        let mut archiver = self.spawn(&program(Kind::Cairn), &arguments);
+        self.spawn(&program(Kind::Cairn), &arguments)
+    }
+
+    fn start_archiver(&self, side: &Side) -> Process {
+        let mut archiver = self.spawn_archiver(side);
         archiver.wait_for("archived a base");
         archiver
     }
@@ -144,7 +152,13 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
         workspace.measure(&cairn, &save(&side)),
     );
     row("cairn snapshot restore", workspace.measure(&cairn, restore));
-    drop((side, workspace));
+    drop(workspace);
+    let loaded = measure_base_under_load(&side).await;
+    let under_load = row(
+        "a base of backup run, under load",
+        (loaded.seconds, loaded.peak_mib),
+    );
+    drop(side);
 
     let (side, workspace) = (
         Side::start(Kind::Etcd, 1, LARGE_VALUE).await,
@@ -160,8 +174,58 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
         workspace.measure(&tool("etcdutl"), restore),
     );
 
-    report.hold("MiB while archiving", archiving.max(base), ARCHIVING_MIB);
+    report.say(&format!(
+        "the load beside that base wrote {:.1} MB/s; the archive has {} gaps",
+        loaded.megabytes_per_second, loaded.gaps
+    ));
+    report.hold("gaps under load", loaded.gaps as f64, 0.0);
+    let archiving = archiving.max(base).max(under_load);
+    report.hold("MiB while archiving", archiving, ARCHIVING_MIB);
     report.hold("MiB while verifying", verifying, VERIFYING_MIB);
+}
+
+/// What an archiver did while the cluster was written to.
+struct Loaded {
+    seconds: f64,
+    peak_mib: f64,
+    megabytes_per_second: f64,
+    gaps: usize,
+}
+
+/// Starts an archiver beside a steady load, and waits for its first base. It must keep up with the log meanwhile.
+async fn measure_base_under_load(side: &Side) -> Loaded {
+    const BYTES: usize = LOAD_PUTS * LARGE_VALUE;
+    let workspace = Workspace::new();
+    let mut archiver = workspace.spawn_archiver(side);
+    let mut ticks = tokio::time::interval(Duration::from_secs_f64(
+        BYTES as f64 / LOAD_BYTES_PER_SECOND as f64,
+    ));
+    let (began, mut written) = (Instant::now(), 0);
+    while !archiver.log().contains("archived a base") {
+        assert!(archiver.is_running(), "{}", archiver.log());
+        ticks.tick().await;
+        let puts = (0..LOAD_PUTS as u64).map(|key| RequestOp {
+            request: Some(Request::RequestPut(half_random_put(
+                "load/",
+                key,
+                LARGE_VALUE,
+            ))),
+        });
+        let request = TxnRequest {
+            success: puts.collect(),
+            ..TxnRequest::default()
+        };
+        side.kv(0).txn(request).await.unwrap();
+        written += BYTES;
+    }
+    let seconds = began.elapsed().as_secs_f64();
+    tokio::time::sleep(ARCHIVER_LAG).await;
+    Loaded {
+        seconds,
+        peak_mib: archiver.peak_mib().unwrap(),
+        megabytes_per_second: written as f64 / 1e6 / seconds,
+        gaps: archiver.log().matches("entries are missing").count(),
+    }
 }
 
 /// Measures puts at two members in turns, of which one has an archiver.

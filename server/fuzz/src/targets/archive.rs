@@ -1,6 +1,6 @@
 //! A log object of an archive: its name, and its content before compression.
 
-use archive::{LogName, decode_log, plan};
+use archive::{LogName, decode_log, timeline};
 use prost::Message;
 use proto::{
     cairnpb::{LogObject, Moment},
@@ -28,7 +28,7 @@ pub(super) fn log_object(input: &[u8]) {
             object.entries.len() as u64,
             name.last.index - name.before.index
         );
-        if let Ok(index) = plan::index_at(&object.moments, 4000) {
+        if let Ok(index) = timeline::index_at(std::slice::from_ref(&object.moments), 4000) {
             assert!(object.moments.iter().any(|moment| moment.index == index));
         }
     }

@@ -1,0 +1,140 @@
+//! Clocks that jump, by libfaketime.
+
+use e2e::Member;
+
+use super::*;
+
+/// Longer than members take to note the time.
+const NOTED: Duration = Duration::from_millis(1500);
+
+/// The wall clock of the processes that have its environment.
+struct Clock(PathBuf);
+
+impl Clock {
+    fn new(file: PathBuf) -> Self {
+        let clock = Self(file);
+        clock.set("+0");
+        clock
+    }
+
+    /// Sets how far it is from the right time, such as `+365d`.
+    fn set(&self, offset: &str) {
+        let draft = self.0.with_extension("new");
+        fs::write(&draft, offset).unwrap();
+        fs::rename(draft, &self.0).unwrap();
+    }
+
+    fn environment(&self) -> Vec<(&'static str, String)> {
+        let architecture = std::env::consts::ARCH;
+        let library = format!("/usr/lib/{architecture}-linux-gnu/faketime/libfaketimeMT.so.1");
+        assert!(Path::new(&library).exists(), "run `make deps`");
+        vec![
+            ("LD_PRELOAD", library),
+            ("FAKETIME_TIMESTAMP_FILE", self.0.display().to_string()),
+            ("FAKETIME_NO_CACHE", "1".to_owned()),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+        ]
+    }
+}
+
+/// Writes a key. Returns its revision, and a time at which it is the newest one.
+fn put_and_wait(etcdctl: &Etcdctl) -> (i64, String) {
+    let revision = put(etcdctl, "key");
+    sleep(NOTED);
+    let time = now();
+    sleep(NOTED);
+    (revision, time)
+}
+
+fn assert_restores(store: &Store, folder: &Path, (revision, time): &(i64, String)) {
+    let snapshot = folder.join(format!("{revision}.db"));
+    let snapshot = format!("--snapshot={}", snapshot.display());
+    let said = store.ok(&["restore", &snapshot, "--to", time]);
+    assert!(
+        said.contains(&format!("revision {revision} ")),
+        "{time} has revision {revision}: {said}"
+    );
+}
+
+/// The beginning of a later year.
+fn in_years(years: i32) -> String {
+    let year: i32 = now()[..4].parse().unwrap();
+    format!("{}-01-01T00:00:00Z", year + years)
+}
+
+#[test]
+fn a_jump_of_the_clock_of_a_member_changes_no_other_moment() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, clock) = (
+        Store::folder(folder.path()),
+        Clock::new(folder.path().join("clock")),
+    );
+    let member = Member::new(Kind::Cairn, "m").with_environment(clock.environment());
+    let server = Server::found(folder.path(), &[member]).remove(0);
+    let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
+    let _archiver = Archiver::start(&store, &server, &folder.path().join("archiver.log"), &[]);
+    store.wait_for(1);
+
+    let mut moments = vec![put_and_wait(&etcdctl)];
+    for offset in ["+1000d", "-1000d"] {
+        // The clock jumps while nothing is written, and returns after a write.
+        clock.set(offset);
+        sleep(NOTED);
+        put(&etcdctl, "key");
+        sleep(NOTED);
+        clock.set("+0");
+        moments.push(put_and_wait(&etcdctl));
+    }
+    let history = store.wait_for(put(&etcdctl, "last"));
+
+    for moment in &moments {
+        assert_restores(&store, folder.path(), moment);
+    }
+    let snapshot = format!("--snapshot={}", folder.path().join("none").display());
+    store.refuses(
+        &["restore", &snapshot, "--to", &in_years(2)],
+        "it is not known which entries were applied by then",
+    );
+    assert_eq!(history["restorable"].as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn a_jump_of_the_clock_of_the_archiver_deletes_nothing_and_hides_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut store, clock) = (
+        Store::folder(folder.path()),
+        Clock::new(folder.path().join("clock")),
+    );
+    store.variables.extend(clock.environment());
+    let (server, etcdctl) = single(Kind::Cairn, folder.path(), &[]);
+    let log = folder.path().join("archiver.log");
+    let start = || Archiver::start(&store, &server, &log, &["--keep=1h"]);
+    let wait_verified = || {
+        wait_until("a verified base", || {
+            fs::read_to_string(&log)
+                .unwrap()
+                .contains("verified a base")
+        });
+    };
+
+    // The history and its first base get their times from a wrong clock.
+    clock.set("+1000d");
+    let archiver = start();
+    wait_verified();
+    let first = put_and_wait(&etcdctl);
+    archiver.stop();
+    // By this clock all is older than the retention.
+    clock.set("+2000d");
+    let archiver = start();
+    wait_verified();
+    clock.set("+0");
+    let second = put_and_wait(&etcdctl);
+    let history = store.wait_for(put(&etcdctl, "last"));
+    archiver.stop();
+
+    assert_restores(&store, folder.path(), &first);
+    assert_restores(&store, folder.path(), &second);
+    let stretch = &history["restorable"][0];
+    let times = ["from", "to"].map(|end| stretch[end]["time"].as_str().unwrap());
+    assert!(times.iter().all(|time| **time < *in_years(2)), "{history}");
+}

@@ -1,0 +1,243 @@
+//! Which entry was the last one at a time. Everything here is pure.
+//!
+//! Only the order of the log is trusted. A clock can jump ahead and back, so a time may be in the archive twice, or only
+//! within a jump. Such a time is refused: a restore never guesses.
+
+use proto::cairnpb::Moment;
+
+use crate::{
+    Listing,
+    layout::{Base, LogName},
+    plan::Unreachable,
+};
+
+/// Members note once a second which entry is the last one. With more milliseconds than this between two notes, the member
+/// did not run or its clock jumped.
+pub const MAX_STEP_MS: i64 = 5_000;
+
+/// The objects whose moments may reach `time`. After a jump of a clock these can be far apart in the log.
+pub fn objects_at(logs: &[LogName], time: i64) -> impl Iterator<Item = &LogName> {
+    logs.iter()
+        .filter(move |log| log.until != 0 && (log.since..=log.until).contains(&time))
+}
+
+/// The last entry that was applied at `time`, by the moments of each of [`objects_at`].
+///
+/// # Errors
+/// The moments do not say it, or have the time twice.
+pub fn index_at(objects: &[Vec<Moment>], time: i64) -> Result<u64, Unreachable> {
+    let all = || objects.iter().flatten();
+    let pairs = || objects.iter().flat_map(|moments| moments.windows(2));
+    let steps = || pairs().filter(|pair| (pair[0].until..pair[1].since).contains(&time));
+    let noted = || {
+        let spans = all().filter(|moment| (moment.since..=moment.until).contains(&time));
+        let short =
+            steps().filter(|pair| pair[1].since.saturating_sub(pair[0].until) <= MAX_STEP_MS);
+        spans.chain(short.map(|pair| &pair[0]))
+    };
+    let first = noted().min_by_key(|moment| moment.index);
+    if let Some((&first, &last)) = first.zip(noted().max_by_key(|moment| moment.index)) {
+        // Two members note at different times within a second. The earlier entry then counts: a restore must not bring
+        // what came after the moment.
+        let (early, late) = (
+            time.saturating_sub(MAX_STEP_MS),
+            time.saturating_add(MAX_STEP_MS),
+        );
+        let between = first.index..last.index;
+        let is_far = |moment: &Moment| {
+            (between.contains(&moment.index) && moment.until > late)
+                || (between.contains(&moment.index.wrapping_sub(1)) && moment.since < early)
+        };
+        let jumps_back = |pair: &[Moment]| {
+            between.contains(&pair[0].index) && pair[0].until >= time && pair[1].until < early
+        };
+        if all().any(is_far) || pairs().any(jumps_back) {
+            return Err(Unreachable::TimeRepeated { first, last });
+        }
+        return Ok(first.index);
+    }
+    // Nothing was written while the member did not run. A jump of its clock looks the same, until the clock returns.
+    let has_returned = pairs().any(|pair| (pair[1].since..pair[0].until).contains(&time));
+    let idle = steps().find(|pair| pair[0].index == pair[1].index && !has_returned);
+    idle.map(|pair| pair[0].index).ok_or_else(|| {
+        let (ends, starts) = (all().map(|of| of.until), all().map(|of| of.since));
+        Unreachable::UnknownTime {
+            from: ends.filter(|end| *end < time).max().unwrap_or_default(),
+            to: starts.filter(|start| *start > time).min().unwrap_or(time),
+        }
+    })
+}
+
+/// The last entry at `time`, if a later base shows that nothing was written since an earlier time. No log object covers
+/// such a time before the next write.
+pub fn idle_at(bases: &[Base], logs: &[LogName], time: i64) -> Option<u64> {
+    let by_base = |base: &&Base| base.manifest.taken <= time;
+    let by_log = |log: &&LogName| log.until != 0 && log.until <= time;
+    // The last entry that is known to be older. A base from the future does not hide those behind it.
+    let bases_before = bases.iter().filter(by_base);
+    let bases_before = bases_before.map(|base| (base.name.index, base.manifest.revision));
+    let logs_before = logs.iter().filter(by_log);
+    let logs_before = logs_before.map(|log| (log.last.index, log.revision));
+    let before = bases_before.chain(logs_before).max()?;
+    let first_later = bases.iter().find(|base| {
+        base.manifest.taken >= time && (base.name.index, base.manifest.revision) == before
+    })?;
+    // A clock that was set back makes a new entry look old.
+    let mut earlier_bases = bases.iter().filter(|base| base.name.index < before.0);
+    let mut earlier_logs = logs.iter().filter(|log| log.last.index < before.0);
+    let is_set_back = earlier_bases.any(|base| base.manifest.taken > time)
+        || earlier_logs.any(|log| log.until > time);
+    (!is_set_back).then_some(first_later.name.index)
+}
+
+/// Says why a time cannot be restored that no log object reaches.
+pub fn not_covered(listing: &Listing, time: i64) -> Unreachable {
+    let Listing { bases, logs, .. } = listing;
+    let newest = logs.iter().rfind(|log| log.until != 0);
+    if let Some(newest) = newest.filter(|newest| newest.until < time) {
+        return Unreachable::TooLate {
+            index: logs.last().unwrap_or(newest).last.index,
+            until: newest.until,
+        };
+    }
+    match bases.iter().rfind(|base| base.manifest.taken <= time) {
+        Some(base) => Unreachable::OnlyBase {
+            index: base.name.index,
+            taken: base.manifest.taken,
+        },
+        None => crate::plan::too_early(bases),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::plan::tests::{base, log, time_of};
+
+    const YEAR: i64 = 365 * 86_400_000;
+
+    fn moments(spans: &[(u64, i64, i64)]) -> Vec<Moment> {
+        let moment = |&(index, since, until): &(u64, i64, i64)| Moment {
+            index,
+            revision: index as i64,
+            since,
+            until,
+        };
+        spans.iter().map(moment).collect()
+    }
+
+    fn at(spans: &[(u64, i64, i64)], time: i64) -> Result<u64, Unreachable> {
+        index_at(&[moments(spans)], time)
+    }
+
+    proptest! {
+        #[test]
+        fn a_time_is_an_index(first in 0..100u64, entries in 1..200u64, second in 0..300i64, off in 0..1000i64) {
+            let spans: Vec<_> = (first..first + entries).map(|index| (index, time_of(index), time_of(index))).collect();
+            let time = time_of(0) + second * 1000 + off;
+            let (from, to) = (time_of(first), time_of(first + entries - 1));
+            match at(&spans, time) {
+                Ok(index) => prop_assert_eq!(index as i64, second),
+                Err(_) => prop_assert!(time < from || time > to),
+            }
+        }
+
+        /// A member notes each second, with or without a write, and its clock is wrong for a while.
+        #[test]
+        fn a_wrong_clock_never_leads_to_a_wrong_entry_of_another_time(
+            writes in prop::collection::vec(any::<bool>(), 120),
+            wrong in (1..50i64, 1..50i64).prop_map(|(from, seconds)| from..from + seconds),
+            offset in prop_oneof![Just(YEAR), Just(-YEAR), 20_000..100_000i64, -100_000..-20_000i64],
+            per_object in 2..20usize,
+        ) {
+            let (mut spans, mut truth) = (Vec::<(u64, i64, i64)>::new(), Vec::new());
+            for (second, writes) in (0..).zip(writes) {
+                let index = truth.last().unwrap_or(&0) + u64::from(writes);
+                let now = time_of(0) + second * 1000 + if wrong.contains(&second) { offset } else { 0 };
+                truth.push(index);
+                match spans.last_mut() {
+                    Some(last) if last.0 == index && last.2 + 1000 == now => last.2 = now,
+                    _ => spans.push((index, now, now)),
+                }
+            }
+            // Each object begins with the last moment of the one before.
+            let starts = (0..spans.len()).step_by(per_object);
+            let objects: Vec<_> = starts.map(|from| moments(&spans[from..spans.len().min(from + per_object + 1)])).collect();
+            for (second, &expected) in (0..).zip(&truth).filter(|(second, _)| !wrong.contains(second)) {
+                let time = time_of(0) + second * 1000;
+                let mut reaching = objects.clone();
+                reaching.retain(|of| of.iter().any(|m| m.since <= time) && of.iter().any(|m| m.until >= time));
+                match index_at(&reaching, time) {
+                    Ok(index) if offset.abs() == YEAR => prop_assert_eq!(index, expected, "second {}", second),
+                    // A clock that showed the time twice is taken for two members if that changes only a few seconds.
+                    Ok(index) => {
+                        let earliest = truth[(second - 1 - MAX_STEP_MS / 1000).max(0) as usize];
+                        prop_assert!((earliest..=expected).contains(&index), "second {}: {}", second, index);
+                    }
+                    Err(error) => prop_assert!(offset.abs() < YEAR, "second {}: {}", second, error),
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_later_base_shows_that_a_cluster_was_idle() {
+        let mut bases = [base(0), base(10)];
+        bases[1].manifest.taken = time_of(500);
+        let at = |last, second| idle_at(&bases, &[log(0, last)], time_of(second));
+        assert_eq!(at(10, 200), Some(10));
+        assert_eq!([at(10, 9), at(10, 501), at(9, 200)], [None; 3]);
+        // The archiver's clock was ahead: the cluster went on before that time.
+        let logs = [log(0, 10), log(10, 20)];
+        assert_eq!(idle_at(&bases, &logs, time_of(200)), None);
+    }
+
+    #[test]
+    fn what_members_did_not_note_is_not_guessed() {
+        // Idle until 90 s, then a restart of the member, then a clock that was set back.
+        let spans = [
+            (5, 1_000, 90_000),
+            (9, 91_000, 92_000),
+            (40, 200_000, 200_000),
+            (50, 150_000, 150_000),
+            (60, 201_000, 201_000),
+        ];
+        assert_eq!(at(&spans, 60_000), Ok(5));
+        assert_eq!(at(&spans, 90_500), Ok(5));
+        assert_eq!(at(&spans, 92_000), Ok(9));
+        for time in [500, 120_000, 200_500, 300_000] {
+            assert!(at(&spans, time).is_err(), "{time}");
+        }
+        assert!(index_at(&[], 1).is_err());
+    }
+
+    #[test]
+    fn a_pause_without_writes_is_known_and_a_jump_is_not() {
+        let paused = [(5, 1_000, 2_000), (5, 90_000, 91_000), (6, 92_000, 92_000)];
+        assert_eq!(at(&paused, 50_000), Ok(5));
+        let jumped = [(5, 1_000, 2_000), (5, YEAR, YEAR), (5, 4_000, 5_000)];
+        assert!(at(&jumped, 50_000).is_err());
+    }
+
+    #[test]
+    fn a_time_that_was_there_twice_names_both_entries() {
+        // As a member of an earlier version notes a jump while nothing is written.
+        let objects = [
+            moments(&[(5, 1_000, YEAR), (6, 20_000, 21_000)]),
+            moments(&[(80, 50_000, 50_000), (90, 51_000, 51_000)]),
+        ];
+        let error = index_at(&objects, 50_500).unwrap_err().to_string();
+        assert!(
+            error.contains("--to index=5") && error.contains("--to index=80"),
+            "{error}"
+        );
+        // Two archivers that follow two members.
+        let objects = [
+            moments(&[(10, 1_000, 1_000), (20, 2_000, 2_000)]),
+            moments(&[(15, 1_500, 1_500), (25, 2_500, 2_500)]),
+        ];
+        assert_eq!(index_at(&objects, 1_700), Ok(10));
+    }
+}
