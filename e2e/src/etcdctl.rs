@@ -189,9 +189,10 @@ fn mask_json(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
-                match LOOSE.contains(&name.as_str()) {
-                    true => *value = Value::from("~"),
-                    false => mask_json(value),
+                if LOOSE.contains(&name.as_str()) {
+                    *value = Value::from("~");
+                } else {
+                    mask_json(value)
                 }
             }
         }

@@ -57,9 +57,10 @@ impl Release {
         let new_name = format!("{name}-{short}");
         // Beside programs that are built for speed, as the benchmark has them, it is built for speed.
         let for_speed = programs() != target_folder();
-        let folder = match for_speed {
-            true => target_folder().with_file_name("release"),
-            false => target_folder(),
+        let folder = if for_speed {
+            target_folder().with_file_name("release")
+        } else {
+            target_folder()
         };
         let built = folder.join(&new_name);
         if built.exists() {

@@ -115,9 +115,10 @@ pub fn target_folder() -> PathBuf {
     let own = std::env::current_exe().unwrap();
     let folder = own.parent().unwrap();
     // Tests lie one folder deeper than programs.
-    match folder.ends_with("deps") {
-        true => folder.parent().unwrap().to_owned(),
-        false => folder.to_owned(),
+    if folder.ends_with("deps") {
+        folder.parent().unwrap().to_owned()
+    } else {
+        folder.to_owned()
     }
 }
 

@@ -196,9 +196,10 @@ impl Suite {
         let text = String::from_utf8_lossy(&fs::read(&log).unwrap()).into_owned();
         let ended = match ended {
             Some(status) if status.success() => {
-                match text.contains(&format!("--- SKIP: {test} ")) {
-                    true => Ended::Skipped,
-                    false => Ended::Passed,
+                if text.contains(&format!("--- SKIP: {test} ")) {
+                    Ended::Skipped
+                } else {
+                    Ended::Passed
                 }
             }
             _ => Ended::Failed,

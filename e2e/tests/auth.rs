@@ -213,9 +213,10 @@ impl Pair {
 
     /// Root keeps one that lets it in.
     fn password_of(&mut self, user: &str) -> String {
-        match user == USERS[0] {
-            true => self.pick(&PASSWORDS[..2]).to_owned(),
-            false => self.pick(&PASSWORDS).to_owned(),
+        if user == USERS[0] {
+            self.pick(&PASSWORDS[..2]).to_owned()
+        } else {
+            self.pick(&PASSWORDS).to_owned()
         }
     }
 

@@ -362,9 +362,10 @@ fn flags_that_mean_nothing_are_refused_as_etcd_does() {
             }
             all.extend(arguments.iter().map(|&argument| argument.to_owned()));
             let log = path("log");
-            let mut process = match etcds {
-                true => Process::of(Command::new(&etcd), &log, &all, env),
-                false => Process::cairn(&log, &all, env),
+            let mut process = if etcds {
+                Process::of(Command::new(&etcd), &log, &all, env)
+            } else {
+                Process::cairn(&log, &all, env)
             };
             let status = process.wait_end();
             let log = process.log().replace("\\\"", "\"");
@@ -403,9 +404,10 @@ fn what_is_wrong_with_flags_is_told_in_their_log() {
             let command = Command::new(program(kind));
             let mut process = Process::of(command, &path("output"), flags, &[]);
             assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
-            let told = match logged {
-                true => fs::read_to_string(&log).unwrap(),
-                false => process.log(),
+            let told = if logged {
+                fs::read_to_string(&log).unwrap()
+            } else {
+                process.log()
             };
             assert_eq!(process.log().is_empty(), logged, "{}", process.log());
             let line: Value = serde_json::from_str(told.lines().last().unwrap()).unwrap();
@@ -619,9 +621,10 @@ fn ignores_interrupts() -> bool {
 async fn a_word_to_end_is_heard_at_any_time_of_the_start() {
     let place = Place::new();
     // Nobody hears before it listens what it was started to ignore.
-    let words = match ignores_interrupts() {
-        true => ["TERM", "TERM"],
-        false => ["TERM", "INT"],
+    let words = if ignores_interrupts() {
+        ["TERM", "TERM"]
+    } else {
+        ["TERM", "INT"]
     };
     // Of a start whose moments differ from run to run.
     let mut random = StdRng::from_rng(&mut rand::rng());

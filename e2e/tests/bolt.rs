@@ -31,9 +31,10 @@ type Content = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 fn bolttool(command: &str, file: &Path, more: &[&str]) -> Result<Vec<u8>, String> {
     let mut tool = Command::new(tool("bolttool"));
     let output = tool.arg(command).arg(file).args(more).output().unwrap();
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+    if output.status.success() {
+        Ok(output.stdout)
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 }
 

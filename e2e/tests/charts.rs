@@ -61,9 +61,10 @@ fn try_render(chart: &str, more: &[&str]) -> Result<Vec<Value>, String> {
     let mut arguments = vec!["template", "test", chart, "--namespace", NAMESPACE];
     arguments.extend(more);
     let said = Helm::new().run(&arguments);
-    match said.success {
-        true => Ok(documents(&said.out)),
-        false => Err(said.err),
+    if said.success {
+        Ok(documents(&said.out))
+    } else {
+        Err(said.err)
     }
 }
 

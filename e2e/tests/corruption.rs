@@ -218,9 +218,10 @@ async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str])
         alarm: AlarmType::Corrupt as i32,
     };
     assert_eq!(raised, [expected], "{what}");
-    let says = match by_compaction {
-        true => "Detected compaction hash mismatch",
-        false => "same compact revision then hashes must match",
+    let says = if by_compaction {
+        "Detected compaction hash mismatch"
+    } else {
+        "same compact revision then hashes must match"
     };
     assert!(cluster.log(0).contains(says), "{what}: {}", cluster.log(0));
 

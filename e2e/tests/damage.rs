@@ -149,9 +149,10 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     while let Some(next) = folders.pop() {
         for entry in fs::read_dir(next).unwrap() {
             let path = entry.unwrap().path();
-            match path.is_dir() {
-                true => folders.push(path),
-                false => found.push(path.strip_prefix(folder).unwrap().to_owned()),
+            if path.is_dir() {
+                folders.push(path)
+            } else {
+                found.push(path.strip_prefix(folder).unwrap().to_owned())
             }
         }
     }
@@ -166,9 +167,10 @@ fn flip(file: &Path, rng: &mut StdRng) -> Option<String> {
     if length == 0 {
         return None;
     }
-    let within = match rng.random_bool(0.5) {
-        true => length.min(8192),
-        false => length,
+    let within = if rng.random_bool(0.5) {
+        length.min(8192)
+    } else {
+        length
     };
     let (at, bit) = (rng.random_range(0..within), rng.random_range(0..8));
     flip_at(file, at, bit);

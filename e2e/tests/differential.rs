@@ -259,9 +259,12 @@ impl Pair {
 
     fn range_request(&mut self) -> RangeRequest {
         let revision = self.revision;
-        let mut bound = || match self.rng.random_bool(0.05) {
-            true => self.rng.random_range(0..=revision),
-            false => 0,
+        let mut bound = || {
+            if self.rng.random_bool(0.05) {
+                self.rng.random_range(0..=revision)
+            } else {
+                0
+            }
         };
         let bounds = [bound(), bound(), bound(), bound()];
         RangeRequest {
@@ -290,9 +293,10 @@ impl Pair {
     fn delete_request(&mut self) -> DeleteRangeRequest {
         DeleteRangeRequest {
             key: self.key(),
-            range_end: match self.rng.random_bool(0.9) {
-                true => Bytes::new(),
-                false => self.end(),
+            range_end: if self.rng.random_bool(0.9) {
+                Bytes::new()
+            } else {
+                self.end()
             },
             prev_kv: self.rng.random_bool(0.3),
         }
@@ -305,9 +309,10 @@ impl Pair {
             result: self.rng.random_range(0..5),
             target: self.rng.random_range(0..6),
             key: self.key(),
-            range_end: match self.rng.random_bool(0.8) {
-                true => Bytes::new(),
-                false => self.end(),
+            range_end: if self.rng.random_bool(0.8) {
+                Bytes::new()
+            } else {
+                self.end()
             },
             target_union: match self.rng.random_range(0..6) {
                 0 => None,
@@ -334,13 +339,16 @@ impl Pair {
                 7 => Some(Request::RequestDeleteRange(self.delete_request())),
                 8 if depth < 3 => Some(Request::RequestTxn(self.txn_request(depth + 1))),
                 8 => Some(Request::RequestRange(self.range_request())),
-                _ => match self.rng.random_bool(0.05) {
-                    true => None,
-                    false => Some(Request::RequestPut(PutRequest {
-                        key: self.key(),
-                        ..PutRequest::default()
-                    })),
-                },
+                _ => {
+                    if self.rng.random_bool(0.05) {
+                        None
+                    } else {
+                        Some(Request::RequestPut(PutRequest {
+                            key: self.key(),
+                            ..PutRequest::default()
+                        }))
+                    }
+                }
             },
         });
         ops.collect()
@@ -366,9 +374,10 @@ impl Pair {
                 let request = self.range_request();
                 // In pieces etcd loses keys of another order than theirs.
                 let in_order = request.sort_target == 0;
-                let (mut cairn, mut etcd) = match in_order && self.rng.random_bool(0.3) {
-                    true => self.in_pieces(&request).await,
-                    false => both!(self, kv.range(request)),
+                let (mut cairn, mut etcd) = if in_order && self.rng.random_bool(0.3) {
+                    self.in_pieces(&request).await
+                } else {
+                    both!(self, kv.range(request))
                 };
                 forget_leases(&request, &mut cairn, &etcd);
                 for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
@@ -478,9 +487,10 @@ impl Pair {
         let mut request = self.range_request();
         request.limit = self.extreme();
         for at in 0..5 {
-            let number = match self.rng.random_bool(0.3) {
-                true => self.extreme(),
-                false => 0,
+            let number = if self.rng.random_bool(0.3) {
+                self.extreme()
+            } else {
+                0
             };
             let of = match at {
                 0 => &mut request.revision,
@@ -895,9 +905,10 @@ fn forget_leases_of(request: &RangeRequest, cairn: &mut RangeResponse, etcd: &Ra
 }
 
 fn forget_txn_leases(request: &TxnRequest, cairn: &mut TxnResponse, etcd: &TxnResponse) {
-    let branch = match cairn.succeeded {
-        true => &request.success,
-        false => &request.failure,
+    let branch = if cairn.succeeded {
+        &request.success
+    } else {
+        &request.failure
     };
     let answers = cairn.responses.iter_mut().zip(&etcd.responses);
     for (op, (cairn, etcd)) in branch.iter().zip(answers) {
@@ -1021,9 +1032,10 @@ fn settle_ties(request: &RangeRequest, response: &mut RangeResponse) {
 }
 
 fn settle_txn_ties(request: &TxnRequest, response: &mut TxnResponse) {
-    let branch = match response.succeeded {
-        true => &request.success,
-        false => &request.failure,
+    let branch = if response.succeeded {
+        &request.success
+    } else {
+        &request.failure
     };
     for (op, answer) in branch.iter().zip(&mut response.responses) {
         match (&op.request, &mut answer.response) {

@@ -83,12 +83,13 @@ async fn members(url: &str) -> Vec<(String, u64, Vec<String>)> {
             .collect();
         members.sort();
         // A name is told by its member itself, once it serves.
-        match members
+        if members
             .iter()
             .all(|(name, ..)| ["a", "b", "c"].contains(&name.as_str()))
         {
-            true => Ok(members),
-            false => Err(format!("{members:?}")),
+            Ok(members)
+        } else {
+            Err(format!("{members:?}"))
         }
     })
     .await
@@ -578,9 +579,12 @@ async fn a_registry_that_does_not_answer_is_waited_for_as_flags_say() {
             "--discovery-dial-timeout=5s",
         ];
         let mut asking = Asking::new(kind, &flags).await;
-        eventually("an end", async || match asking.process.is_running() {
-            true => Err(asking.process.log()),
-            false => Ok(()),
+        eventually("an end", async || {
+            if asking.process.is_running() {
+                Err(asking.process.log())
+            } else {
+                Ok(())
+            }
         })
         .await;
         assert!(asking.began.elapsed() > Duration::from_secs(5), "{kind:?}");

@@ -45,9 +45,10 @@ async fn goes_on_alone(before: Kind, after: Kind, flags: &[String]) {
     agree(&[servers[0].url(), servers[1].url()]).await;
     drop(servers);
 
-    let first = match before == after {
-        true => Member::clone(&founders[0]),
-        false => Member::clone(&founders[0]).with_kind(after),
+    let first = if before == after {
+        Member::clone(&founders[0])
+    } else {
+        Member::clone(&founders[0]).with_kind(after)
     };
     let forced = first.clone().with_flags(vec![FORCE.to_owned()]);
     let mut server = forced.launch(folder.path(), &[&first], "existing");

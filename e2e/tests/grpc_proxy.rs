@@ -571,9 +571,10 @@ async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
         let told = timeout(Duration::from_secs(1), slow.next()).await;
         let told = told.map_err(|_| "no answer".to_owned())?;
         let seen = told.header.unwrap().revision;
-        match told.watch_id == -1 && told.events.is_empty() && seen >= revision {
-            true => Ok(()),
-            false => Err(format!("{told:?}")),
+        if told.watch_id == -1 && told.events.is_empty() && seen >= revision {
+            Ok(())
+        } else {
+            Err(format!("{told:?}"))
         }
     })
     .await;
@@ -848,9 +849,10 @@ async fn shared_reads_show_what_was_written_through_the_proxy() {
     put(&mut direct, "k", "direct").await;
     eventually("the new value", async || {
         let found = kv.range(read.clone()).await.unwrap().into_inner();
-        match found.kvs[0].value == "direct" {
-            true => Ok(()),
-            false => Err("an old value"),
+        if found.kvs[0].value == "direct" {
+            Ok(())
+        } else {
+            Err("an old value")
         }
     })
     .await;

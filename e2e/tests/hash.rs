@@ -34,9 +34,10 @@ impl Both {
             let [cairn, etcd] = [hash(self.cairn.url()).await, hash(self.etcd.url()).await];
             let revision = |of: &HashResponse| of.header.as_ref().unwrap().revision;
             let same = cairn.hash == etcd.hash && revision(&cairn) == revision(&etcd);
-            match same && cairn.hash != *before {
-                true => Ok(cairn.hash),
-                false => Err((cairn, etcd)),
+            if same && cairn.hash != *before {
+                Ok(cairn.hash)
+            } else {
+                Err((cairn, etcd))
             }
         });
         *before = hash.await;

@@ -64,9 +64,10 @@ async fn logs_are_rotated_as_etcds_are() {
             let plain = |name: &&std::ffi::OsString| name.to_string_lossy().ends_with(".gz");
             let aside = names.iter().filter(plain).count();
             let shapes = shapes(&logs);
-            match aside > KEPT && shapes.len() == KEPT + 1 {
-                true => Ok(()),
-                false => Err(shapes),
+            if aside > KEPT && shapes.len() == KEPT + 1 {
+                Ok(())
+            } else {
+                Err(shapes)
             }
         })
         .await;
@@ -81,9 +82,10 @@ async fn logs_are_rotated_as_etcds_are() {
         // A write may be putting the next one aside right now.
         let found = eventually("still the same", async || {
             let shapes = shapes(&logs);
-            match shapes.len() == KEPT + 1 {
-                true => Ok(shapes),
-                false => Err(shapes),
+            if shapes.len() == KEPT + 1 {
+                Ok(shapes)
+            } else {
+                Err(shapes)
             }
         });
         seen.push((found.await, mode));

@@ -105,9 +105,10 @@ fn lines(log: &str) -> BTreeSet<String> {
                     "{line}"
                 );
                 // The header's ID differs.
-                match request.starts_with("header:") {
-                    true => request.split_once(' ').unwrap().1,
-                    false => request,
+                if request.starts_with("header:") {
+                    request.split_once(' ').unwrap().1
+                } else {
+                    request
                 }
             }
             _ => return None,
@@ -136,9 +137,10 @@ async fn slow_requests_are_told_in_etcds_words() {
     // The log of a request may lag behind its answer.
     let told = eventually("lines", async || {
         let lines = lines(&etcd.log());
-        match lines.iter().any(|line| line.contains("LeaseGrant")) {
-            true => Ok(lines),
-            false => Err("not yet"),
+        if lines.iter().any(|line| line.contains("LeaseGrant")) {
+            Ok(lines)
+        } else {
+            Err("not yet")
         }
     })
     .await;
@@ -149,9 +151,10 @@ async fn slow_requests_are_told_in_etcds_words() {
             own.difference(&told).collect(),
             told.difference(&own).collect(),
         );
-        match more.is_empty() && fewer.is_empty() {
-            true => Ok(()),
-            false => Err(format!("only Cairn: {more:#?}, only etcd: {fewer:#?}")),
+        if more.is_empty() && fewer.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("only Cairn: {more:#?}, only etcd: {fewer:#?}"))
         }
     })
     .await;

@@ -366,9 +366,10 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
             .any(|line| line.starts_with("etcd_network_active_peers{") && line.ends_with(" 1"));
         let sent = text.contains("etcd_network_peer_received_bytes_total{");
         let probed = text.contains("etcd_network_peer_round_trip_time_seconds_count{");
-        match active && sent && probed && text.contains(canceled) {
-            true => Ok(()),
-            false => Err(text),
+        if active && sent && probed && text.contains(canceled) {
+            Ok(())
+        } else {
+            Err(text)
         }
     })
     .await;
@@ -380,9 +381,10 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     eventually("late heartbeats", async || {
         let (_, text) = page(port(&first), "/metrics").unwrap();
         let count = text.split_once(late).map(|(_, rest)| rest.to_owned());
-        match count.is_some_and(|count| !count.starts_with('0')) {
-            true => Ok(()),
-            false => Err(text),
+        if count.is_some_and(|count| !count.starts_with('0')) {
+            Ok(())
+        } else {
+            Err(text)
         }
     })
     .await;
@@ -501,9 +503,10 @@ async fn streams_that_bring_no_request_are_counted() {
         let (_, text) = page(port(&cairn), "/metrics").unwrap();
         let families = parse(&text);
         let found = families.get(name).map(|family| family.values.clone());
-        match found.as_ref() == Some(&expected) {
-            true => Ok(()),
-            false => Err(found),
+        if found.as_ref() == Some(&expected) {
+            Ok(())
+        } else {
+            Err(found)
         }
     })
     .await;
@@ -557,9 +560,10 @@ async fn the_mixin_finds_all_that_it_asks_for() {
                 !text.lines().any(begins)
             })
             .collect();
-        match missing.is_empty() {
-            true => Ok(()),
-            false => Err(format!("{missing:?}")),
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{missing:?}"))
         }
     })
     .await;
@@ -729,9 +733,10 @@ async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
     });
     let text = eventually("the member is gone", async || {
         let (_, text) = page(port(&first[0]), "/metrics").unwrap();
-        match gone.iter().all(|line| text.contains(line)) {
-            true => Ok(text),
-            false => Err(text),
+        if gone.iter().all(|line| text.contains(line)) {
+            Ok(text)
+        } else {
+            Err(text)
         }
     })
     .await;

@@ -530,9 +530,10 @@ impl World {
 
     /// Whether a call failed because the power was cut. Anything else is harm.
     fn was_cut(&mut self, status: &Status) -> Result<(), Harm> {
-        match self.power.is_cut() {
-            true => Ok(()),
-            false => Err(Harm::Refused(format!("{status}: {}", self.server().log()))),
+        if self.power.is_cut() {
+            Ok(())
+        } else {
+            Err(Harm::Refused(format!("{status}: {}", self.server().log())))
         }
     }
 
@@ -560,10 +561,7 @@ impl World {
         self.power.arm(life.moment);
         let served = self.start().await?;
         self.early += u64::from(!served);
-        let channel = match served {
-            true => self.check().await?,
-            false => None,
-        };
+        let channel = if served { self.check().await? } else { None };
         if let Some(channel) = channel {
             self.load(&channel, life).await?;
         }

@@ -898,12 +898,11 @@ async fn wait_metric(client: &Client, url: &str, row: &str) {
     eventually(row, async || {
         let text = get(client, port(url), "/metrics").await;
         let text = text.map_err(|error| error.to_string())?;
-        match text.contains(row) {
-            true => Ok(()),
-            false => {
-                let tls = text.lines().filter(|line| line.starts_with("cairn_tls"));
-                Err(tls.collect::<Vec<_>>().join("\n"))
-            }
+        if text.contains(row) {
+            Ok(())
+        } else {
+            let tls = text.lines().filter(|line| line.starts_with("cairn_tls"));
+            Err(tls.collect::<Vec<_>>().join("\n"))
         }
     })
     .await;

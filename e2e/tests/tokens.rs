@@ -61,9 +61,10 @@ impl Keys {
         let Some(algorithm) = algorithm else {
             return replace(&self.private, &[number; 64]);
         };
-        let pair = match algorithm == &rcgen::PKCS_RSA_SHA256 {
-            true => KeyPair::generate_rsa_for(algorithm, rcgen::RsaKeySize::_2048),
-            false => KeyPair::generate_for(algorithm),
+        let pair = if algorithm == &rcgen::PKCS_RSA_SHA256 {
+            KeyPair::generate_rsa_for(algorithm, rcgen::RsaKeySize::_2048)
+        } else {
+            KeyPair::generate_for(algorithm)
         };
         let pair = pair.unwrap();
         replace(&self.public, pair.public_key_pem().as_bytes());
@@ -73,12 +74,13 @@ impl Keys {
     /// The flag that has tokens signed by them.
     fn flag(&self, method: &str) -> String {
         let private = self.private.display();
-        match method.starts_with("HS") {
-            true => format!("--auth-token=jwt,priv-key={private},sign-method={method},ttl=5m"),
-            false => format!(
+        if method.starts_with("HS") {
+            format!("--auth-token=jwt,priv-key={private},sign-method={method},ttl=5m")
+        } else {
+            format!(
                 "--auth-token=jwt,pub-key={},priv-key={private},sign-method={method},ttl=5m",
                 self.public.display()
-            ),
+            )
         }
     }
 }

@@ -31,9 +31,10 @@ fn read_by_etcd(dir: &Path, start: SnapshotMark) -> Result<Value, String> {
     let SnapshotMark { index, term } = start;
     let [index, term] = [index, term].map(|n| n.to_string());
     let output = waltool(&["read", dir.to_str().unwrap(), &index, &term]);
-    match output.status.success() {
-        true => Ok(serde_json::from_slice(&output.stdout).unwrap()),
-        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+    if output.status.success() {
+        Ok(serde_json::from_slice(&output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 }
 

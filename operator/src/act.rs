@@ -311,9 +311,10 @@ impl<E: Etcd> Hands<'_, E> {
                 owned,
                 volume,
             } => {
-                let owners = match owned {
-                    true => json!([wanted.owner()]),
-                    false => json!([]),
+                let owners = if *owned {
+                    json!([wanted.owner()])
+                } else {
+                    json!([])
                 };
                 let change = json!({ "metadata": { "ownerReferences": owners } });
                 self.claim(
@@ -474,12 +475,13 @@ impl<E: Etcd> Hands<'_, E> {
         let labels = there.labels();
         let own = labels.get(crate::names::CLUSTER_UID) == Some(&seen.names.uid)
             && labels.get(crate::names::CLUSTER) == Some(&seen.names.cluster);
-        match own {
-            true => Ok(Outcome::Done),
-            false => Err(Error::NameConflict {
+        if own {
+            Ok(Outcome::Done)
+        } else {
+            Err(Error::NameConflict {
                 kind,
                 name: name.to_owned(),
-            }),
+            })
         }
     }
 
@@ -540,9 +542,10 @@ impl<E: Etcd> Hands<'_, E> {
         let name = object.name_any();
         let action = format!("apply {kind} {name}");
         let there: K = self.patch(&action, seen, &name, parameters, patch).await?;
-        match covers(&there, object) {
-            true => Ok(Outcome::Done),
-            false => Err(Error::NotKept { kind, name }),
+        if covers(&there, object) {
+            Ok(Outcome::Done)
+        } else {
+            Err(Error::NotKept { kind, name })
         }
     }
 

@@ -48,9 +48,10 @@ pub async fn wait(client: &Client) -> Result<(), Error> {
 /// # Errors
 /// As [`wait`].
 pub async fn check(client: &Client) -> Result<(), Error> {
-    match served(client).await? {
-        true => Ok(()),
-        false => Err(Error::NoKind),
+    if served(client).await? {
+        Ok(())
+    } else {
+        Err(Error::NoKind)
     }
 }
 

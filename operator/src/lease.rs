@@ -62,9 +62,10 @@ impl Fence {
     pub fn remaining(&self) -> Result<Duration, Error> {
         let until = self.0.lock().ok_or(Error::LeaseLost)?;
         let left = until.saturating_duration_since(Instant::now());
-        match left.is_zero() {
-            true => Err(Error::LeaseLost),
-            false => Ok(left),
+        if left.is_zero() {
+            Err(Error::LeaseLost)
+        } else {
+            Ok(left)
         }
     }
 }

@@ -137,9 +137,10 @@ impl RunArgs {
     fn scopes(&self) -> Vec<Option<String>> {
         let named = self.watch_namespaces.iter().filter(|name| !name.is_empty());
         let named: BTreeSet<&String> = named.collect();
-        match named.is_empty() {
-            true => vec![None],
-            false => named.into_iter().cloned().map(Some).collect(),
+        if named.is_empty() {
+            vec![None]
+        } else {
+            named.into_iter().cloned().map(Some).collect()
         }
     }
 }
@@ -333,9 +334,10 @@ struct Leader {
 /// alone where the machine knows no other.
 fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
-    match address.ip().is_unspecified() {
-        true => bind(both).or_else(|_| bind(address)),
-        false => bind(address),
+    if address.ip().is_unspecified() {
+        bind(both).or_else(|_| bind(address))
+    } else {
+        bind(address)
     }
 }
 
@@ -372,9 +374,10 @@ async fn begin(args: &RunArgs, identity: &str, traces: Option<Work>) -> anyhow::
         .clone()
         .unwrap_or_else(|| config.default_namespace.clone());
     let client = client(config, &telemetry)?;
-    match args.is_everywhere() {
-        true => kind::wait(&client).await?,
-        false => kind::wait_unseen(&client).await?,
+    if args.is_everywhere() {
+        kind::wait(&client).await?
+    } else {
+        kind::wait_unseen(&client).await?
     }
     telemetry.serve();
     let fence = Fence::shut();
@@ -438,9 +441,10 @@ async fn lead(args: &RunArgs, leader: Leader, stop: Stop) -> anyhow::Result<()> 
     });
     let mut work = tokio::spawn(join_all(work.collect::<Vec<_>>()));
     let outdated = async {
-        match args.is_everywhere() {
-            true => kind::outdated(&client).await,
-            false => std::future::pending().await,
+        if args.is_everywhere() {
+            kind::outdated(&client).await
+        } else {
+            std::future::pending().await
         }
     };
     tokio::select! {

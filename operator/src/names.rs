@@ -168,9 +168,10 @@ impl Names {
 
     /// What the ports of a pod take. Of one that an older operator made it is what all did then.
     pub fn cover_of(&self, made: &Made) -> Cover {
-        made.cover.unwrap_or(match self.secure {
-            true => Cover::Tls,
-            false => Cover::Plain,
+        made.cover.unwrap_or(if self.secure {
+            Cover::Tls
+        } else {
+            Cover::Plain
         })
     }
 
@@ -287,10 +288,7 @@ impl Names {
 
     /// The scheme by which members are called.
     pub fn scheme(&self) -> &'static str {
-        match self.secure {
-            true => "https",
-            false => "http",
-        }
+        if self.secure { "https" } else { "http" }
     }
 
     /// The scheme that members are started with. While they take both it is the one that everybody can

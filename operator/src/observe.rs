@@ -362,9 +362,10 @@ async fn secrets(
     names: &Names,
     latched: Option<&TlsStatus>,
 ) -> Result<Vec<Secret>, Error> {
-    match latched.is_some_and(|latched| !latched.enabled && latched.change.is_none()) {
-        true => Ok(Vec::new()),
-        false => list(client, names, "Secrets").await,
+    if latched.is_some_and(|latched| !latched.enabled && latched.change.is_none()) {
+        Ok(Vec::new())
+    } else {
+        list(client, names, "Secrets").await
     }
 }
 
@@ -587,9 +588,10 @@ impl Observed {
     }
 
     fn owned(&mut self, kind: &'static str, metadata: &ObjectMeta) -> Option<&mut Seen> {
-        match self.is_owned(kind, metadata) {
-            true => self.member(metadata),
-            false => None,
+        if self.is_owned(kind, metadata) {
+            self.member(metadata)
+        } else {
+            None
         }
     }
 

@@ -489,9 +489,10 @@ impl Pki {
     /// Whom clients are to believe, in PEM form. While certificates from elsewhere take the place of ours
     /// that is whom members believe, also those before.
     pub fn trusted_by_clients(&self) -> Option<String> {
-        match self.given.contains_key(&Side::Client) {
-            true => self.trust.as_ref().map(|trust| trust.client.clone()),
-            false => self.client.as_ref().map(Authority::bundle),
+        if self.given.contains_key(&Side::Client) {
+            self.trust.as_ref().map(|trust| trust.client.clone())
+        } else {
+            self.client.as_ref().map(Authority::bundle)
         }
     }
 

@@ -576,10 +576,7 @@ impl<E: Etcd> Context<E> {
     async fn announce_step(&self, seen: &Observed, step: &Step) {
         if let Step::Certificates(step) = step {
             if let Some((is_bad, reason, note)) = step.news() {
-                let kind = match is_bad {
-                    true => Kind::Warning,
-                    false => Kind::Normal,
-                };
+                let kind = if is_bad { Kind::Warning } else { Kind::Normal };
                 self.event(seen, kind, reason, "Certify", &note).await;
             }
             return;

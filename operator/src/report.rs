@@ -179,9 +179,10 @@ fn good_host(facts: &Facts<'_>, host: String, members: &[i64]) -> String {
         let mut shown = leaves.filter_map(|leaves| leaves.client.as_ref());
         shown.all(|own| own.is_for(host))
     };
-    match seen.names.secure && !is_good(&long) && is_good(&host) {
-        true => host,
-        false => long,
+    if seen.names.secure && !is_good(&long) && is_good(&host) {
+        host
+    } else {
+        long
     }
 }
 
@@ -324,26 +325,37 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
     let recovering = operation.is_some_and(|operation| operation.r#type == OperationType::Recover);
     let told = verdict.stalled.as_ref().map(|because| because.reason);
     let lost = told.is_some_and(|told| LOST.contains(&told)) && seen.list.is_none();
-    match () {
-        () if seen.deleting => Phase::Deleting,
-        () if recovering || lost => Phase::QuorumLost,
-        () if seen.spec.paused => Phase::Paused,
-        () if verdict.stalled.is_some() => Phase::Stalled,
-        () if is_asleep(facts) => Phase::Hibernated,
-        () if is_restoring(facts) => Phase::Restoring,
-        () if facts.cluster_id.is_none() => Phase::Creating,
-        () if !available(facts) => {
-            match status.operation.as_ref().map(|operation| operation.r#type) {
-                Some(OperationType::Bootstrap) => Phase::Creating,
-                _ => Phase::Unavailable,
-            }
+    if seen.deleting {
+        Phase::Deleting
+    } else if recovering || lost {
+        Phase::QuorumLost
+    } else if seen.spec.paused {
+        Phase::Paused
+    } else if verdict.stalled.is_some() {
+        Phase::Stalled
+    } else if is_asleep(facts) {
+        Phase::Hibernated
+    } else if is_restoring(facts) {
+        Phase::Restoring
+    } else if facts.cluster_id.is_none() {
+        Phase::Creating
+    } else if !available(facts) {
+        match status.operation.as_ref().map(|operation| operation.r#type) {
+            Some(OperationType::Bootstrap) => Phase::Creating,
+            _ => Phase::Unavailable,
         }
-        () if replacing => Phase::Repairing,
-        () if removing || many => Phase::Shrinking,
-        () if growing || few => Phase::Growing,
-        () if updating => Phase::Updating,
-        () if all_ready(facts) => Phase::Running,
-        () => Phase::Degraded,
+    } else if replacing {
+        Phase::Repairing
+    } else if removing || many {
+        Phase::Shrinking
+    } else if growing || few {
+        Phase::Growing
+    } else if updating {
+        Phase::Updating
+    } else if all_ready(facts) {
+        Phase::Running
+    } else {
+        Phase::Degraded
     }
 }
 
@@ -401,9 +413,12 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
     });
     let working = failed.or(overdue).or_else(|| verdict.working.clone());
     let odd = odd_members(facts);
-    let fact = |holds: bool, yes: (&'static str, &str), no: (&'static str, String)| match holds {
-        true => (true, Because::new(yes.0, yes.1)),
-        false => (false, Because::new(no.0, no.1)),
+    let fact = |holds: bool, yes: (&'static str, &str), no: (&'static str, String)| {
+        if holds {
+            (true, Because::new(yes.0, yes.1))
+        } else {
+            (false, Because::new(no.0, no.1))
+        }
     };
     let reason = because.map_or("MembersNotReady", |because| because.reason);
     let why = because.map_or_else(
@@ -412,14 +427,15 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
     );
     let asleep = is_asleep(facts) && verdict.stalled.is_none();
     let told = [
-        match asleep {
+        if asleep {
             // It is what the spec asks for, and tools that wait for that must not wait for ever.
-            true => (true, Because::new("Hibernated", HIBERNATED)),
-            false => fact(
+            (true, Because::new("Hibernated", HIBERNATED))
+        } else {
+            fact(
                 whole && settled && available,
                 ("AllMembersReady", &count),
                 (reason, why),
-            ),
+            )
         },
         match (stalled.is_none(), working) {
             (true, Some(because)) => (true, because),
@@ -440,9 +456,10 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
         fact(
             available,
             ("QuorumAnswers", "a quorum of the members is healthy"),
-            match asleep {
-                true => ("Hibernated", HIBERNATED.to_owned()),
-                false => ("NoQuorum", unavailable(facts)),
+            if asleep {
+                ("Hibernated", HIBERNATED.to_owned())
+            } else {
+                ("NoQuorum", unavailable(facts))
             },
         ),
         fact(
@@ -535,14 +552,15 @@ fn unavailable(facts: &Facts<'_>) -> String {
     if facts.cluster_id.is_none() {
         return "the cluster is not created yet".to_owned();
     }
-    match facts.seen.list.is_some() {
-        true => format!(
+    if facts.seen.list.is_some() {
+        format!(
             "{} of {} voting members are healthy; a quorum is {}",
             facts.healthy_voters(),
             facts.voters.len(),
             quorum(facts.voters.len())
-        ),
-        false => no_quorum(facts),
+        )
+    } else {
+        no_quorum(facts)
     }
 }
 
@@ -550,12 +568,13 @@ fn unavailable(facts: &Facts<'_>) -> String {
 pub fn no_quorum(facts: &Facts<'_>) -> String {
     let settled = facts.settled().into_iter();
     let away: Vec<String> = settled.filter_map(|number| facts.away(number)).collect();
-    match away.is_empty() {
-        true => "no quorum of members is healthy".to_owned(),
-        false => format!(
+    if away.is_empty() {
+        "no quorum of members is healthy".to_owned()
+    } else {
+        format!(
             "no quorum of members is healthy: {}. Bring them back: without a quorum no member can be replaced",
             away.join("; ")
-        ),
+        )
     }
 }
 

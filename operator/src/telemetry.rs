@@ -318,12 +318,13 @@ impl Telemetry {
             .route(
                 "/readyz",
                 get(move || async move {
-                    match readiness.0.serving.load(Ordering::Relaxed) {
-                        true => (StatusCode::OK, "ok\n"),
-                        false => (
+                    if readiness.0.serving.load(Ordering::Relaxed) {
+                        (StatusCode::OK, "ok\n")
+                    } else {
+                        (
                             StatusCode::SERVICE_UNAVAILABLE,
                             "the operator is starting\n",
-                        ),
+                        )
                     }
                 }),
             )

@@ -78,16 +78,18 @@ impl<'a, 'b> Fields<'a, 'b> {
     }
 
     fn bytes(&mut self, name: &str, value: &[u8]) -> fmt::Result {
-        match value.is_empty() {
-            true => Ok(()),
-            false => self.put(name, &Quoted(value)),
+        if value.is_empty() {
+            Ok(())
+        } else {
+            self.put(name, &Quoted(value))
         }
     }
 
     fn octal(&mut self, name: &str, value: &[u8]) -> fmt::Result {
-        match value.is_empty() {
-            true => Ok(()),
-            false => self.put(name, &Octal(value)),
+        if value.is_empty() {
+            Ok(())
+        } else {
+            self.put(name, &Octal(value))
         }
     }
 
@@ -99,10 +101,7 @@ impl<'a, 'b> Fields<'a, 'b> {
     }
 
     fn flag(&mut self, name: &str, value: bool) -> fmt::Result {
-        match value {
-            false => Ok(()),
-            true => self.put(name, &true),
-        }
+        if value { self.put(name, &true) } else { Ok(()) }
     }
 }
 
@@ -206,9 +205,10 @@ impl Display for Text<'_, Compare> {
             fields.put("target", &compare.target().as_str_name())?;
         }
         let redacted = matches!(compare.target_union, Some(TargetUnion::Value(_)));
-        match redacted {
-            true => fields.octal("key", &compare.key)?,
-            false => fields.bytes("key", &compare.key)?,
+        if redacted {
+            fields.octal("key", &compare.key)?
+        } else {
+            fields.bytes("key", &compare.key)?
         }
         match &compare.target_union {
             Some(TargetUnion::Version(version)) => fields.put("version", version)?,
@@ -220,9 +220,10 @@ impl Display for Text<'_, Compare> {
             Some(TargetUnion::Lease(lease)) => fields.put("lease", lease)?,
             None => {}
         }
-        match redacted {
-            true => fields.octal("range_end", &compare.range_end),
-            false => fields.bytes("range_end", &compare.range_end),
+        if redacted {
+            fields.octal("range_end", &compare.range_end)
+        } else {
+            fields.bytes("range_end", &compare.range_end)
         }
     }
 }

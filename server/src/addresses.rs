@@ -92,10 +92,11 @@ pub(crate) fn leads_to(endpoint: SocketAddr, listener: SocketAddr) -> bool {
     }
     // A connection to the unspecified address reaches this machine.
     let to_itself = to.is_unspecified() || to.is_loopback();
-    match own.is_unspecified() {
+    if own.is_unspecified() {
         // Only an address of this machine can be bound. Nothing is sent.
-        true => to_itself || UdpSocket::bind((to, 0)).is_ok(),
-        false => to == own || to.is_unspecified() && own.is_loopback(),
+        to_itself || UdpSocket::bind((to, 0)).is_ok()
+    } else {
+        to == own || to.is_unspecified() && own.is_loopback()
     }
 }
 

@@ -138,9 +138,10 @@ pub(crate) fn run(config: &Config) -> Report {
     match node::received(&places.snapshots()) {
         Ok(received) => {
             for (_, path) in received {
-                let found = match path.is_dir() {
-                    true => check_files(&path),
-                    false => check_database(&path),
+                let found = if path.is_dir() {
+                    check_files(&path)
+                } else {
+                    check_database(&path)
                 };
                 report.add("received snapshot", &path, found);
             }
@@ -230,9 +231,10 @@ fn verdict_of(error: &anyhow::Error) -> Verdict {
         let nothing = matches!(cause.downcast_ref(), Some(wal::Error::NotFound(_)));
         refused || open || nothing || cause.is::<fs::TryLockError>()
     };
-    match error.chain().any(unread) {
-        true => Verdict::Unchecked,
-        false => Verdict::Damaged,
+    if error.chain().any(unread) {
+        Verdict::Unchecked
+    } else {
+        Verdict::Damaged
     }
 }
 

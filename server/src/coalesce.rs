@@ -77,9 +77,10 @@ impl<S: AsyncWrite + Unpin> Writer<S> {
         let mut ended = false;
         let served = std::future::poll_fn(|cx| {
             // Not under the lock: the connection takes it to read and write.
-            let polled = match ended {
-                true => Poll::Ready(Ok(())),
-                false => connection.as_mut().poll(cx),
+            let polled = if ended {
+                Poll::Ready(Ok(()))
+            } else {
+                connection.as_mut().poll(cx)
             };
             let mut inner = self.0.lock();
             ended = polled.is_ready() || inner.say_farewell();
@@ -91,9 +92,10 @@ impl<S: AsyncWrite + Unpin> Writer<S> {
             }
             // When the socket takes no more, this task is woken once it does.
             ready!(written)?;
-            match ended {
-                true => Poll::Ready(Ok(())),
-                false => Poll::Pending,
+            if ended {
+                Poll::Ready(Ok(()))
+            } else {
+                Poll::Pending
             }
         });
         served.await
@@ -218,9 +220,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
-        match inner.deferred {
-            true => Poll::Ready(Ok(())),
-            false => inner.poll_write_out(cx),
+        if inner.deferred {
+            Poll::Ready(Ok(()))
+        } else {
+            inner.poll_write_out(cx)
         }
     }
 

@@ -139,17 +139,14 @@ impl Source {
     /// # Errors
     /// What is damaged, and a file that is not etcd's.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
-        let (content, applied) = match path.is_dir() {
-            true => {
-                let applied = engine_files::verify(path).with_context(|| damaged(path))?;
-                (Content::Files, applied)
-            }
-            false => {
-                let database = open(path)?;
-                verify(&database, path)?;
-                let applied = applied_in(&database)?;
-                (Content::Database(database), applied)
-            }
+        let (content, applied) = if path.is_dir() {
+            let applied = engine_files::verify(path).with_context(|| damaged(path))?;
+            (Content::Files, applied)
+        } else {
+            let database = open(path)?;
+            verify(&database, path)?;
+            let applied = applied_in(&database)?;
+            (Content::Database(database), applied)
         };
         Ok(Self {
             content,
@@ -241,9 +238,10 @@ pub(crate) fn left(file: &Path) -> anyhow::Result<Left> {
             .chain()
             .find_map(|cause| cause.downcast_ref::<io::Error>());
         // A truncated file is damaged. Any other I/O error is the disk's.
-        match cause.is_none_or(|cause| cause.kind() == io::ErrorKind::UnexpectedEof) {
-            true => Ok(Left::Damaged(error)),
-            false => Err(error).with_context(|| unread(file)),
+        if cause.is_none_or(|cause| cause.kind() == io::ErrorKind::UnexpectedEof) {
+            Ok(Left::Damaged(error))
+        } else {
+            Err(error).with_context(|| unread(file))
         }
     })
 }

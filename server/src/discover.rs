@@ -30,15 +30,17 @@ pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<Called> {
     if has_data(config)? {
         // Who is in the cluster is known by now. etcd takes the names by which members are called
         // then, which leaves out those whose certificates were made for the first start.
-        return Ok(match trusts_system {
-            true => Called::Either(domain()?),
-            false => Called::Host,
+        return Ok(if trusts_system {
+            Called::Either(domain()?)
+        } else {
+            Called::Host
         });
     }
     let secure = records(config, &srv).await?;
-    Ok(match secure && trusts_system {
-        true => Called::Only(domain()?),
-        false => Called::Host,
+    Ok(if secure && trusts_system {
+        Called::Only(domain()?)
+    } else {
+        Called::Host
     })
 }
 

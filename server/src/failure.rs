@@ -30,9 +30,10 @@ impl Failure {
 impl From<&anyhow::Error> for Failure {
     /// With all that was said of the error on its way here.
     fn from(error: &anyhow::Error) -> Self {
-        let fault = match error.is::<Damaged>() {
-            true => Fault::Data,
-            false => first_fault(error.chain()),
+        let fault = if error.is::<Damaged>() {
+            Fault::Data
+        } else {
+            first_fault(error.chain())
         };
         Self {
             why: told(error),

@@ -104,9 +104,10 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
             address = proxy.metrics_addr,
             "gRPC proxy listening for metrics"
         );
-        let cover = match proxy.metrics_addr.starts_with("https") {
-            true => cover(),
-            false => Cover::Plain,
+        let cover = if proxy.metrics_addr.starts_with("https") {
+            cover()
+        } else {
+            Cover::Plain
         };
         let stopped = stopped.clone();
         let serving = listen::serve(bound, "metrics", cover, pages.clone(), options, stopped);
@@ -137,10 +138,7 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
 }
 
 fn or(time: Duration, default: Duration) -> Duration {
-    match time.is_zero() {
-        true => default,
-        false => time,
-    }
+    if time.is_zero() { default } else { time }
 }
 
 /// Refuses endpoints that lead to this proxy: each call would cause another one, without end.
@@ -154,9 +152,10 @@ async fn check_endpoints(
     };
     let own = listener.local_addr()?;
     for endpoint in endpoints {
-        let url = match endpoint.contains("://") {
-            true => Url::parse(endpoint),
-            false => Url::parse(&format!("http://{endpoint}")),
+        let url = if endpoint.contains("://") {
+            Url::parse(endpoint)
+        } else {
+            Url::parse(&format!("http://{endpoint}"))
         };
         let place = url
             .ok()

@@ -15,9 +15,10 @@ const SECRET: [&str; 2] = ["token", "authorization"];
 /// Has a router show what it is asked, if the environment says so.
 pub(crate) fn wrap(router: Router) -> Router {
     let settings = std::env::var(VARIABLE).unwrap_or_default();
-    match settings.split(',').any(|setting| setting == SETTING) {
-        true => router.layer(axum::middleware::from_fn(show)),
-        false => router,
+    if settings.split(',').any(|setting| setting == SETTING) {
+        router.layer(axum::middleware::from_fn(show))
+    } else {
+        router
     }
 }
 
@@ -40,9 +41,10 @@ fn lines<B>(request: &axum::http::Request<B>, time: &str) -> String {
         (":authority", uri.authority().map_or("", |of| of.as_str())),
     ];
     let headers = request.headers().iter().map(|(name, value)| {
-        let shown = match SECRET.contains(&name.as_str()) {
-            true => "...",
-            false => value.to_str().unwrap_or("..."),
+        let shown = if SECRET.contains(&name.as_str()) {
+            "..."
+        } else {
+            value.to_str().unwrap_or("...")
         };
         (name.as_str(), shown)
     });

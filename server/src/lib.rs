@@ -191,9 +191,10 @@ fn export(config: &Config, output: &Path) -> ExitCode {
 /// looked at.
 fn check(config: &Config, json: bool) -> ExitCode {
     let report = check::run(config);
-    match json {
-        true => print!("{}", report.to_json()),
-        false => print!("{}", report.to_text()),
+    if json {
+        print!("{}", report.to_json())
+    } else {
+        print!("{}", report.to_text())
     }
     match report.verdict() {
         Verdict::Whole => ExitCode::SUCCESS,
@@ -351,9 +352,10 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
             .map(|url| Ok((url.clone(), listen::bind(url, options)?)));
         bound.collect()
     };
-    let grpc = match config.listen_client_http.is_empty() {
-        true => Serves::All,
-        false => Serves::Grpc,
+    let grpc = if config.listen_client_http.is_empty() {
+        Serves::All
+    } else {
+        Serves::Grpc
     };
     let for_clients = |urls: &[Url], serves: Serves| -> anyhow::Result<_> {
         let listeners = listeners(urls, options)?.into_iter();
@@ -420,9 +422,10 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
     let id = node.member_id();
     info!("local-member-id" = %format_args!("{id:x}"), settings = %served,
         "now serving peer/client/metrics");
-    let profiles = match has_profiles(config) {
-        true => profile::router(),
-        false => Router::new(),
+    let profiles = if has_profiles(config) {
+        profile::router()
+    } else {
+        Router::new()
     };
     let edge = api::Edge {
         access: api::Access {
@@ -574,9 +577,10 @@ fn listeners(urls: &[Url], options: listen::Options) -> anyhow::Result<Vec<Liste
                 listener
             }
         };
-        match is_secure(url) {
-            true => listener.secure = Some(url.clone()),
-            false => listener.plain = Some(url.clone()),
+        if is_secure(url) {
+            listener.secure = Some(url.clone());
+        } else {
+            listener.plain = Some(url.clone());
         }
     }
     Ok(listeners)

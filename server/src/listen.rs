@@ -148,9 +148,10 @@ impl Options {
     pub fn of(config: &Config) -> Self {
         // As in etcd either of the two turns the flags off, and Go's defaults hold.
         let (interval, answer) = (config.keepalive_interval, config.keepalive_timeout);
-        let (interval, answer) = match interval.is_zero() || answer.is_zero() {
-            true => KEEPALIVE,
-            false => (interval, answer),
+        let (interval, answer) = if interval.is_zero() || answer.is_zero() {
+            KEEPALIVE
+        } else {
+            (interval, answer)
         };
         Self {
             max_concurrent_streams: config.max_concurrent_streams,
@@ -460,9 +461,10 @@ impl Connection {
             .serve_connection_with_upgrades(TokioIo::new(stream), service)
             .into_owned();
         let stalled = async {
-            match is_http2 {
-                true => std::future::pending().await,
-                false => line.stalled(HEADER_TIMEOUT).await,
+            if is_http2 {
+                std::future::pending().await
+            } else {
+                line.stalled(HEADER_TIMEOUT).await
             }
         };
         tokio::select! {

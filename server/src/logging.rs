@@ -31,9 +31,10 @@ const HIDDEN: &str = "***";
 /// Sends log lines where etcd's sub-commands do: in JSON to standard error, from info on, or with all
 /// details.
 pub(crate) fn init_default(details: bool) -> anyhow::Result<()> {
-    let level = match details {
-        true => LevelFilter::DEBUG,
-        false => LevelFilter::INFO,
+    let level = if details {
+        LevelFilter::DEBUG
+    } else {
+        LevelFilter::INFO
     };
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     tracing_subscriber::registry()

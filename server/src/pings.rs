@@ -45,10 +45,7 @@ pub(crate) struct Rule {
 impl Rule {
     /// The rule of a client port by `--grpc-keepalive-min-time`.
     pub fn of(serves: Serves, least: Duration) -> Option<Self> {
-        let least = match least.is_zero() {
-            true => DEFAULT_TIME,
-            false => least,
-        };
+        let least = if least.is_zero() { DEFAULT_TIME } else { least };
         (serves != Serves::Http).then_some(Self {
             least,
             with_tls: serves == Serves::Grpc,
@@ -119,9 +116,10 @@ impl Pings {
             self.strikes = 0;
             return;
         }
-        let least = match self.line.is_idle() {
-            true => IDLE_TIME,
-            false => self.least,
+        let least = if self.line.is_idle() {
+            IDLE_TIME
+        } else {
+            self.least
         };
         if last.is_some_and(|last| now.duration_since(last) < least) {
             self.strikes = self.strikes.saturating_add(1);

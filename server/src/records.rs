@@ -46,18 +46,19 @@ impl Records<'_> {
         );
         let (valid, problems) = validate(found, self.trusted_ca).await;
         let endpoints = valid.urls();
-        match problems.is_empty() {
-            true => info!(
+        if problems.is_empty() {
+            info!(
                 "srv-server" = domain,
                 ?endpoints,
                 "using validated discovered SRV endpoints"
-            ),
-            false => warn!(
+            )
+        } else {
+            warn!(
                 "srv-server" = domain,
                 ?endpoints,
                 error = problems.join(","),
                 "failed to validate discovered endpoints"
-            ),
+            )
         }
         Ok(valid)
     }

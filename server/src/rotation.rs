@@ -147,9 +147,10 @@ fn parts(path: &Path) -> (String, String) {
 }
 
 fn aside_name(path: &Path, local: bool, now: Timestamp) -> PathBuf {
-    let zone = match local {
-        true => TimeZone::system(),
-        false => TimeZone::UTC,
+    let zone = if local {
+        TimeZone::system()
+    } else {
+        TimeZone::UTC
     };
     let time = now.to_zoned(zone).strftime(TIME).to_string();
     let (before, after) = parts(path);
@@ -237,9 +238,10 @@ impl Aside {
 }
 
 fn now(local: bool) -> DateTime {
-    let zone = match local {
-        true => TimeZone::system(),
-        false => TimeZone::UTC,
+    let zone = if local {
+        TimeZone::system()
+    } else {
+        TimeZone::UTC
     };
     Timestamp::now().to_zoned(zone).datetime()
 }

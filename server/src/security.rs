@@ -34,15 +34,16 @@ impl Secured {
         let clients = config.listen_client.iter();
         let clients: Vec<Url> = clients.chain(&config.listen_client_http).cloned().collect();
         let mut all = clients.iter().chain(&config.listen_metrics);
-        let client = match all.any(is_secure) {
-            true => Some(side(
+        let client = if all.any(is_secure) {
+            Some(side(
                 config,
                 "client",
                 &config.client_tls,
                 &clients,
                 Called::Host,
-            )?),
-            false => None,
+            )?)
+        } else {
+            None
         };
         let peer = side(
             config,
@@ -119,12 +120,11 @@ fn side(
     let limits = &config.tls;
     let version = |is: bool, version: Version| is.then_some(version);
     let options = Options {
-        certificate: match security.self_made {
-            true => {
-                let folder = config.data_dir.join(SELF_MADE).join(name);
-                Some(self_made(&folder, listeners, limits.self_made_years)?)
-            }
-            false => security.certificate.as_ref().map(pair),
+        certificate: if security.self_made {
+            let folder = config.data_dir.join(SELF_MADE).join(name);
+            Some(self_made(&folder, listeners, limits.self_made_years)?)
+        } else {
+            security.certificate.as_ref().map(pair)
         },
         client_certificate: security.client_certificate.as_ref().map(pair),
         nameless_calls: false,

@@ -143,9 +143,10 @@ fn time(time: Duration) -> Value {
     }
     let minutes = time.as_secs() / 60;
     let seconds = time - MINUTE * u32::try_from(minutes).unwrap_or_default();
-    let seconds = match seconds.is_zero() {
-        true => "0s".to_owned(),
-        false => format!("{seconds:?}"),
+    let seconds = if seconds.is_zero() {
+        "0s".to_owned()
+    } else {
+        format!("{seconds:?}")
     };
     json!(match (minutes / 60, minutes % 60) {
         (0, 0) => seconds,

@@ -46,9 +46,10 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
             records.members().await?
         }
     };
-    let endpoints = match found.0.is_empty() {
-        true => listed(&gateway.endpoints),
-        false => Ok(found
+    let endpoints = if found.0.is_empty() {
+        listed(&gateway.endpoints)
+    } else {
+        Ok(found
             .0
             .into_iter()
             .map(|(record, _)| Endpoint {
@@ -57,7 +58,7 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
                 priority: record.priority,
                 weight: record.weight,
             })
-            .collect()),
+            .collect())
     };
     let endpoints: Vec<Endpoint> = match endpoints {
         Ok(endpoints) => endpoints,

@@ -26,14 +26,16 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let kind = match arguments.etcd {
-        true => Kind::Etcd,
-        false => Kind::Cairn,
+    let kind = if arguments.etcd {
+        Kind::Etcd
+    } else {
+        Kind::Cairn
     };
     let suite = Suite::new(kind, arguments.minimal);
-    let tests = match arguments.tests.is_empty() {
-        true => suite.tests(),
-        false => arguments.tests,
+    let tests = if arguments.tests.is_empty() {
+        suite.tests()
+    } else {
+        arguments.tests
     };
     let outcomes = suite.run(tests, |outcome| {
         println!("{}", outcome.line());

@@ -152,9 +152,10 @@ impl Dice<'_> {
     /// A revision of the recent past, or 0.
     fn revision(&mut self) -> i64 {
         let newest = self.shared.witnessed();
-        match self.rng.random_ratio(1, 5) {
-            true => (newest - self.rng.random_range(0..KEPT)).max(self.shared.base_revision),
-            false => 0,
+        if self.rng.random_ratio(1, 5) {
+            (newest - self.rng.random_range(0..KEPT)).max(self.shared.base_revision)
+        } else {
+            0
         }
     }
 
@@ -167,11 +168,11 @@ impl Dice<'_> {
                 prev_kv: self.rng.random(),
             },
             35..42 => Request::Delete {
-                keys: match self.rng.random_ratio(1, 8)
-                    && !self.shared.spares.load(Ordering::Relaxed)
+                keys: if self.rng.random_ratio(1, 8) && !self.shared.spares.load(Ordering::Relaxed)
                 {
-                    true => self.keys(),
-                    false => KeyRange::one(self.key()),
+                    self.keys()
+                } else {
+                    KeyRange::one(self.key())
                 },
                 prev_kv: self.rng.random(),
             },
@@ -214,12 +215,13 @@ impl Dice<'_> {
             revision: 0,
             count_only: false,
         };
-        let otherwise = match self.rng.random_ratio(1, 4) {
-            true => vec![TxnOp::Delete {
+        let otherwise = if self.rng.random_ratio(1, 4) {
+            vec![TxnOp::Delete {
                 keys: KeyRange::one(keys.key.clone()),
                 prev_kv: true,
-            }],
-            false => vec![get.clone()],
+            }]
+        } else {
+            vec![get.clone()]
         };
         Txn {
             compares: vec![Compare {

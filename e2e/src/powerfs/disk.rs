@@ -189,9 +189,10 @@ impl Disk {
         }
         let node = self.next;
         self.next += 1;
-        let content = match folder {
-            true => Content::Folder(Folder::new(place.folder)),
-            false => Content::File(File::default()),
+        let content = if folder {
+            Content::Folder(Folder::new(place.folder))
+        } else {
+            Content::File(File::default())
         };
         self.nodes.insert(node, Node { mode, content });
         self.change(Change::Set(place, node));

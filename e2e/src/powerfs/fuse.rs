@@ -219,9 +219,10 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         // Blocking locks are not supported: the kernel's calls are answered one by one.
-        let locked = match sleep && typ != libc::F_UNLCK {
-            true => Err(Errno::EOPNOTSUPP),
-            false => self.lock(ino.0, fh, lock_owner, typ),
+        let locked = if sleep && typ != libc::F_UNLCK {
+            Err(Errno::EOPNOTSUPP)
+        } else {
+            self.lock(ino.0, fh, lock_owner, typ)
         };
         empty(locked, reply);
     }

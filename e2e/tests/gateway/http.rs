@@ -101,9 +101,10 @@ impl Open {
 
     /// Sends a piece of the body.
     pub fn send(&mut self, piece: &str) {
-        let sent = match self.chunked {
-            true => write!(self.stream, "{:x}\r\n{piece}\r\n", piece.len()),
-            false => write!(self.stream, "{piece}"),
+        let sent = if self.chunked {
+            write!(self.stream, "{:x}\r\n{piece}\r\n", piece.len())
+        } else {
+            write!(self.stream, "{piece}")
         };
         // A server that refuses a request need not read all of it.
         let _ = sent;

@@ -133,13 +133,12 @@ impl Bodies {
             1..6 => field.json_name().to_owned(),
             _ => field.name().to_owned(),
         };
-        let value = match field.is_list() && self.0.random_bool(0.95) {
-            true => {
-                let length = self.0.random_range(0..3);
-                let values: Vec<String> = (0..length).map(|_| self.value(field, depth)).collect();
-                format!("[{}]", values.join(","))
-            }
-            false => self.value(field, depth),
+        let value = if field.is_list() && self.0.random_bool(0.95) {
+            let length = self.0.random_range(0..3);
+            let values: Vec<String> = (0..length).map(|_| self.value(field, depth)).collect();
+            format!("[{}]", values.join(","))
+        } else {
+            self.value(field, depth)
         };
         format!("\"{name}\":{value}")
     }
@@ -151,9 +150,10 @@ impl Bodies {
         match field.kind() {
             Kind::Bytes => {
                 let key = self.one_of(KEYS);
-                match self.0.random_bool(0.9) {
-                    true => format!("\"{}\"", STANDARD.encode(key)),
-                    false => format!("\"{}\"", URL_SAFE_NO_PAD.encode(key)),
+                if self.0.random_bool(0.9) {
+                    format!("\"{}\"", STANDARD.encode(key))
+                } else {
+                    format!("\"{}\"", URL_SAFE_NO_PAD.encode(key))
                 }
             }
             Kind::Bool => self.one_of(&["true", "false"]).to_owned(),
@@ -212,9 +212,10 @@ fn random_bodies_are_answered_as_etcd_answers_them() {
     let mut wrong = Vec::new();
     let mut taken = 0;
     for _ in 0..requests {
-        let (path, input) = match bodies.0.random_bool(0.7) {
-            true => *kv.choose(&mut bodies.0).unwrap(),
-            false => paths.choose(&mut bodies.0).unwrap(),
+        let (path, input) = if bodies.0.random_bool(0.7) {
+            *kv.choose(&mut bodies.0).unwrap()
+        } else {
+            paths.choose(&mut bodies.0).unwrap()
         };
         let body = bodies.body(input);
         let ask = Ask::post(path, &body);

@@ -487,9 +487,10 @@ async fn watches_of_long_keys(url: &str) -> usize {
         let mut answers = watch.unwrap().into_inner();
         for _ in 0..20 {
             let answer = answers.message().await.unwrap().unwrap();
-            match answer.canceled {
-                true => assert_eq!(answer.cancel_reason, TOO_MANY),
-                false => created += 1,
+            if answer.canceled {
+                assert_eq!(answer.cancel_reason, TOO_MANY)
+            } else {
+                created += 1;
             }
         }
         // Left open until the end of this test.

@@ -26,9 +26,10 @@ impl Story {
     /// The same with one that may fail.
     pub fn try_typed(&self, page: &str, words: &str, own: &[(&str, &str)]) -> Output {
         let command = with_own(&pages::command(page, words), own);
-        let users = match command.starts_with("etcdctl") && !command.contains("--endpoints") {
-            true => self.environment(),
-            false => String::new(),
+        let users = if command.starts_with("etcdctl") && !command.contains("--endpoints") {
+            self.environment()
+        } else {
+            String::new()
         };
         let desk = self.desk.path().display();
         // What the command has started beside itself ends with it.

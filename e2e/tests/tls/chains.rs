@@ -115,9 +115,10 @@ impl Maker {
     fn subtrees(&mut self) -> Vec<GeneralSubtree> {
         let mut some = Vec::new();
         for _ in 0..self.rng.random_range(0..3) {
-            some.push(match self.one_in(4) {
-                true => GeneralSubtree::IpAddress(CidrSubnet::V4([10, 0, 0, 0], [255, 0, 0, 0])),
-                false => GeneralSubtree::DnsName(self.pick(SUBTREES).to_owned()),
+            some.push(if self.one_in(4) {
+                GeneralSubtree::IpAddress(CidrSubnet::V4([10, 0, 0, 0], [255, 0, 0, 0]))
+            } else {
+                GeneralSubtree::DnsName(self.pick(SUBTREES).to_owned())
             });
         }
         some
@@ -157,9 +158,10 @@ impl Maker {
         let issuer = issuer.unwrap();
         let signer = above.map_or(issuer.key(), |above| above.issuer.key());
         let der = issuer.as_ref().der();
-        let der = match self.one_in(12) {
-            true => version_1(der, signer),
-            false => der.to_vec(),
+        let der = if self.one_in(12) {
+            version_1(der, signer)
+        } else {
+            der.to_vec()
         };
         Authority { issuer, der }
     }
@@ -263,9 +265,10 @@ struct Question {
 
 impl Question {
     fn verify(&self, key: &str) -> Result<(), String> {
-        let verified = match self.host.is_empty() {
-            true => tls::check_client(&self.trusted, &self.sent, key),
-            false => tls::check(&self.trusted, &self.sent, key, &self.host),
+        let verified = if self.host.is_empty() {
+            tls::check_client(&self.trusted, &self.sent, key)
+        } else {
+            tls::check(&self.trusted, &self.sent, key, &self.host)
         };
         verified.map_err(|error| error.to_string())
     }
@@ -310,9 +313,10 @@ fn cairn_trusts_what_go_trusts() {
         let by_cairn = question.verify(&key);
         accepted += usize::from(by_go.is_empty());
         // Of what no tool writes Go may read more, but never less.
-        let is_alike = match question.is_noisy {
-            true => by_cairn.is_err() || by_go.is_empty(),
-            false => by_cairn.is_ok() == by_go.is_empty(),
+        let is_alike = if question.is_noisy {
+            by_cairn.is_err() || by_go.is_empty()
+        } else {
+            by_cairn.is_ok() == by_go.is_empty()
         };
         assert!(
             is_alike,

@@ -144,10 +144,7 @@ async fn a_revoked_member_is_not_called() {
                 lines().any(|line| line.contains(rejected)),
                 lines().any(|line| !line.contains(rejected)),
             );
-            match from && to {
-                true => Ok(()),
-                false => Err((from, to)),
-            }
+            if from && to { Ok(()) } else { Err((from, to)) }
         })
         .await;
     }

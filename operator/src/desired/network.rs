@@ -118,9 +118,10 @@ impl Wanted<'_> {
                 .map(|_| json!({ "podSelector": self.backup_selector() }));
             clients["from"] = from(&said.client_from).into_iter().chain(backups).collect();
         }
-        let scrapers = match said.metrics_from.is_empty() {
-            true => vec![json!({ "namespaceSelector": {} })],
-            false => from(&said.metrics_from),
+        let scrapers = if said.metrics_from.is_empty() {
+            vec![json!({ "namespaceSelector": {} })]
+        } else {
+            from(&said.metrics_from)
         };
         let mut egress = vec![
             json!({ "to": [members], "ports": tcp(&[CLIENT_PORT, PEER_PORT]) }),

@@ -111,10 +111,7 @@ impl Observed {
     pub(crate) fn callable(&self) -> impl Iterator<Item = (i64, &str, Duration)> {
         self.members.iter().filter_map(|(number, seen)| {
             let pod = seen.pod.as_ref()?;
-            let limit = match pod.ready {
-                true => CALL,
-                false => CALL_NOT_READY,
-            };
+            let limit = if pod.ready { CALL } else { CALL_NOT_READY };
             let address = pod.ip.as_deref()?;
             (pod.running && !pod.deleting).then_some((*number, address, limit))
         })

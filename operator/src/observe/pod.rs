@@ -183,9 +183,10 @@ fn refusal(ended: &ContainerStateTerminated) -> Option<Termination> {
         }
     };
     if let Some(said) = flags {
-        let message = match said.is_empty() {
-            true => format!("exit code {exit_code}"),
-            false => said,
+        let message = if said.is_empty() {
+            format!("exit code {exit_code}")
+        } else {
+            said
         };
         return Some(Termination {
             reason: INVALID_FLAGS.to_owned(),

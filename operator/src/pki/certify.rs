@@ -362,9 +362,12 @@ fn for_clients(mint: &Mint, seen: &Observed, by_next: bool) -> Result<Files, Err
     let trusted = trusted.ok_or_else(|| lost(Side::Client))?;
     let mut files = Files::from([file("ca.crt", trusted)]);
     let authority = seen.pki.client.as_ref();
-    let issuer = authority.and_then(|authority| match by_next {
-        true => authority.next.as_ref(),
-        false => authority.current.as_ref(),
+    let issuer = authority.and_then(|authority| {
+        if by_next {
+            authority.next.as_ref()
+        } else {
+            authority.current.as_ref()
+        }
     });
     if let Some(issuer) = issuer {
         let order = Order::Leaf {

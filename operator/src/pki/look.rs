@@ -219,9 +219,10 @@ impl Observed {
             Some((address, self.names.host(*number)))
         });
         let reach = Reach::new(pods.collect(), &self.pki);
-        match self.names.secure {
-            true => reach,
-            false => reach.plainly(),
+        if self.names.secure {
+            reach
+        } else {
+            reach.plainly()
         }
     }
 }

@@ -85,9 +85,10 @@ impl Signers {
             let last = pki.caller.as_ref().filter(|_| side == Side::Client);
             let last = last.and_then(|caller| caller.pair.as_ref());
             let alone = own.is_none().then_some(&given.caller);
-            let newest = match given.problem.is_none() {
-                true => Some(&given.caller),
-                false => last.or(alone),
+            let newest = if given.problem.is_none() {
+                Some(&given.caller)
+            } else {
+                last.or(alone)
             };
             return Self {
                 trusted: trusted + published.unwrap_or_default(),
@@ -162,16 +163,18 @@ impl Secure {
 impl Signers {
     /// What is shown as it is.
     fn given(&self, newest: bool) -> Option<&Pair> {
-        match newest {
-            true => self.given.as_ref(),
-            false => self.taken.as_ref(),
+        if newest {
+            self.given.as_ref()
+        } else {
+            self.taken.as_ref()
         }
     }
 
     fn issuer(&self, newest: bool) -> Option<&Issuer> {
-        match newest {
-            true => self.newest.as_ref(),
-            false => self.current.as_ref(),
+        if newest {
+            self.newest.as_ref()
+        } else {
+            self.current.as_ref()
         }
     }
 }
@@ -285,9 +288,10 @@ impl Dialer {
     /// It cannot be made, in a line with the address.
     pub async fn channel(&self, address: &str, limit: Duration) -> Result<Channel, String> {
         let failed = |error: String| format!("{address}: {error}");
-        let host = match address.contains(':') {
-            true => format!("[{address}]"),
-            false => address.to_owned(),
+        let host = if address.contains(':') {
+            format!("[{address}]")
+        } else {
+            address.to_owned()
         };
         let port = self.ports.client;
         let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"));
@@ -412,9 +416,10 @@ where
             .collect()
             .await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
-        match status.is_success() {
-            true => Ok(String::from_utf8_lossy(&body).into_owned()),
-            false => Err(format!("{path} answers {status}")),
+        if status.is_success() {
+            Ok(String::from_utf8_lossy(&body).into_owned())
+        } else {
+            Err(format!("{path} answers {status}"))
         }
     };
     // When the connection ends the answer does too, with what came of it.

@@ -131,15 +131,16 @@ fn no_space(facts: &Facts<'_>, status: &mut EtcdClusterStatus, alarm: Alarm) -> 
         );
     }
     let since = reclaimed.disarmed_at.get_or_insert(Time(seen.now));
-    match seen.now < after(since.0, DISARMING) {
-        true => working(
+    if seen.now < after(since.0, DISARMING) {
+        working(
             Step::Disarm(alarm),
             "there is space again: disarming the alarm",
-        ),
-        false => stalled(
+        )
+    } else {
+        stalled(
             "writes are refused: a member keeps raising the NOSPACE alarm although its database is small, so its disk \
              is nearly full. Increase spec.storage.size, or free space on the disk",
-        ),
+        )
     }
 }
 

@@ -97,9 +97,10 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
     };
     if facts.cluster_id.is_some() {
         let settled = facts.seen.members.get(&number).and_then(Seen::said);
-        return match settled.is_some_and(|record| record.action == Action::Run) {
-            true => None,
-            false => working(Step::Wait, "waiting until the new cluster is healthy"),
+        return if settled.is_some_and(|record| record.action == Action::Run) {
+            None
+        } else {
+            working(Step::Wait, "waiting until the new cluster is healthy")
         };
     }
     if let Some(step) = parts(facts, number) {
@@ -217,16 +218,13 @@ pub(super) fn unscheduled(facts: &Facts<'_>) -> Option<Because> {
         return Some(Because::new("PodUnschedulable", message));
     }
     // Were another one restarted, this pod could take its place on its node.
-    let rest = match facts.seen.list.is_some() && !facts.votes(number) {
-        true => {
-            let undone = undone(facts, number);
-            let undone = undone
-                .unwrap_or_else(|| format!("set spec.replicas back to {}", facts.voters.len()));
-            format!(
-                "until then changes of the spec are not rolled out. To roll them out now, {undone}"
-            )
-        }
-        false => "everything else continues".to_owned(),
+    let rest = if facts.seen.list.is_some() && !facts.votes(number) {
+        let undone = undone(facts, number);
+        let undone =
+            undone.unwrap_or_else(|| format!("set spec.replicas back to {}", facts.voters.len()));
+        format!("until then changes of the spec are not rolled out. To roll them out now, {undone}")
+    } else {
+        "everything else continues".to_owned()
     };
     let message = format!(
         "the pod of member {member} is {trouble}. Free resources for it, or correct spec.pod or spec.storage; \
@@ -262,9 +260,10 @@ pub(super) fn unstarted(facts: &Facts<'_>) -> Option<Because> {
 pub(super) fn unreached(facts: &Facts<'_>) -> Option<Because> {
     let mut members = facts.seen.members.iter();
     let (number, _) = members.find(|(number, seen)| shuts_out(facts, **number, seen))?;
-    let own = match facts.seen.spec.etcd.extra_args.is_empty() {
-        true => String::new(),
-        false => format!(", or {}", flags(facts)),
+    let own = if facts.seen.spec.etcd.extra_args.is_empty() {
+        String::new()
+    } else {
+        format!(", or {}", flags(facts))
     };
     let message = format!(
         "the pod of member {} is ready, but does not answer the operator. Check what blocks the connection, such as a \
@@ -305,9 +304,10 @@ fn initial_cluster(facts: &Facts<'_>) -> String {
         let ours = facts
             .number(member)
             .map(|number| facts.seen.names.member(number));
-        let name = match member.name.is_empty() {
-            true => ours.unwrap_or_else(|| hex(member.id)),
-            false => member.name.clone(),
+        let name = if member.name.is_empty() {
+            ours.unwrap_or_else(|| hex(member.id))
+        } else {
+            member.name.clone()
         };
         members.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
     }

@@ -39,8 +39,8 @@ pub(super) fn certificates(facts: &Facts<'_>) -> Option<Step> {
 
 /// All that is to be done about them now, also what is put off. What others rest on goes first.
 pub(super) fn due(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let looks: &[Look] = match facts.seen.names.cover().has_certificates() {
-        true => &[
+    let looks: &[Look] = if facts.seen.names.cover().has_certificates() {
+        &[
             found,
             publish,
             certify,
@@ -51,8 +51,9 @@ pub(super) fn due(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
             |facts| rotate(facts, Side::Client),
             |facts| rotate(facts, Side::Peer),
             needless,
-        ],
-        false => &[certify_archiver, needless],
+        ]
+    } else {
+        &[certify_archiver, needless]
     };
     looks.iter().filter_map(|look| look(facts))
 }
@@ -71,9 +72,10 @@ fn first(facts: &Facts<'_>, steps: impl Iterator<Item = Step>) -> Option<Step> {
 
 /// Takes away what nobody uses any more.
 pub(super) fn needless(facts: &Facts<'_>) -> Option<Step> {
-    match facts.seen.names.cover().has_certificates() {
-        true => discard(facts),
-        false => clear(facts),
+    if facts.seen.names.cover().has_certificates() {
+        discard(facts)
+    } else {
+        clear(facts)
     }
 }
 
@@ -144,9 +146,10 @@ fn publish(facts: &Facts<'_>) -> Option<Step> {
         let given = pki.given.get(&side);
         if given.is_some_and(|given| given.problem.is_some()) {
             let survivors = pki.survivors(side);
-            return Some(match Certificate::read(published).is_empty() {
-                true => survivors.iter().map(Certificate::pem).collect(),
-                false => published.to_owned(),
+            return Some(if Certificate::read(published).is_empty() {
+                survivors.iter().map(Certificate::pem).collect()
+            } else {
+                published.to_owned()
             });
         }
         let since = trust.and_then(|trust| trust.since);
@@ -165,9 +168,10 @@ fn publish(facts: &Facts<'_>) -> Option<Step> {
     let before = pki.trust.clone().unwrap_or_default();
     let client = bundle(Side::Client)?;
     let wanted = Trust {
-        since: match client == before.client {
-            true => before.since,
-            false => Some(facts.seen.now),
+        since: if client == before.client {
+            before.since
+        } else {
+            Some(facts.seen.now)
         },
         client,
         peer: bundle(Side::Peer)?,
@@ -238,10 +242,14 @@ fn renewal(facts: &Facts<'_>, number: i64, leaves: &Leaves) -> Option<Due> {
         let Some(own) = leaves.of(side) else {
             return Some(Due::Now);
         };
-        let age = || match () {
-            () if own.last_call() <= seen.now || own.is_early(seen.now) => Some(Due::Now),
-            () if own.renewal() <= seen.now => Some(Due::Soon),
-            () => None,
+        let age = || {
+            if own.last_call() <= seen.now || own.is_early(seen.now) {
+                Some(Due::Now)
+            } else if own.renewal() <= seen.now {
+                Some(Due::Soon)
+            } else {
+                None
+            }
         };
         if !can(&side) {
             return seen.pki.renews(side, number).and_then(|_| age());
@@ -591,11 +599,14 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
         return Some(AuthorityStatus {
             not_after: Time(trusted.until),
             name: trusted.name,
-            rotation: match () {
-                () if !has_own(facts, side) && !has_older(facts, side, given) => None,
-                () if given.is_early => Some(Rotation::Announcing),
-                () if is_reissued(facts, side) => Some(Rotation::Retiring),
-                () => Some(Rotation::Reissuing),
+            rotation: if !has_own(facts, side) && !has_older(facts, side, given) {
+                None
+            } else if given.is_early {
+                Some(Rotation::Announcing)
+            } else if is_reissued(facts, side) {
+                Some(Rotation::Retiring)
+            } else {
+                Some(Rotation::Reissuing)
             },
             next: None,
             waits_for_clients_until: None,
@@ -612,11 +623,14 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
             .filter(|next| *next != certificate)
             .map(|next| next.name.clone()),
         waits_for_clients_until: wait.map(|wait| Time(wait.until)),
-        rotation: match () {
-            () if next.is_some() => Some(Rotation::Announcing),
-            () if authority.old.is_empty() => None,
-            () if is_reissued(facts, side) => Some(Rotation::Retiring),
-            () => Some(Rotation::Reissuing),
+        rotation: if next.is_some() {
+            Some(Rotation::Announcing)
+        } else if authority.old.is_empty() {
+            None
+        } else if is_reissued(facts, side) {
+            Some(Rotation::Retiring)
+        } else {
+            Some(Rotation::Reissuing)
         },
     })
 }

@@ -389,10 +389,12 @@ impl<'a> Facts<'a> {
         let member = self.seen.names.member(number);
         let name = self.told(number)?.node.as_ref()?;
         let node = self.seen.nodes.get(name)?;
-        match () {
-            () if node.gone => Some(format!("the node {name} of member {member} is gone")),
-            () if !node.ready => Some(format!("the node {name} of member {member} is not ready")),
-            () => None,
+        if node.gone {
+            Some(format!("the node {name} of member {member} is gone"))
+        } else if !node.ready {
+            Some(format!("the node {name} of member {member} is not ready"))
+        } else {
+            None
         }
     }
 

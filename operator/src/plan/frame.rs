@@ -90,17 +90,18 @@ fn conflict(facts: &Facts<'_>, other: &Foreign) -> Verdict {
     let (kind, name, uid) = (other.kind, &other.name, &other.cluster_uid);
     let own = &facts.seen.names;
     // Of what is labelled as our own a command for all would delete the cluster.
-    let message = match uid.is_empty() || *uid == own.uid {
-        true => format!(
+    let message = if uid.is_empty() || *uid == own.uid {
+        format!(
             "{kind} {name} has a name that this cluster needs, but does not belong to it. It was not changed. Delete \
              or rename it, or give this cluster another name"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "{kind} {name} belongs to an earlier cluster with this name (UID {uid}), whose members may still run. \
              'kubectl -n {} delete {KINDS} -l {CLUSTER_UID}={uid}' stops them and deletes everything except their \
              volumes. Or give this cluster another name",
             own.namespace
-        ),
+        )
     };
     Verdict::stalled("NameConflict", message)
 }
@@ -244,20 +245,20 @@ fn budget(facts: &Facts<'_>) -> Option<Step> {
     }
     // Without the list, what was true last time, and at least those who were told to run, and are asked for:
     // whoever wipes the status lets nobody drain what may be a quorum.
-    let live = match seen.list.is_some() {
-        true => facts.voters.len(),
-        false => {
-            let told = usize::try_from(seen.status.replicas).unwrap_or_default();
-            told.max(facts.settled().len()).max(facts.target())
-        }
+    let live = if seen.list.is_some() {
+        facts.voters.len()
+    } else {
+        let told = usize::try_from(seen.status.replicas).unwrap_or_default();
+        told.max(facts.settled().len()).max(facts.target())
     };
     let operation = seen.status.operation.iter();
     let members = operation.flat_map(Operation::joining);
     let coming: Vec<i64> = members.filter(|number| !facts.votes(*number)).collect();
     let runs = |number: &i64| seen.members.get(number).and_then(running).is_some();
-    let most = match coming.iter().all(runs) {
-        true => live + coming.len(),
-        false => live,
+    let most = if coming.iter().all(runs) {
+        live + coming.len()
+    } else {
+        live
     };
     let parting = parting(facts);
     let leaving = parting.iter().filter(|number| facts.votes(**number));

@@ -51,9 +51,10 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         ))
     };
     // Whose place it takes may be the one that is not well.
-    let well = match replaces {
-        true => facts.others_healthy(operation.member) && facts.may_add(),
-        false => facts.may_join(),
+    let well = if replaces {
+        facts.others_healthy(operation.member) && facts.may_add()
+    } else {
+        facts.may_join()
     };
     if facts.seen.list.is_none() {
         return working(Step::Wait, "waiting for a quorum of healthy members");

@@ -69,12 +69,13 @@ pub(super) fn leave(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict>
         return working(step, "its volume belongs to another member and is kept");
     }
     if let Some(set) = &seen.set {
-        let step = match set.deleting {
-            true => Step::Wait,
-            false => Step::DeleteSet {
+        let step = if set.deleting {
+            Step::Wait
+        } else {
+            Step::DeleteSet {
                 member: number,
                 set: set.target.clone(),
-            },
+            }
         };
         return working(step, "deleting its pod");
     }

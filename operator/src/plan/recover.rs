@@ -246,17 +246,19 @@ fn survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
         ));
     };
     let learner = facts.told(number).map(|told| told.role) == Some(Role::Learner);
-    let unfit = match () {
-        () if seen.fenced.contains(&number) => Some(format!(
+    let unfit = if seen.fenced.contains(&number) {
+        Some(format!(
             "member {name} is fenced: remove the annotation {}",
             crate::names::FENCE
-        )),
-        () if learner => Some(format!(
+        ))
+    } else if learner {
+        Some(format!(
             "member {name} is a learner, and may lack any write"
-        )),
-        () => lost(facts, number)
+        ))
+    } else {
+        lost(facts, number)
             .map(|because| because.message)
-            .or_else(|| cannot_end(facts, number)),
+            .or_else(|| cannot_end(facts, number))
     };
     match unfit {
         Some(why) => Err(format!(
@@ -270,12 +272,13 @@ fn survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
 /// None of it is a reason to give any of them up.
 fn enough_run(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
     let (run, all) = (running(facts).count(), all(facts, request, from));
-    match run >= quorum(all) && all > 1 {
-        true => Err(format!(
+    if run >= quorum(all) && all > 1 {
+        Err(format!(
             "{run} of {all} members run, which is a quorum: they elect a leader soon. If they do not, check the \
              network between the members, and between them and the operator"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -311,13 +314,14 @@ fn none_may_start(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(),
     let idle = idle.filter(|number| !run.contains(number));
     let coming: Vec<i64> = idle.filter(|number| may_start(facts, *number)).collect();
     let all = all(facts, request, from);
-    match run.len() + coming.len() >= quorum(all) && all > 1 {
-        true => Err(format!(
+    if run.len() + coming.len() >= quorum(all) && all > 1 {
+        Err(format!(
             "{} may still start, and then there is a quorum. The annotation takes effect if they have not started a \
              few minutes after their nodes are ready",
             facts.named(coming)
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -399,12 +403,13 @@ fn all_are_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), 
         !discarded.contains(&Some(*number)) && !adds_nothing(*number) && !stopped(*number)
     });
     let unnamed: Vec<i64> = unnamed.collect();
-    match unnamed.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
+    if unnamed.is_empty() {
+        Ok(())
+    } else {
+        Err(format!(
             "discard in the annotation {RECOVER} must also name {}: writes that only they have are lost",
             facts.named(unnamed)
-        )),
+        ))
     }
 }
 
@@ -599,18 +604,16 @@ pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
     }
     let for_good = gone.iter().filter(|(for_good, _)| *for_good).count();
     let what: Vec<&str> = gone.iter().map(|(_, what)| what.as_str()).collect();
-    let back = match settled.len() - for_good >= quorum(settled.len()) {
-        true => {
-            "Bring the other members back: the cluster then recovers by itself. If they are lost for good"
-        }
-        false => "Restore the volumes. If they are lost for good",
+    let back = if settled.len() - for_good >= quorum(settled.len()) {
+        "Bring the other members back: the cluster then recovers by itself. If they are lost for good"
+    } else {
+        "Restore the volumes. If they are lost for good"
     };
-    let ways = match settled.len() == for_good {
-        true => "restore the cluster from a snapshot (documentation: 'Recover from a lost quorum')",
-        false => {
-            "continue with the data of one member, or restore the cluster from a snapshot (documentation: 'Recover \
+    let ways = if settled.len() == for_good {
+        "restore the cluster from a snapshot (documentation: 'Recover from a lost quorum')"
+    } else {
+        "continue with the data of one member, or restore the cluster from a snapshot (documentation: 'Recover \
              from a lost quorum')"
-        }
     };
     let message = format!(
         "{}. {left} of {} members are left, which is no quorum: reads and writes fail. {back}, {ways}. The remaining \
@@ -626,12 +629,13 @@ pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
 /// What is said of an annotation from before.
 fn set_anew(facts: &Facts<'_>) -> String {
     let annotation = facts.seen.annotations.get(RECOVER);
-    match annotation.is_some_and(|text| is_over(facts, text)) {
-        true => format!(
+    if annotation.is_some_and(|text| is_over(facts, text)) {
+        format!(
             ". The annotation {RECOVER} is older than this failure and is ignored: remove it, and set it again some \
              seconds later"
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     }
 }
 

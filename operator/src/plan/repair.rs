@@ -195,9 +195,10 @@ fn next(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Result<Operatio
     let mut all = broken.map(|(number, cause)| replacement(facts, status, number, cause));
     let begins = |one: &Option<Result<Operation, Verdict>>| matches!(one, Some(Ok(_)));
     let first = all.next()?;
-    match begins(&first) {
-        true => first,
-        false => all.find(begins).unwrap_or(first),
+    if begins(&first) {
+        first
+    } else {
+        all.find(begins).unwrap_or(first)
     }
 }
 
@@ -500,9 +501,10 @@ pub(super) fn wrong_flags(facts: &Facts<'_>) -> Option<Because> {
 pub(super) fn flags(facts: &Facts<'_>) -> String {
     let names = facts.seen.spec.etcd.extra_args.iter();
     let names: Vec<String> = names.map(|flag| format!("--{}", flag.name)).collect();
-    match names.is_empty() {
-        true => "spec.etcd".to_owned(),
-        false => format!("{} in spec.etcd.extraArgs", names.join(", ")),
+    if names.is_empty() {
+        "spec.etcd".to_owned()
+    } else {
+        format!("{} in spec.etcd.extraArgs", names.join(", "))
     }
 }
 

@@ -305,9 +305,10 @@ fn halted(facts: &Facts<'_>, behind: &[i64]) -> Option<Because> {
     let trouble = failed.pod.as_ref().and_then(|pod| pod.trouble.clone());
     let trouble = trouble.or_else(|| unmade(facts, number, failed));
     let trouble = trouble.unwrap_or_else(|| "its pod is not ready".to_owned());
-    let wrong = match shuts_out(facts, number, failed) {
-        true => "does not answer the operator although its pod is ready".to_owned(),
-        false => format!("does not run: {trouble}"),
+    let wrong = if shuts_out(facts, number, failed) {
+        "does not answer the operator although its pod is ready".to_owned()
+    } else {
+        format!("does not run: {trouble}")
     };
     let member = facts.seen.names.member(number);
     Some(Because::new(
@@ -392,9 +393,10 @@ fn may_pause(facts: &Facts<'_>, number: i64) -> bool {
 fn is_stuck(facts: &Facts<'_>, number: i64, seen: &Seen) -> bool {
     let idles = idle(facts, number, seen).is_some_and(|pod| {
         // A pod that has no node yet may wait for one that is being added.
-        let patience = match pod.trouble.is_some() && pod.node.is_some() {
-            true => PATIENCE_IN_TROUBLE,
-            false => PATIENCE,
+        let patience = if pod.trouble.is_some() && pod.node.is_some() {
+            PATIENCE_IN_TROUBLE
+        } else {
+            PATIENCE
         };
         let until = pod.since.map(|since| after(since, patience));
         pod.refused.is_some() || until.is_some_and(|until| until < facts.seen.now)
@@ -486,15 +488,16 @@ pub(super) fn update_failed_members(
         let (member, pod) = (*number, seen.pod.as_ref()?);
         let target = pod.target.clone();
         // While a cluster is founded nobody uses its pod, and the budget is that of all who are to come.
-        let step = match pod.ready && facts.cluster_id.is_some() {
-            true => Step::EvictPod {
+        let step = if pod.ready && facts.cluster_id.is_some() {
+            Step::EvictPod {
                 member,
                 pod: target,
-            },
-            false => Step::DeletePod {
+            }
+        } else {
+            Step::DeletePod {
                 member,
                 pod: target,
-            },
+            }
         };
         Some((number, step))
     });
@@ -547,9 +550,10 @@ pub(super) fn is_meant(facts: &Facts<'_>, number: i64) -> bool {
     let set = seen.set.as_ref().map(|set| &set.made);
     let pod = seen.pod.as_ref().filter(|pod| !pod.deleting);
     let mut made = set.into_iter().chain(pod.map(|pod| &pod.made));
-    match made.any(|made| is_behind(facts, made)) {
-        true => matches!(outlook(facts), Outlook::Next(_)),
-        false => !is_stuck(facts, number, seen),
+    if made.any(|made| is_behind(facts, made)) {
+        matches!(outlook(facts), Outlook::Next(_))
+    } else {
+        !is_stuck(facts, number, seen)
     }
 }
 
@@ -577,9 +581,10 @@ pub(super) fn restart(facts: &Facts<'_>, operation: &Operation) -> Option<Verdic
         return working(Step::Wait, "waiting for its new pod");
     };
     if !is_behind(facts, &pod.made) {
-        return match is_steady(facts, number) {
-            true => None,
-            false => working(Step::Wait, "waiting until it runs again and has caught up"),
+        return if is_steady(facts, number) {
+            None
+        } else {
+            working(Step::Wait, "waiting until it runs again and has caught up")
         };
     }
     if facts.leads(number) && facts.voters.len() > 1 {

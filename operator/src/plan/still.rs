@@ -45,9 +45,10 @@ pub(super) fn stop_or_start_members(
 fn step(facts: &Facts<'_>, member: i64, seen: &Seen, stopped: bool) -> Option<Verdict> {
     let step = scale(member, seen, stopped)?;
     let name = facts.seen.names.member(member);
-    Some(match stopped {
-        true => Verdict::working(step, "Stopping", format!("{name}: stopping it")),
-        false => Verdict::working(step, "Resuming", format!("{name}: starting it")),
+    Some(if stopped {
+        Verdict::working(step, "Stopping", format!("{name}: stopping it"))
+    } else {
+        Verdict::working(step, "Resuming", format!("{name}: starting it"))
     })
 }
 

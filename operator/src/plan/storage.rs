@@ -168,9 +168,10 @@ fn needed(facts: &Facts<'_>) -> u64 {
 /// How a member of this cluster receives a snapshot. All members have to send and take engine files.
 fn transfer(facts: &Facts<'_>) -> Transfer {
     let mut answers = facts.voting().filter_map(|voter| facts.answer(voter));
-    match answers.all(|answer| answer.snapshot_room.is_some()) {
-        true => Transfer::EngineFiles,
-        false => Transfer::Database,
+    if answers.all(|answer| answer.snapshot_room.is_some()) {
+        Transfer::EngineFiles
+    } else {
+        Transfer::Database
     }
 }
 

@@ -17,10 +17,7 @@ use super::{
 
 /// Value of the annotation that ends a change, by whether it is one to TLS.
 fn word(secure: bool) -> &'static str {
-    match secure {
-        true => "tls",
-        false => "plain",
-    }
+    if secure { "tls" } else { "plain" }
 }
 
 /// What the annotation said before the change that is under way, as long as it still says so.
@@ -135,9 +132,10 @@ fn moved(facts: &Facts<'_>) -> Option<Step> {
         })
     });
     let step = other.next()?;
-    Some(match facts.all_voters_healthy() {
-        true => step,
-        false => Step::Wait,
+    Some(if facts.all_voters_healthy() {
+        step
+    } else {
+        Step::Wait
     })
 }
 
@@ -167,9 +165,10 @@ pub fn nameless(facts: &Facts<'_>) -> Option<Because> {
 
 /// What is told of a change that is under way.
 pub(super) fn progress(facts: &Facts<'_>) -> Option<Because> {
-    let (old, new) = match is_asked(facts) {
-        true => ("without TLS", "by TLS"),
-        false => ("by TLS", "without TLS"),
+    let (old, new) = if is_asked(facts) {
+        ("without TLS", "by TLS")
+    } else {
+        ("by TLS", "without TLS")
     };
     let message = match stage(facts)? {
         TlsChange::Preparing => format!(

@@ -200,10 +200,12 @@ impl Store {
         let ports = spec["ports"].as_array().into_iter().flatten();
         let names: Vec<&str> = ports.filter_map(|port| port["name"].as_str()).collect();
         let doubled = names.iter().collect::<BTreeSet<_>>().len() < names.len();
-        let wrong = match () {
-            () if both => "minAvailable and maxUnavailable cannot be both set",
-            () if doubled => "spec.ports: Duplicate value",
-            () => return None,
+        let wrong = if both {
+            "minAvailable and maxUnavailable cannot be both set"
+        } else if doubled {
+            "spec.ports: Duplicate value"
+        } else {
+            return None;
         };
         Some(failure(422, "Invalid", wrong))
     }
@@ -268,22 +270,21 @@ impl Store {
             return refused;
         }
         let mut object = object.as_ref().clone();
-        match status {
-            true => object["status"] = body["status"].clone(),
-            false => {
-                let kept = (object["metadata"].clone(), object["status"].clone());
-                object = body;
-                for field in ["uid", "generation", "creationTimestamp", "resourceVersion"] {
-                    object["metadata"][field] = kept.0[field].clone();
-                }
-                object["metadata"]["namespace"] = json!(key.1);
-                if !kept.1.is_null() {
-                    object["status"] = kept.1;
-                }
-                let (api, kind) = kind(&key.0);
-                object["apiVersion"] = json!(api);
-                object["kind"] = json!(kind);
+        if status {
+            object["status"] = body["status"].clone();
+        } else {
+            let kept = (object["metadata"].clone(), object["status"].clone());
+            object = body;
+            for field in ["uid", "generation", "creationTimestamp", "resourceVersion"] {
+                object["metadata"][field] = kept.0[field].clone();
             }
+            object["metadata"]["namespace"] = json!(key.1);
+            if !kept.1.is_null() {
+                object["status"] = kept.1;
+            }
+            let (api, kind) = kind(&key.0);
+            object["apiVersion"] = json!(api);
+            object["kind"] = json!(kind);
         }
         self.write(key, object)
     }
@@ -549,9 +550,10 @@ impl Service<Request<Body>> for Api {
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect().await?.to_bytes();
-            let body: Value = match body.is_empty() {
-                true => Value::Null,
-                false => serde_json::from_slice(&body)?,
+            let body: Value = if body.is_empty() {
+                Value::Null
+            } else {
+                serde_json::from_slice(&body)?
             };
             let path = head.uri.path().to_owned();
             let mutates = head.method != Method::GET;

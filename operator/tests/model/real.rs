@@ -100,9 +100,12 @@ struct Both {
 
 /// What befalls the next call: the model's server does the same once it is asked.
 fn next_fate(world: &World, changes: bool) -> Fate {
-    let met = world.fault.filter(|fault| match fault.changes {
-        true => changes && world.changes + 1 == fault.at,
-        false => world.calls + 1 == fault.at,
+    let met = world.fault.filter(|fault| {
+        if fault.changes {
+            changes && world.changes + 1 == fault.at
+        } else {
+            world.calls + 1 == fault.at
+        }
     });
     met.map_or(Fate::Normal, |fault| fault.fate)
 }

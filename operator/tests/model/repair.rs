@@ -664,9 +664,10 @@ fn a_disk_that_fails_is_mounted_anew_and_its_member_replaced_when_that_does_not_
         (true, ["db-0", "db-1", "db-2"]),
         (false, ["db-0", "db-2", "db-3"]),
     ] {
-        let fail: fn(&mut World) = match mount {
-            true => |world| world.break_disk("db-1", true),
-            false => |world| world.break_disk("db-1", false),
+        let fail: fn(&mut World) = if mount {
+            |world| world.break_disk("db-1", true)
+        } else {
+            |world| world.break_disk("db-1", false)
         };
         let scenario = vec![
             created(3),

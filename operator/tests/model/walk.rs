@@ -176,9 +176,10 @@ fn live(seed: u64) -> Result<(), String> {
             if chance.random_range(0..3) > 0 {
                 let mut world = run.world.lock();
                 let changes = chance.random_range(0..4) > 0;
-                let (done, ahead) = match changes {
-                    true => (world.changes, chance.random_range(1..6)),
-                    false => (world.calls, chance.random_range(1..60)),
+                let (done, ahead) = if changes {
+                    (world.changes, chance.random_range(1..6))
+                } else {
+                    (world.calls, chance.random_range(1..60))
                 };
                 world.fault = Some(Fault {
                     at: done + ahead,

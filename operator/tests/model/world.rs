@@ -238,13 +238,12 @@ impl World {
             true => self.changes,
             false => self.calls,
         };
-        match count == fault.at {
-            true => {
-                self.log
-                    .push(format!("tick {}: {:?} at {what}", self.tick, fault.fate));
-                fault.fate
-            }
-            false => Fate::Normal,
+        if count == fault.at {
+            self.log
+                .push(format!("tick {}: {:?} at {what}", self.tick, fault.fate));
+            fault.fate
+        } else {
+            Fate::Normal
         }
     }
 

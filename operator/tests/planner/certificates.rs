@@ -82,12 +82,15 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
         asked: dice.maybe(|dice| dice.roll(2).to_string()),
         ..Pki::default()
     };
-    let file = |dice: &mut Dice, authority: &Option<Authority>| match dice.rarely() {
-        true => String::new(),
-        false => authority
-            .as_ref()
-            .map(Authority::bundle)
-            .unwrap_or_default(),
+    let file = |dice: &mut Dice, authority: &Option<Authority>| {
+        if dice.rarely() {
+            String::new()
+        } else {
+            authority
+                .as_ref()
+                .map(Authority::bundle)
+                .unwrap_or_default()
+        }
     };
     pki.trust = (!dice.rarely()).then(|| Trust {
         client: file(dice, &pki.client),
@@ -123,9 +126,10 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
             .certificate
             .name
             .clone();
-        match dice.yes() {
-            true => pki.leaked.insert(name),
-            false => pki.clients_trust.insert(name),
+        if dice.yes() {
+            pki.leaked.insert(name)
+        } else {
+            pki.clients_trust.insert(name)
         };
     }
     let settled = dice.yes();
@@ -138,9 +142,10 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
             },
             peer: Port::default(),
         };
-        let shown = match settled || dice.yes() {
-            true => expected.clone(),
-            false => dice.maybe(|_| other),
+        let shown = if settled || dice.yes() {
+            expected.clone()
+        } else {
+            dice.maybe(|_| other)
         };
         let word = |dice: &mut Dice| {
             let word = expected.as_ref().map(Shown::to_string);

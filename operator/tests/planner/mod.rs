@@ -134,9 +134,10 @@ fn a_learner_that_has_caught_up_is_not_given_up_for_another_one() {
         });
         let (seen, _) = settled(seen);
         let operation = seen.status.operation.map(|operation| operation.r#type);
-        let expected = match caught_up {
-            true => OperationType::Grow,
-            false => OperationType::Abandon,
+        let expected = if caught_up {
+            OperationType::Grow
+        } else {
+            OperationType::Abandon
         };
         assert_eq!(operation, Some(expected));
     }

@@ -40,10 +40,7 @@ impl Dice {
     }
 
     pub fn maybe<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        match self.yes() {
-            true => Some(make(self)),
-            false => None,
-        }
+        if self.yes() { Some(make(self)) } else { None }
     }
 
     /// One time in sixteen.
@@ -422,20 +419,22 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             everywhere: true,
         },
         template: made("same"),
-        fenced: match dice.rarely() {
-            true => [i64::from(dice.roll(4))].into(),
-            false => [].into(),
+        fenced: if dice.rarely() {
+            [i64::from(dice.roll(4))].into()
+        } else {
+            [].into()
         },
         spec_hash: "spec".into(),
         members,
-        foreign: match dice.rarely() {
-            true => vec![Foreign {
+        foreign: if dice.rarely() {
+            vec![Foreign {
                 kind: "PersistentVolumeClaim",
                 name: "db-0".into(),
                 cluster_uid: "old".into(),
                 ..Foreign::default()
-            }],
-            false => Vec::new(),
+            }]
+        } else {
+            Vec::new()
         },
         peer_service: if dice.rarely() {
             dice.pick(&[Some(false), None])
@@ -452,20 +451,22 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             intact: !dice.rarely(),
             target: target(dice, "budget"),
         }),
-        network_policy: match dice.rarely() {
-            true => dice.maybe(|dice| Policy {
+        network_policy: if dice.rarely() {
+            dice.maybe(|dice| Policy {
                 intact: false,
                 target: target(dice, "policy"),
-            }),
-            false => Some(Policy {
+            })
+        } else {
+            Some(Policy {
                 intact: true,
                 target: Target::default(),
-            }),
+            })
         },
         list,
-        retired: match dice.rarely() {
-            true => BTreeMap::from([(7, retired(dice))]),
-            false => BTreeMap::new(),
+        retired: if dice.rarely() {
+            BTreeMap::from([(7, retired(dice))])
+        } else {
+            BTreeMap::new()
         },
         nodes: BTreeMap::from([
             ("node-0".to_owned(), node(dice)),
@@ -493,8 +494,8 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             message: "no".into(),
             attempts: 2,
         }),
-        put_off: match dice.rarely() {
-            true => BTreeMap::from([(
+        put_off: if dice.rarely() {
+            BTreeMap::from([(
                 dice.pick(&[
                     "GrowVolume",
                     "ApplyClientService",
@@ -503,8 +504,9 @@ pub fn picture(choices: Vec<u8>) -> Observed {
                 ])
                 .into(),
                 refused(dice),
-            )]),
-            false => BTreeMap::new(),
+            )])
+        } else {
+            BTreeMap::new()
         },
         last_seen: None,
         authenticates: Some(false),
@@ -693,9 +695,10 @@ pub fn change_in_peace(dice: &mut Dice, seen: &mut Observed) {
             leader,
             raft_index: 100,
             db_quota: 2 << 30,
-            errors: match dice.rarely() {
-                true => vec!["memberID:1 alarm:NOSPACE ".into()],
-                false => Vec::new(),
+            errors: if dice.rarely() {
+                vec!["memberID:1 alarm:NOSPACE ".into()]
+            } else {
+                Vec::new()
             },
             ..Answer::default()
         }));

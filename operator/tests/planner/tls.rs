@@ -25,9 +25,10 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
     seen.status.operation = None;
     (seen.names.secure, seen.names.both) = (dice.yes(), dice.yes());
     seen.spec.tls.enabled = dice.pick(&[Some(true), Some(false), None]);
-    let stages = match seen.names.both {
-        true => [Some(TlsChange::Preparing), Some(TlsChange::ChangingOver)],
-        false => [Some(TlsChange::Finishing), None],
+    let stages = if seen.names.both {
+        [Some(TlsChange::Preparing), Some(TlsChange::ChangingOver)]
+    } else {
+        [Some(TlsChange::Finishing), None]
     };
     seen.status.tls = dice.maybe(|dice| TlsStatus {
         enabled: seen.names.secure,

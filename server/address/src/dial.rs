@@ -123,9 +123,10 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if is_number {
         return Err(missing());
     }
-    let ascii = match host.is_ascii() {
-        true => host.to_owned(),
-        false => idna::domain_to_ascii(host).map_err(|_| missing())?,
+    let ascii = if host.is_ascii() {
+        host.to_owned()
+    } else {
+        idna::domain_to_ascii(host).map_err(|_| missing())?
     };
     let found = lookup_host((ascii.as_str(), port)).await;
     // The system's hosts file has no names with a dot at the end.

@@ -284,9 +284,10 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
 fn escape(text: &str, part: Part) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
-        match part.has(byte) {
-            true => escaped.push(char::from(byte)),
-            false => escaped += &format!("%{byte:02X}"),
+        if part.has(byte) {
+            escaped.push(char::from(byte))
+        } else {
+            escaped += &format!("%{byte:02X}");
         }
     }
     escaped
@@ -296,9 +297,10 @@ fn escape(text: &str, part: Part) -> String {
 fn escaped(text: &str, part: Part) -> Result<String, String> {
     let plain = unescape(text, part)?;
     let is_good = |c| part.has(c) || b"!'()*,;[]%".contains(&c);
-    Ok(match text.bytes().all(is_good) {
-        true => text.to_owned(),
-        false => escape(&plain, part),
+    Ok(if text.bytes().all(is_good) {
+        text.to_owned()
+    } else {
+        escape(&plain, part)
     })
 }
 

@@ -80,9 +80,12 @@ async fn check<B: Backend>(
     request: Request,
     next: Next,
 ) -> Response {
-    let request = request.map(|body| match body.is_end_stream() {
-        true => body,
-        false => Body::new(Lingering::new(body)),
+    let request = request.map(|body| {
+        if body.is_end_stream() {
+            body
+        } else {
+            Body::new(Lingering::new(body))
+        }
     });
     if is_grpc(&request) {
         return next.run(request).await;
@@ -115,12 +118,13 @@ async fn check<B: Backend>(
         return endpoints::failed(StatusCode::FORBIDDEN, unknown_origin(&origin));
     }
     let origin = allowed_origin(&guard.access, request.headers());
-    let mut response = match request.method() == Method::OPTIONS {
-        true => StatusCode::OK.into_response(),
-        false => match cleaned(request.uri().path(), guard.gateway) {
+    let mut response = if request.method() == Method::OPTIONS {
+        StatusCode::OK.into_response()
+    } else {
+        match cleaned(request.uri().path(), guard.gateway) {
             None => next.run(request).await,
             Some(path) => moved(&request, &path),
-        },
+        }
     };
     if let Some(origin) = origin {
         let headers = response.headers_mut();

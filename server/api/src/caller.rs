@@ -47,9 +47,10 @@ impl Caller {
 
     /// Of a call that is answered now.
     pub(crate) fn of<B: Backend, T>(backend: &B, request: &Request<T>) -> Self {
-        match backend.asks_who() {
-            true => Self::of_stream(request),
-            false => Self::default(),
+        if backend.asks_who() {
+            Self::of_stream(request)
+        } else {
+            Self::default()
         }
     }
 

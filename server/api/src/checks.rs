@@ -18,9 +18,10 @@ pub fn range(r: &RangeRequest) -> Result<(), Error> {
         return Err(Error::EmptyKey);
     }
     let order = SortOrder::try_from(r.sort_order).is_ok();
-    match order && SortTarget::try_from(r.sort_target).is_ok() {
-        true => Ok(()),
-        false => Err(Error::InvalidSortOption),
+    if order && SortTarget::try_from(r.sort_target).is_ok() {
+        Ok(())
+    } else {
+        Err(Error::InvalidSortOption)
     }
 }
 
@@ -46,9 +47,10 @@ pub fn put(r: &PutRequest) -> Result<(), Error> {
 /// # Errors
 /// The first thing that is wrong.
 pub fn delete_range(r: &DeleteRangeRequest) -> Result<(), Error> {
-    match r.key.is_empty() {
-        true => Err(Error::EmptyKey),
-        false => Ok(()),
+    if r.key.is_empty() {
+        Err(Error::EmptyKey)
+    } else {
+        Ok(())
     }
 }
 
@@ -130,9 +132,12 @@ impl<'a> Writes<'a> {
 
     fn add_put(&mut self, key: &'a [u8], may_repeat: bool) -> Result<(), Error> {
         let repeated = self.puts.contains(key) && !may_repeat;
-        let deletes = |(from, end): &(&[u8], &[u8])| match end.is_empty() {
-            true => *from == key,
-            false => *from <= key && key < *end,
+        let deletes = |(from, end): &(&[u8], &[u8])| {
+            if end.is_empty() {
+                *from == key
+            } else {
+                *from <= key && key < *end
+            }
         };
         if repeated || self.deletes.iter().any(deletes) {
             return Err(Error::DuplicateKey);

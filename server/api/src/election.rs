@@ -174,9 +174,10 @@ async fn proclaim<B: Backend>(
     let then = vec![put_op(&leader.key, &value, lease)];
     let done = client.txn(&leader.key, leader.rev, then, Vec::new()).await;
     let done = done.map_err(told)?;
-    match done.succeeded {
-        true => Ok(done),
-        false => Err(Status::unknown(NOT_LEADER)),
+    if done.succeeded {
+        Ok(done)
+    } else {
+        Err(Status::unknown(NOT_LEADER))
     }
 }
 

@@ -145,17 +145,16 @@ async fn health<B: Backend>(State(backend): State<B>, query: RawQuery) -> Respon
     let (well, reason) = (reason.is_none(), json!(reason.unwrap_or_default()));
     // The order of etcd's fields, which some probes compare as text.
     let body = format!("{{\"health\":\"{well}\",\"reason\":{reason}}}");
-    match well {
-        true => ([(header::CONTENT_TYPE, TEXT)], body).into_response(),
-        false => {
-            let status = StatusCode::SERVICE_UNAVAILABLE;
-            warn!(
-                output = body,
-                "status-code" = status.as_u16(),
-                "/health error"
-            );
-            failed(status, body)
-        }
+    if well {
+        ([(header::CONTENT_TYPE, TEXT)], body).into_response()
+    } else {
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        warn!(
+            output = body,
+            "status-code" = status.as_u16(),
+            "/health error"
+        );
+        failed(status, body)
     }
 }
 
@@ -219,17 +218,21 @@ impl Check {
         match self {
             Self::DataCorruption => {
                 let corrupt = AlarmType::Corrupt as i32;
-                match backend.alarms().iter().any(|alarm| alarm.alarm == corrupt) {
-                    true => Err("alarm activated: CORRUPT".to_owned()),
-                    false => Ok(()),
+                if backend.alarms().iter().any(|alarm| alarm.alarm == corrupt) {
+                    Err("alarm activated: CORRUPT".to_owned())
+                } else {
+                    Ok(())
                 }
             }
             Self::SerializableRead => read(backend, true).await.map_err(|e| e.to_string()),
             Self::LinearizableRead => read(backend, false).await.map_err(|e| e.to_string()),
-            Self::NonLearner => match backend.standing().is_learner {
-                true => Err("not supported for learner".to_owned()),
-                false => Ok(()),
-            },
+            Self::NonLearner => {
+                if backend.standing().is_learner {
+                    Err("not supported for learner".to_owned())
+                } else {
+                    Ok(())
+                }
+            }
         }
     }
 }

@@ -311,9 +311,10 @@ impl Meter {
             return;
         }
         let mut clients = self.clients.write();
-        let version = match clients.len() < MAX_CLIENT_VERSIONS {
-            true => version,
-            false => "unknown",
+        let version = if clients.len() < MAX_CLIENT_VERSIONS {
+            version
+        } else {
+            "unknown"
         };
         if let Some(client) = find(&clients, version, stream) {
             client.calls.fetch_add(1, Relaxed);
@@ -641,12 +642,11 @@ impl Drop for Call {
     fn drop(&mut self) {
         // Who gives up in time hangs up at the same moment as it is told.
         let is_late = |deadline| deadline <= time::Instant::now() + SAME_MOMENT;
-        let code = self
-            .code
-            .unwrap_or(match self.deadline.is_some_and(is_late) {
-                true => DEADLINE_EXCEEDED,
-                false => CANCELED,
-            });
+        let code = self.code.unwrap_or(if self.deadline.is_some_and(is_late) {
+            DEADLINE_EXCEEDED
+        } else {
+            CANCELED
+        });
         self.meter.methods[self.at].handled[code].fetch_add(1, Relaxed);
         if let (Some(began), Some(handling)) = (self.began, &self.meter.handling) {
             handling[self.at].observe(began.elapsed());
@@ -721,9 +721,10 @@ impl Begun {
     fn add(&mut self, bytes: usize) -> Result<(), Status> {
         self.bytes += bytes;
         let before = self.meter.request_bytes.fetch_add(bytes, Relaxed);
-        match before < self.meter.max_request_bytes {
-            true => Ok(()),
-            false => Err(status::of(Error::TooManyRequests)),
+        if before < self.meter.max_request_bytes {
+            Ok(())
+        } else {
+            Err(status::of(Error::TooManyRequests))
         }
     }
 
@@ -772,9 +773,10 @@ impl Received {
         if !self.messages.is_begun() {
             self.end();
             // Much more may come out of a compressed one than has come.
-            return match self.messages.compressed {
-                true => self.begun.add(0),
-                false => Ok(()),
+            return if self.messages.compressed {
+                self.begun.add(0)
+            } else {
+                Ok(())
             };
         }
         if count > 0 {

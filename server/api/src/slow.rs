@@ -38,9 +38,10 @@ pub struct Slow {
 /// A time as lines of the log have it: the clock of the zone, and how far it is from UTC.
 pub fn stamp(time: Timestamp, zone: &TimeZone) -> String {
     let time = time.to_zoned(zone.clone());
-    let form = match time.offset().is_zero() {
-        true => "%Y-%m-%dT%H:%M:%S%.6fZ",
-        false => "%Y-%m-%dT%H:%M:%S%.6f%z",
+    let form = if time.offset().is_zero() {
+        "%Y-%m-%dT%H:%M:%S%.6fZ"
+    } else {
+        "%Y-%m-%dT%H:%M:%S%.6f%z"
     };
     time.strftime(form).to_string()
 }
@@ -137,9 +138,10 @@ impl Clock {
             };
         }
         // As etcd: one that is told anyway is no warning.
-        match enabled!(Level::DEBUG) {
-            true => tell!(debug),
-            false => tell!(warn),
+        if enabled!(Level::DEBUG) {
+            tell!(debug)
+        } else {
+            tell!(warn)
         }
     }
 }
@@ -269,9 +271,10 @@ impl Told for TxnRequest {
         let Some(answer) = answer else {
             return (0, 0, 0, 0);
         };
-        let taken = match answer.succeeded {
-            true => &self.success,
-            false => &self.failure,
+        let taken = if answer.succeeded {
+            &self.success
+        } else {
+            &self.failure
         };
         let size = taken.iter().map(Message::encoded_len).sum();
         let count = i64::try_from(taken.len()).unwrap_or(i64::MAX);

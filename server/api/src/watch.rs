@@ -151,9 +151,10 @@ async fn handle<B: Backend>(
                 r.key = Bytes::from_static(SMALLEST_KEY);
             }
             // As in etcd what cannot be is said first.
-            let permitted = match r.start_revision < 0 {
-                true => Ok(Watching::default()),
-                false => permit(backend, caller, &r).await,
+            let permitted = if r.start_revision < 0 {
+                Ok(Watching::default())
+            } else {
+                permit(backend, caller, &r).await
             };
             match permitted {
                 Ok(by) => watch.create(r, by),

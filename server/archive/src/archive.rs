@@ -459,11 +459,12 @@ impl Archive {
             }
             written => written?,
         };
-        match sum.sha256 == base.manifest.sha256 && sum.bytes == base.manifest.bytes {
-            true => Ok(()),
-            false => Err(damaged(
+        if sum.sha256 == base.manifest.sha256 && sum.bytes == base.manifest.bytes {
+            Ok(())
+        } else {
+            Err(damaged(
                 "its checksum is not that of the manifest".to_owned(),
-            )),
+            ))
         }
     }
 
@@ -567,9 +568,10 @@ impl Archive {
         let what = || format!("read {key}");
         let read = async {
             let found = self.store.get(key).await?;
-            match found.meta.size <= limit {
-                true => found.bytes().await.map(Some),
-                false => Ok(None),
+            if found.meta.size <= limit {
+                found.bytes().await.map(Some)
+            } else {
+                Ok(None)
             }
         };
         let read = timeout(SILENCE, read).await;

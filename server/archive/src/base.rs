@@ -116,9 +116,10 @@ impl Parts<'_> {
     }
 
     fn end(mut self) -> io::Result<()> {
-        match self.part.is_empty() {
-            true => Ok(()),
-            false => self.send(),
+        if self.part.is_empty() {
+            Ok(())
+        } else {
+            self.send()
         }
     }
 }

@@ -71,12 +71,13 @@ impl Error {
 
     /// An object whose content cannot be read.
     pub(crate) fn content(path: &str, error: &std::io::Error) -> Self {
-        match error.get_ref().is_some_and(|cause| cause.is::<Unopened>()) {
-            true => Self::WrongKey(path.to_owned()),
-            false => Self::Damaged {
+        if error.get_ref().is_some_and(|cause| cause.is::<Unopened>()) {
+            Self::WrongKey(path.to_owned())
+        } else {
+            Self::Damaged {
                 path: path.to_owned(),
                 problem: error.to_string(),
-            },
+            }
         }
     }
 

@@ -93,9 +93,10 @@ impl HttpService for Service {
             }
             let response = match timeout(ANSWER, self.0.request(request)).await {
                 Ok(response) => response.map_err(|error| {
-                    let kind = match error.is_connect() {
-                        true => HttpErrorKind::Connect,
-                        false => HttpErrorKind::Interrupted,
+                    let kind = if error.is_connect() {
+                        HttpErrorKind::Connect
+                    } else {
+                        HttpErrorKind::Interrupted
                     };
                     HttpError::new(kind, Cause(innermost(&error)))
                 })?,

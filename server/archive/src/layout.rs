@@ -152,10 +152,7 @@ impl Manifest {
 }
 
 fn end_of(sealed: bool) -> &'static str {
-    match sealed {
-        true => SEALED_END,
-        false => "",
-    }
+    if sealed { SEALED_END } else { "" }
 }
 
 /// The folder of a base.

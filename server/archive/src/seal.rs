@@ -233,9 +233,10 @@ impl<R: Read> Opened<R> {
             .take(missing)
             .read_to_end(&mut self.sealed)?;
         self.is_over = self.sealed.len() <= self.room;
-        let next = match self.is_over {
-            true => Vec::new(),
-            false => self.sealed.split_off(self.room),
+        let next = if self.is_over {
+            Vec::new()
+        } else {
+            self.sealed.split_off(self.room)
         };
         let nonce = self.segments.nonce(self.is_over)?;
         let opening = &self.segments.key;

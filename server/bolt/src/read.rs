@@ -252,12 +252,13 @@ fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
         file.read_at_exactly(&mut page, offset)
             .map_err(Error::io("read a meta page"))?;
         Ok(Meta::get(&page[HEADER..]).and_then(|meta| {
-            match offset == 0 || offset == u64::from(meta.page_bytes) {
-                true => Ok(meta),
-                false => Err(format!(
+            if offset == 0 || offset == u64::from(meta.page_bytes) {
+                Ok(meta)
+            } else {
+                Err(format!(
                     "at byte {offset}, with pages of {}",
                     meta.page_bytes
-                )),
+                ))
             }
         }))
     };
@@ -369,9 +370,10 @@ impl<'a, R: ReadAt> Walk<'a, R> {
             if !step.node.is_branch() {
                 return Ok(Some(step.node.row(i)));
             }
-            let high = match i + 1 < step.node.count() {
-                true => Some(step.node.key(i + 1)),
-                false => step.high.clone(),
+            let high = if i + 1 < step.node.count() {
+                Some(step.node.key(i + 1))
+            } else {
+                step.high.clone()
             };
             let (low, child) = (step.node.key(i), step.node.child(i));
             self.descend(child, &low, high, seen)?;

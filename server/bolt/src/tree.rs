@@ -185,11 +185,12 @@ impl<P: Pass> Pages<P> {
             return Err(Error::Failed);
         }
         let (id, end) = (self.next, self.next + draft.pages());
-        let emitted = match end > MAX_FILE_BYTES / PAGE_BYTES as u64 {
-            true => Err(Error::Refused(format!(
+        let emitted = if end > MAX_FILE_BYTES / PAGE_BYTES as u64 {
+            Err(Error::Refused(format!(
                 "the file would be longer than {MAX_FILE_BYTES} bytes"
-            ))),
-            false => self.pass.page(id, draft),
+            )))
+        } else {
+            self.pass.page(id, draft)
         };
         self.failed = emitted.is_err();
         emitted?;

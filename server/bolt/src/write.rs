@@ -179,9 +179,10 @@ fn in_order(last: &mut Option<Vec<u8>>, next: &[u8], what: &str) -> Result<(), E
             last.extend_from_slice(next);
         }
         Some(last) => {
-            let how = match last == next {
-                true => "comes twice".to_owned(),
-                false => format!("comes behind {}", shown(last)),
+            let how = if last == next {
+                "comes twice".to_owned()
+            } else {
+                format!("comes behind {}", shown(last))
             };
             return Err(Error::Refused(format!("the {what} {} {how}", shown(next))));
         }
@@ -316,11 +317,12 @@ impl<P: Pass> Layout<P> {
 }
 
 fn within(what: &str, found: usize, least: usize, most: usize) -> Result<(), Error> {
-    match (least..=most).contains(&found) {
-        true => Ok(()),
-        false => Err(Error::Refused(format!(
+    if (least..=most).contains(&found) {
+        Ok(())
+    } else {
+        Err(Error::Refused(format!(
             "{what} is {found}, but must be {least} to {most}"
-        ))),
+        )))
     }
 }
 

@@ -45,12 +45,11 @@ impl AutoCompaction {
                          {retention:?}; give --{RETENTION} a duration as 30m or 12h, or a number"
                     ))
                 })?;
-                match by_revision {
-                    true => {
-                        let nanos = i64::try_from(period.as_nanos()).map_err(|_| too_long())?;
-                        Self::Revisions(nanos)
-                    }
-                    false => Self::Periodic(period),
+                if by_revision {
+                    let nanos = i64::try_from(period.as_nanos()).map_err(|_| too_long())?;
+                    Self::Revisions(nanos)
+                } else {
+                    Self::Periodic(period)
                 }
             }
         };

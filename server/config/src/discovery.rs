@@ -73,9 +73,10 @@ impl Discovery {
         let domain = v.text("discovery-srv");
         let listed = v.set("initial-cluster") && !v.text("initial-cluster").is_empty();
         let endpoints = v.text("discovery-endpoints");
-        let mut endpoints: Vec<String> = match v.set("discovery-endpoints") {
-            true => endpoints.split(',').map(str::to_owned).collect(),
-            false => Vec::new(),
+        let mut endpoints: Vec<String> = if v.set("discovery-endpoints") {
+            endpoints.split(',').map(str::to_owned).collect()
+        } else {
+            Vec::new()
         };
         endpoints.sort();
         endpoints.dedup();

@@ -568,9 +568,10 @@ impl Values<'_> {
     /// Launchers write it so when a variable is missing.
     fn allowed(&self, name: &str) -> Vec<String> {
         let words = self.list(name);
-        match words.is_empty() && self.set(name) {
-            true => vec![String::new()],
-            false => words,
+        if words.is_empty() && self.set(name) {
+            vec![String::new()]
+        } else {
+            words
         }
     }
 

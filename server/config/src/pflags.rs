@@ -330,9 +330,10 @@ fn parse(args: &[String], flags: &[PFlag]) -> Result<Parsed, String> {
             });
             if let Some(flag) = flag {
                 let value = letters[1..].trim_start_matches('=');
-                let value = match value.is_empty() {
-                    true => args.next().cloned(),
-                    false => Some(value.to_owned()),
+                let value = if value.is_empty() {
+                    args.next().cloned()
+                } else {
+                    Some(value.to_owned())
                 };
                 let missing = || {
                     let letter = flag.letter.unwrap_or_default();
@@ -384,9 +385,10 @@ fn parse(args: &[String], flags: &[PFlag]) -> Result<Parsed, String> {
             _ => *known = vec![value],
         }
     }
-    Ok(match help {
-        true => Parsed::Help,
-        false => Parsed::Values(values),
+    Ok(if help {
+        Parsed::Help
+    } else {
+        Parsed::Values(values)
     })
 }
 

@@ -155,9 +155,10 @@ fn check(flag: &Flag, value: &str) -> Result<(), Error> {
 /// The variable of a flag.
 pub(crate) fn variable(flag: &str) -> String {
     let name = flag.to_uppercase().replace('-', "_");
-    match flag.starts_with("cairn-") {
-        true => name,
-        false => format!("{PREFIX}{name}"),
+    if flag.starts_with("cairn-") {
+        name
+    } else {
+        format!("{PREFIX}{name}")
     }
 }
 
@@ -189,9 +190,10 @@ pub(crate) fn environment(
             )));
         }
         line.values.insert(flag.name, value.clone());
-        let shown = match SECRETS.contains(&flag.name) {
-            true => "***",
-            false => value,
+        let shown = if SECRETS.contains(&flag.name) {
+            "***"
+        } else {
+            value
         };
         used.push((name, shown.to_owned()));
     }

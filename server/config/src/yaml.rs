@@ -53,9 +53,10 @@ impl Scalar {
     /// The number that it is, in the notation of flags: helm and others write large ones as
     /// `8.589934592e+09`.
     pub fn number(&self) -> Option<String> {
-        let digits = match self.is_plain {
-            true => self.text.replace('_', ""),
-            false => self.text.clone(),
+        let digits = if self.is_plain {
+            self.text.replace('_', "")
+        } else {
+            self.text.clone()
         };
         if let Ok(number) = crate::values::integer::<i128>(&digits) {
             return Some(number.to_string());

@@ -80,12 +80,13 @@ fn known(node: &RawNode<LogStore>, from: u64) -> Result<(), Error> {
 
 fn proposal(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     known(node, message.from)?;
-    match message.entries.iter().all(|entry| !entry.data.is_empty()) {
-        true => Ok(()),
-        false => Err(Error::Malformed {
+    if message.entries.iter().all(|entry| !entry.data.is_empty()) {
+        Ok(())
+    } else {
+        Err(Error::Malformed {
             from: message.from,
             problem: "an empty proposal",
-        }),
+        })
     }
 }
 

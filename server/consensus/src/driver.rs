@@ -195,9 +195,10 @@ impl Driver {
         if self.removed.oneself {
             return Err(Error::Removed);
         }
-        match self.stalled {
-            true => Err(Error::Stalled),
-            false => Ok(()),
+        if self.stalled {
+            Err(Error::Stalled)
+        } else {
+            Ok(())
         }
     }
 
@@ -239,9 +240,10 @@ impl Driver {
     /// As [`Driver::propose`]; [`Error::NoLeader`] when this member does not lead in that term.
     pub fn propose_as_leader(&mut self, term: u64, entries: Vec<Bytes>) -> Result<(), Error> {
         let raft = &self.node.raft;
-        match raft.state == StateRole::Leader && raft.term == term {
-            true => self.propose(entries),
-            false => Err(Error::NoLeader),
+        if raft.state == StateRole::Leader && raft.term == term {
+            self.propose(entries)
+        } else {
+            Err(Error::NoLeader)
         }
     }
 
@@ -551,13 +553,14 @@ impl Driver {
     /// Who leads, as the caller is told. A removed member's clients are not led by it, nor by others.
     pub(crate) fn soft_state(&self) -> SoftState {
         let soft = soft_state(&self.node);
-        match self.removed.oneself {
-            true => SoftState {
+        if self.removed.oneself {
+            SoftState {
                 leader: 0,
                 role: Role::Follower,
                 ..soft
-            },
-            false => soft,
+            }
+        } else {
+            soft
         }
     }
 }

@@ -52,12 +52,13 @@ pub(crate) fn log_members(members: &ConfState) {
         ids.join(" ")
     };
     let (voters, learners) = (list(&members.voters), list(&members.learners));
-    match learners.is_empty() {
-        true => tracing::info!(target: "raft", "switched to configuration voters=({voters})"),
-        false => tracing::info!(
+    if learners.is_empty() {
+        tracing::info!(target: "raft", "switched to configuration voters=({voters})")
+    } else {
+        tracing::info!(
             target: "raft",
             "switched to configuration voters=({voters}) learners=({learners})"
-        ),
+        )
     }
 }
 

@@ -67,9 +67,10 @@ impl Driver {
             self.removed.oneself = true;
             return Ok(self.conf_state());
         }
-        match removes {
-            true => self.removed.peers.insert(node_id),
-            false => self.removed.peers.remove(&node_id),
+        if removes {
+            self.removed.peers.insert(node_id)
+        } else {
+            self.removed.peers.remove(&node_id)
         };
         let applied = self.node.apply_conf_change(&translated);
         applied.map_err(|cause| impossible(cause.to_string()))?;

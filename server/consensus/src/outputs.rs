@@ -78,9 +78,10 @@ impl Driver {
     }
 
     fn take_ready(&mut self, output: &mut Output) {
-        let gate = match self.takes_entries() {
-            true => Gate::Open,
-            false => Gate::Shut,
+        let gate = if self.takes_entries() {
+            Gate::Open
+        } else {
+            Gate::Shut
         };
         self.node.store().gate.set(gate);
         let mut ready = self.node.ready();

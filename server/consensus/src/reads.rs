@@ -55,9 +55,10 @@ impl Reads {
         if !leads {
             self.held.retain(|read| matches!(read, Held::Own(_)));
         }
-        let ready = match leads {
-            true => node.raft.commit_to_current_term(),
-            false => node.raft.leader_id != 0,
+        let ready = if leads {
+            node.raft.commit_to_current_term()
+        } else {
+            node.raft.leader_id != 0
         };
         while ready && node.raft.pending_read_count() < MAX_READS {
             match self.held.pop_front() {

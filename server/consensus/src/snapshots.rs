@@ -188,9 +188,10 @@ impl Driver {
         }
         self.node.mut_store().offer = None;
         let progress = self.node.raft.prs().get(to);
-        match progress.is_some_and(|one| one.pending_snapshot == index) {
-            true => Ok(()),
-            false => Err(unfit(to, "the log still has what the member needs")),
+        if progress.is_some_and(|one| one.pending_snapshot == index) {
+            Ok(())
+        } else {
+            Err(unfit(to, "the log still has what the member needs"))
         }
     }
 
@@ -218,9 +219,10 @@ impl Driver {
         if progress.state == ProgressState::Snapshot {
             return Err(unfit(to, "another one is under way"));
         }
-        match progress.recent_active {
-            true => Ok(()),
-            false => Err(unfit(to, "the member is not heard of")),
+        if progress.recent_active {
+            Ok(())
+        } else {
+            Err(unfit(to, "the member is not heard of"))
         }
     }
 
@@ -231,9 +233,10 @@ impl Driver {
         }
         // Also while its own disk is slow: it is said once, and a leader that did not hear would
         // send this member nothing more.
-        let status = match ok {
-            true => SnapshotStatus::Finish,
-            false => SnapshotStatus::Failure,
+        let status = if ok {
+            SnapshotStatus::Finish
+        } else {
+            SnapshotStatus::Failure
         };
         self.node.report_snapshot(id, status);
     }

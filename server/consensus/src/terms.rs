@@ -23,9 +23,10 @@ pub fn term_runs(first: u64, last: u64, term: impl Fn(u64) -> Option<u64>) -> Op
         let (mut known, mut beyond) = (next, last + 1);
         while beyond - known > 1 {
             let middle = known + (beyond - known) / 2;
-            match term(middle)? == current {
-                true => known = middle,
-                false => beyond = middle,
+            if term(middle)? == current {
+                known = middle;
+            } else {
+                beyond = middle;
             }
         }
         next = beyond;

@@ -223,9 +223,10 @@ fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
     };
     let host = host.to_owned();
     let uri = request_uri(&url, "/").map_err(|_| unusable(endpoint))?;
-    let name = match secure {
-        true => Some(ServerName::try_from(server_name(&uri)).map_err(|_| unusable(endpoint))?),
-        false => None,
+    let name = if secure {
+        Some(ServerName::try_from(server_name(&uri)).map_err(|_| unusable(endpoint))?)
+    } else {
+        None
     };
     let tls = Arc::clone(&options.tls);
     let limit = options.dial_timeout;

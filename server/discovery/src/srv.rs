@@ -130,9 +130,10 @@ impl Resolver {
                 _ => None,
             });
         let records: Vec<Record> = records.collect();
-        match records.is_empty() {
-            true => Err(failed("no such host")),
-            false => Ok(in_order(records, |below| rand::random_range(0..below))),
+        if records.is_empty() {
+            Err(failed("no such host"))
+        } else {
+            Ok(in_order(records, |below| rand::random_range(0..below)))
         }
     }
 

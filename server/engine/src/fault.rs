@@ -34,10 +34,12 @@ pub(crate) fn fault_by_words(said: &str) -> Fault {
 }
 
 fn first(is_it: impl Fn(Errno) -> bool) -> Fault {
-    match () {
-        () if FULL.into_iter().any(&is_it) => Fault::FullDisk,
-        () if FAILED.into_iter().any(&is_it) => Fault::FailedDisk,
-        () => Fault::Other,
+    if FULL.into_iter().any(&is_it) {
+        Fault::FullDisk
+    } else if FAILED.into_iter().any(&is_it) {
+        Fault::FailedDisk
+    } else {
+        Fault::Other
     }
 }
 

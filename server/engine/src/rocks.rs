@@ -387,12 +387,11 @@ pub(crate) fn refused(action: impl Into<String>, cause: &rocksdb::Error) -> Engi
     let said = cause.to_string();
     // A file that is missing was lost, or the name of it is damaged where it stands.
     let is_damage = cause.kind() == ErrorKind::Corruption || said.contains("No such file");
-    let (cause, fault) = match is_damage {
-        true => (format!("{said}. {REPLACE}"), Fault::Data),
-        false => {
-            let fault = fault_by_words(&said);
-            (said, fault)
-        }
+    let (cause, fault) = if is_damage {
+        (format!("{said}. {REPLACE}"), Fault::Data)
+    } else {
+        let fault = fault_by_words(&said);
+        (said, fault)
     };
     EngineError {
         fault,
@@ -499,9 +498,10 @@ impl RocksCursor<'_> {
     /// status tells.
     fn look(&mut self) -> Result<(), EngineError> {
         self.valid = self.rows.valid();
-        match self.valid {
-            true => Ok(()),
-            false => self.rows.status().map_err(failed("scan rows", self.family)),
+        if self.valid {
+            Ok(())
+        } else {
+            self.rows.status().map_err(failed("scan rows", self.family))
         }
     }
 }
@@ -649,9 +649,10 @@ impl Engine for RocksEngine {
     }
 
     fn flush_all(&self, wait: bool) -> Result<(), EngineError> {
-        match wait {
-            true => flush(self.db()),
-            false => self.database.flusher()?.order(),
+        if wait {
+            flush(self.db())
+        } else {
+            self.database.flusher()?.order()
         }
     }
 

@@ -119,9 +119,10 @@ fn change(random: &mut StdRng, input: &mut Vec<u8>, any: &impl Fn(&mut StdRng) -
 
 /// Any place, more often one at the front: heads say how the rest is read.
 fn place(random: &mut StdRng, length: usize) -> usize {
-    let most = match random.random() {
-        true => length,
-        false => length.min(64),
+    let most = if random.random() {
+        length
+    } else {
+        length.min(64)
     };
     random.random_range(0..=most)
 }

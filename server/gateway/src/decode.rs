@@ -368,9 +368,10 @@ fn encode_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
 
 /// Takes both alphabets, with or without padding, and no check of the last bits, as protojson does.
 fn base64(text: &str) -> Option<Vec<u8>> {
-    let alphabet: &Alphabet = match text.contains(['-', '_']) {
-        true => &URL_SAFE,
-        false => &STANDARD,
+    let alphabet: &Alphabet = if text.contains(['-', '_']) {
+        &URL_SAFE
+    } else {
+        &STANDARD
     };
     let padding = match text.len() % 4 {
         0 => DecodePaddingMode::RequireCanonical,
@@ -381,9 +382,10 @@ fn base64(text: &str) -> Option<Vec<u8>> {
         .with_decode_padding_mode(padding);
     // Go's decoder reads line ends over.
     let lines = text.contains(['\r', '\n']);
-    let text = match lines {
-        true => &text.replace(['\r', '\n'], ""),
-        false => text,
+    let text = if lines {
+        &text.replace(['\r', '\n'], "")
+    } else {
+        text
     };
     GeneralPurpose::new(alphabet, config).decode(text).ok()
 }
@@ -464,22 +466,19 @@ fn whole(raw: &[u8]) -> Option<i128> {
         return Some(0);
     }
     let exponent = i64::from(exponent);
-    let digits = match exponent >= 0 {
-        true => {
-            let zeros = exponent - fraction.len() as i64;
-            if zeros < 0 || int.len() as i64 + exponent > MAX_DIGITS {
-                return None;
-            }
-            format!("{int}{fraction}{}", "0".repeat(zeros as usize))
+    let digits = if exponent >= 0 {
+        let zeros = exponent - fraction.len() as i64;
+        if zeros < 0 || int.len() as i64 + exponent > MAX_DIGITS {
+            return None;
         }
-        false => {
-            let kept = usize::try_from(int.len() as i64 + exponent).ok()?;
-            let dropped = &int[kept..];
-            if !fraction.is_empty() || dropped.bytes().any(|digit| digit != b'0') {
-                return None;
-            }
-            int[..kept].to_owned()
+        format!("{int}{fraction}{}", "0".repeat(zeros as usize))
+    } else {
+        let kept = usize::try_from(int.len() as i64 + exponent).ok()?;
+        let dropped = &int[kept..];
+        if !fraction.is_empty() || dropped.bytes().any(|digit| digit != b'0') {
+            return None;
         }
+        int[..kept].to_owned()
     };
     let value: i128 = digits.parse().ok()?;
     Some(if negative { -value } else { value })

@@ -255,9 +255,10 @@ impl Gateway {
 }
 
 async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
-    match websocket::asked_for(&request) {
-        true => websocket::serve(gateway, request).await,
-        false => gateway.call(request, true).await,
+    if websocket::asked_for(&request) {
+        websocket::serve(gateway, request).await
+    } else {
+        gateway.call(request, true).await
     }
 }
 

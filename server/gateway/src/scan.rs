@@ -89,9 +89,10 @@ impl Scanner {
             State::Value | State::FirstElement | State::Key | State::FirstKey | State::Done
                 if is_space(byte) =>
             {
-                return match self.state == State::Done && self.within.is_empty() {
-                    true => Ok(Fed::Behind),
-                    false => Ok(Fed::More),
+                return if self.state == State::Done && self.within.is_empty() {
+                    Ok(Fed::Behind)
+                } else {
+                    Ok(Fed::More)
                 };
             }
             State::FirstElement if byte == b']' => return self.done(byte),
@@ -153,9 +154,10 @@ impl Scanner {
                     let place = format!("in literal {word} (expecting '{expected}')");
                     return Err(wrong(byte, &place));
                 }
-                match usize::from(seen) + 1 == word.len() {
-                    true => State::Done,
-                    false => State::Word(word, seen + 1),
+                if usize::from(seen) + 1 == word.len() {
+                    State::Done
+                } else {
+                    State::Word(word, seen + 1)
                 }
             }
         };
@@ -265,9 +267,10 @@ mod tests {
                 Fed::Behind => return Ok(&text[at..]),
             }
         }
-        match scanner.may_end() {
-            true => Ok(b""),
-            false => Err("unexpected EOF".to_owned()),
+        if scanner.may_end() {
+            Ok(b"")
+        } else {
+            Err("unexpected EOF".to_owned())
         }
     }
 

@@ -50,9 +50,10 @@ impl Values {
                 Fed::Behind => return Ok(Some(self.take(self.scanned))),
             }
         }
-        match self.buffer.len() > self.limit {
-            true => Err(Error::TooLong(self.limit)),
-            false => Ok(None),
+        if self.buffer.len() > self.limit {
+            Err(Error::TooLong(self.limit))
+        } else {
+            Ok(None)
         }
     }
 
@@ -64,9 +65,10 @@ impl Values {
         if !self.scanner.began() {
             return Ok(None);
         }
-        match self.scanner.may_end() {
-            true => Ok(Some(self.take(self.scanned))),
-            false => Err(Error::Syntax("unexpected EOF".to_owned())),
+        if self.scanner.may_end() {
+            Ok(Some(self.take(self.scanned)))
+        } else {
+            Err(Error::Syntax("unexpected EOF".to_owned()))
         }
     }
 

@@ -151,12 +151,13 @@ impl Checker<'_> {
         }
         if revision < self.log.base() {
             // What was there before the base nobody knows; old states may be read nevertheless.
-            return match is_serializable(&operation.request) {
-                true => Ok(()),
-                false => Err(Violation::StaleRead {
+            return if is_serializable(&operation.request) {
+                Ok(())
+            } else {
+                Err(Violation::StaleRead {
                     operation: format!("{operation:?}"),
                     known: self.log.base(),
-                }),
+                })
             };
         }
         if wrote {
@@ -240,9 +241,10 @@ impl Checker<'_> {
         response: &Response,
         kind: &ResponseKind,
     ) -> Result<(), Violation> {
-        match response.kind == *kind {
-            true => self.compacted(operation, response),
-            false => self.wrong(operation, &format!("{kind:?}")),
+        if response.kind == *kind {
+            self.compacted(operation, response)
+        } else {
+            self.wrong(operation, &format!("{kind:?}"))
         }
     }
 
@@ -262,14 +264,13 @@ impl Checker<'_> {
             }
             (request, _) => revisions(request, None).min(),
         };
-        match oldest.is_some_and(|oldest| oldest < compacted)
-            && !is_serializable(&operation.request)
-        {
-            true => Err(Violation::ReadOfCompacted {
+        if oldest.is_some_and(|oldest| oldest < compacted) && !is_serializable(&operation.request) {
+            Err(Violation::ReadOfCompacted {
                 operation: format!("{operation:?}"),
                 compacted,
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 
@@ -369,11 +370,12 @@ fn refusal(
             is_serializable(request) || newest.is_some_and(|newest| newest > known)
         }
     };
-    match justified {
-        true => Ok(()),
-        false => Err(Violation::FalseRefusal {
+    if justified {
+        Ok(())
+    } else {
+        Err(Violation::FalseRefusal {
             operation: format!("{operation:?}"),
-        }),
+        })
     }
 }
 

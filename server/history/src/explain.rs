@@ -220,13 +220,14 @@ impl Matching<'_> {
             });
         };
         let seen = self.sightings.first_seen(revision);
-        match ttl > 0 && seen < end {
-            true => Err(Violation::EarlyExpiry {
+        if ttl > 0 && seen < end {
+            Err(Violation::EarlyExpiry {
                 lease,
                 revision,
                 why: format!("seen at {seen}, not to end before {end}"),
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 }

@@ -66,9 +66,10 @@ fn key_of(request: &Request) -> Result<Option<Bytes>, ()> {
 }
 
 fn one(keys: &KeyRange) -> Result<Bytes, ()> {
-    match keys.is_one() {
-        true => Ok(keys.key.clone()),
-        false => Err(()),
+    if keys.is_one() {
+        Ok(keys.key.clone())
+    } else {
+        Err(())
     }
 }
 
@@ -291,10 +292,7 @@ fn carry_out(request: &Request, state: &State) -> (State, Answer) {
             let kv = state.as_ref().map(Value::as_kv);
             let passes = |compare: &Compare| compares(compare, kv.as_ref());
             let succeeded = txn.compares.iter().all(passes);
-            let ops = match succeeded {
-                true => &txn.then,
-                false => &txn.otherwise,
-            };
+            let ops = if succeeded { &txn.then } else { &txn.otherwise };
             let answers = ops.iter().map(|op| match op {
                 TxnOp::Range { count_only, .. } => range(*count_only, &state),
                 TxnOp::Put {

@@ -217,10 +217,7 @@ impl Step<'_> {
                 found => found.iter().all(|kv| compares(compare, Some(kv))),
             }
         });
-        let ops = match succeeded {
-            true => &txn.then,
-            false => &txn.otherwise,
-        };
+        let ops = if succeeded { &txn.then } else { &txn.otherwise };
         let carry_out = |op: &TxnOp| match op {
             TxnOp::Range {
                 keys,

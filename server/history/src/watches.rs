@@ -102,13 +102,14 @@ impl Watcher<'_> {
                 let possible = self.compactions.possible(response.at);
                 let (next, compacted) = (self.session.next, *compact_revision);
                 self.session.runs = false;
-                match compacted <= possible && next < compacted {
-                    true => Ok(()),
-                    false => Err(Violation::WatchFalseCompacted {
+                if compacted <= possible && next < compacted {
+                    Ok(())
+                } else {
+                    Err(Violation::WatchFalseCompacted {
                         watcher: self.id,
                         next,
                         compacted,
-                    }),
+                    })
                 }
             }
             WatchReport::Ended => {

@@ -254,9 +254,10 @@ impl<S: Read> View<S> {
                 return Err(damage(&kv.key, at, "has revisions that cannot be"));
             }
             changed += u64::from(at.main > self.compacted);
-            match row.tombstone {
-                true => tombstones += 1,
-                false => alive += 1,
+            if row.tombstone {
+                tombstones += 1;
+            } else {
+                alive += 1;
             }
             cursor.next()?;
         }
@@ -278,12 +279,13 @@ impl<S: Read> View<S> {
             }
         }
         let counted = self.size_in_use();
-        match counted == bytes && self.size() >= bytes {
-            true => Ok(()),
-            false => Err(Error::Damaged(format!(
+        if counted == bytes && self.size() >= bytes {
+            Ok(())
+        } else {
+            Err(Error::Damaged(format!(
                 "the rows take {bytes} bytes, and the counters say {counted} of {}",
                 self.size()
-            ))),
+            )))
         }
     }
 
@@ -386,11 +388,12 @@ fn count_rows<R: Read>(rows: &R, family: Family) -> Result<u64, Error> {
 }
 
 fn equal(what: &str, found: u64, other: &str, wanted: u64) -> Result<(), Error> {
-    match found == wanted {
-        true => Ok(()),
-        false => Err(Error::Damaged(format!(
+    if found == wanted {
+        Ok(())
+    } else {
+        Err(Error::Damaged(format!(
             "there are {found} {what}, and {wanted} {other}"
-        ))),
+        )))
     }
 }
 

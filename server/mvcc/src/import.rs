@@ -363,9 +363,10 @@ impl Derived {
         let mut attached: Vec<_> = self.attached.into_iter().collect();
         attached.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         for (key, attached) in attached {
-            match attached {
-                true => batch.put(Family::LeaseKey, key, Bytes::new()),
-                false => batch.delete(Family::LeaseKey, key),
+            if attached {
+                batch.put(Family::LeaseKey, key, Bytes::new())
+            } else {
+                batch.delete(Family::LeaseKey, key)
             }
         }
     }

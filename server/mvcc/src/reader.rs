@@ -104,9 +104,10 @@ impl Allowance {
     fn fetched(&self, rows: &[Option<Bytes>]) -> Result<(), Error> {
         let bytes = rows.iter().flatten().map(Bytes::len).sum();
         let count = self.fetch_rows.get();
-        self.fetch_rows.set(match bytes < FETCH_BYTES / 2 {
-            true => (count * 2).min(FETCH_ROWS),
-            false => (count / 2).max(1),
+        self.fetch_rows.set(if bytes < FETCH_BYTES / 2 {
+            (count * 2).min(FETCH_ROWS)
+        } else {
+            (count / 2).max(1)
         });
         self.spend(bytes)
     }
@@ -164,9 +165,10 @@ impl<R: Read> Reader<'_, R> {
             response.count = self.count(keys, at)? as i64;
             return Ok(response);
         }
-        let want = match r.keys_only && r.sort_target() != SortTarget::Value {
-            true => Want::Index,
-            false => Want::Values,
+        let want = if r.keys_only && r.sort_target() != SortTarget::Value {
+            Want::Index
+        } else {
+            Want::Values
         };
         let read = read_limit(r);
         let mut kvs = self.collect(keys, at, read, want)?;
@@ -206,9 +208,10 @@ impl<R: Read> Reader<'_, R> {
         let kvs = found.done()?;
         Ok(framed::RangeResponse {
             header: self.header(),
-            count: match more {
-                true => self.count(keys, at)? as i64,
-                false => kvs.count() as i64,
+            count: if more {
+                self.count(keys, at)? as i64
+            } else {
+                kvs.count() as i64
             },
             kvs,
             more,
@@ -265,9 +268,10 @@ impl<R: Read> Reader<'_, R> {
             return Ok(false);
         }
         let limit = limit.unwrap_or(usize::MAX);
-        match at >= self.revision {
-            true => self.walk_current(keys, limit, sink),
-            false => self.walk_old(keys, at, limit, sink),
+        if at >= self.revision {
+            self.walk_current(keys, limit, sink)
+        } else {
+            self.walk_old(keys, at, limit, sink)
         }
     }
 

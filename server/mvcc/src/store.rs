@@ -198,9 +198,10 @@ impl<S: Read> View<S> {
     /// nothing is read.
     pub fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64 {
         let keys = Keys::new(key, range_end);
-        match keys.single {
-            true => 1,
-            false => self.counts.at_most(keys.lower, keys.upper),
+        if keys.single {
+            1
+        } else {
+            self.counts.at_most(keys.lower, keys.upper)
         }
     }
 

@@ -185,10 +185,7 @@ fn branch(r: &TxnRequest, succeeded: bool) -> &[RequestOp] {
 fn holds<R: Read>(reader: &Reader<'_, R>, compare: &Compare) -> Result<bool, Error> {
     let keys = Keys::new(&compare.key, &compare.range_end);
     let of_value = compare.target == CompareTarget::Value as i32;
-    let want = match of_value {
-        true => Want::Values,
-        false => Want::Index,
-    };
+    let want = if of_value { Want::Values } else { Want::Index };
     let kvs = reader.collect(keys, reader.revision, None, want)?;
     if kvs.is_empty() {
         // There is no way to say "no value", so no comparison with one holds.

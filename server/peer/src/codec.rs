@@ -48,9 +48,10 @@ impl Stream {
 
     /// The stream that a message goes through.
     pub fn of(message: &Message) -> Self {
-        match message.r#type == Some(MessageType::MsgApp as i32) {
-            true => Self::Append,
-            false => Self::Message,
+        if message.r#type == Some(MessageType::MsgApp as i32) {
+            Self::Append
+        } else {
+            Self::Message
         }
     }
 

@@ -121,9 +121,10 @@ pub fn read_content(
 ) -> io::Result<u32> {
     let sum = copy(source, bytes, |chunk, _| write(chunk))?;
     let expected = u32::from_be_bytes(read_array(source)?);
-    match sum == expected {
-        true => Ok(sum),
-        false => Err(invalid("a file differs from its checksum")),
+    if sum == expected {
+        Ok(sum)
+    } else {
+        Err(invalid("a file differs from its checksum"))
     }
 }
 

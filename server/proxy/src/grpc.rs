@@ -150,12 +150,13 @@ impl Grpc {
                     }
                     return response;
                 }
-                let router = match is_grpc {
-                    true => match known_service(request.uri().path()) {
+                let router = if is_grpc {
+                    match known_service(request.uri().path()) {
                         Ok(()) => calls,
                         Err(status) => return status.into_http(),
-                    },
-                    false => other,
+                    }
+                } else {
+                    other
                 };
                 let served = router.oneshot(request).await;
                 served.unwrap_or_else(|never| match never {})
@@ -186,9 +187,10 @@ const SERVICES: [&str; 8] = [
 fn known_service(path: &str) -> Result<(), Status> {
     let service = path.trim_start_matches('/').split('/').next();
     let service = service.unwrap_or_default();
-    match SERVICES.contains(&service) {
-        true => Ok(()),
-        false => Err(Status::unimplemented(format!("unknown service {service}"))),
+    if SERVICES.contains(&service) {
+        Ok(())
+    } else {
+        Err(Status::unimplemented(format!("unknown service {service}")))
     }
 }
 

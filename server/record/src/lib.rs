@@ -213,12 +213,13 @@ impl Record {
         let id = &record.record_id;
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         let named = (1..=MAX_RECORD_ID).contains(&id.len()) && !id.starts_with('.');
-        match named && id.chars().all(plain) {
-            true => Ok(record),
-            false => Err(format!(
+        if named && id.chars().all(plain) {
+            Ok(record)
+        } else {
+            Err(format!(
                 "recordID {id:?} is not one: at most {MAX_RECORD_ID} letters, digits, '-', '_' \
                  and '.'"
-            )),
+            ))
         }
     }
 

@@ -240,11 +240,12 @@ fn sum(file: &File) -> io::Result<Sum> {
     let mut expected = vec![0; SUM_BYTES as usize];
     file.read_exact_at(&mut expected, end)?;
     let found = context.finish();
-    Ok(match expected == found.as_ref() {
-        true => Sum::Intact,
-        false => Sum::Differs {
+    Ok(if expected == found.as_ref() {
+        Sum::Intact
+    } else {
+        Sum::Differs {
             expected,
             found: found.as_ref().to_vec(),
-        },
+        }
     })
 }

@@ -105,9 +105,10 @@ impl BucketSink for Summary {
                 (Some(row), Ok(kv)) => {
                     self.revision = row.revision.main;
                     let known = [0, 1].map(|at| self.hashers[at].hash_one(&kv.key));
-                    match row.tombstone {
-                        true => self.keys.remove(&known),
-                        false => self.keys.insert(known),
+                    if row.tombstone {
+                        self.keys.remove(&known)
+                    } else {
+                        self.keys.insert(known)
                     };
                 }
                 _ => {

@@ -59,10 +59,11 @@ impl Target {
         if names_in(log)?.is_empty() {
             return Ok(());
         }
-        let problem = match names.iter().any(|name| name == DRAFT) {
+        let problem = if names.iter().any(|name| name == DRAFT) {
             // The last one died between the renames of the log and of the data.
-            true => "exists: if an interrupted restore has left it, delete it and try again",
-            false => "exists: name a directory that does not exist yet",
+            "exists: if an interrupted restore has left it, delete it and try again"
+        } else {
+            "exists: name a directory that does not exist yet"
         };
         Err(occupied("wal-dir", log, problem))
     }
@@ -294,9 +295,10 @@ fn copy<R: Rows, K: BucketSink<Error = bolt::Error>>(
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    let removed = match path.is_dir() {
-        true => fs::remove_dir_all(path),
-        false => fs::remove_file(path),
+    let removed = if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
     };
     match removed {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

@@ -221,9 +221,10 @@ impl World {
             parted: BTreeMap::new(),
             network: Network::default(),
             keeper: Keeper::new(founders + 1, &mut rng),
-            clients: Clients::new(match clocks_jump {
-                true => 0,
-                false => convert::LEASE_SECONDS as u64 * SECOND * LEASE_SHARE / 100,
+            clients: Clients::new(if clocks_jump {
+                0
+            } else {
+                convert::LEASE_SECONDS as u64 * SECOND * LEASE_SHARE / 100
             }),
             sessions: (0..SESSIONS).map(|_| Session::new(&mut rng)).collect(),
             checks: Checks::default(),
@@ -235,9 +236,10 @@ impl World {
         };
         let members: Vec<Member> = (1..=founders).map(member).collect();
         for id in 1..=founders {
-            let server = match world.rng.random_bool(OLD_FOUNDERS) {
-                true => OLD_SERVER,
-                false => version::SERVER,
+            let server = if world.rng.random_bool(OLD_FOUNDERS) {
+                OLD_SERVER
+            } else {
+                version::SERVER
             };
             world.add_slot(id, Disk::found(id, &members), server);
             world.start(id);
@@ -397,10 +399,7 @@ impl World {
             return;
         };
         self.report.snapshots += node.installed as u64;
-        slot.persisted = match node.forgets {
-            true => 0,
-            false => node.synced,
-        };
+        slot.persisted = if node.forgets { 0 } else { node.synced };
         slot.disk = Some(node.disk.crash(how, chance));
         slot.paused = 0;
         if let Some((sender, _)) = node.received {
@@ -440,9 +439,10 @@ impl World {
     }
 
     pub(crate) fn some_crash(&mut self) -> Crash {
-        match self.rng.random_bool(0.5) {
-            true => Crash::Kill,
-            false => Crash::PowerCut,
+        if self.rng.random_bool(0.5) {
+            Crash::Kill
+        } else {
+            Crash::PowerCut
         }
     }
 
@@ -840,9 +840,10 @@ impl World {
             let outcome = clients::read(node, &request);
             return self.answer(operation, outcome);
         }
-        match clients::only_reads(&request) {
-            true => node.read(Reader::Client(operation)),
-            false => node.propose(convert::to_entry(&request), Waits::Client(operation), clock),
+        if clients::only_reads(&request) {
+            node.read(Reader::Client(operation))
+        } else {
+            node.propose(convert::to_entry(&request), Waits::Client(operation), clock)
         }
         self.settle(member);
     }
@@ -918,9 +919,10 @@ impl World {
         };
         self.after(delay, Event::Watch(session));
         let serving = self.serving();
-        let other = match serving.is_empty() {
-            true => None,
-            false => Some(serving[self.rng.random_range(0..serving.len())]),
+        let other = if serving.is_empty() {
+            None
+        } else {
+            Some(serving[self.rng.random_range(0..serving.len())])
         };
         let (moves, asks) = (self.rng.random_bool(0.02), self.rng.random_bool(0.1));
         let now = self.now;

@@ -26,9 +26,10 @@ impl Work {
         let span = self.0.span_builder(name).with_attributes(attributes);
         let span = self.0.build_with_context(span, &Context::new());
         let context = Context::new().with_span(span);
-        match context.span().span_context().is_sampled() {
-            true => Part::of_context(context.with_value(Parts(self.0.clone()))),
-            false => Part::default(),
+        if context.span().span_context().is_sampled() {
+            Part::of_context(context.with_value(Parts(self.0.clone())))
+        } else {
+            Part::default()
         }
     }
 }

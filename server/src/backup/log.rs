@@ -41,9 +41,10 @@ pub(super) async fn log(
         let key = Bytes::copy_from_slice(key.as_bytes());
         let show = move |done: &Done<'_>| -> anyhow::Result<()> {
             for change in changes(done, &key) {
-                let line = match json {
-                    true => change.to_json().to_string(),
-                    false => change.to_text(),
+                let line = if json {
+                    change.to_json().to_string()
+                } else {
+                    change.to_text()
                 };
                 print_line(&line)?;
             }

@@ -213,9 +213,10 @@ impl Replay {
             entries.retain(|entry| entry.index() <= index);
         }
         // Which entry brings a revision is only known when it is applied, and what one did when it is applied alone.
-        let step = match matches!(stop, Stop::Revision(_)) || self.observer.is_some() {
-            true => 1,
-            false => BATCH,
+        let step = if matches!(stop, Stop::Revision(_)) || self.observer.is_some() {
+            1
+        } else {
+            BATCH
         };
         let mut entries = entries.into_iter();
         loop {

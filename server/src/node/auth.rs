@@ -78,13 +78,12 @@ impl Access {
     }
 
     fn new(bcrypt_cost: u32, tokens: Arc<Mutex<Tokens>>) -> Self {
-        let bcrypt_cost = match BCRYPT_COSTS.contains(&bcrypt_cost) {
-            true => bcrypt_cost,
-            false => {
-                let used = DEFAULT_BCRYPT_COST;
-                warn!(given = bcrypt_cost, used, "bcrypt knows no such cost");
-                used
-            }
+        let bcrypt_cost = if BCRYPT_COSTS.contains(&bcrypt_cost) {
+            bcrypt_cost
+        } else {
+            let used = DEFAULT_BCRYPT_COST;
+            warn!(given = bcrypt_cost, used, "bcrypt knows no such cost");
+            used
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
@@ -448,9 +447,12 @@ impl NodeBackend {
             }
         });
         let is_right = checked.await? && has_password;
-        let checked = found.and_then(|(_, revision)| match is_right {
-            true => Ok(revision),
-            false => Err(Error::AuthFailed),
+        let checked = found.and_then(|(_, revision)| {
+            if is_right {
+                Ok(revision)
+            } else {
+                Err(Error::AuthFailed)
+            }
         });
         if let Err(Error::AuthFailed | Error::NoPasswordUser) = checked {
             warn!(user = r.name, "invalid authentication was requested");

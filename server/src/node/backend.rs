@@ -149,13 +149,15 @@ impl NodeBackend {
         let shared = &self.shared;
         let committed = shared.raft.committed.load(Ordering::Acquire);
         let applied = shared.applied.load(Ordering::Acquire);
-        let gap = match shared.settings.priority_request && request.lease_revoke.is_some() {
-            true => MAX_PRIORITY_GAP,
-            false => MAX_APPLY_GAP,
+        let gap = if shared.settings.priority_request && request.lease_revoke.is_some() {
+            MAX_PRIORITY_GAP
+        } else {
+            MAX_APPLY_GAP
         };
-        match committed > applied + gap {
-            true => Err(Error::TooManyRequests),
-            false => Ok(()),
+        if committed > applied + gap {
+            Err(Error::TooManyRequests)
+        } else {
+            Ok(())
         }
     }
 
@@ -391,9 +393,10 @@ impl NodeBackend {
             lessor.time_to_live(r.id, self.shared.now())
         };
         let left = left.ok_or(Error::LeaseNotFound)?;
-        let keys = match r.keys {
-            true => self.told(self.published().view.lease_keys(r.id))?,
-            false => Vec::new(),
+        let keys = if r.keys {
+            self.told(self.published().view.lease_keys(r.id))?
+        } else {
+            Vec::new()
         };
         Ok(LeaseTimeToLiveResponse {
             header: None,
@@ -609,9 +612,10 @@ impl Backend for NodeBackend {
 
     async fn read(&self, r: RangeRequest) -> Result<RangeResponse, Error> {
         // What is read counts when it is sent; until then others wait, if there are any.
-        let _held = match ANSWERS.is_full() {
-            true => Some(ANSWERS.take(self.shared.settings.max_request_bytes).await),
-            false => None,
+        let _held = if ANSWERS.is_full() {
+            Some(ANSWERS.take(self.shared.settings.max_request_bytes).await)
+        } else {
+            None
         };
         let began = self.shared.now();
         let read = self.read_aside(self.published(), move |published| published.view.range(&r));
@@ -748,9 +752,10 @@ impl Backend for NodeBackend {
         r: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.known_user(caller).await?;
-        let permit = match r.keys {
-            true => self.permit_lease(caller, &[r.id], may_read).await?,
-            false => ReadPermit(None),
+        let permit = if r.keys {
+            self.permit_lease(caller, &[r.id], may_read).await?
+        } else {
+            ReadPermit(None)
         };
         let asked = self.ask_leader(|| async move {
             match self.leader_elsewhere() {

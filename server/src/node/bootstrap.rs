@@ -139,9 +139,10 @@ pub(crate) async fn open(
     min_lease_ttl: i64,
     client: &peer::Client,
 ) -> anyhow::Result<Parts> {
-    let vfs = Arc::new(match config.unsafe_no_fsync {
-        true => OsVfs::without_sync(),
-        false => OsVfs::new(),
+    let vfs = Arc::new(if config.unsafe_no_fsync {
+        OsVfs::without_sync()
+    } else {
+        OsVfs::new()
     });
     let places = Places::of(config);
     let (folder, log) = (&places.folder, &places.log);
@@ -401,13 +402,12 @@ fn newest_state(
     log: &wal::Recovered,
 ) -> anyhow::Result<RocksEngine> {
     let engines = places.engines();
-    let own = match engines.exists() {
-        true => {
-            let engine = engines.open()?;
-            let applied = state::persisted(&engine)?.map_or(0, |state| state.applied.index);
-            Some((engine, applied))
-        }
-        false => None,
+    let own = if engines.exists() {
+        let engine = engines.open()?;
+        let applied = state::persisted(&engine)?.map_or(0, |state| state.applied.index);
+        Some((engine, applied))
+    } else {
+        None
     };
     let own_applied = own.as_ref().map_or(0, |(_, applied)| *applied);
     // Ignoring it loses nothing if the log continues the engine.
@@ -429,9 +429,10 @@ fn newest_state(
             drop(own);
             info!(index, file = %file.display(), "installing a snapshot that was received");
             let source = Source::open(&file)?;
-            match own_applied < log.continues {
-                true => engines.import_alone(&source),
-                false => engines.import(&source),
+            if own_applied < log.continues {
+                engines.import_alone(&source)
+            } else {
+                engines.import(&source)
             }
         }
         (mut own, _, Some(left)) if left_applied > own_applied || own.is_none() => {

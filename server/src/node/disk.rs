@@ -184,17 +184,19 @@ enum Step {
 
 fn decide(policy: &Policy, found: Found) -> Step {
     if found.free < policy.low_bytes {
-        return match found.raised {
-            true => Step::Nothing,
-            false => Step::Raise,
+        return if found.raised {
+            Step::Nothing
+        } else {
+            Step::Raise
         };
     }
     if found.free < policy.enough_bytes() || !found.marked {
         return Step::Nothing;
     }
-    match found.beyond_quota || found.cleared {
-        true => Step::Unmark,
-        false => Step::Clear,
+    if found.beyond_quota || found.cleared {
+        Step::Unmark
+    } else {
+        Step::Clear
     }
 }
 

@@ -59,9 +59,10 @@ impl NodeBackend {
         if self.cluster_version()?.before() != Some(target) {
             return Err(Error::InvalidDowngradeTargetVersion);
         }
-        match self.downgrade_job().enabled {
-            true => Err(Error::DowngradeInProcess),
-            false => Ok(target),
+        if self.downgrade_job().enabled {
+            Err(Error::DowngradeInProcess)
+        } else {
+            Ok(target)
         }
     }
 

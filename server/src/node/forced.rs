@@ -47,9 +47,10 @@ pub(crate) struct Unfit(&'static str);
 pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &Left<'_>) -> anyhow::Result<bool> {
     // The commit index is written without a sync of its own; what is applied was committed.
     let known = left.hard_state.commit().max(left.applied);
-    let commit = match left.keeps_all {
-        true => wal.last_index(),
-        false => known,
+    let commit = if left.keeps_all {
+        wal.last_index()
+    } else {
+        known
     };
     let members = members_at(&wal.reader(), left, commit)?;
     let own = left.own.id;

@@ -211,9 +211,10 @@ async fn serve(
             }
         }
         let applied = shared.applied.load(Ordering::Acquire);
-        let entries = match applied > last {
-            true => read(shared, last + 1, applied + 1).await?,
-            false => Vec::new(),
+        let entries = if applied > last {
+            read(shared, last + 1, applied + 1).await?
+        } else {
+            Vec::new()
         };
         match entries.last() {
             Some(entry) => last = entry.index.unwrap_or_default(),

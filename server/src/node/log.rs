@@ -48,13 +48,12 @@ pub(crate) fn write(
     wal.append(&append.entries, state, false)?;
     let write = began.elapsed();
     let bytes = wal.appended_bytes() - before;
-    let sync = match append.must_sync {
-        true => {
-            // Nothing more, but durably, with all before it.
-            wal.append(&[], None, true)?;
-            Some(began.elapsed() - write)
-        }
-        false => None,
+    let sync = if append.must_sync {
+        // Nothing more, but durably, with all before it.
+        wal.append(&[], None, true)?;
+        Some(began.elapsed() - write)
+    } else {
+        None
     };
     if let Some(took) = sync {
         failpoint::RAFT_AFTER_SAVE.hit();

@@ -180,9 +180,10 @@ impl NodeBackend {
     }
 
     fn deleted_keys(&self, r: &DeleteRangeRequest) -> u64 {
-        match r.prev_kv && !r.range_end.is_empty() {
-            true => self.keys_in(&r.key, &r.range_end),
-            false => 0,
+        if r.prev_kv && !r.range_end.is_empty() {
+            self.keys_in(&r.key, &r.range_end)
+        } else {
+            0
         }
     }
 

@@ -430,9 +430,10 @@ impl Shared {
         if began > lost && began < elected {
             return Error::TimeoutDueToLeaderFail;
         }
-        match self.leader() != 0 && !peers::connected_since(self, self.origin + began) {
-            true => Error::TimeoutDueToConnectionLost,
-            false => Error::Timeout,
+        if self.leader() != 0 && !peers::connected_since(self, self.origin + began) {
+            Error::TimeoutDueToConnectionLost
+        } else {
+            Error::Timeout
         }
     }
 }

@@ -117,9 +117,10 @@ impl Snapshots {
     /// Notes whether a member sends and takes engine files.
     pub fn note_form(&self, member: u64, has_files: bool) {
         let mut without = self.without_files.lock();
-        match has_files {
-            true => without.remove(&member),
-            false => without.insert(member),
+        if has_files {
+            without.remove(&member)
+        } else {
+            without.insert(member)
         };
     }
 
@@ -128,9 +129,10 @@ impl Snapshots {
         let members = &published.members;
         // Before a member has answered it counts as one of this version.
         let older = self.without_files.lock();
-        let transfer = match members.iter().any(|member| older.contains(&member.id)) {
-            true => Transfer::Database,
-            false => Transfer::EngineFiles,
+        let transfer = if members.iter().any(|member| older.contains(&member.id)) {
+            Transfer::Database
+        } else {
+            Transfer::EngineFiles
         };
         let database = u64::try_from(published.view.size()).unwrap_or_default();
         let needed = match members.len() {
@@ -211,9 +213,10 @@ impl Snapshots {
     /// none, over and over.
     pub fn answered(&self, to: u64, taken: bool) {
         if let Some(send) = self.sends.lock().get_mut(&to) {
-            send.pause = match taken {
-                true => Duration::ZERO,
-                false => (2 * send.pause).clamp(AGAIN, LATEST),
+            send.pause = if taken {
+                Duration::ZERO
+            } else {
+                (2 * send.pause).clamp(AGAIN, LATEST)
             };
         }
         self.ended(to);
@@ -248,9 +251,10 @@ impl Snapshots {
     /// The state that came with the snapshot of `index`.
     pub fn received(&self, index: u64) -> PathBuf {
         let files = received_path(&self.folder, index, SnapshotForm::EngineFiles);
-        match files.exists() {
-            true => files,
-            false => received_path(&self.folder, index, SnapshotForm::Database),
+        if files.exists() {
+            files
+        } else {
+            received_path(&self.folder, index, SnapshotForm::Database)
         }
     }
 
@@ -283,9 +287,10 @@ fn bytes_of(path: &Path) -> u64 {
 
 /// Removes a file, or a folder with its files.
 fn remove(path: &Path) -> io::Result<()> {
-    match path.is_dir() {
-        true => fs::remove_dir_all(path),
-        false => fs::remove_file(path),
+    if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
     }
 }
 

@@ -213,33 +213,37 @@ pub(crate) struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        match IS_ON.load(Relaxed) {
-            true => unsafe { Sampling.alloc(layout) },
-            false => unsafe { Jemalloc.alloc(layout) },
+        if IS_ON.load(Relaxed) {
+            unsafe { Sampling.alloc(layout) }
+        } else {
+            unsafe { Jemalloc.alloc(layout) }
         }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        match IS_ON.load(Relaxed) {
-            true => unsafe { Sampling.alloc_zeroed(layout) },
-            false => unsafe { Jemalloc.alloc_zeroed(layout) },
+        if IS_ON.load(Relaxed) {
+            unsafe { Sampling.alloc_zeroed(layout) }
+        } else {
+            unsafe { Jemalloc.alloc_zeroed(layout) }
         }
     }
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        match IS_ON.load(Relaxed) {
-            true => unsafe { Sampling.dealloc(block, layout) },
-            false => unsafe { Jemalloc.dealloc(block, layout) },
+        if IS_ON.load(Relaxed) {
+            unsafe { Sampling.dealloc(block, layout) }
+        } else {
+            unsafe { Jemalloc.dealloc(block, layout) }
         }
     }
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        match IS_ON.load(Relaxed) {
-            true => unsafe { Sampling.realloc(block, layout, size) },
-            false => unsafe { Jemalloc.realloc(block, layout, size) },
+        if IS_ON.load(Relaxed) {
+            unsafe { Sampling.realloc(block, layout, size) }
+        } else {
+            unsafe { Jemalloc.realloc(block, layout, size) }
         }
     }
 }
@@ -254,18 +258,20 @@ unsafe impl GlobalAlloc for Sampling {
     #[cold]
     #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        match is_due(layout.size()) {
-            true => sample(layout, |layout| unsafe { Jemalloc.alloc(layout) }),
-            false => unsafe { Jemalloc.alloc(layout) },
+        if is_due(layout.size()) {
+            sample(layout, |layout| unsafe { Jemalloc.alloc(layout) })
+        } else {
+            unsafe { Jemalloc.alloc(layout) }
         }
     }
 
     #[cold]
     #[inline(never)]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        match is_due(layout.size()) {
-            true => sample(layout, |layout| unsafe { Jemalloc.alloc_zeroed(layout) }),
-            false => unsafe { Jemalloc.alloc_zeroed(layout) },
+        if is_due(layout.size()) {
+            sample(layout, |layout| unsafe { Jemalloc.alloc_zeroed(layout) })
+        } else {
+            unsafe { Jemalloc.alloc_zeroed(layout) }
         }
     }
 
@@ -290,9 +296,10 @@ unsafe impl GlobalAlloc for Sampling {
         // the new one is another.
         unsafe {
             let new = Layout::from_size_align_unchecked(size, layout.align());
-            let moved = match becomes {
-                true => sample(new, |layout| Jemalloc.alloc(layout)),
-                false => Jemalloc.alloc(new),
+            let moved = if becomes {
+                sample(new, |layout| Jemalloc.alloc(layout))
+            } else {
+                Jemalloc.alloc(new)
             };
             if !moved.is_null() {
                 ptr::copy_nonoverlapping(block, moved, size.min(layout.size()));

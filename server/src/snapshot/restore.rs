@@ -103,17 +103,16 @@ async fn founding(member: &Config) -> anyhow::Result<Founding> {
 /// Opens a snapshot and checks it, by its checksum unless that is to be skipped.
 fn open(path: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
     let snapshot = Snapshot::open(path)?;
-    match skip_hash_check {
-        true => snapshot.check_pages()?,
-        false => {
-            ensure!(
-                snapshot.has_sum()?,
-                "snapshot missing hash but --skip-hash-check=false: {} was cut off, or is a copy of a \
+    if skip_hash_check {
+        snapshot.check_pages()?
+    } else {
+        ensure!(
+            snapshot.has_sum()?,
+            "snapshot missing hash but --skip-hash-check=false: {} was cut off, or is a copy of a \
                  member's database. Give --skip-hash-check if it is a copy",
-                path.display()
-            );
-            snapshot.verify()?;
-        }
+            path.display()
+        );
+        snapshot.verify()?;
     }
     Ok(snapshot)
 }

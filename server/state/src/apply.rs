@@ -82,9 +82,10 @@ impl<E: Engine> Batch<'_, E> {
         if answer.is_ok() && beyond_quota {
             // As in etcd the request is done, and its caller told that it was the last one.
             let known = self.next.alarms.is_raised(AlarmType::Nospace);
-            match known {
-                true => self.replies.push((id, Err(Error::NoSpace))),
-                false => self.beyond_quota.push(id),
+            if known {
+                self.replies.push((id, Err(Error::NoSpace)))
+            } else {
+                self.beyond_quota.push(id)
             }
         } else {
             self.replies.push((id, answer));

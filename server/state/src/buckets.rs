@@ -324,10 +324,13 @@ fn check<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), CopyError<
             8 => Ok(()),
             _ => wrong("its value is no number of 8 bytes"),
         },
-        Family::Meta if key == CONF_STATE => match is_json(value) {
-            true => Ok(()),
-            false => wrong("its value is no JSON"),
-        },
+        Family::Meta if key == CONF_STATE => {
+            if is_json(value) {
+                Ok(())
+            } else {
+                wrong("its value is no JSON")
+            }
+        }
         Family::Meta if key == STORAGE_VERSION => check_version(
             family,
             key,

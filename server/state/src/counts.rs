@@ -79,9 +79,10 @@ pub fn operation(r: &InternalRaftRequest) -> &'static str {
 /// etcd's name for a request whose time is taken from the proposal to the answer. It differs from
 /// [`operation`], the name of the same request when it is applied, in one case.
 pub fn request_type(r: &InternalRaftRequest) -> &'static str {
-    match r.auth_status.is_some() {
-        true => "AuthStatus",
-        false => operation(r),
+    if r.auth_status.is_some() {
+        "AuthStatus"
+    } else {
+        operation(r)
     }
 }
 
@@ -114,9 +115,10 @@ impl Counts {
     }
 
     fn branch(&mut self, r: &TxnRequest, response: &TxnResponse) {
-        let branch: &[RequestOp] = match response.succeeded {
-            true => &r.success,
-            false => &r.failure,
+        let branch: &[RequestOp] = if response.succeeded {
+            &r.success
+        } else {
+            &r.failure
         };
         for (asked, answered) in branch.iter().zip(&response.responses) {
             self.operation(asked, answered);

@@ -23,9 +23,10 @@ struct Login {
 pub fn shown(entry: Entry) -> Entry {
     let data = entry.data.clone().unwrap_or_default();
     // What does not decode is no request, and refused where it is applied.
-    let login = match is_normal(&entry) {
-        true => Login::decode(data.clone()).ok(),
-        false => None,
+    let login = if is_normal(&entry) {
+        Login::decode(data.clone()).ok()
+    } else {
+        None
     };
     let Some(login) = login.and_then(|login| login.authenticate) else {
         return entry;
@@ -58,22 +59,22 @@ pub fn position(entry: &Entry) -> Position {
 
 /// The entry as a cluster with other members applies it: what it says of members is left out, and its index stays.
 pub fn without_members(entry: Entry) -> Entry {
-    let is_of_members = match is_normal(&entry) {
-        true => {
-            let data = entry.data.clone().unwrap_or_default();
-            let request = request::decode(data.clone()).ok();
-            let request = request.or_else(|| v2request::translate(data));
-            request.is_some_and(|request| request.cluster_member_attr_set.is_some())
-        }
-        false => true,
+    let is_of_members = if is_normal(&entry) {
+        let data = entry.data.clone().unwrap_or_default();
+        let request = request::decode(data.clone()).ok();
+        let request = request.or_else(|| v2request::translate(data));
+        request.is_some_and(|request| request.cluster_member_attr_set.is_some())
+    } else {
+        true
     };
-    match is_of_members {
-        true => Entry {
+    if is_of_members {
+        Entry {
             r#type: Some(EntryType::EntryNormal as i32),
             data: Some(Bytes::new()),
             ..entry
-        },
-        false => entry,
+        }
+    } else {
+        entry
     }
 }
 

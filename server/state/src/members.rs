@@ -109,9 +109,10 @@ pub(crate) fn conf_state_json(state: &ConfState) -> Bytes {
 
 /// The conf change that adds a member, as a voter or as a learner. `id` is the request's.
 pub fn add(id: u64, member: &Member) -> ConfChange {
-    let kind = match member.is_learner {
-        true => ConfChangeType::ConfChangeAddLearnerNode,
-        false => ConfChangeType::ConfChangeAddNode,
+    let kind = if member.is_learner {
+        ConfChangeType::ConfChangeAddLearnerNode
+    } else {
+        ConfChangeType::ConfChangeAddNode
     };
     let context = go_json(&Change {
         member: member.clone(),
@@ -191,17 +192,21 @@ pub fn decode(change: &ConfChange) -> Result<MemberChange, String> {
     let node = change.node_id();
     let context = change.context.as_deref().unwrap_or_default();
     let json = |error: serde_json::Error| format!("the member of a conf change: {error}");
-    let same = |id: u64| match id == node {
-        true => Ok(()),
-        false => Err(format!("a conf change of member {node:x} describes {id:x}")),
+    let same = |id: u64| {
+        if id == node {
+            Ok(())
+        } else {
+            Err(format!("a conf change of member {node:x} describes {id:x}"))
+        }
     };
     match ConfChangeType::try_from(change.r#type.unwrap_or_default()) {
         Ok(ConfChangeType::ConfChangeAddNode | ConfChangeType::ConfChangeAddLearnerNode) => {
             let Change { member, is_promote } = serde_json::from_slice(context).map_err(json)?;
             same(member.id)?;
-            Ok(match is_promote {
-                true => MemberChange::Promote(node),
-                false => MemberChange::Add(member),
+            Ok(if is_promote {
+                MemberChange::Promote(node)
+            } else {
+                MemberChange::Add(member)
             })
         }
         Ok(ConfChangeType::ConfChangeRemoveNode) => Ok(MemberChange::Remove(node)),
@@ -367,9 +372,10 @@ impl Members {
     fn free_urls(&self, member: &Member) -> Result<(), Error> {
         let others = self.iter().filter(|other| other.id != member.id);
         let mut taken = others.flat_map(|other| &other.peer_urls);
-        match taken.any(|url| member.peer_urls.contains(url)) {
-            true => Err(Error::PeerUrlExist),
-            false => Ok(()),
+        if taken.any(|url| member.peer_urls.contains(url)) {
+            Err(Error::PeerUrlExist)
+        } else {
+            Ok(())
         }
     }
 
@@ -409,9 +415,10 @@ impl Members {
         client_urls: &[String],
     ) -> Result<Option<Member>, String> {
         let Some(member) = self.members.get_mut(&id) else {
-            return match self.is_removed(id) {
-                true => Ok(None),
-                false => Err(format!("the attributes of unknown member {id:x}")),
+            return if self.is_removed(id) {
+                Ok(None)
+            } else {
+                Err(format!("the attributes of unknown member {id:x}"))
             };
         };
         member.name = name.to_owned();

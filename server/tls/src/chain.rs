@@ -184,9 +184,10 @@ impl<'a> Verification<'a> {
     /// Why there is none.
     pub fn chain(&self, leaf: &'a X509) -> Result<Vec<&'a X509>, Invalid> {
         let mut chain = vec![leaf];
-        match self.roots.raw.contains(&leaf.raw) {
-            true => self.check_whole(&chain)?,
-            false => self.extend(&mut chain, &mut 0)?,
+        if self.roots.raw.contains(&leaf.raw) {
+            self.check_whole(&chain)?
+        } else {
+            self.extend(&mut chain, &mut 0)?
         }
         Ok(chain)
     }
@@ -224,9 +225,10 @@ impl<'a> Verification<'a> {
                     continue;
                 }
                 chain.push(issuer);
-                let extended = match is_root {
-                    true => self.check_whole(chain),
-                    false => self.extend(chain, tried),
+                let extended = if is_root {
+                    self.check_whole(chain)
+                } else {
+                    self.extend(chain, tried)
                 };
                 match extended {
                     Ok(()) => return Ok(()),

@@ -177,9 +177,10 @@ fn secret_key(
     let key = PrivateKeyDer::from_pem_slice(bytes).map_err(|error| match error {
         pem::Error::NoItemsFound => {
             let encrypted = bytes.windows(9).any(|word| word == b"ENCRYPTED");
-            source.unusable(match encrypted {
-                true => "it is encrypted; decrypt it, as with 'openssl pkey'",
-                false => "it holds no private key in PEM form",
+            source.unusable(if encrypted {
+                "it is encrypted; decrypt it, as with 'openssl pkey'"
+            } else {
+                "it holds no private key in PEM form"
             })
         }
         error => source.unusable(format!("it is no PEM file: {error:?}")),
@@ -237,9 +238,10 @@ pub(crate) fn system_anchors() -> Result<Anchors, Error> {
     let anchors = Anchors::new(read, Digest256::default());
     if anchors.pool.all().is_empty() {
         let problems: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
-        return Err(Error::NoSystemCa(match problems.is_empty() {
-            true => "none found".to_owned(),
-            false => problems.join("; "),
+        return Err(Error::NoSystemCa(if problems.is_empty() {
+            "none found".to_owned()
+        } else {
+            problems.join("; ")
         }));
     }
     Ok(anchors)
@@ -279,14 +281,13 @@ pub(crate) fn revoked(sources: &[Source], contents: &[Vec<u8>]) -> Result<Revoke
     };
     // PEM may have words before it; DER begins with the tag of a sequence.
     let is_pem = !bytes.starts_with(&[DER_SEQUENCE]);
-    let lists: Vec<Vec<u8>> = match is_pem {
-        false => vec![bytes.clone()],
-        true => {
-            let lists: Result<Vec<_>, pem::Error> =
-                CertificateRevocationListDer::pem_slice_iter(bytes).collect();
-            let lists = lists.map_err(|error| source.unusable(format!("{error:?}")))?;
-            lists.iter().map(|list| list.to_vec()).collect()
-        }
+    let lists: Vec<Vec<u8>> = if is_pem {
+        let lists: Result<Vec<_>, pem::Error> =
+            CertificateRevocationListDer::pem_slice_iter(bytes).collect();
+        let lists = lists.map_err(|error| source.unusable(format!("{error:?}")))?;
+        lists.iter().map(|list| list.to_vec()).collect()
+    } else {
+        vec![bytes.clone()]
     };
     if lists.is_empty() {
         return Err(source.unusable("it holds no revocation list"));

@@ -59,9 +59,10 @@ pub enum Reason {
 
 impl Reason {
     fn of(error: &Failed) -> Self {
-        match is_end(error.as_ref()) {
-            true => Self::Left,
-            false => Self::Failed(error.to_string()),
+        if is_end(error.as_ref()) {
+            Self::Left
+        } else {
+            Self::Failed(error.to_string())
         }
     }
 }

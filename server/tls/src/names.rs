@@ -72,13 +72,14 @@ impl AltNames {
             return own.any(|own| own == address.to_canonical());
         }
         let is_valid = is_host(host.strip_suffix('.').unwrap_or(host), false);
-        self.hosts
-            .iter()
-            .any(|own| match is_valid && is_host(own, true) {
-                true => matches(own, host),
+        self.hosts.iter().any(|own| {
+            if is_valid && is_host(own, true) {
+                matches(own, host)
+            } else {
                 // Names that are invalid in DNS are used where nobody asks DNS.
-                false => !matches!(host, "" | ".") && own.eq_ignore_ascii_case(host),
-            })
+                !matches!(host, "" | ".") && own.eq_ignore_ascii_case(host)
+            }
+        })
     }
 
     /// Why a certificate with these names and a common name is not valid for a host, in Go's words.
@@ -88,9 +89,10 @@ impl AltNames {
                 .to_owned();
         }
         let is_address = host.parse::<IpAddr>().is_ok();
-        let own: Vec<String> = match is_address {
-            true => self.addresses.iter().map(IpAddr::to_string).collect(),
-            false => self.hosts.clone(),
+        let own: Vec<String> = if is_address {
+            self.addresses.iter().map(IpAddr::to_string).collect()
+        } else {
+            self.hosts.clone()
         };
         match (is_address, own.len()) {
             (true, 0) => format!(
@@ -277,9 +279,10 @@ fn judge<T>(
             "{kind} {name:?} is not permitted by any constraint"
         ));
     }
-    match excluded.iter().any(is_excluded) {
-        true => Err(format!("{kind} {name:?} is excluded by a constraint")),
-        false => Ok(()),
+    if excluded.iter().any(is_excluded) {
+        Err(format!("{kind} {name:?} is excluded by a constraint"))
+    } else {
+        Ok(())
     }
 }
 
@@ -314,9 +317,10 @@ fn is_below(constraint: &str, domain: &str, is_excluded: bool) -> bool {
 }
 
 fn constraint(domain: String) -> Result<String, Malformed> {
-    match domain != "." && is_domain(domain.strip_prefix('.').unwrap_or(&domain)) {
-        true => Ok(domain),
-        false => Err(Malformed("failed to parse name constraint")),
+    if domain != "." && is_domain(domain.strip_prefix('.').unwrap_or(&domain)) {
+        Ok(domain)
+    } else {
+        Err(Malformed("failed to parse name constraint"))
     }
 }
 
@@ -341,9 +345,10 @@ fn host_of(uri: &str) -> Option<&str> {
     let (_, rest) = uri.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next()?;
     let host = authority.rsplit('@').next()?;
-    let host = match host.ends_with(']') {
-        true => host,
-        false => host.rsplit_once(':').map_or(host, |(host, _)| host),
+    let host = if host.ends_with(']') {
+        host
+    } else {
+        host.rsplit_once(':').map_or(host, |(host, _)| host)
     };
     let is_name = !host.is_empty() && !host.starts_with('[') && host.parse::<IpAddr>().is_err();
     (is_name && is_domain(host)).then_some(host)

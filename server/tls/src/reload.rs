@@ -316,20 +316,19 @@ impl Parts {
         let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&suites::versions(options))
             .map_err(|error| Error::Settings(error.to_string()))?;
-        let builder = match options.client_cert_auth || options.trusted_ca.is_some() {
-            true => {
-                let anchors = match self.anchors() {
-                    Some(anchors) => anchors,
-                    None => SYSTEM.clone()?,
-                };
-                builder.with_client_cert_verifier(Arc::new(Clients {
-                    anchors,
-                    revoked: self.revoked(),
-                    allowed: options.allowed.clone(),
-                    algorithms: provider.signature_verification_algorithms,
-                }))
-            }
-            false => builder.with_no_client_auth(),
+        let builder = if options.client_cert_auth || options.trusted_ca.is_some() {
+            let anchors = match self.anchors() {
+                Some(anchors) => anchors,
+                None => SYSTEM.clone()?,
+            };
+            builder.with_client_cert_verifier(Arc::new(Clients {
+                anchors,
+                revoked: self.revoked(),
+                allowed: options.allowed.clone(),
+                algorithms: provider.signature_verification_algorithms,
+            }))
+        } else {
+            builder.with_no_client_auth()
         };
         let shown = SingleCertAndKey::from(Arc::clone(&identity.key));
         let mut config = builder.with_cert_resolver(Arc::new(shown));

@@ -299,9 +299,10 @@ async fn names_decide_who_is_allowed() {
         (Allowed::Hostnames(names(&["b.example", "10.0.0.2"])), false),
     ] {
         let server = allow(allowed);
-        match good {
-            true => accepted(&server, &client).await,
-            false => refused(&server, &client, why).await,
+        if good {
+            accepted(&server, &client).await
+        } else {
+            refused(&server, &client, why).await
         }
     }
     // Calls look as well, as in etcd.

@@ -60,12 +60,11 @@ impl Called {
 
 fn check_host(certificate: &X509, host: &ServerName<'_>) -> Result<(), Invalid> {
     let (names, host) = (&certificate.extensions.alt_names, host.to_str());
-    match names.is_for(&host) {
-        true => Ok(()),
-        false => {
-            let common_name = certificate.common_name();
-            Err(Invalid::Host(names.mismatch(&host, common_name.as_deref())))
-        }
+    if names.is_for(&host) {
+        Ok(())
+    } else {
+        let common_name = certificate.common_name();
+        Err(Invalid::Host(names.mismatch(&host, common_name.as_deref())))
     }
 }
 
@@ -154,9 +153,10 @@ impl Sent {
 }
 
 fn check_allowed(allowed: &Allowed, certificate: &X509) -> Result<(), Refused> {
-    match allowed.has(certificate) {
-        true => Ok(()),
-        false => Err(Refused::NotAllowed),
+    if allowed.has(certificate) {
+        Ok(())
+    } else {
+        Err(Refused::NotAllowed)
     }
 }
 
@@ -356,8 +356,9 @@ fn check_tls12_signature(
         let verified = algorithm.verify_signature(&key.bits, message, signed.signature());
         verified.is_ok()
     });
-    match is_good {
-        true => Ok(HandshakeSignatureValid::assertion()),
-        false => Err(Error::InvalidCertificate(CertificateError::BadSignature)),
+    if is_good {
+        Ok(HandshakeSignatureValid::assertion())
+    } else {
+        Err(Error::InvalidCertificate(CertificateError::BadSignature))
     }
 }

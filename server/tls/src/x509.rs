@@ -278,9 +278,12 @@ impl Extensions {
     /// Reads one extension; returns whether it is known.
     fn take(&mut self, id: &[u8], is_critical: bool, content: &[u8]) -> Result<bool, Malformed> {
         // RFC 5280 wants these not to be critical, and Go insists on it.
-        let never_critical = |what| match is_critical {
-            true => Err(Malformed(what)),
-            false => Ok(()),
+        let never_critical = |what| {
+            if is_critical {
+                Err(Malformed(what))
+            } else {
+                Ok(())
+            }
         };
         let number = match id.strip_prefix(&ID_CE) {
             Some(&[number]) => number,
@@ -319,9 +322,10 @@ impl Extensions {
                 let what = "invalid basic constraints";
                 let mut parts = sequence(content, what)?;
                 let is_ca = boolean(&mut parts, what)?;
-                let length = match is_next(&parts, Tag::Integer) {
-                    true => Some(length(integer(&mut parts, what)?).ok_or(Malformed(what))?),
-                    false => None,
+                let length = if is_next(&parts, Tag::Integer) {
+                    Some(length(integer(&mut parts, what)?).ok_or(Malformed(what))?)
+                } else {
+                    None
                 };
                 self.constraints = Some((is_ca, length));
             }
@@ -454,11 +458,12 @@ fn algorithm<'a>(
         "malformed signature algorithm identifier",
     )?;
     let outside = value(outside, Tag::Sequence, "malformed algorithm identifier")?;
-    match inside == outside {
-        true => Ok(inside),
-        false => Err(Malformed(
+    if inside == outside {
+        Ok(inside)
+    } else {
+        Err(Malformed(
             "inner and outer signature algorithm identifiers don't match",
-        )),
+        ))
     }
 }
 
@@ -565,9 +570,12 @@ fn time(from: &mut SliceReader<'_>) -> Result<Duration, Malformed> {
 /// Reads a year of some digits, `rest` digits for the other parts, and a zone. Months to minutes must be there.
 fn moment(text: &str, year: usize, rest: usize) -> Option<Duration> {
     let (digits, zone) = text.split_at_checked(year + rest)?;
-    let number = |digits: &str| match digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => digits.parse::<u16>().ok(),
-        false => None,
+    let number = |digits: &str| {
+        if digits.bytes().all(|byte| byte.is_ascii_digit()) {
+            digits.parse::<u16>().ok()
+        } else {
+            None
+        }
     };
     let (years, others) = digits.split_at_checked(year)?;
     let full = match (year, number(years)?) {
@@ -645,9 +653,10 @@ pub(crate) fn optional<'a>(
     tag: Tag,
     what: &'static str,
 ) -> Result<Option<&'a [u8]>, Malformed> {
-    match is_next(from, tag) {
-        true => value(from, tag, what).map(Some),
-        false => Ok(None),
+    if is_next(from, tag) {
+        value(from, tag, what).map(Some)
+    } else {
+        Ok(None)
     }
 }
 

@@ -173,9 +173,10 @@ impl<'a, F: VfsFile> FrameReader<'a, F> {
             let rest = (SECTOR - self.offset % SECTOR) as usize;
             self.fill(rest)?;
             let rest = &self.buffer[..rest.min(self.buffer.len())];
-            return Ok(match rest.iter().all(|byte| *byte == 0) {
-                true => Frame::End,
-                false => Frame::BadWord(0),
+            return Ok(if rest.iter().all(|byte| *byte == 0) {
+                Frame::End
+            } else {
+                Frame::BadWord(0)
             });
         }
         let (len, top) = (word & ((1 << 56) - 1), word >> 56);

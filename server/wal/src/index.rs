@@ -149,9 +149,10 @@ impl<F> Index<F> {
         self.first = index;
         // The checkpoint below it may be where it is read from.
         let covering = self.checkpoints.partition_point(|c| c.index <= index);
-        let keep_from = match index > self.last {
-            true => covering,
-            false => covering.saturating_sub(1),
+        let keep_from = if index > self.last {
+            covering
+        } else {
+            covering.saturating_sub(1)
         };
         self.checkpoints.drain(..keep_from);
         let run = self.terms.partition_point(|(start, _)| *start < index);

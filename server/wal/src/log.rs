@@ -577,12 +577,13 @@ impl<V: Vfs> Wal<V> {
 /// The same with a commit index of at least `index`.
 fn committed(state: HardState, index: u64) -> HardState {
     let commit = state.commit.unwrap_or_default();
-    match commit < index {
-        true => HardState {
+    if commit < index {
+        HardState {
             commit: Some(index),
             ..state
-        },
-        false => state,
+        }
+    } else {
+        state
     }
 }
 

@@ -107,9 +107,10 @@ impl<V: Vfs> Wal<V> {
         let Some(segment) = closed.pop_back() else {
             return Err(Error::NotFound(dir.to_owned()));
         };
-        let repair = match scan.torn {
-            true => Some(set_aside(&*vfs, dir, &segment, scan.offset)?),
-            false => None,
+        let repair = if scan.torn {
+            Some(set_aside(&*vfs, dir, &segment, scan.offset)?)
+        } else {
+            None
         };
         // From the last record on everything is zero before anything is appended: an old byte
         // there would be taken for a record after the next crash.
@@ -525,18 +526,20 @@ impl<F: VfsFile> Scan<F> {
             Ok(EntryType::EntryConfChangeV2) | Err(_) => false,
         };
         // Entries of another history may lie before a snapshot that is not committed yet.
-        let before = match self.waiting.is_empty() {
-            true => self.index.term(index - 1).unwrap_or_default(),
-            false => 0,
+        let before = if self.waiting.is_empty() {
+            self.index.term(index - 1).unwrap_or_default()
+        } else {
+            0
         };
-        match fits && entry.term() >= before {
-            true => Ok(()),
-            false => Err(format!(
+        if fits && entry.term() >= before {
+            Ok(())
+        } else {
+            Err(format!(
                 "entry {index} of type {} and term {} behind one of term {before}, or another \
                  record's type is damaged",
                 entry.r#type.unwrap_or_default(),
                 entry.term()
-            )),
+            ))
         }
     }
 
@@ -683,18 +686,20 @@ fn chain_after(chain: Option<u32>, record: &walpb::Record) -> Result<u32, String
     };
     let data = record.data.as_deref().unwrap_or_default();
     let wanted = crc32c::crc32c_append(before, data);
-    match found == wanted {
-        true => Ok(wanted),
-        false => Err(format!("crc mismatch: {found:08x}, {wanted:08x} wanted")),
+    if found == wanted {
+        Ok(wanted)
+    } else {
+        Err(format!("crc mismatch: {found:08x}, {wanted:08x} wanted"))
     }
 }
 
 /// An index that another one can follow.
 fn in_range(index: Option<u64>) -> Result<u64, Problem> {
     let index = index.unwrap_or_default();
-    match index < u64::MAX - 1 {
-        true => Ok(index),
-        false => Err(Problem(format!("{index} is no index"))),
+    if index < u64::MAX - 1 {
+        Ok(index)
+    } else {
+        Err(Problem(format!("{index} is no index")))
     }
 }
 

@@ -316,11 +316,12 @@ impl<V: Vfs> Filler<V> {
         loop {
             let filled = self.next.as_ref().map_or(0, |next| next.filled);
             let is_behind = failed.is_none() && filled < self.wanted.min(self.bytes);
-            let order = match is_behind {
-                true => orders.try_recv(),
-                false => orders
+            let order = if is_behind {
+                orders.try_recv()
+            } else {
+                orders
                     .recv()
-                    .map_err(|RecvError| TryRecvError::Disconnected),
+                    .map_err(|RecvError| TryRecvError::Disconnected)
             };
             match order {
                 Ok(Order::Fill(zeros)) => self.wanted = self.wanted.saturating_add(zeros),

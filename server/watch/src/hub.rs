@@ -191,9 +191,10 @@ impl Stream {
         self.answers += usize::from(response.events.is_empty());
         self.own.add(own_bytes(&response));
         self.queue.push_back(response);
-        let most = match self.own.total.is_full() {
-            true => FEW_ANSWERS,
-            false => STREAM_ANSWERS,
+        let most = if self.own.total.is_full() {
+            FEW_ANSWERS
+        } else {
+            STREAM_ANSWERS
         };
         self.ended |= self.answers > most;
     }
@@ -384,11 +385,10 @@ impl Hub {
         self.next_key += 1;
         let key = self.next_key;
         stream.watchers.insert(id, key);
-        match watcher.synced {
-            true => self.index.insert(key, &watcher.interest),
-            false => {
-                self.unsynced.insert((watcher.next, key));
-            }
+        if watcher.synced {
+            self.index.insert(key, &watcher.interest)
+        } else {
+            self.unsynced.insert((watcher.next, key));
         }
         self.watchers.insert(key, watcher);
         Some(id)
@@ -555,12 +555,11 @@ impl Hub {
                 continue;
             };
             let mut own;
-            let batch = match watcher.next <= first {
-                true => &mut whole,
-                false => {
-                    own = since(watcher.next);
-                    &mut own
-                }
+            let batch = if watcher.next <= first {
+                &mut whole
+            } else {
+                own = since(watcher.next);
+                &mut own
             };
             if batch.events.is_empty() {
                 continue;
@@ -706,9 +705,10 @@ impl Hub {
 
     /// Whether more events may wait in a stream.
     fn has_room(&self, stream: StreamId) -> bool {
-        let limit = match self.total.is_full() {
-            true => 1,
-            false => self.stream_bytes,
+        let limit = if self.total.is_full() {
+            1
+        } else {
+            self.stream_bytes
         };
         let stream = self.streams.get(&stream);
         stream.is_some_and(|stream| stream.bytes < limit)
@@ -796,11 +796,10 @@ impl Hub {
     /// Drops a watcher.
     fn forget(&mut self, key: WatcherKey) {
         if let Some(watcher) = self.watchers.remove(&key) {
-            match watcher.synced {
-                true => self.index.remove(key, &watcher.interest),
-                false => {
-                    self.unsynced.remove(&(watcher.next, key));
-                }
+            if watcher.synced {
+                self.index.remove(key, &watcher.interest)
+            } else {
+                self.unsynced.remove(&(watcher.next, key));
             }
         }
     }
@@ -843,9 +842,10 @@ fn header(revision: i64) -> Option<ResponseHeader> {
 
 /// What the events of a response count for. Watchers may share the bytes; each counts them.
 fn event_bytes(response: &WatchResponse) -> usize {
-    match response.events.is_empty() {
-        true => 0,
-        false => response.events.byte_len() + size_of::<WatchResponse>(),
+    if response.events.is_empty() {
+        0
+    } else {
+        response.events.byte_len() + size_of::<WatchResponse>()
     }
 }
 

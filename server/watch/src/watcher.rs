@@ -58,9 +58,10 @@ impl Keys {
     /// As the request gives them; `None` for an empty range.
     pub fn of(request: &WatchCreateRequest) -> Option<Self> {
         // The smallest key stands for no key.
-        let lower = match request.key.is_empty() {
-            true => Bytes::from_static(&[0]),
-            false => request.key.clone(),
+        let lower = if request.key.is_empty() {
+            Bytes::from_static(&[0])
+        } else {
+            request.key.clone()
         };
         match &request.range_end[..] {
             [] => Some(Self::One(lower)),

@@ -75,9 +75,10 @@ struct Arguments {
 
 impl Arguments {
     fn other(&self) -> Other {
-        match self.before {
-            true => Other::Before,
-            false => Other::Etcd,
+        if self.before {
+            Other::Before
+        } else {
+            Other::Etcd
         }
     }
 }
@@ -150,9 +151,10 @@ struct Bench {
 
 impl Bench {
     fn wants(&self, name: &str, stage: Stage) -> bool {
-        match self.arguments.only.is_empty() {
-            true => stage == Stage::One || !self.arguments.quick,
-            false => self.arguments.only.iter().any(|only| only == name),
+        if self.arguments.only.is_empty() {
+            stage == Stage::One || !self.arguments.quick
+        } else {
+            self.arguments.only.iter().any(|only| only == name)
         }
     }
 
@@ -198,9 +200,10 @@ impl Bench {
             for ours in [ours_first, !ours_first] {
                 let side = if ours { cairn } else { other };
                 let turn = work::turn(side, line.work, line.clients, self.time()).await;
-                match ours {
-                    true => figures.ours.push(turn),
-                    false => figures.theirs.push(turn),
+                if ours {
+                    figures.ours.push(turn)
+                } else {
+                    figures.theirs.push(turn)
                 }
             }
         }
@@ -282,9 +285,10 @@ async fn main() -> ExitCode {
     if let Some(path) = keep {
         bench.report.keep(&path);
     }
-    match kept {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
+    if kept {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     }
 }
 

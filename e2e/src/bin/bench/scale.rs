@@ -65,9 +65,10 @@ const LINES: [(&str, Work, usize); 5] = [
 /// Looks at all stores.
 pub async fn run(report: &mut Report, quick: bool) {
     let large = if quick { QUICK } else { LARGE };
-    let (turns, time) = match quick {
-        true => (3, Duration::from_secs(1)),
-        false => (5, Duration::from_secs(3)),
+    let (turns, time) = if quick {
+        (3, Duration::from_secs(1))
+    } else {
+        (5, Duration::from_secs(3))
     };
     report.say(&format!(
         "{:<14} {:<10} {:>9} {:>9} {:>6} {:>8} {:>8}",

@@ -312,25 +312,24 @@ impl Mirror {
             }
             (self.real(object), self.real(&status))
         });
-        let mut real = match self.shown.contains_key(key) {
-            true => {
-                let mut patch = changed(&before.0, &after.0);
-                let spec = patch.get_mut("spec").and_then(Value::as_object_mut);
-                if let Some(node) = spec.and_then(|spec| spec.remove("nodeName")) {
-                    // As the scheduler does: no other request gives a pod that is there its node.
-                    let node = json!({ "kind": "Node", "name": node });
-                    let bound = json!({ "metadata": { "name": name }, "target": node });
-                    let path = format!("{one}/binding");
-                    good(self.ask(&Method::POST, &path, JSON, &bound), "POST");
-                }
-                good(self.ask(&Method::PATCH, &one, MERGE, &patch), "PATCH")
+        let mut real = if self.shown.contains_key(key) {
+            let mut patch = changed(&before.0, &after.0);
+            let spec = patch.get_mut("spec").and_then(Value::as_object_mut);
+            if let Some(node) = spec.and_then(|spec| spec.remove("nodeName")) {
+                // As the scheduler does: no other request gives a pod that is there its node.
+                let node = json!({ "kind": "Node", "name": node });
+                let bound = json!({ "metadata": { "name": name }, "target": node });
+                let path = format!("{one}/binding");
+                good(self.ask(&Method::POST, &path, JSON, &bound), "POST");
             }
-            false => match self.ask(&Method::POST, &all, JSON, &after.0) {
+            good(self.ask(&Method::PATCH, &one, MERGE, &patch), "PATCH")
+        } else {
+            match self.ask(&Method::POST, &all, JSON, &after.0) {
                 (409, _) if plural == CLASSES => {
                     good(self.ask(&Method::GET, &one, JSON, &Value::Null), "GET")
                 }
                 answer => good(answer, "POST"),
-            },
+            }
         };
         if before.1 != after.1 {
             let patch = json!({ "status": changed(&before.1, &after.1) });

@@ -110,9 +110,10 @@ impl Files {
             let taken = issuer.is_some_and(|issuer| self.believed[&side].contains(&issuer));
             let taken = taken && self.leaves[&side].until > now;
             Port {
-                certificate: match taken {
-                    true => self.leaves[&side].sha256(),
-                    false => String::new(),
+                certificate: if taken {
+                    self.leaves[&side].sha256()
+                } else {
+                    String::new()
                 },
                 bundle: self.trust.sha256(side),
             }

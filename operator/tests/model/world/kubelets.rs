@@ -190,9 +190,10 @@ impl World {
             let word = if ready { "True" } else { "False" };
             // Since when it is so.
             let before = &pod["status"]["conditions"][0];
-            let since = match before["type"] == about && before["status"] == word {
-                true => before["lastTransitionTime"].clone(),
-                false => json!(self.now().to_string()),
+            let since = if before["type"] == about && before["status"] == word {
+                before["lastTransitionTime"].clone()
+            } else {
+                json!(self.now().to_string())
             };
             let mut told = json!([{ "type": about, "status": word, "lastTransitionTime": since }]);
             if waits && node_of(&pod).is_empty() {

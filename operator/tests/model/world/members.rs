@@ -143,14 +143,17 @@ impl Etcd for Members {
             let learner = !world.clusters[&cluster]
                 .voters()
                 .any(|voter| voter == member);
-            let committed = match () {
-                () if learner && !world.has_caught_up(cluster, member) => 10,
-                () if world.is_among(&world.behind, cluster, member) => 95,
-                () => 100,
+            let committed = if learner && !world.has_caught_up(cluster, member) {
+                10
+            } else if world.is_among(&world.behind, cluster, member) {
+                95
+            } else {
+                100
             };
-            let unknown = match world.is_among(&world.fuller, cluster, member) {
-                true => 3,
-                false => 0,
+            let unknown = if world.is_among(&world.fuller, cluster, member) {
+                3
+            } else {
+                0
             };
             let space = &world.clusters[&cluster].space;
             Ok(Answer {
@@ -479,9 +482,10 @@ impl World {
 
     /// With authentication on only a certificate says who we are.
     fn know_user(&self, reach: &Reach) -> Result<(), String> {
-        match self.authenticates && !reach.is_secure() {
-            true => Err("etcdserver: user name is empty".to_owned()),
-            false => Ok(()),
+        if self.authenticates && !reach.is_secure() {
+            Err("etcdserver: user name is empty".to_owned())
+        } else {
+            Ok(())
         }
     }
 

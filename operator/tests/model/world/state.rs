@@ -95,9 +95,12 @@ impl Hash for World {
 impl World {
     /// Whether the fault, if there is one, is behind it.
     pub fn has_met_fault(&self) -> bool {
-        self.fault.is_none_or(|fault| match fault.changes {
-            true => self.changes >= fault.at,
-            false => self.calls >= fault.at,
+        self.fault.is_none_or(|fault| {
+            if fault.changes {
+                self.changes >= fault.at
+            } else {
+                self.calls >= fault.at
+            }
         })
     }
 }

@@ -123,9 +123,10 @@ fn every_truncation_is_refused() {
     let file = write(&content());
     for length in 0..file.len() {
         let error = Database::open(&file[..length]).unwrap_err();
-        match length < HEADER + 64 {
-            true => assert!(matches!(error, Error::NoMeta(_)), "{error}"),
-            false => assert!(matches!(error, Error::Truncated { .. }), "{error}"),
+        if length < HEADER + 64 {
+            assert!(matches!(error, Error::NoMeta(_)), "{error}")
+        } else {
+            assert!(matches!(error, Error::Truncated { .. }), "{error}")
         }
     }
 }

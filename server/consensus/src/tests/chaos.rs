@@ -313,9 +313,10 @@ impl World {
                 if admitted && change.r#type == Some(Kind::ConfChangeRemoveNode as i32) {
                     member.state.removed.insert(change.node_id.unwrap());
                 }
-                let result = match admitted {
-                    true => member.driver.apply_conf_change(&change).unwrap(),
-                    false => member.driver.conf_state(),
+                let result = if admitted {
+                    member.driver.apply_conf_change(&change).unwrap()
+                } else {
+                    member.driver.conf_state()
                 };
                 member.state.conf_state = result;
                 // The server makes a change durable before it tells anyone: with its commit index
@@ -333,9 +334,10 @@ impl World {
 
     fn tick(&mut self, id: u64) {
         let member = self.member(id);
-        member.age = match member.writes.is_empty() {
-            true => 0,
-            false => member.age + 1,
+        member.age = if member.writes.is_empty() {
+            0
+        } else {
+            member.age + 1
         };
         member.driver.tick(member.age);
     }

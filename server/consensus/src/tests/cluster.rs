@@ -171,9 +171,10 @@ impl Node {
     }
 
     fn tick(&mut self) {
-        self.oldest_write_age = match self.writes.is_empty() {
-            true => 0,
-            false => self.oldest_write_age + 1,
+        self.oldest_write_age = if self.writes.is_empty() {
+            0
+        } else {
+            self.oldest_write_age + 1
         };
         self.driver.tick(self.oldest_write_age);
     }
@@ -266,9 +267,10 @@ impl Node {
         let data = entry.data.unwrap_or_default();
         if entry.r#type == Some(EntryType::EntryConfChange as i32) {
             let change = ConfChange::decode(data).unwrap();
-            self.conf_state = match self.refuses_changes {
-                true => self.driver.conf_state(),
-                false => self.driver.apply_conf_change(&change).unwrap(),
+            self.conf_state = if self.refuses_changes {
+                self.driver.conf_state()
+            } else {
+                self.driver.apply_conf_change(&change).unwrap()
             };
         } else if !data.is_empty() {
             self.data.push(data);

@@ -107,9 +107,10 @@ fn fetched_entries_must_be_those_that_were_written() {
             _ => {}
         }
         let result = node.driver.fetched(request, entries);
-        let expected = match taken {
-            true => Ok(()),
-            false => Err(Error::LogChanged(request.lo)),
+        let expected = if taken {
+            Ok(())
+        } else {
+            Err(Error::LogChanged(request.lo))
         };
         assert_eq!(result, expected, "{spoil}");
         // An answer that nobody waits for is nothing.

@@ -225,9 +225,12 @@ impl Handler for Taking {
 
 /// A path, then headers as `name: value`, a line each, an empty line, the body.
 pub(super) fn requests(input: &[u8]) {
-    let method = |path: &str| match path.starts_with("/members") || path.contains("stream") {
-        true => "GET",
-        false => "POST",
+    let method = |path: &str| {
+        if path.starts_with("/members") || path.contains("stream") {
+            "GET"
+        } else {
+            "POST"
+        }
     };
     let Some(request) = super::request(input, method) else {
         return;

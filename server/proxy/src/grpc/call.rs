@@ -307,13 +307,14 @@ pub(crate) async fn message<M: Message + Default>(
         )));
     }
     let body = Limited::new(body, longest.saturating_add(PREFIX));
-    let collected = body.collect().await.map_err(|error| match error
-        .is::<http_body_util::LengthLimitError>(
-    ) {
-        true => Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({longest} bytes)"
-        )),
-        false => Status::unavailable(format!("error reading from server: {error}")),
+    let collected = body.collect().await.map_err(|error| {
+        if error.is::<http_body_util::LengthLimitError>() {
+            Status::resource_exhausted(format!(
+                "grpc: received message larger than max ({longest} bytes)"
+            ))
+        } else {
+            Status::unavailable(format!("error reading from server: {error}"))
+        }
     })?;
     if let Some(trailers) = collected.trailers() {
         refused(trailers)?;
@@ -399,9 +400,10 @@ impl Passed {
         if let Some(data) = frame.data_ref()
             && let Some((seen, _)) = &mut self.seen
         {
-            match seen.len() + data.len() <= MAX_ANSWER {
-                true => seen.put(&data[..]),
-                false => self.seen = None,
+            if seen.len() + data.len() <= MAX_ANSWER {
+                seen.put(&data[..])
+            } else {
+                self.seen = None;
             }
         }
         if let Some(trailers) = frame.trailers_ref()

@@ -569,9 +569,10 @@ impl Batch {
             return vec![response(self.encoded.clone(), false)];
         }
         let wanted = self.events.iter().filter(|event| {
-            let unwanted = match event.r#type == EventType::Delete as i32 {
-                true => watcher.no_delete,
-                false => watcher.no_put,
+            let unwanted = if event.r#type == EventType::Delete as i32 {
+                watcher.no_delete
+            } else {
+                watcher.no_put
             };
             revision(event) >= watcher.next && !unwanted
         });
@@ -579,9 +580,10 @@ impl Batch {
         if wanted.is_empty() {
             return Vec::new();
         }
-        let parts = match in_one {
-            true => vec![&wanted[..]],
-            false => cut(&wanted),
+        let parts = if in_one {
+            vec![&wanted[..]]
+        } else {
+            cut(&wanted)
         };
         let last = parts.len() - 1;
         let parts = parts.into_iter().enumerate();

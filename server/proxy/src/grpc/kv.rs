@@ -90,9 +90,10 @@ impl Proxy {
     /// A range in pieces, passed on as they come. Those of a namespace would have to be taken apart, so
     /// there it is refused, as etcd's proxy refuses it everywhere.
     pub(super) async fn range_stream(&self, call: Call) -> Result<Response, Status> {
-        match self.namespace.is_empty() {
-            true => self.forward(&call).await,
-            false => Err(Status::unimplemented(NO_STREAM)),
+        if self.namespace.is_empty() {
+            self.forward(&call).await
+        } else {
+            Err(Status::unimplemented(NO_STREAM))
         }
     }
 
@@ -194,9 +195,10 @@ impl Proxy {
     }
 
     fn check_key(&self, key: &Bytes) -> Result<(), Status> {
-        match key.is_empty() && !self.namespace.is_empty() {
-            true => Err(Status::invalid_argument(EMPTY_KEY)),
-            false => Ok(()),
+        if key.is_empty() && !self.namespace.is_empty() {
+            Err(Status::invalid_argument(EMPTY_KEY))
+        } else {
+            Ok(())
         }
     }
 }

@@ -161,9 +161,10 @@ impl Line {
         let opened = timeout(ANSWER, client.lease_keep_alive(request)).await;
         let mut answers = opened.map_err(late)??.into_inner();
         loop {
-            let (limit, is_idle) = match self.waiting.is_empty() {
-                true => (IDLE, true),
-                false => (ANSWER, false),
+            let (limit, is_idle) = if self.waiting.is_empty() {
+                (IDLE, true)
+            } else {
+                (ANSWER, false)
             };
             let next = async {
                 tokio::select! {

@@ -317,9 +317,10 @@ impl Proxy {
                 .map(|Keys(key, end)| {
                     let owner = leasing.prefix.key(key);
                     let end = leasing.prefix.end(end);
-                    let before = match end.is_empty() {
-                        true => leasing.since(key) + 1,
-                        false => 1,
+                    let before = if end.is_empty() {
+                        leasing.since(key) + 1
+                    } else {
+                        1
                     };
                     let read = RangeRequest {
                         key: owner.clone(),

@@ -410,13 +410,12 @@ async fn calls_that_come_back_are_refused_or_go_to_a_member() {
         for _ in 0..4 {
             let range = kv.range(RangeRequest::default());
             let found = timeout(LIMIT, range).await.unwrap();
-            match endpoints.is_empty() {
-                true => {
-                    let refused = found.unwrap_err();
-                    assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{refused}");
-                    assert!(refused.message().contains("--endpoints"), "{refused}");
-                }
-                false => assert!(found.is_ok(), "{found:?}"),
+            if endpoints.is_empty() {
+                let refused = found.unwrap_err();
+                assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{refused}");
+                assert!(refused.message().contains("--endpoints"), "{refused}");
+            } else {
+                assert!(found.is_ok(), "{found:?}")
             }
         }
         let page = proxy(vec![addresses[0].to_string()]);

@@ -247,9 +247,10 @@ impl Client {
         r: &WatchCreateRequest,
     ) -> Result<Result<ResponseHeader, String>, Status> {
         let mut request = RangeRequest {
-            key: match r.key.is_empty() && self.proxy.namespace.is_empty() {
-                true => Bytes::from_static(&[0]),
-                false => r.key.clone(),
+            key: if r.key.is_empty() && self.proxy.namespace.is_empty() {
+                Bytes::from_static(&[0])
+            } else {
+                r.key.clone()
             },
             range_end: r.range_end.clone(),
             serializable: true,
@@ -296,9 +297,10 @@ impl Client {
 }
 
 fn newer(one: ResponseHeader, other: ResponseHeader) -> ResponseHeader {
-    match one.revision < other.revision {
-        true => other,
-        false => one,
+    if one.revision < other.revision {
+        other
+    } else {
+        one
     }
 }
 

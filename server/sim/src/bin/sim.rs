@@ -56,9 +56,10 @@ fn main() -> ExitCode {
         began.elapsed().as_secs_f64(),
         sum.seconds as f64 / cpu.max(0.001)
     );
-    match runs.failed.load(Ordering::Relaxed) {
-        true => ExitCode::FAILURE,
-        false => ExitCode::SUCCESS,
+    if runs.failed.load(Ordering::Relaxed) {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
     }
 }
 

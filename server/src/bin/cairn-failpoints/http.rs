@@ -104,9 +104,10 @@ fn handle(method: &Method, name: &str, body: &str) -> Answer {
 }
 
 fn put(name: &str, body: &str) -> Answer {
-    let pairs = match name.eq_ignore_ascii_case("failpoints") {
-        true => failpoint::split(body),
-        false => Ok(vec![(name, body)]),
+    let pairs = if name.eq_ignore_ascii_case("failpoints") {
+        failpoint::split(body)
+    } else {
+        Ok(vec![(name, body)])
     };
     let pairs = match pairs {
         Ok(pairs) => pairs,

@@ -174,9 +174,10 @@ pub(super) fn compaction(leader: u64, own: &KeyValueHash, peers: &[Peer]) -> Com
         }
     }
     if groups.len() == 1 {
-        return match compared == peers.len() {
-            true => Compacted::Agreed,
-            false => Compacted::Incomplete { compared },
+        return if compared == peers.len() {
+            Compacted::Agreed
+        } else {
+            Compacted::Incomplete { compared }
         };
     }
     let members = peers.len() + 1;

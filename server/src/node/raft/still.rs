@@ -29,9 +29,10 @@ impl Still {
         let thread = self.thread.get_or_insert_with(find);
         let status = fs::read_to_string(thread.join("status")).unwrap_or_default();
         let slept = sleeps(&status);
-        self.looks = match slept.is_some() && slept == self.slept {
-            true => self.looks.saturating_add(1),
-            false => 0,
+        self.looks = if slept.is_some() && slept == self.slept {
+            self.looks.saturating_add(1)
+        } else {
+            0
         };
         self.slept = slept;
         self.looks

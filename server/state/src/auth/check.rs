@@ -65,10 +65,7 @@ impl Auth {
             || r.auth_role_delete.is_some()
             || r.auth_user_list.is_some()
             || r.auth_role_list.is_some();
-        match needed {
-            true => self.check_admin(by),
-            false => Ok(()),
-        }
+        if needed { self.check_admin(by) } else { Ok(()) }
     }
 
     /// Whether a transaction may be carried out, with all that is in it, whichever branch is taken.
@@ -109,17 +106,19 @@ impl Auth {
         self.check_write(by, &r.key, b"")?;
         // Who may not revoke a lease may not tie a key to it either.
         self.check_lease(by, r.lease, leases)?;
-        match r.prev_kv {
-            true => self.check_read(by, &r.key, b""),
-            false => Ok(()),
+        if r.prev_kv {
+            self.check_read(by, &r.key, b"")
+        } else {
+            Ok(())
         }
     }
 
     /// What a delete shows of the keys has to be readable.
     fn check_previous(&self, by: &AuthInfo, r: &DeleteRangeRequest) -> Result<(), Error> {
-        match r.prev_kv {
-            true => self.check_read(by, &r.key, &r.range_end),
-            false => Ok(()),
+        if r.prev_kv {
+            self.check_read(by, &r.key, &r.range_end)
+        } else {
+            Ok(())
         }
     }
 
@@ -170,9 +169,10 @@ impl Auth {
         let grants = self.grants.get(name);
         let permitted = super::has_root_role(user)
             || grants.is_some_and(|grants| grants.permit(key, range_end, access));
-        match permitted {
-            true => Ok(()),
-            false => Err(Error::PermissionDenied),
+        if permitted {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
         }
     }
 
@@ -188,9 +188,10 @@ impl Auth {
             return Err(Error::UserEmpty);
         }
         let user = self.users.get(by.username.as_bytes());
-        match super::has_root_role(user.ok_or(Error::UserNotFound)?) {
-            true => Ok(()),
-            false => Err(Error::PermissionDenied),
+        if super::has_root_role(user.ok_or(Error::UserNotFound)?) {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
         }
     }
 

@@ -138,9 +138,10 @@ impl Auth {
             return Err(Error::AuthNotEnabled);
         }
         let user = self.users.get(user.as_bytes()).ok_or(Error::AuthFailed)?;
-        match has_no_password(user) {
-            true => Err(Error::NoPasswordUser),
-            false => Ok((user.password.clone(), self.revision)),
+        if has_no_password(user) {
+            Err(Error::NoPasswordUser)
+        } else {
+            Ok((user.password.clone(), self.revision))
         }
     }
 

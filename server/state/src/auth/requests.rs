@@ -196,9 +196,10 @@ impl Apply<'_> {
             return Err(Error::AuthFailed);
         }
         // Where tokens are signed there is none to be known.
-        let token = match r.simple_token.is_empty() {
-            true => String::new(),
-            false => format!("{}.{index}", r.simple_token),
+        let token = if r.simple_token.is_empty() {
+            String::new()
+        } else {
+            format!("{}.{index}", r.simple_token)
         };
         if !token.is_empty() {
             self.tokens = Some(TokenChange::Assign {
@@ -245,9 +246,10 @@ impl Apply<'_> {
             return Err(Error::UserAlreadyExist);
         }
         let options = r.options.unwrap_or_default();
-        let password = match options.no_password {
-            true => Bytes::new(),
-            false => decode_password(&r.hashed_password)?,
+        let password = if options.no_password {
+            Bytes::new()
+        } else {
+            decode_password(&r.hashed_password)?
         };
         self.put_user(User {
             name: r.name.clone().into(),
@@ -273,9 +275,10 @@ impl Apply<'_> {
 
     fn user_change_password(&mut self, r: &AuthUserChangePasswordRequest) -> Result<(), Error> {
         let mut user = self.user(&r.name)?;
-        user.password = match has_no_password(&user) {
-            true => Bytes::new(),
-            false => decode_password(&r.hashed_password)?,
+        user.password = if has_no_password(&user) {
+            Bytes::new()
+        } else {
+            decode_password(&r.hashed_password)?
         };
         self.put_user(user);
         self.changed();

@@ -199,9 +199,10 @@ fn random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
     let key = |rng: &mut StdRng| format!("k{}", rng.random_range(0..20));
     match rng.random_range(0..20) {
         0..9 => {
-            let lease = match rng.random_bool(0.3) {
-                true => rng.random_range(1..5),
-                false => 0,
+            let lease = if rng.random_bool(0.3) {
+                rng.random_range(1..5)
+            } else {
+                0
             };
             let value = "v".repeat(if rng.random_bool(0.1) { 2000 } else { 3 });
             log.put(&key(rng), &value, lease);
@@ -239,9 +240,10 @@ fn random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
             log.change(members::remove(101, rng.random_range(2..8)));
         }
         18 => {
-            let action = match rng.random_bool(0.3) {
-                true => AlarmAction::Activate,
-                false => AlarmAction::Deactivate,
+            let action = if rng.random_bool(0.3) {
+                AlarmAction::Activate
+            } else {
+                AlarmAction::Deactivate
             };
             log.alarm(action, AlarmType::Nospace);
         }

@@ -123,24 +123,21 @@ fn a_cut_at_any_step_of_a_new_beginning_leaves_the_old_log_or_the_new_one() {
             let (mut wal, recovered) = open_at(&vfs, END).unwrap_or_else(|error| {
                 panic!("seed {seed}, {calls} calls: {error}");
             });
-            let term = match recovered.start.mark == snapshot {
-                true => {
-                    new += 1;
-                    assert_eq!(recovered.start.conf_state, members(&[4, 5]));
-                    assert_eq!(recovered.continues, snapshot.index);
-                    assert_eq!(recovered.entries, []);
-                    assert_eq!(recovered.hard_state, state(8, snapshot.index));
-                    assert_eq!(wal.last_index(), snapshot.index);
-                    7
-                }
-                false => {
-                    old += 1;
-                    assert!(begun.is_err());
-                    assert_eq!(recovered.start, Start::default());
-                    assert_eq!(recovered.continues, 0);
-                    assert_eq!(recovered.entries, written);
-                    1
-                }
+            let term = if recovered.start.mark == snapshot {
+                new += 1;
+                assert_eq!(recovered.start.conf_state, members(&[4, 5]));
+                assert_eq!(recovered.continues, snapshot.index);
+                assert_eq!(recovered.entries, []);
+                assert_eq!(recovered.hard_state, state(8, snapshot.index));
+                assert_eq!(wal.last_index(), snapshot.index);
+                7
+            } else {
+                old += 1;
+                assert!(begun.is_err());
+                assert_eq!(recovered.start, Start::default());
+                assert_eq!(recovered.continues, 0);
+                assert_eq!(recovered.entries, written);
+                1
             };
             // The next life, on a name that may not be durable yet.
             let next = wal.last_index() + 1;
