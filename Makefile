@@ -15,8 +15,8 @@ CARGO_DENY := $(CACHE)/tools/cargo-deny-$(CARGO_DENY_VERSION)/bin/cargo-deny
 
 # What the build needs beyond Rust, Go, make and git: RocksDB's C++ compiler and the library that reads its headers; for the client
 # etcd-client, which tests run, the compiler of its protocol. Then what the Kubernetes of tests and demo is made of beside its Go
-# modules: containers, their network, and the commands in the image of tools.
-DEBIAN_PACKAGES := g++ libclang-dev protobuf-compiler libprotobuf-dev containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates
+# modules: containers, their network, and the commands in the image of tools. Last the library that makes clocks jump.
+DEBIAN_PACKAGES := g++ libclang-dev protobuf-compiler libprotobuf-dev containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates libfaketime
 # Languages whose clients e2e runs, as command:package: any that is there will do.
 LANGUAGES := python3:python3 node:nodejs npm:npm javac:default-jdk-headless mvn:maven
 
@@ -56,7 +56,7 @@ env: ## Print what a shell needs to run cargo as make does: eval "$$(make -s env
 	@printf "export %s='%s'\n" CARGO_TARGET_DIR '$(CARGO_TARGET_DIR)' ROCKSDB_LIB_DIR '$(ROCKSDB_LIB_DIR)' ROCKSDB_STATIC 1
 
 $(ROCKSDB)/librocksdb.a: | deps
-	env -u ROCKSDB_LIB_DIR CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked -p rocksdb
+	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked -p rocksdb
 	mkdir -p $(ROCKSDB)
 	cp "$$(ls -t $(CACHE)/tools/target/debug/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
 	mv $@.part $@
