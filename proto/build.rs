@@ -17,10 +17,11 @@ const FILES: &[&str] = &[
     "walpb/record.proto",
 ];
 
-/// Those of Cairn's own.
+/// The files that are Cairn's own and not etcd's.
 const OWN: &[&str] = &["cairnpb/journal.proto"];
 
-/// What servers answer with instead: the same bytes, partly encoded already.
+/// Response types that servers use instead of the generated ones. The wire format is the same, but parts are already
+/// encoded.
 const FRAMED: &[(&str, &str)] = &[
     (
         ".etcdserverpb.RangeResponse",

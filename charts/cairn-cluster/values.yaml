@@ -18,7 +18,7 @@ spec:
   # Voting members: 1, 3, 5, 7 or 9.
   replicas: 3
   storage:
-    # Of each member's disk. It grows where its class allows that; otherwise, and to become smaller, members are replaced one after the other.
+    # Size of each member's volume. It is expanded if its StorageClass allows that. Otherwise, and for a smaller size, members are replaced one by one.
     size: 8Gi
 
 # `helm test` writes a key through the client Service, reads it back and deletes it.

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: cairn-operator
-description: Runs etcd clusters on Kubernetes with Cairn, a server that etcd's clients cannot tell from etcd 3.7.
+description: Runs etcd clusters on Kubernetes with Cairn, an etcd 3.7-compatible server.
 type: application
 version: 0.1.0
 # Version of cairn-operator, and of cairn where an EtcdCluster names none.
@@ -21,7 +21,7 @@ annotations:
       version: v1alpha1
       name: etcdclusters.cairn.dev
       displayName: etcd cluster
-      description: One etcd cluster, its members, their disks and the services that lead to them.
+      description: An etcd cluster with its members, volumes and Services.
     - kind: EtcdBackup
       version: v1alpha1
       name: etcdbackups.cairn.dev

@@ -14,7 +14,7 @@ fullnameOverride: ""
 # Further labels for every object.
 commonLabels: {}
 
-# One works; a second one waits and takes over within seconds.
+# Number of operator pods. One is the leader; another one takes over within seconds.
 replicas: 1
 # The same under its usual name; it takes precedence.
 replicaCount: null
@@ -42,7 +42,7 @@ crds:
   # Whether they, and so all EtcdClusters, stay when the chart is uninstalled.
   keep: true
 
-# Namespaces whose EtcdClusters it runs; all when empty. With names it has no rights outside of them: the README says what is off then.
+# Namespaces to watch; all when empty. With names the operator has no permissions outside of them: the README lists what it then cannot do.
 watchNamespaces: []
 
 # Whether the API server refuses to delete an EtcdCluster with spec.deletionProtection: by a ValidatingAdmissionPolicy for all namespaces.
@@ -50,7 +50,7 @@ deletionProtection: true
 
 # Name of the Kubernetes cluster in DNS.
 clusterDomain: cluster.local
-# EtcdClusters that are worked on at the same time.
+# Maximum number of EtcdClusters that are reconciled at the same time.
 concurrency: 8
 # trace, debug, info, warn or error.
 logLevel: info
@@ -60,7 +60,7 @@ logFormat: json
 tracing:
   # Its host and port; no traces are made when empty.
   address: ""
-  # Of a million reconciliations so many are traced.
+  # Traced reconciliations per million.
   samplingRate: 1000000
 # Further environment variables, as in a pod.
 extraEnv: []
@@ -74,7 +74,7 @@ serviceAccount:
   annotations: {}
 
 rbac:
-  # Whether the chart grants the operator its rights.
+  # Whether the chart grants the operator its permissions.
   create: true
   # Whether Kubernetes' own roles view, edit and admin include EtcdClusters.
   aggregate: true
@@ -95,13 +95,13 @@ metrics:
     enabled: false
     interval: 30s
     labels: {}
-  # A PrometheusRule; what each alert asks for is in docs/alerts.md.
+  # A PrometheusRule; docs/alerts.md says what to do for each alert.
   alerts:
     enabled: false
     labels: {}
-    # Where that page is read; each alert then leads to its part.
+    # URL of that page. Each alert then links to its section.
     runbookURL: ""
-  # Two for Grafana, as a ConfigMap for its sidecar.
+  # Two Grafana dashboards, as a ConfigMap for its sidecar.
   dashboards:
     enabled: false
     labels:
@@ -115,7 +115,7 @@ networkPolicy:
   # Egress rules; all is allowed when empty. The operator needs the API server, and the pods of its clusters.
   egress: []
 
-# A budget exists only with more than one replica.
+# A PodDisruptionBudget exists only with more than one replica.
 podDisruptionBudget:
   enabled: true
 

@@ -114,7 +114,7 @@ func read(path string) error {
 	return json.NewEncoder(os.Stdout).Encode(out)
 }
 
-// check has bbolt look at every page.
+// check runs bbolt's consistency check on every page.
 func check(db *bolt.DB) error {
 	return db.View(func(tx *bolt.Tx) error {
 		var all error
@@ -125,8 +125,7 @@ func check(db *bolt.DB) error {
 	})
 }
 
-// change also deletes whole buckets of what is there, down to their last row, so that no page is
-// left that bbolt has not rewritten, merged or freed.
+// change also empties existing buckets completely, so that bbolt rewrites, merges or frees every page.
 func change(path string, seed, transactions int) error {
 	db, err := bolt.Open(path, 0o600, &bolt.Options{NoSync: true})
 	if err != nil {
@@ -179,7 +178,7 @@ func write(path string, seed, transactions, pageBytes int, options []string) err
 	return db.Close()
 }
 
-// replace gives rows other contents, as no member of a cluster does by itself.
+// replace changes the contents of rows, to simulate corruption.
 func replace(path, name, old, new string) error {
 	if len(old) != len(new) {
 		return errors.New("both must have the same length, or the rows would not be read any more")
@@ -213,7 +212,7 @@ func replace(path, name, old, new string) error {
 	return errors.Join(err, db.Close())
 }
 
-// transact runs random transactions, and after each of them what is to follow it.
+// transact runs random transactions, and calls after when each has committed.
 func transact(db *bolt.DB, seed, transactions int, after func(*bolt.DB) error) error {
 	random := rand.New(rand.NewSource(int64(seed)))
 	for range transactions {
@@ -227,7 +226,7 @@ func transact(db *bolt.DB, seed, transactions int, after func(*bolt.DB) error) e
 	return nil
 }
 
-// transaction puts, overwrites and deletes, now and then whole runs of keys.
+// transaction puts, overwrites and deletes keys, sometimes whole ranges.
 func transaction(tx *bolt.Tx, random *rand.Rand) error {
 	names := [][]byte{}
 	err := tx.ForEach(func(name []byte, _ *bolt.Bucket) error {
@@ -243,7 +242,7 @@ func transaction(tx *bolt.Tx, random *rand.Rand) error {
 		b := tx.Bucket(names[random.Intn(len(names))])
 		key := []byte(fmt.Sprintf("key%04d", random.Intn(2000)))
 		if random.Intn(40) == 0 {
-			// Long ones, so that branches are of few children.
+			// Long keys give branch pages with few children.
 			key = append(key, make([]byte, random.Intn(3000))...)
 		}
 		switch {
@@ -267,7 +266,7 @@ func transaction(tx *bolt.Tx, random *rand.Rand) error {
 	return nil
 }
 
-// deleteFrom deletes so many rows from the key on.
+// deleteFrom deletes the given number of rows, starting at key.
 func deleteFrom(b *bolt.Bucket, key []byte, rows int) error {
 	keys := [][]byte{}
 	cursor := b.Cursor()
@@ -315,7 +314,7 @@ func nest(tx *bolt.Tx) error {
 	return nil
 }
 
-// free fills more pages than 16 bits count, and frees them.
+// free fills more pages than a 16-bit counter can count, and frees them.
 func free(db *bolt.DB) error {
 	pageBytes := db.Info().PageSize
 	err := db.Update(func(tx *bolt.Tx) error {

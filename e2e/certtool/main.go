@@ -1,7 +1,7 @@
-// Command certtool verifies certificates as etcd does: with Go's library, in the way of its TLS.
+// Command certtool verifies certificates as etcd does, with the rules of Go's TLS library.
 //
-// It reads one JSON object from each line: PEM texts with the CAs that are trusted and with the certificates that were
-// sent, and the host that is called, or none for a client. For each it writes a line with the error, or an empty one.
+// It reads one JSON object per line: the trusted CAs and the presented certificates as PEM, and the server name, which
+// is empty for a client certificate. For each it prints the error, or an empty line.
 package main
 
 import (

@@ -1,5 +1,5 @@
-// Command prototool prints what etcd's own generated code says of its messages and services, a line
-// a field or method, so that a test can compare our .proto files with it.
+// Command prototool prints the messages and services of etcd's generated code, one field or method per line. A test
+// compares our .proto files with the output.
 package main
 
 import (

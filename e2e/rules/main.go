@@ -87,7 +87,7 @@ func queries(value any, visit func(string) error) error {
 }
 
 func selected(query string, found map[string]bool) error {
-	// What Grafana fills in.
+	// Grafana substitutes these variables.
 	query = strings.ReplaceAll(query, "$__rate_interval", "5m")
 	expression, err := parser.NewParser(parser.Options{}).ParseExpr(query)
 	if err != nil {
@@ -102,12 +102,12 @@ func selected(query string, found map[string]bool) error {
 	return nil
 }
 
-// A situation: series with their values, one each minute, and who is to fire at a minute.
+// A situation is a test case: series with one value per minute, and the alerts that must fire at a given minute.
 type situation struct {
 	Name   string            `json:"name"`
 	Series map[string]string `json:"series"`
 	Minute int               `json:"minute"`
-	// Alerts that fire then, and a word of what they say.
+	// The alerts that must fire then, each with a phrase from its text.
 	Fires map[string]string `json:"fires"`
 }
 
@@ -128,7 +128,7 @@ func test(file, cases string) error {
 	return nil
 }
 
-// play evaluates all rules each minute, as Prometheus does, and compares who fires in the end.
+// play evaluates all rules each minute, as Prometheus does, and checks which alerts fire at the end.
 func (s situation) play(file string) (result error) {
 	load := "load 1m\n"
 	for series, values := range s.Series {

@@ -17,34 +17,34 @@ use crate::forge;
 /// A CA.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
-/// What a certificate says.
+/// The fields of a certificate to issue.
 #[derive(Clone, Debug)]
 pub struct Issue {
     /// Its common name.
     pub name: &'static str,
     /// Its host names and addresses.
     pub hosts: Vec<&'static str>,
-    /// Its number.
+    /// Its serial number.
     pub serial: u64,
-    /// The year that it is good until the first day of.
+    /// It expires on the first day of this year.
     pub until: i32,
-    /// Whether clients may show it.
+    /// Whether it is valid for client authentication.
     pub for_clients: bool,
-    /// What is special about it.
+    /// How it differs from a normal certificate.
     pub make: Make,
 }
 
-/// What is special about a certificate. Go accepts all of these.
+/// How a certificate differs from a normal one. Go accepts all of these.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Make {
-    /// Nothing.
+    /// A normal certificate.
     #[default]
     Usual,
     /// Version 1, without host names and usages: what a bare `openssl x509 -req` makes.
     Version1,
     /// Marked as a CA.
     Ca,
-    /// A serial number of more than 20 octets, which begins with the one that is given.
+    /// A serial number of more than 20 octets, which begins with the given one.
     LongSerial,
 }
 
@@ -92,7 +92,7 @@ impl Authority {
         self.0.pem()
     }
 
-    /// Writes a certificate of it and the key, each by one rename, over those that are there.
+    /// Issues a certificate. Writes it and its key over any existing files, each atomically.
     pub fn issue(&self, folder: &Path, file: &str, issue: &Issue) -> KeyFiles {
         let hosts: Vec<String> = issue.hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
@@ -131,7 +131,7 @@ impl Authority {
         files
     }
 
-    /// A list that revokes certificates by their numbers, as etcd reads it.
+    /// Builds a revocation list (CRL) of these serial numbers, in the format that etcd reads.
     pub fn revoke(&self, serials: &[u64]) -> Vec<u8> {
         let revoked = serials.iter().map(|&serial| RevokedCertParams {
             serial_number: SerialNumber::from(serial),
@@ -157,7 +157,7 @@ pub fn pem(certificate: &[u8]) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
 }
 
-/// Writes a file beside and renames it, so that nobody reads half of it.
+/// Replaces a file atomically, by a rename, so that readers never see a partial file.
 pub fn replace(path: &Path, content: &[u8]) {
     let beside = path.with_extension("new");
     fs::write(&beside, content).unwrap();

@@ -1,4 +1,4 @@
-//! The few calls that most tests make, repeated until a member answers.
+//! The calls that most tests make. Each is retried until a member responds.
 
 use std::{
     path::Path,
@@ -20,23 +20,23 @@ use tonic::{
 
 use crate::{Kind, Member, Server, process::page};
 
-/// How long anything may take on a busy machine.
+/// Timeout for any operation on a busy machine.
 pub const LIMIT: Duration = Duration::from_secs(60);
 const CONNECT: Duration = Duration::from_secs(2);
 const CALL: Duration = Duration::from_secs(8);
 
-/// Where a server answers, if it does so in time.
+/// The endpoint of a server, with timeouts for connections and calls.
 pub fn endpoint(url: &str) -> Endpoint {
     let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
     endpoint.connect_timeout(CONNECT).timeout(CALL)
 }
 
-/// A connection that is made when it is used.
+/// A channel that connects on first use.
 pub fn channel(url: &str) -> Channel {
     endpoint(url).connect_lazy()
 }
 
-/// Calls again until it is answered.
+/// Retries a call until it succeeds.
 pub async fn eventually<T, E: std::fmt::Debug>(
     what: &str,
     mut call: impl AsyncFnMut() -> Result<T, E>,
@@ -51,13 +51,13 @@ pub async fn eventually<T, E: std::fmt::Debug>(
     }
 }
 
-/// What the pieces of a range add up to.
+/// Calls RangeStream and merges the chunks into one response.
 ///
 /// # Errors
-/// That which the stream ended with.
+/// The status that ended the stream.
 ///
 /// # Panics
-/// When the pieces are not as etcd's: the last one, and no other, has a header and says how much there is.
+/// If the chunks differ from etcd's: only the last one has a header, `count` and `more`.
 pub async fn range_stream(
     client: &mut KvClient<Channel>,
     request: RangeRequest,
@@ -95,8 +95,8 @@ pub async fn put(url: &str, key: &str, value: &str) {
     eventually("put", async || kv.put(request.clone()).await).await;
 }
 
-/// What a server answers to requests that come compressed: to one that it takes, to one that is too long
-/// once it is unpacked, and to one in a way that it does not know.
+/// Sends three compressed requests: a valid one, one that is too large after decompression, and one with an unknown
+/// encoding. Returns the errors of the last two.
 pub async fn compressed(url: &str) -> Vec<String> {
     let put = |length| PutRequest {
         key: "compressed".into(),
@@ -132,10 +132,10 @@ pub async fn get(url: &str, key: &str, serializable: bool) -> Option<String> {
     kv.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }
 
-/// Has a lease renewed: the seconds that it lives from now on, 0 when it is gone.
+/// Renews a lease. Returns its remaining TTL in seconds, or 0 if it does not exist.
 ///
 /// # Errors
-/// The member's, or that it gave no answer.
+/// If the member returns an error or no response.
 pub async fn renew(channel: Channel, id: i64) -> Result<i64, Status> {
     let once = tokio_stream::once(LeaseKeepAliveRequest { id });
     let mut client = LeaseClient::new(channel);
@@ -144,15 +144,15 @@ pub async fn renew(channel: Channel, id: i64) -> Result<i64, Status> {
     Ok(answer.ok_or_else(|| Status::unavailable("no answer"))?.ttl)
 }
 
-/// What a member says of itself.
+/// The status of a member.
 pub async fn status(url: &str) -> StatusResponse {
     let mut client = MaintenanceClient::new(channel(url));
     let status = eventually("status", async || client.status(StatusRequest {}).await).await;
     status.into_inner()
 }
 
-/// Waits until all members have one hash at one revision. It writes nothing, and compactions may go
-/// on meanwhile.
+/// Waits until all members have the same hash at the same revision. It writes nothing, and compactions may run
+/// meanwhile.
 pub async fn agree(urls: &[&str]) {
     let mut kv = KvClient::new(channel(urls[0]));
     let one = RangeRequest {
@@ -171,7 +171,7 @@ pub async fn agree(urls: &[&str]) {
             let hash = hash.into_inner();
             hashes.push((hash.compact_revision, hash.hash, url.to_owned()));
         }
-        // What is compacted is not part of the hash, so only equal pasts compare.
+        // The hash leaves out compacted revisions, so hashes are comparable only at the same compact revision.
         if hashes
             .iter()
             .all(|(compacted, ..)| *compacted == hashes[0].0)
@@ -193,7 +193,7 @@ pub async fn ids(servers: &[Server]) -> Vec<u64> {
     ids
 }
 
-/// Who leads.
+/// The ID of the leader.
 pub async fn leader(url: &str) -> u64 {
     let mut client = MaintenanceClient::new(channel(url));
     eventually("leader", async || {
@@ -207,7 +207,7 @@ pub async fn leader(url: &str) -> u64 {
     .await
 }
 
-/// Flags by which either server shortens its log soon.
+/// Flags that make either server truncate its log early.
 pub fn short(kind: Kind) -> Vec<String> {
     let flags = match kind {
         Kind::Cairn | Kind::CairnBefore(_) => [
@@ -228,7 +228,7 @@ pub async fn grow(url: &str, member: &Member, cluster: &[&Member], folder: &Path
     };
     let added = eventually("add", async || client.member_add(add.clone()).await).await;
     let id = added.into_inner().member.unwrap().id;
-    // The new one ends when the first to tell it who is in the cluster has not heard of it yet.
+    // The new member exits if the first peer that it asks for the member list does not list it yet.
     let others = cluster.iter().filter(|one| one.name() != member.name());
     for other in others {
         let (_, port) = other.peer_url().rsplit_once(':').unwrap();
@@ -253,7 +253,7 @@ pub async fn shrink(url: &str, id: u64) {
     eventually("remove", async || client.member_remove(remove).await).await;
 }
 
-/// Hands the lead to a member.
+/// Transfers leadership to a member.
 pub async fn lead(url: &str, id: u64) {
     let to = MoveLeaderRequest { target_id: id };
     let mut maintenance = MaintenanceClient::new(channel(url));

@@ -14,7 +14,7 @@ use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport};
 
-/// Keeps what it is sent. Clones are the same one.
+/// Stores the spans that it receives. Clones share them.
 #[derive(Clone, Default)]
 pub struct Collector(Arc<Mutex<Vec<ResourceSpans>>>);
 
@@ -30,10 +30,10 @@ impl TraceService for Collector {
 }
 
 impl Collector {
-    /// Listens on a port of this machine until its task is ended.
+    /// Listens on a local port until its task is aborted.
     ///
     /// # Errors
-    /// The port is taken.
+    /// If the port is in use.
     pub async fn serve(port: u16) -> io::Result<(Self, JoinHandle<()>)> {
         let collector = Self::default();
         let listener = TcpListener::bind(("127.0.0.1", port)).await?;
@@ -47,12 +47,12 @@ impl Collector {
         Ok((collector, server))
     }
 
-    /// What it was sent so far.
+    /// The spans received so far.
     pub fn seen(&self) -> Vec<ResourceSpans> {
         self.0.lock().clone()
     }
 
-    /// The same, and forgets it.
+    /// Removes and returns the spans received so far.
     pub fn take(&self) -> Vec<ResourceSpans> {
         std::mem::take(&mut self.0.lock())
     }

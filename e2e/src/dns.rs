@@ -1,5 +1,5 @@
-//! A name server for processes that are to see its names and no others. It needs root, for its port
-//! and for a mount that only those processes see.
+//! A DNS server for processes that must resolve only the names of a test. It needs root, for its port and for a mount
+//! that only those processes see.
 
 use std::{
     fs,
@@ -24,12 +24,12 @@ use hickory_resolver::proto::{
 use parking_lot::Mutex;
 
 const PORT: u16 = 53;
-const LONGEST_QUESTION: usize = 4096;
-/// How often it is looked whether it is to end.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const MAX_QUERY_BYTES: usize = 4096;
+/// The interval at which the server checks whether to stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TTL: u32 = 1;
 
-/// A name server on an address of its own. It ends with its owner.
+/// A DNS server on its own address. Dropping it stops it.
 pub struct NameServer {
     address: Ipv4Addr,
     folder: tempfile::TempDir,
@@ -39,7 +39,7 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    /// One that knows no name yet.
+    /// Starts a server without records.
     #[expect(clippy::new_without_default, reason = "it starts a thread")]
     pub fn new() -> Self {
         static NEXT: AtomicU16 = AtomicU16::new(1);
@@ -54,7 +54,7 @@ impl NameServer {
                 Err(error) => panic!("{address}: {error}"),
             }
         };
-        socket.set_read_timeout(Some(LOOK_EVERY)).unwrap();
+        socket.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let conf = format!("nameserver {address}\noptions timeout:2 attempts:2\n");
         fs::write(folder.path().join("resolv.conf"), conf).unwrap();
@@ -62,14 +62,14 @@ impl NameServer {
         let stop = Arc::<AtomicBool>::default();
         let (known, ends) = (Arc::clone(&records), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
-            let mut question = [0; LONGEST_QUESTION];
+            let mut question = [0; MAX_QUERY_BYTES];
             while !ends.load(Ordering::Acquire) {
                 let Ok((n, from)) = socket.recv_from(&mut question) else {
                     continue;
                 };
-                if let Some(said) = answer(&question[..n], &known.lock()) {
-                    // Who does not wait for it any more has gone.
-                    let _ = socket.send_to(&said, from);
+                if let Some(response) = answer(&question[..n], &known.lock()) {
+                    // The client may have gone.
+                    let _ = socket.send_to(&response, from);
                 }
             }
         });
@@ -82,17 +82,17 @@ impl NameServer {
         }
     }
 
-    /// As resolvers name it in errors.
+    /// Its address, as resolvers print it in errors.
     pub fn address(&self) -> String {
         format!("{}:{PORT}", self.address)
     }
 
-    /// Adds an address of a name.
+    /// Adds an A record.
     pub fn host(&self, name: &str, address: Ipv4Addr) {
         self.add(name, RData::A(A(address)));
     }
 
-    /// Adds a place that a service is at, such as `_etcd-server._tcp.example.test`.
+    /// Adds an SRV record, for a name such as `_etcd-server._tcp.example.test`.
     pub fn service(&self, name: &str, target: &str, port: u16, priority: u16) {
         let target = Name::from_ascii(format!("{target}.")).unwrap();
         self.add(name, RData::SRV(SRV::new(priority, 0, port, target)));
@@ -105,7 +105,7 @@ impl NameServer {
             .push(Record::from_rdata(name, TTL, data));
     }
 
-    /// The command that runs a program which asks this server and no other. The process keeps its ID.
+    /// Builds a command that runs `program` with this server as its only resolver. The process keeps its ID.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("/usr/bin/unshare");
         command
@@ -130,21 +130,21 @@ fn answer(question: &[u8], records: &[Record]) -> Option<Vec<u8>> {
     let asked = Message::from_vec(question).ok()?;
     let query = asked.queries.first()?.clone();
     let same = |record: &&Record| record.name.to_lowercase() == query.name().to_lowercase();
-    let mut said = Message::response(asked.metadata.id, OpCode::Query);
-    said.metadata.authoritative = true;
-    said.metadata.recursion_desired = asked.metadata.recursion_desired;
-    said.metadata.recursion_available = true;
+    let mut response = Message::response(asked.metadata.id, OpCode::Query);
+    response.metadata.authoritative = true;
+    response.metadata.recursion_desired = asked.metadata.recursion_desired;
+    response.metadata.recursion_available = true;
     if !records.iter().any(|record| same(&record)) {
-        said.metadata.response_code = ResponseCode::NXDomain;
+        response.metadata.response_code = ResponseCode::NXDomain;
     }
     let wanted = |record: &&Record| record.record_type() == query.query_type();
     let found = records.iter().filter(same).filter(wanted);
-    said.add_answers(found.map(|record| {
+    response.add_answers(found.map(|record| {
         let mut record = record.clone();
-        // Some who ask look whether the letters of the name are just those that they wrote.
+        // Some resolvers check that the response has the name in the letter case of their query.
         record.name = query.name().clone();
         record
     }));
-    said.add_query(query);
-    said.to_vec().ok()
+    response.add_query(query);
+    response.to_vec().ok()
 }

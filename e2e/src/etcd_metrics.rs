@@ -1,12 +1,12 @@
-//! etcd's metrics: each family, whether Cairn has it, and what it says here where that is not quite
-//! the same. `tests/metrics.rs` holds it against real etcd, `tests/compatibility` shows it to users.
+//! etcd's metric families: whether Cairn has each, and what it means where it differs. `tests/metrics.rs` compares the
+//! list with real etcd, and `tests/compatibility` generates the page for users.
 
-/// How Cairn has a family of etcd's.
+/// How Cairn implements one of etcd's families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Has {
-    /// As etcd does.
+    /// With the same meaning.
     Same,
-    /// Under the same name, of what is nearest to it here.
+    /// With the same name and the closest meaning, which the text describes.
     Near(&'static str),
 }
 
@@ -173,7 +173,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("process_virtual_memory_max_bytes", Same),
 ];
 
-/// Beginnings of the names of families that Cairn does not have, and why.
+/// Name prefixes of the families that Cairn does not have, with the reason.
 pub const MISSING: &[(&str, &str)] = &[
     (
         "go_",

@@ -1,5 +1,4 @@
-//! The real etcdctl, as people and scripts run it, and its output in a form that two servers can
-//! be compared by.
+//! Runs the real etcdctl, and normalizes its output so that two servers can be compared.
 
 use std::{
     fs::File,
@@ -11,9 +10,9 @@ use std::{
 
 use serde_json::Value;
 
-/// How long one command may take on a busy machine.
+/// Timeout for one command on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-/// What differs between any two runs: sizes, raft's counters, time.
+/// Fields that differ between any two runs: sizes, raft counters and times.
 const LOOSE: &[&str] = &[
     "dbSize",
     "dbSizeInUse",
@@ -29,7 +28,7 @@ const LOOSE: &[&str] = &[
     "RaftTerm",
     "Took",
 ];
-/// From so many digits on a number is an ID.
+/// A number with at least this many digits is an ID.
 const ID_DIGITS: usize = 13;
 
 /// etcdctl, with the server that it talks to.
@@ -50,17 +49,17 @@ pub struct Outcome {
     pub errors: String,
 }
 
-/// What a command printed that must succeed.
+/// Returns the output of a command that must succeed.
 ///
 /// # Panics
-/// When it did not.
+/// If it failed.
 pub fn ok(outcome: Outcome) -> String {
     assert_eq!(outcome.code, 0, "{outcome:?}");
     outcome.output
 }
 
 impl Etcdctl {
-    /// etcdctl for the server behind `url`; `binary` is [`crate::tool`]'s.
+    /// etcdctl for the server at `url`. Get `binary` from [`crate::tool`].
     pub fn new(binary: &Path, url: &str) -> Self {
         Self {
             binary: binary.to_owned(),
@@ -69,7 +68,7 @@ impl Etcdctl {
         }
     }
 
-    /// The same for a server with TLS, of a certificate that a CA of this file signed.
+    /// Uses TLS, and trusts the CA bundle in `file`.
     pub fn with_ca(mut self, file: &Path) -> Self {
         self.ca = Some(file.to_owned());
         self
@@ -103,7 +102,7 @@ impl Etcdctl {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        // One that does not read its input has closed it.
+        // A command that does not read its input may have closed it.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         let output = child.wait_with_output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -116,7 +115,7 @@ impl Etcdctl {
         }
     }
 
-    /// Runs a command that prints bytes; returns its exit code and them.
+    /// Runs a command with binary output. Returns its exit code and output.
     pub fn run_bytes(&self, arguments: &[&str]) -> (i32, Vec<u8>) {
         let output = self.command(arguments).output().unwrap();
         (output.status.code().unwrap_or(-1), output.stdout)
@@ -127,7 +126,7 @@ impl Etcdctl {
         self.run_until_with(arguments, "", lines)
     }
 
-    /// The same for one that reads `input`, behind which nothing comes.
+    /// Like [`Etcdctl::run_until`], for a command that reads `input`. Its standard input stays open.
     pub fn run_until_with(&self, arguments: &[&str], input: &str, lines: usize) -> String {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("output");
@@ -140,9 +139,9 @@ impl Etcdctl {
             .stderr(errors)
             .spawn()
             .unwrap();
-        // It stays open as long as this lives.
+        // Standard input stays open until this is dropped.
         let mut stdin = child.stdin.take().unwrap();
-        // One that does not read its input has closed it.
+        // A command that does not read its input may have closed it.
         let _ = stdin.write_all(input.as_bytes());
         let began = Instant::now();
         let read = || {
@@ -159,13 +158,13 @@ impl Etcdctl {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        // It may have ended by itself, which its output shows.
+        // It may have exited already, which its output shows.
         let _ = child.kill();
         let _ = child.wait();
         read()
     }
 
-    /// An outcome without what differs between two servers that answer alike.
+    /// Masks the parts of an outcome that differ even between equivalent servers.
     pub fn masked(&self, outcome: &Outcome) -> Outcome {
         let mask = |text: &str| {
             let text = text.replace(&self.url, "URL");
@@ -201,7 +200,7 @@ fn mask_json(value: &mut Value) {
     }
 }
 
-/// Masks IDs, and the values of loose fields as `-w fields` prints them.
+/// Masks IDs, and the values of [`LOOSE`] fields as `-w fields` prints them.
 fn mask_text(text: &str) -> String {
     let lines = text.lines().map(|line| {
         let loose = |name: &&&str| line.starts_with(&format!("\"{name}\" :"));
@@ -236,7 +235,7 @@ fn mask_ids(line: &str) -> String {
             continue;
         }
         end(&mut word, &mut masked);
-        // Words in Go's text form are parted by one or two blanks, by chance.
+        // Go's protobuf text format randomly separates words by one or two spaces.
         if !(c == ' ' && masked.ends_with(' ')) {
             masked.push(c);
         }

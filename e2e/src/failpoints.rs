@@ -1,4 +1,4 @@
-//! Tells a server's failpoints what to do, over gofail's protocol.
+//! Controls a server's failpoints over gofail's protocol.
 
 use std::{
     io::{Read, Write},
@@ -9,12 +9,12 @@ use std::{
 
 use crate::server::{free_port, target_folder};
 
-/// How long an answer may take on a busy machine.
+/// Timeout for a response on a busy machine.
 const LIMIT: Duration = Duration::from_secs(20);
-/// What the server says before a point ends it.
+/// What the server prints before a failpoint kills it.
 const DYING: &str = "failpoint panic: ";
 
-/// The server whose failpoints can be told what to do.
+/// The server binary whose failpoints can be enabled.
 pub fn program() -> PathBuf {
     target_folder().join("cairn-failpoints")
 }
@@ -22,12 +22,12 @@ pub fn program() -> PathBuf {
 /// The failpoints of one server.
 pub struct Failpoints {
     port: u16,
-    /// What they are told at the next starts.
+    /// The failpoints to enable at later starts.
     at_start: String,
 }
 
 impl Failpoints {
-    /// With a port of their own, and with what they are told at the start.
+    /// Picks a free port. `at_start` lists the failpoints to enable at the start.
     pub fn new(at_start: &str) -> Self {
         Self {
             port: free_port(),
@@ -35,7 +35,7 @@ impl Failpoints {
         }
     }
 
-    /// Variables for the server.
+    /// Environment variables for the server.
     pub fn environment(&self) -> [(&'static str, String); 2] {
         [
             ("GOFAIL_HTTP", format!("127.0.0.1:{}", self.port)),
@@ -43,22 +43,22 @@ impl Failpoints {
         ]
     }
 
-    /// What they are told at the next starts, as `name=terms;name=terms`.
+    /// Sets the failpoints to enable at later starts, as `name=terms;name=terms`.
     pub fn at_start(&mut self, terms: &str) {
         terms.clone_into(&mut self.at_start);
     }
 
-    /// All names.
+    /// The names of all failpoints.
     pub fn names(&self) -> Vec<String> {
         let (_, list) = self.ask("GET", "", "").unwrap();
         let names = list.lines().filter_map(|line| line.split_once('='));
         names.map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// Tells a point something; `false` when the server is not there.
+    /// Enables a failpoint. Returns `false` if the server is unreachable.
     ///
     /// # Panics
-    /// When the server does not take it.
+    /// If the server rejects the name or the terms.
     pub fn tell(&self, name: &str, terms: &str) -> bool {
         match self.ask("PUT", name, terms) {
             Some((code, text)) => {
@@ -69,12 +69,12 @@ impl Failpoints {
         }
     }
 
-    /// Lets a point do nothing; whether it was told something.
+    /// Disables a failpoint. Returns whether it was enabled.
     pub fn forget(&self, name: &str) -> bool {
         matches!(self.ask("DELETE", name, ""), Some((204, _)))
     }
 
-    /// One request and its answer; `None` when nobody answers.
+    /// Sends one request. Returns the status code and body, or `None` if there is no response.
     pub fn ask(&self, method: &str, name: &str, body: &str) -> Option<(u16, String)> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
         stream.set_read_timeout(Some(LIMIT)).ok()?;
@@ -93,7 +93,7 @@ impl Failpoints {
     }
 }
 
-/// The point that ended a server, by what it wrote.
+/// Finds the failpoint that killed a server in its log.
 pub fn died_at(log: &str) -> Option<&str> {
     log.lines().rev().find_map(|line| line.strip_prefix(DYING))
 }

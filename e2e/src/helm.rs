@@ -1,4 +1,4 @@
-//! helm, as `k8s/go.mod` pins it, in a home of its own.
+//! Runs the helm that `k8s/go.mod` pins, with a temporary home.
 
 use std::{
     path::{Path, PathBuf},
@@ -6,15 +6,15 @@ use std::{
     sync::OnceLock,
 };
 
-/// Runs helm and keeps what it caches to itself. Nothing here needs a Kubernetes; with one,
-/// [`Kubernetes::helm`](crate::k8s::Kubernetes::helm) is used.
+/// Runs helm with a private cache and without a Kubernetes. For commands that need one, use
+/// [`Kubernetes::helm`](crate::k8s::Kubernetes::helm).
 pub struct Helm {
     home: tempfile::TempDir,
 }
 
-/// What helm said.
+/// The result of a helm command.
 #[derive(Debug)]
-pub struct Said {
+pub struct HelmOutput {
     /// Whether it succeeded.
     pub success: bool,
     /// Standard output.
@@ -33,7 +33,10 @@ impl Helm {
     }
 
     /// Runs it, with the root of the tree as its working directory.
-    pub fn run<I: AsRef<std::ffi::OsStr>>(&self, arguments: impl IntoIterator<Item = I>) -> Said {
+    pub fn run<I: AsRef<std::ffi::OsStr>>(
+        &self,
+        arguments: impl IntoIterator<Item = I>,
+    ) -> HelmOutput {
         let home = self.home.path();
         let output = Command::new(binary())
             .args(arguments)
@@ -43,10 +46,10 @@ impl Helm {
             .env("HELM_CACHE_HOME", home.join("cache"))
             .env("HELM_CONFIG_HOME", home.join("config"))
             .env("HELM_DATA_HOME", home.join("data"))
-            // None: what needs a cluster fails instead of reaching one.
+            // The file does not exist, so a command that needs a cluster fails instead of reaching one.
             .env("KUBECONFIG", home.join("none"))
             .output();
-        said(output.unwrap())
+        to_helm_output(output.unwrap())
     }
 }
 
@@ -56,8 +59,8 @@ impl Default for Helm {
     }
 }
 
-fn said(output: Output) -> Said {
-    Said {
+fn to_helm_output(output: Output) -> HelmOutput {
+    HelmOutput {
         success: output.status.success(),
         out: String::from_utf8_lossy(&output.stdout).into_owned(),
         err: String::from_utf8_lossy(&output.stderr).into_owned(),

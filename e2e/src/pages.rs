@@ -1,10 +1,10 @@
-//! The pages for users, and the commands that they tell them to type.
+//! Extracts commands and manifests from the user documentation.
 
 use std::fs;
 
 use crate::root;
 
-/// Where the pages are in the tree.
+/// The paths of the pages.
 pub const PAGES: [&str; 20] = [
     "README.md",
     "docs/install.md",
@@ -27,7 +27,7 @@ pub const PAGES: [&str; 20] = [
     "charts/cairn-operator/README.md",
     "charts/cairn-cluster/README.md",
 ];
-/// What commands are of.
+/// The programs whose commands are extracted.
 const PROGRAMS: [&str; 6] = ["cairn", "etcdctl", "etcdutl", "helm", "kubectl", "make"];
 /// Begins and ends a block.
 const FENCE: &str = "```";
@@ -41,7 +41,7 @@ pub fn page(path: &str) -> String {
     text.unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// The commands in a page's text: those of its blocks, and those between words.
+/// The commands of a page, from code blocks and inline code.
 pub fn commands(page: &str) -> Vec<String> {
     let page = page.replace("\\\n", " ");
     let (mut found, mut prose) = (Vec::new(), String::new());
@@ -72,7 +72,7 @@ pub fn commands(page: &str) -> Vec<String> {
     found
 }
 
-/// One for each line, but a loop is one, and so is what goes on (`&`) while the next command runs.
+/// Each line is a command. A loop counts as one, and so does a background command (`&`) with the next one.
 fn commands_of_block(block: &[&str]) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for line in block {
@@ -87,7 +87,7 @@ fn commands_of_block(block: &[&str]) -> Vec<String> {
     found
 }
 
-/// Without the remark at its end, and with single spaces.
+/// Removes the trailing comment and collapses spaces.
 fn plain(line: &str) -> String {
     let (command, _) = line.split_once(" # ").unwrap_or((line, ""));
     let words: Vec<&str> = command.split_whitespace().collect();

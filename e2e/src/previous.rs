@@ -11,7 +11,7 @@ use crate::{programs, root, target_folder};
 /// The released commits, the newest first, one a line.
 const RELEASED: &str = include_str!("../previous");
 
-/// A released commit: its data, clusters and flags must stay good.
+/// A released commit. Its data, clusters and flags must stay valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release(&'static str);
 
@@ -45,17 +45,16 @@ impl Release {
         self.0
     }
 
-    /// One of its programs, `cairn` or `cairn-operator`; `None` when this clone has no history that
-    /// reaches back to it.
+    /// Builds one of its programs, `cairn` or `cairn-operator`. Returns `None` if this clone's history does not contain
+    /// the commit.
     ///
-    /// It is built once, in this build's own target folder, with the same packages, features and
-    /// profiles, so that only the crates of this repository are compiled again. These get a version of
-    /// their own: to cargo, crates of one name and version are the same wherever they lie, and it would
-    /// take those of one tree for those of the other.
+    /// It is built once, in this build's target folder, with the same packages, features and profiles, so that only
+    /// this repository's crates are compiled again. They get a different version number: cargo identifies crates by
+    /// name and version regardless of their path, and would mix up the two trees.
     pub fn program(self, name: &str) -> Option<PathBuf> {
         let short = &self.0[..7];
         let new_name = format!("{name}-{short}");
-        // Beside programs that are built for speed, as the benchmark has them, it is built for speed.
+        // If the programs under test are optimized, as for the benchmark, this one is too.
         let for_speed = programs() != target_folder();
         let folder = if for_speed {
             target_folder().with_file_name("release")
@@ -97,7 +96,7 @@ impl Release {
             .args(for_speed.then_some("--release"))
             .current_dir(tree.path())
             .env("CARGO_TARGET_DIR", target_folder().parent().unwrap())
-            // The gate's, for the times of tests: dependencies would be compiled again.
+            // The gate sets it to time tests. Here it would recompile all dependencies.
             .env_remove("RUSTC_BOOTSTRAP")
             .stdin(Stdio::null())
             .status()
@@ -106,7 +105,7 @@ impl Release {
         Some(built)
     }
 
-    /// Puts the commit's files into a folder; false when it is not in this clone.
+    /// Extracts the commit's files into a folder. Returns false if the commit is not in this clone.
     pub fn extract(self, folder: &Path) -> bool {
         let archive = folder.join("files.tar");
         let status = Command::new("git")
@@ -126,7 +125,7 @@ impl Release {
     }
 }
 
-/// The profiles of this tree's root manifest, which end it.
+/// The profiles at the end of this tree's root manifest.
 fn profiles() -> String {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let begin = manifest.find("[profile.").unwrap();

@@ -1,5 +1,5 @@
-//! A process as launchers and kubelets see it: started with flags and variables, looked at from
-//! outside, ended with its owner.
+//! A process as a launcher or kubelet sees it: started with flags and environment variables, observed from outside, and
+//! killed on drop.
 
 use std::{
     collections::BTreeMap,
@@ -16,10 +16,9 @@ use serde_json::Value;
 
 use crate::server::programs;
 
-/// How long anything may take on a busy machine.
+/// Timeout for any wait on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-/// How often it is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs `cairn export` to its end.
 pub fn export(data: &Path, output: &Path) -> Output {
@@ -31,8 +30,8 @@ pub fn export(data: &Path, output: &Path) -> Output {
         .unwrap()
 }
 
-/// What one of etcd's sub-commands says that ends by itself: its exit code, standard output, and
-/// standard error without the log. Either program calls itself `cairn`.
+/// Runs one of etcd's sub-commands to completion. Returns its exit code, standard output, and standard error without
+/// log lines. The program's name is normalized to `cairn`.
 pub fn said(binary: &Path, arguments: &[&str]) -> (Option<i32>, String, String) {
     let output = Command::new(binary).args(arguments).env_clear().output();
     let output = output.unwrap();
@@ -51,7 +50,7 @@ pub fn said(binary: &Path, arguments: &[&str]) -> (Option<i32>, String, String) 
     )
 }
 
-/// Level and text of each line of a log, without those that are repeated.
+/// The level and message of each line of a log, without duplicates.
 pub fn words(log: &str) -> Vec<String> {
     let mut words = Vec::new();
     for line in log.lines() {
@@ -64,7 +63,7 @@ pub fn words(log: &str) -> Vec<String> {
     words
 }
 
-/// Copies a folder as it is, rights and links included.
+/// Copies a folder, preserving permissions and links.
 pub fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
     assert!(copied.unwrap().success());
@@ -84,13 +83,13 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `cairn`; what it writes goes to the file `log`. Nothing else from outside sets a flag.
+    /// Starts `cairn` with its output in the file `log`. It inherits no environment variables.
     pub fn cairn<A: AsRef<str>>(log: &Path, arguments: &[A], env: &[(&str, &str)]) -> Self {
         let binary = programs().join("cairn");
         Self::of(Command::new(&binary), log, arguments, env)
     }
 
-    /// Starts any program that way.
+    /// Like [`Process::cairn`], for any program.
     pub fn of<A: AsRef<str>>(
         mut command: Command,
         log: &Path,
@@ -113,12 +112,12 @@ impl Process {
         }
     }
 
-    /// What it wrote.
+    /// Its output so far.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// The most resident memory that it has had, in MiB; `None` after its end.
+    /// Its peak resident memory in MiB, or `None` after it has exited.
     pub fn peak_mib(&self) -> Option<f64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
         let kib = status.split_once("VmHWM:")?.1.split_whitespace().next()?;
@@ -130,7 +129,7 @@ impl Process {
         self.child.try_wait().unwrap().is_none()
     }
 
-    /// Waits until it has written something.
+    /// Waits until its output contains `text`.
     pub fn wait_for(&mut self, text: &str) {
         let began = Instant::now();
         while !self.log().contains(text) {
@@ -142,11 +141,11 @@ impl Process {
                 "{text:?} is missing:\n{}",
                 self.log()
             );
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until it exits.
     pub fn wait_end(&mut self) -> ExitStatus {
         let began = Instant::now();
         loop {
@@ -157,18 +156,18 @@ impl Process {
                 let threads = threads(self.child.id());
                 panic!("does not end:\n{}\n{threads}", self.log());
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Sends a signal, as `TERM`.
+    /// Sends a signal, such as `TERM`.
     pub fn signal(&self, name: &str) {
         signal(self.child.id(), name);
     }
 
-    /// Kills it without warning, as a power cut does.
+    /// Kills it with SIGKILL.
     pub fn kill(&mut self) {
-        // It may have ended by itself, which the tests see elsewhere.
+        // It may have exited already, which tests check elsewhere.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -181,25 +180,25 @@ impl Drop for Process {
     }
 }
 
-/// Nothing that a test does may make a program panic, whether or not the test looks for it.
+/// No test may make a program panic, whether or not the test checks for it.
 pub(crate) fn assert_no_panic(log: &Path) {
-    // Its folder may have gone before.
+    // The folder may be deleted already.
     let log = fs::read_to_string(log).unwrap_or_default();
     let panicked = log.contains("panicked at ");
     assert!(!panicked || std::thread::panicking(), "{log}");
 }
 
-/// Where each thread of a process is in the kernel: who hangs, and whether it is the disk's fault.
+/// The kernel stack of each thread of a process. It shows which thread hangs, and whether it waits for the disk.
 fn threads(pid: u32) -> String {
-    let mut told = String::new();
+    let mut text = String::new();
     let Ok(all) = fs::read_dir(format!("/proc/{pid}/task")) else {
-        return told;
+        return text;
     };
     for thread in all.flatten() {
         let read = |name: &str| fs::read_to_string(thread.path().join(name)).unwrap_or_default();
         let status = read("status");
         let state = status.lines().find(|line| line.starts_with("State:"));
-        told += &format!(
+        text += &format!(
             "{} {} {}\n{}",
             read("comm").trim(),
             state.unwrap_or_default(),
@@ -207,11 +206,11 @@ fn threads(pid: u32) -> String {
             read("stack")
         );
     }
-    told
+    text
 }
 
-/// What a folder holds: every path below it, with the length and a hash of each file. Equal before
-/// and after means that nothing was changed.
+/// Lists every path under a folder, with the length and a hash of each file. Tests compare two lists to check that
+/// nothing changed.
 pub fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
     let mut found = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
@@ -244,7 +243,7 @@ pub fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
     found
 }
 
-/// Asks for a page over HTTP/1.0; `None` when nobody answers.
+/// Gets a page over HTTP/1.0. Returns `None` if there is no response.
 pub fn page(port: u16, path: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(LIMIT)).ok()?;
@@ -257,7 +256,7 @@ pub fn page(port: u16, path: &str) -> Option<(u16, String)> {
     Some((status, body.to_owned()))
 }
 
-/// Asks until the page says what is expected.
+/// Polls until the page has the expected status and text.
 pub fn wait_for_page(port: u16, path: &str, status: u16, text: &str) {
     let began = Instant::now();
     loop {
@@ -272,6 +271,6 @@ pub fn wait_for_page(port: u16, path: &str, status: u16, text: &str) {
             began.elapsed() < LIMIT,
             "{path}: {found:?}, not {status} {text:?}"
         );
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,4 +1,4 @@
-//! One member in a process of its own, ended with its owner.
+//! One member in its own process, which is killed on drop.
 
 use std::{
     collections::BTreeMap,
@@ -24,11 +24,11 @@ use crate::{
 const READY: &str = "ready to serve client requests";
 /// Ports for servers, below those that Linux gives to outgoing connections.
 const PORTS: Range<u16> = 12_000..32_000;
-/// How long a start may take on a busy machine.
+/// Timeout for a start on a busy machine.
 const START: Duration = Duration::from_secs(60);
 /// Linux counts CPU in hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// How long a server may take to end after SIGTERM.
+/// Timeout for a server to exit after SIGTERM.
 const STOP: Duration = Duration::from_secs(20);
 /// Lines of a member's log that are printed when a test fails.
 const LAST_LINES: usize = 40;
@@ -36,13 +36,13 @@ const LAST_LINES: usize = 40;
 /// Which server a process is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Ours.
+    /// Cairn from this tree.
     Cairn,
-    /// Ours, of a released commit.
+    /// Cairn from a released commit.
     CairnBefore(Release),
-    /// The real one, as `e2e/go.mod` pins it.
+    /// Real etcd, as `e2e/go.mod` pins it.
     Etcd,
-    /// The real one of the minor version before, as `e2e/etcd36/go.mod` pins it.
+    /// The previous minor version of etcd, as `e2e/etcd36/go.mod` pins it.
     Etcd36,
 }
 
@@ -60,10 +60,13 @@ pub struct Server {
     url: String,
 }
 
-/// Builds one of etcd's programs (`etcd`, `etcdctl`, `etcdutl`, and `benchmark`, its load generator)
-/// from the modules that `go.mod` pins, `etcd36` from those of `etcd36/go.mod`, the S3 server `versitygw` from
-/// `s3/go.mod`, or one of the folders beside it (`bolttool`, `waltool`, `clients/go`). Go's own cache makes this cheap after the first time,
-/// and each process asks it once.
+/// Builds a Go program and returns its path. Each process builds it once, and Go's cache makes later builds fast.
+/// `name` is one of:
+///
+/// - `etcd`, `etcdctl`, `etcdutl` or `benchmark` (etcd's load generator), from `go.mod`;
+/// - `etcd36`, from `etcd36/go.mod`;
+/// - the S3 server `versitygw`, from `s3/go.mod`;
+/// - a folder of `e2e`, such as `bolttool`, `waltool` or `clients/go`.
 pub fn tool(name: &str) -> PathBuf {
     static BUILT: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
     let mut built = BUILT.lock();
@@ -98,8 +101,7 @@ fn build(name: &str) -> PathBuf {
     binary
 }
 
-/// A file or folder of etcd's main module, which has its load generator, its sample of a config file and
-/// its mixin.
+/// A file or folder in etcd's main module, which has its load generator, its sample config file and its mixin.
 pub fn etcd_file(path: &str) -> PathBuf {
     let module = Command::new("go")
         .args(["mod", "download", "-json", "go.etcd.io/etcd/v3"])
@@ -114,7 +116,7 @@ pub fn etcd_file(path: &str) -> PathBuf {
 pub fn target_folder() -> PathBuf {
     let own = std::env::current_exe().unwrap();
     let folder = own.parent().unwrap();
-    // Tests lie one folder deeper than programs.
+    // Test binaries are one folder deeper than programs.
     if folder.ends_with("deps") {
         folder.parent().unwrap().to_owned()
     } else {
@@ -122,15 +124,13 @@ pub fn target_folder() -> PathBuf {
     }
 }
 
-/// Where the server and the operator that are tried lie: where this build has put them, unless
-/// `CAIRN_PROGRAMS` names a folder with others.
+/// The folder with the server and the operator under test: that of this build, or `CAIRN_PROGRAMS`.
 pub fn programs() -> PathBuf {
     let given = std::env::var_os("CAIRN_PROGRAMS");
     given.map_or_else(target_folder, PathBuf::from)
 }
 
-/// A port that is free now. The system gives none of these to connections that go out, so a server
-/// that is down for a moment finds its port again.
+/// Picks a free port. It is outside the ephemeral range, so no outgoing connection takes it while a server restarts.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = std::process::id() as u16;
@@ -171,26 +171,25 @@ impl Member {
         }
     }
 
-    /// The same from the program whose failpoints can be told what to do: a cairn only.
-    /// `terms` is what they are told at the start.
+    /// Runs the binary with failpoints (Cairn only). `terms` lists the failpoints to enable at the start.
     pub fn with_failpoints(mut self, terms: &str) -> Self {
         self.failpoints = Some(terms.to_owned());
         self
     }
 
-    /// The same with its data, and not what it writes to its log, below `disk`.
+    /// Puts the data directory under `disk`. The log output stays outside.
     pub fn with_data_on(mut self, disk: &Path) -> Self {
         self.disk = Some(disk.to_owned());
         self
     }
 
-    /// The same with these environment variables.
+    /// Sets environment variables.
     pub fn with_environment(mut self, environment: Environment) -> Self {
         self.environment = environment;
         self
     }
 
-    /// The same with TLS on all ports, as `flags` say it.
+    /// Enables TLS on all ports, with these flags.
     pub fn with_tls(mut self, flags: Vec<String>) -> Self {
         self.scheme = "https";
         self.peer_url = self.peer_url.replacen("http", "https", 1);
@@ -198,14 +197,13 @@ impl Member {
         self
     }
 
-    /// The same with more flags.
+    /// Adds flags.
     pub fn with_flags(mut self, flags: Vec<String>) -> Self {
         self.flags.extend(flags);
         self
     }
 
-    /// The same, run by a server of this kind, without the flags that it had: data directories go both
-    /// ways.
+    /// Changes the kind of server and drops the extra flags. Each kind can open the data directory of the other.
     pub fn with_kind(mut self, kind: Kind) -> Self {
         self.kind = kind;
         self.flags.clear();
@@ -251,7 +249,7 @@ impl Member {
 }
 
 impl Server {
-    /// Founds a cluster of these members, each in a folder of its own below `folder`, and waits until all serve.
+    /// Bootstraps a cluster of these members, each in its own folder under `folder`, and waits until all serve.
     pub fn found(folder: &Path, members: &[Member]) -> Vec<Self> {
         let all: Vec<&Member> = members.iter().collect();
         let launch = |member: &Member| member.launch(folder, &all, "new");
@@ -324,7 +322,7 @@ impl Server {
         (self.stat(11) + self.stat(12)) / TICKS_PER_SECOND
     }
 
-    /// A field of `/proc/PID/stat` behind the name, counted from 0.
+    /// A field of `/proc/PID/stat` after the name, counted from 0.
     pub fn stat(&self, field: usize) -> f64 {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap();
         let (_, fields) = stat.rsplit_once(") ").unwrap();
@@ -336,14 +334,14 @@ impl Server {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Kills it without warning, as `kill -9` does.
+    /// Kills it with SIGKILL.
     pub fn kill(&mut self) {
-        // It may have ended by itself, which the tests see elsewhere.
+        // It may have exited already, which tests check elsewhere.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Asks it to end and waits until it has.
+    /// Sends SIGTERM and waits until it exits.
     pub fn stop(&mut self) -> ExitStatus {
         self.signal("TERM");
         let began = Instant::now();
@@ -378,12 +376,12 @@ impl Server {
     /// Its failpoints.
     ///
     /// # Panics
-    /// When it has none that can be told anything.
+    /// If it was started without failpoints.
     pub fn failpoints(&mut self) -> &mut Failpoints {
         self.failpoints.as_mut().unwrap()
     }
 
-    /// Sends a signal, as `STOP`.
+    /// Sends a signal, such as `STOP`.
     pub fn signal(&self, name: &str) {
         process::signal(self.child.id(), name);
     }
@@ -393,7 +391,7 @@ impl Server {
         self.log().contains(READY)
     }
 
-    /// How it ended, if it has.
+    /// Its exit status, if it has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().unwrap()
     }
@@ -420,7 +418,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // Its folder goes with the test, and the log with it.
+            // The log is deleted with the test's folder, so print it now.
             let log = fs::read_to_string(&self.log).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let last = &lines[lines.len().saturating_sub(LAST_LINES)..];
@@ -457,7 +455,7 @@ fn spawn(
     let log = File::create(log).unwrap();
     Command::new(&binary)
         .args(arguments)
-        // Nothing from outside may set a flag.
+        // No inherited variable may set a flag.
         .env_clear()
         .envs(environment.iter().cloned())
         .envs(

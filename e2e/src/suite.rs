@@ -1,6 +1,5 @@
-//! etcd's own client suite (`go.etcd.io/etcd/tests/v3/common`), which runs the `etcd`, `etcdctl` and
-//! `etcdutl` that it finds in a folder. Its ports are fixed, so each test has a network of its own, in
-//! which it ends with all that it started.
+//! Runs etcd's own client suite (`go.etcd.io/etcd/tests/v3/common`), which takes `etcd`, `etcdctl` and `etcdutl` from a
+//! folder. Its ports are fixed, so each test runs in its own namespaces. All processes of a test die with it.
 
 use std::{
     collections::VecDeque,
@@ -16,23 +15,23 @@ use std::{
 
 use crate::{Kind, program, target_folder, tool};
 
-/// Tests that run side by side.
-const SIDE_BY_SIDE: usize = 3;
-/// How long one may take on a busy machine.
+/// The number of tests that run in parallel.
+const PARALLEL_TESTS: usize = 3;
+/// Timeout for one test on a busy machine.
 const LIMIT: Duration = Duration::from_secs(900);
-/// How long it has to say what it hangs at, once its own clock has run out.
-const LAST_WORDS: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Lines of a failed test's output that are worth showing, at most.
-const SHOWN_LINES: usize = 40;
+/// Extra time for a test to print where it hangs after its own timeout.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of lines shown from the output of a failed test.
+const MAX_SHOWN_LINES: usize = 40;
 
-/// Tests that real etcd passes and Cairn does not, with why.
+/// Tests that real etcd passes and Cairn does not, with the reason.
 pub const EXCUSED: &[(&str, &str)] = &[];
 
 /// The suite, with the servers that it is run on.
 pub struct Suite {
     binary: PathBuf,
-    /// With `etcd`, `etcdctl` and `etcdutl`.
+    /// The folder with `etcd`, `etcdctl` and `etcdutl`.
     servers: tempfile::TempDir,
     /// Certificates of the module, which tests look for beside their own folder.
     fixtures: PathBuf,
@@ -42,15 +41,15 @@ pub struct Suite {
 /// How a test ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// All of its cases are well.
+    /// All its cases passed.
     Passed,
-    /// It says itself that it does not run here.
+    /// The test skipped itself.
     Skipped,
-    /// A case is not well, or it did not end.
+    /// A case failed, or the test timed out.
     Failed,
 }
 
-/// What became of a test.
+/// The result of a test.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Its name.
@@ -59,14 +58,14 @@ pub struct Outcome {
     pub ended: Ended,
     /// How long it took.
     pub took: Duration,
-    /// Whether it failed among others, and was run again alone.
+    /// Whether it failed in the parallel run and was retried alone.
     pub again: bool,
-    /// Of a failed one: the cases that failed, with what they said.
+    /// The failed cases with their messages.
     pub words: String,
 }
 
 impl Outcome {
-    /// One line.
+    /// Formats the result as one line.
     pub fn line(&self) -> String {
         let word = match self.ended {
             Ended::Passed => "pass",
@@ -83,11 +82,11 @@ impl Outcome {
 }
 
 impl Suite {
-    /// Builds it, for servers of one kind. `minimal` leaves clusters of one member, and of three with
-    /// certificates; the whole has those with certificates of their own making as well.
+    /// Builds the suite for one kind of server. `minimal` keeps only clusters of one member, and of three with
+    /// certificates. The full suite also has clusters that generate their own certificates.
     ///
     /// # Panics
-    /// When something does not build.
+    /// If the build fails.
     pub fn new(kind: Kind, minimal: bool) -> Self {
         let modules = Path::new(env!("CARGO_MANIFEST_DIR")).join("suite");
         let package = "go.etcd.io/etcd/tests/v3";
@@ -134,19 +133,19 @@ impl Suite {
         names.map(str::to_owned).collect()
     }
 
-    /// Runs tests, a few side by side, and those that fail once more, each alone: a busy machine is no
-    /// failure. `tell` hears of each as it ends.
-    pub fn run(&self, tests: Vec<String>, tell: impl Fn(&Outcome) + Sync) -> Vec<Outcome> {
+    /// Runs tests in parallel, then retries each failed one alone, so that a busy machine causes no failure. Calls
+    /// `on_outcome` as each test ends.
+    pub fn run(&self, tests: Vec<String>, on_outcome: impl Fn(&Outcome) + Sync) -> Vec<Outcome> {
         let waiting = Mutex::new(VecDeque::from(tests));
         let outcomes = Mutex::new(Vec::new());
         thread::scope(|scope| {
-            for _ in 0..SIDE_BY_SIDE {
+            for _ in 0..PARALLEL_TESTS {
                 scope.spawn(|| {
                     loop {
                         let next = waiting.lock().unwrap().pop_front();
                         let Some(test) = next else { break };
                         let outcome = self.one(&test);
-                        tell(&outcome);
+                        on_outcome(&outcome);
                         outcomes.lock().unwrap().push(outcome);
                     }
                 });
@@ -157,7 +156,7 @@ impl Suite {
             if outcome.ended == Ended::Failed {
                 *outcome = self.one(&outcome.test);
                 outcome.again = true;
-                tell(outcome);
+                on_outcome(outcome);
             }
         }
         outcomes
@@ -192,7 +191,7 @@ impl Suite {
             command.env("E2E_TEST_MINIMAL", "true");
         }
         let began = Instant::now();
-        let ended = Running(command.spawn().unwrap()).wait(LIMIT + LAST_WORDS);
+        let ended = Running(command.spawn().unwrap()).wait(LIMIT + GRACE_PERIOD);
         let text = String::from_utf8_lossy(&fs::read(&log).unwrap()).into_owned();
         let ended = match ended {
             Some(status) if status.success() => {
@@ -210,14 +209,14 @@ impl Suite {
             took: began.elapsed(),
             again: false,
             words: match ended {
-                Ended::Failed => words(&text),
+                Ended::Failed => failure_lines(&text),
                 _ => String::new(),
             },
         }
     }
 }
 
-/// A process that ends with its owner, and all that is in its namespaces with it.
+/// A process that is killed on drop, with all others in its namespaces.
 struct Running(Child);
 
 impl Running {
@@ -225,7 +224,7 @@ impl Running {
         let began = Instant::now();
         while began.elapsed() < limit {
             match self.0.try_wait() {
-                Ok(None) => thread::sleep(LOOK_EVERY),
+                Ok(None) => thread::sleep(POLL_INTERVAL),
                 Ok(status) => return status,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => return None,
@@ -237,15 +236,15 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What of a failed test's output says why.
-fn words(text: &str) -> String {
-    let telling = |line: &&str| {
+/// Extracts the lines that explain a failure from a test's output.
+fn failure_lines(text: &str) -> String {
+    let is_relevant = |line: &&str| {
         let line = line.trim_start();
         let why = [
             "--- FAIL",
@@ -257,7 +256,7 @@ fn words(text: &str) -> String {
         ];
         why.iter().any(|start| line.starts_with(start)) || line.contains("_test.go:")
     };
-    let lines: Vec<&str> = text.lines().filter(telling).collect();
-    let from = lines.len().saturating_sub(SHOWN_LINES);
+    let lines: Vec<&str> = text.lines().filter(is_relevant).collect();
+    let from = lines.len().saturating_sub(MAX_SHOWN_LINES);
     lines[from..].join("\n")
 }

@@ -1,4 +1,4 @@
-//! A disk that is small, to be filled by somebody else.
+//! A small disk that tests can fill up.
 
 use std::{fs, io::Write, path::Path};
 
@@ -8,22 +8,21 @@ use tempfile::TempDir;
 
 use crate::powerfs::own_mounts;
 
-const FILLER: &str = "of-somebody-else";
+const FILLER: &str = "filler";
 const CHUNK: usize = 64 << 10;
 
-/// A file system in memory with a bounded size. Dropping it unmounts it.
+/// An in-memory file system of limited size. Dropping it unmounts it.
 ///
-/// As with [`crate::powerfs::PowerFs`] the thread that makes it, and whatever it starts from then
-/// on, sees it.
+/// As with [`crate::powerfs::PowerFs`], only the thread that creates it and the processes that it starts later see it.
 pub struct Volume {
     folder: TempDir,
 }
 
 impl Volume {
-    /// Mounts one of so many bytes.
+    /// Mounts a volume of `bytes` bytes.
     ///
     /// # Panics
-    /// When nothing can be mounted here; it needs root.
+    /// If mounting is not possible. It needs root.
     pub fn new(bytes: u64) -> Self {
         own_mounts();
         let folder = tempfile::tempdir().unwrap();
@@ -50,7 +49,7 @@ impl Volume {
         disk.f_bavail * disk.f_frsize
     }
 
-    /// Fills it, with a file of somebody else, until at most so many bytes are free.
+    /// Writes a filler file until at most `free` bytes are free.
     pub fn fill(&self, free: u64) {
         let path = self.path().join(FILLER);
         let mut file = fs::OpenOptions::new();
@@ -64,7 +63,7 @@ impl Volume {
         }
     }
 
-    /// Removes that file.
+    /// Removes the filler file.
     pub fn clear(&self) {
         fs::remove_file(self.path().join(FILLER)).unwrap();
     }
@@ -72,7 +71,7 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // Whoever still has it open keeps it until the end, but no name leads there any more.
+        // A lazy unmount: processes keep their open files, but no path leads there.
         let _ = umount2(self.path(), MntFlags::MNT_DETACH);
     }
 }

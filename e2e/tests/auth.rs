@@ -1,8 +1,8 @@
-//! Users and roles beside real etcd: the same requests of several users to both, one by one, and
-//! every answer, error and revision must be the same.
+//! Users and roles, compared with real etcd. Several users send the same requests to both servers, and every response,
+//! error and revision must be equal.
 //!
-//! `CAIRN_AUTH_REQUESTS` sets how many requests each server gets, `CAIRN_SEED` which; a failure
-//! prints both.
+//! `CAIRN_AUTH_REQUESTS` sets the number of requests for each server, `CAIRN_SEED` the random seed. A failure prints
+//! both.
 
 use std::{collections::HashMap, fmt::Debug, time::Duration};
 
@@ -33,7 +33,7 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
 /// Requests to each server in the gate.
 const REQUESTS: usize = 6000;
-/// How long an answer may take on a busy machine.
+/// Response timeout, long enough for a busy machine.
 const ANSWER: Duration = Duration::from_secs(20);
 
 /// Names of users. The third one is sometimes a user without a password.
@@ -75,11 +75,11 @@ impl Side {
         }
     }
 
-    /// A request as `actor` makes it.
+    /// Builds a request with the token of `actor`.
     fn request<T>(&self, actor: Actor, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let token = match actor {
-            Actor::Nobody => return request,
+            Actor::Anonymous => return request,
             Actor::Stranger(token) => token,
             Actor::User(user) => match self.tokens.get(&user) {
                 Some(token) => token,
@@ -94,7 +94,7 @@ impl Side {
         request
     }
 
-    /// The first answer of a watch.
+    /// The first response of a watch.
     async fn watch(&mut self, actor: Actor, create: &WatchCreateRequest) -> WatchResponse {
         let request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create.clone())),
@@ -111,7 +111,7 @@ impl Side {
     }
 }
 
-/// One request, behind which the stream stays open as long as `open`'s other end is there.
+/// A stream with one request. It stays open until the other end of `open` is dropped.
 fn async_stream<T: Send + 'static>(
     request: T,
     open: tokio::sync::oneshot::Receiver<()>,
@@ -124,18 +124,18 @@ fn async_stream<T: Send + 'static>(
     tokio_stream::wrappers::ReceiverStream::new(receiver)
 }
 
-/// Who makes a request.
+/// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Actor {
-    Nobody,
-    /// Has a token that is none.
+    Anonymous,
+    /// Sends an invalid token.
     Stranger(&'static str),
     User(usize),
 }
 
-type Answer<T> = Result<T, (Code, String)>;
+type CallResult<T> = Result<T, (Code, String)>;
 
-fn answer<T>(result: Result<tonic::Response<T>, Status>) -> Answer<T> {
+fn answer<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
     match result {
         Ok(response) => Ok(response.into_inner()),
         Err(status) => Err((status.code(), status.message().to_owned())),
@@ -170,7 +170,7 @@ macro_rules! both {
     }};
 }
 
-/// Sends a request to both and compares all of both answers.
+/// Sends a request to both servers and compares the whole responses.
 macro_rules! same {
     ($pair:ident, $actor:ident, $client:ident . $call:ident ( $message:expr )) => {{
         let (message, cairn, etcd) = both!($pair, $actor, $client.$call($message));
@@ -181,8 +181,8 @@ macro_rules! same {
 fn equal<T: PartialEq + Debug>(
     actor: Actor,
     message: &dyn Debug,
-    cairn: &Answer<T>,
-    etcd: &Answer<T>,
+    cairn: &CallResult<T>,
+    etcd: &CallResult<T>,
 ) {
     assert!(
         cairn == etcd,
@@ -207,11 +207,11 @@ impl Pair {
     }
 
     fn user(&mut self) -> String {
-        self.pick(&["root", "ann", "bob", "cat", "ann", "bob", "nobody", ""])
+        self.pick(&["root", "ann", "bob", "cat", "ann", "bob", "nosuch", ""])
             .to_owned()
     }
 
-    /// Root keeps one that lets it in.
+    /// Root always keeps a password that it can log in with.
     fn password_of(&mut self, user: &str) -> String {
         if user == USERS[0] {
             self.pick(&PASSWORDS[..2]).to_owned()
@@ -239,7 +239,7 @@ impl Pair {
 
     fn actor(&mut self) -> Actor {
         match self.rng.random_range(0..20) {
-            0 => Actor::Nobody,
+            0 => Actor::Anonymous,
             1 => Actor::Stranger(self.pick(&["x.1", "x", "x.y", "a.b.1", "x.-1"])),
             2..8 => Actor::User(0),
             _ => Actor::User(self.rng.random_range(1..USERS.len())),
@@ -313,16 +313,16 @@ impl Pair {
         ops.collect()
     }
 
-    /// Users get tokens with passwords that may be wrong.
+    /// Requests a token for a user, sometimes with a wrong password.
     async fn authenticate(&mut self) {
         let user = self.rng.random_range(0..USERS.len());
-        let actor = Actor::Nobody;
+        let actor = Actor::Anonymous;
         let message = AuthenticateRequest {
             name: USERS[user].to_owned(),
             password: self.pick(&PASSWORDS).to_owned(),
         };
         let (message, mut cairn, mut etcd) = both!(self, actor, auth.authenticate(message));
-        let token = |answer: &mut Answer<proto::etcdserverpb::AuthenticateResponse>| {
+        let token = |answer: &mut CallResult<proto::etcdserverpb::AuthenticateResponse>| {
             let answer = answer.as_mut().ok()?;
             let token = std::mem::take(&mut answer.token);
             let (letters, _) = token.split_once('.').unwrap();
@@ -501,9 +501,9 @@ impl Pair {
             2 => {
                 let (message, cairn, etcd) =
                     both!(self, actor, maintenance.status(StatusRequest {}));
-                let told =
-                    |answer: Answer<_>| answer.map(|_: proto::etcdserverpb::StatusResponse| ());
-                equal(actor, &message, &told(cairn), &told(etcd));
+                let normalize =
+                    |answer: CallResult<_>| answer.map(|_: proto::etcdserverpb::StatusResponse| ());
+                equal(actor, &message, &normalize(cairn), &normalize(etcd));
             }
             3 => same!(
                 self,
@@ -586,7 +586,7 @@ impl Pair {
         }
     }
 
-    /// Makes a start that is worth something: a root with a token, and roles.
+    /// Creates all users with one role each, and enables authentication.
     async fn settle(&mut self) {
         let actor = Actor::User(0);
         for name in USERS {
@@ -609,17 +609,17 @@ impl Pair {
         same!(self, actor, auth.auth_enable(AuthEnableRequest {}));
     }
 
-    /// Where the store is; who asks does not matter.
-    async fn look(&mut self) {
-        let actor = Actor::Nobody;
+    /// Reads the store's current revision, which needs no user.
+    async fn sync_revision(&mut self) {
+        let actor = Actor::Anonymous;
         let (_, cairn, etcd) = both!(self, actor, auth.auth_status(AuthStatusRequest {}));
         equal(actor, &"status", &cairn, &etcd);
         self.revision = etcd.unwrap().header.unwrap().revision;
     }
 }
 
-/// All pieces of a range, put together.
-async fn pieces(side: &Side, actor: Actor, message: RangeRequest) -> Answer<(Vec<Bytes>, i64)> {
+/// Joins all chunks of a streamed range.
+async fn pieces(side: &Side, actor: Actor, message: RangeRequest) -> CallResult<(Vec<Bytes>, i64)> {
     let request = side.request(actor, message);
     let read = async {
         let mut stream = side.kv.clone().range_stream(request).await?.into_inner();
@@ -634,8 +634,8 @@ async fn pieces(side: &Side, actor: Actor, message: RangeRequest) -> Answer<(Vec
     answer(read.await)
 }
 
-/// Whether a snapshot may be had.
-async fn saved(side: &Side, actor: Actor) -> Answer<()> {
+/// Whether the actor may take a snapshot.
+async fn saved(side: &Side, actor: Actor) -> CallResult<()> {
     let request = side.request(actor, SnapshotRequest {});
     let read = async {
         let stream = side.maintenance.clone().snapshot(request).await?;
@@ -646,7 +646,7 @@ async fn saved(side: &Side, actor: Actor) -> Answer<()> {
     answer(read.await)
 }
 
-async fn renewed(side: &Side, actor: Actor, id: i64) -> Answer<(i64, i64)> {
+async fn renewed(side: &Side, actor: Actor, id: i64) -> CallResult<(i64, i64)> {
     let (_keep, open) = tokio::sync::oneshot::channel::<()>();
     let requests = async_stream(LeaseKeepAliveRequest { id }, open);
     let request = side.request(actor, requests);
@@ -668,8 +668,8 @@ async fn users_and_roles_are_as_in_etcd() {
     pair.settle().await;
     for done in 0..requests {
         if done % 50 == 0 {
-            // Whatever was changed, root gets its rights back.
-            pair.look().await;
+            // Restore root's permissions, whatever the round has changed.
+            pair.sync_revision().await;
             pair.revive().await;
         }
         pair.step().await;
@@ -682,7 +682,7 @@ async fn users_and_roles_are_as_in_etcd() {
 }
 
 impl Pair {
-    /// Root's password and rights are brought back, with authentication off if need be.
+    /// Restores root's password and permissions, with authentication disabled if necessary.
     async fn revive(&mut self) {
         let actor = Actor::User(0);
         for password in PASSWORDS {
@@ -690,8 +690,8 @@ impl Pair {
                 name: "root".to_owned(),
                 password: password.to_owned(),
             };
-            let nobody = Actor::Nobody;
-            let (_, cairn, etcd) = both!(self, nobody, auth.authenticate(message));
+            let anonymous = Actor::Anonymous;
+            let (_, cairn, etcd) = both!(self, anonymous, auth.authenticate(message));
             if let (Ok(cairn), Ok(etcd)) = (cairn, etcd) {
                 self.cairn.tokens.insert(0, cairn.token);
                 self.etcd.tokens.insert(0, etcd.token);
@@ -713,7 +713,7 @@ impl Pair {
     }
 }
 
-/// Makes root, with `r` as a role, and switches authentication on.
+/// Creates the root user, and enables authentication.
 async fn enable(side: &mut Side) {
     let add = AuthUserAddRequest {
         name: "root".to_owned(),
@@ -729,7 +729,7 @@ async fn enable(side: &mut Side) {
     side.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
-async fn log_in(side: &mut Side) -> Answer<String> {
+async fn log_in(side: &mut Side) -> CallResult<String> {
     let message = AuthenticateRequest {
         name: "root".to_owned(),
         password: "one".to_owned(),
@@ -738,7 +738,7 @@ async fn log_in(side: &mut Side) -> Answer<String> {
     token.map(|answer| answer.token)
 }
 
-/// A token that nobody uses ends; one that is used lives on.
+/// An unused token expires. Each use extends a token's life.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_end_when_they_are_not_used() {
     for kind in [Kind::Cairn, Kind::Etcd] {
@@ -754,7 +754,7 @@ async fn tokens_end_when_they_are_not_used() {
         };
         let began = std::time::Instant::now();
         let mut late = false;
-        // The first one is used all the time; how late this task runs decides what it may see.
+        // The first token is used continuously. Which responses are valid depends on how late this task runs.
         while began.elapsed() < Duration::from_secs(8) {
             let before = std::time::Instant::now();
             let request = side.request(Actor::User(0), range.clone());
@@ -768,7 +768,7 @@ async fn tokens_end_when_they_are_not_used() {
         let text = "etcdserver: invalid auth token".to_owned();
         assert_eq!(refused, (Code::Unauthenticated, text), "{kind:?}");
         if kind == Kind::Cairn {
-            // Of an entry that is not there; an etcd waits for it as long as its caller does.
+            // The token names a log index that does not exist. etcd waits for that index until the caller gives up.
             let request = side.request(Actor::Stranger("x.18446744073709551615"), range);
             let refused = answer(side.kv.clone().range(request).await).unwrap_err();
             assert_eq!(refused.0, Code::Unauthenticated);
@@ -783,7 +783,7 @@ struct Watches {
 }
 
 impl Watches {
-    /// Watches keys that begin with each prefix; their IDs count from 0.
+    /// Creates a watcher for each prefix. Watcher IDs start at 0.
     async fn open(side: &Side, actor: Actor, prefixes: &[&'static str]) -> Self {
         let (requests, outbound) = mpsc::channel(prefixes.len());
         for prefix in prefixes {
@@ -815,7 +815,7 @@ impl Watches {
         next.expect("no watch response in time").unwrap().unwrap()
     }
 
-    /// The next response has one event, of this watcher and this key.
+    /// Asserts that the next response has one event, for this watcher and this key.
     async fn sees(&mut self, id: i64, key: &str) {
         let response = self.next().await;
         let keys = response.events.iter();
@@ -825,7 +825,7 @@ impl Watches {
         assert_eq!((response.watch_id, keys), (id, vec![key.as_bytes()]));
     }
 
-    /// The next response ends this watcher, in the words by which etcd refuses one.
+    /// Asserts that the next response cancels this watcher, with etcd's message for a denied watch.
     async fn is_revoked(&mut self, id: i64) {
         let response = self.next().await;
         let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -835,7 +835,7 @@ impl Watches {
         );
         assert_eq!(response.watch_id, id);
         assert_eq!(response.cancel_reason, reason);
-        // As Go's client does for each watcher that has ended.
+        // Go's client does this for each canceled watcher.
         let cancel = WatchCancelRequest { watch_id: id };
         let request_union = Some(RequestUnion::CancelRequest(cancel));
         let request = WatchRequest { request_union };
@@ -843,13 +843,13 @@ impl Watches {
     }
 }
 
-/// Behind the last key with a prefix of letters and strokes.
+/// The range end for a prefix of letters and slashes.
 fn end_of(prefix: &str) -> Bytes {
     let (last, before) = prefix.as_bytes().split_last().unwrap();
     [before, &[last + 1]].concat().into()
 }
 
-/// Root, and others: `a`, `b` and `c` are roles by which the keys with that prefix may be read.
+/// Creates root and other users. The roles `a`, `b` and `c` grant read access to the keys with that prefix.
 async fn readers(side: &mut Side, users: &[(&str, &[&str])]) {
     for role in ["a", "b", "c"] {
         let name = role.to_owned();
@@ -884,7 +884,7 @@ async fn readers(side: &mut Side, users: &[(&str, &[&str])]) {
     }
 }
 
-/// etcd looks once, when a watch begins.
+/// etcd checks permissions only once, when a watch is created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_ends_with_the_right_of_its_user() {
     let (root, ann, bob) = (Actor::User(0), Actor::User(1), Actor::User(2));
@@ -894,8 +894,8 @@ async fn a_watch_ends_with_the_right_of_its_user() {
         &[("ann", &["a", "b"]), ("bob", &["a", "b", "c"])],
     )
     .await;
-    // Its client may have a user, and had nobody to tell.
-    let mut earlier = Watches::open(&side, Actor::Nobody, &["a/"]).await;
+    // Opened while authentication is disabled: its client may have credentials, but had no reason to send them.
+    let mut earlier = Watches::open(&side, Actor::Anonymous, &["a/"]).await;
     enable(&mut side).await;
     for (at, name) in ["root", "ann", "bob"].into_iter().enumerate() {
         let message = AuthenticateRequest {
@@ -930,22 +930,22 @@ async fn a_watch_ends_with_the_right_of_its_user() {
     }
 
     by_root!(user_revoke_role(revoke("ann", "a")));
-    // Not even what is written at once.
+    // Not even a write that follows immediately is delivered.
     put(&side, "a/2").await;
     of_ann.is_revoked(0).await;
     put(&side, "b/1").await;
     of_ann.sees(1, "b/1").await;
-    // Who has the right still notices nothing, whatever else changes.
+    // A user that keeps the permission is not affected by other changes.
     by_root!(user_revoke_role(revoke("bob", "c")));
     of_bob.sees(0, "a/2").await;
     of_bob.sees(1, "b/1").await;
 
-    // Also when nothing is written.
+    // The watcher is also canceled when nothing is written.
     let name = "ann".to_owned();
     by_root!(user_delete(AuthUserDeleteRequest { name }));
     of_ann.is_revoked(1).await;
 
-    // What changes while authentication is off counts when it is on again.
+    // Changes made while authentication is disabled take effect when it is enabled again.
     by_root!(auth_disable(AuthDisableRequest {}));
     side.auth
         .user_revoke_role(revoke("bob", "b"))
@@ -963,12 +963,12 @@ async fn a_watch_ends_with_the_right_of_its_user() {
     earlier.sees(0, "a/3").await;
 }
 
-/// Otherwise the time of an answer would say which names are users. The work is compared, not the time: that depends on
-/// what else the machine does.
+/// Otherwise the response time would reveal which users exist. The test compares CPU work, because elapsed time depends
+/// on the machine's load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_login_is_as_much_work_for_a_name_without_a_user() {
     const LOGINS: usize = 8;
-    // The last cost counts. With this one a hash is nearly all of a login's work.
+    // The last cost flag wins. With this cost, hashing is nearly all the work of a login.
     let mut side = Side::start(Kind::Cairn, &["--bcrypt-cost=10"]).await;
     let add = AuthUserAddRequest {
         name: "tls".to_owned(),
@@ -978,7 +978,7 @@ async fn a_login_is_as_much_work_for_a_name_without_a_user() {
     side.auth.user_add(add).await.unwrap();
     enable(&mut side).await;
     let mut work = HashMap::new();
-    for name in ["root", "nobody", "tls"] {
+    for name in ["root", "nosuch", "tls"] {
         let before = side.server.cpu();
         for _ in 0..LOGINS {
             let message = AuthenticateRequest {
@@ -991,7 +991,7 @@ async fn a_login_is_as_much_work_for_a_name_without_a_user() {
         }
         work.insert(name, side.server.cpu() - before);
     }
-    for name in ["nobody", "tls"] {
+    for name in ["nosuch", "tls"] {
         let ratio = work[name] / work["root"];
         assert!((0.5..2.0).contains(&ratio), "{name}: {work:?}");
     }
@@ -1017,7 +1017,7 @@ async fn invalid_tokens_are_logged_by_their_fingerprints() {
             .filter(|line| line.contains("invalid auth token"));
         let lines: Vec<&str> = lines.collect();
         assert!(!lines.is_empty(), "{kind:?}: {log}");
-        // The beginning of its SHA-256.
+        // The fingerprint is a prefix of the token's SHA-256.
         let named = lines
             .iter()
             .all(|line| line.contains("\"token-fingerprint\":\"0c52db23c9ab\""));

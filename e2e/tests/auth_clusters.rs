@@ -1,5 +1,5 @@
-//! Users and roles where members and data meet: etcdctl's commands on both servers, Cairns among
-//! real etcds, data that move between them, and certificates that name users.
+//! Users and roles in clusters and on disk: etcdctl commands on both servers, mixed clusters of Cairn and etcd, data
+//! that moves between them, and client certificate authentication.
 
 use std::{
     path::Path,
@@ -14,14 +14,14 @@ use e2e::{
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
-/// Cheap hashes: there are many commands, each with a password.
+/// Cheap hashes, because many commands send a password.
 const CHEAP: &str = "--bcrypt-cost=4";
 
 fn etcdctl(server: &Server) -> Etcdctl {
     Etcdctl::new(&tool("etcdctl"), server.url())
 }
 
-/// Runs a command until it succeeds: members come, go and elect.
+/// Retries a command until it succeeds: members restart and elect leaders meanwhile.
 fn until_ok(server: &Server, arguments: &[&str]) -> String {
     let began = Instant::now();
     loop {
@@ -41,7 +41,7 @@ fn tail(server: &Server) -> String {
     lines[lines.len().saturating_sub(30)..].join("\n")
 }
 
-/// Waits until a command's output is what it should be.
+/// Waits until a command prints `expected`.
 fn until_is(server: &Server, arguments: &[&str], expected: &str) {
     let began = Instant::now();
     loop {
@@ -59,7 +59,7 @@ fn until_is(server: &Server, arguments: &[&str], expected: &str) {
     }
 }
 
-/// Root, and ann, who may read and write what begins with `a/`, and read `b`.
+/// Creates root and ann. ann may read and write the prefix `a/`, and read `b`.
 const USERS: [&[&str]; 9] = [
     &["user", "add", "root", "--new-user-password=pw"],
     &["user", "grant-role", "root", "root"],
@@ -109,7 +109,7 @@ fn etcdctl_says_the_same_of_users_and_roles() {
         &["get", "b"][..],
         &["get", "b", ANN],
         &["get", "b", "--user=ann:wrong"],
-        &["get", "b", "--user=nobody:x"],
+        &["get", "b", "--user=nosuch:x"],
         &["get", "b", "--user=tls:x"],
         &["put", "b", "2", ANN],
         &["put", "a/1", "1", ANN],
@@ -178,9 +178,9 @@ fn etcdctl_says_the_same_of_users_and_roles() {
     );
 }
 
-/// What any member must say alike of users, roles and keys, by its own tables.
+/// Checks that each member reports the same users, roles and keys from its own state.
 fn agreed(servers: &[Server]) {
-    let said = |server: &Server| -> Vec<String> {
+    let outputs_of = |server: &Server| -> Vec<String> {
         [
             &["user", "list", ROOT][..],
             &["user", "get", "ann", ROOT],
@@ -192,9 +192,9 @@ fn agreed(servers: &[Server]) {
         .map(|arguments| until_ok(server, arguments))
         .to_vec()
     };
-    let first = said(&servers[0]);
+    let first = outputs_of(&servers[0]);
     for server in &servers[1..] {
-        assert_eq!(said(server), first);
+        assert_eq!(outputs_of(server), first);
     }
     let revision = revision(&servers[0]);
     let hash = |server: &Server| {
@@ -215,7 +215,7 @@ fn revision(server: &Server) -> i64 {
     json["header"]["revision"].as_i64().unwrap()
 }
 
-/// Small segments and few entries kept, so that a member which was away needs a snapshot.
+/// Small segments and few retained entries, so that a member that was down needs a snapshot.
 const SHORT: [&str; 3] = [CHEAP, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
 
 #[test]
@@ -262,8 +262,7 @@ fn cairns_and_etcds_keep_the_same_users() {
         );
     }
     agreed(&servers);
-    // A Cairn and then the etcd miss so much that the leader's log does not reach back; whoever
-    // leads sends what it has of users too.
+    // First a Cairn and then the etcd fall behind the leader's log. The leader's snapshot must include the users.
     for away in [1, 0] {
         servers[away].stop();
         let there = (away + 1) % 3;
@@ -294,8 +293,7 @@ fn cairns_and_etcds_keep_the_same_users() {
     }
 }
 
-/// Runs a command that changes something once; one that was done by an attempt which got no answer
-/// is done.
+/// Runs a command that can succeed only once. An earlier attempt that was applied without a response counts as success.
 fn until_done(server: &Server, arguments: &[&str]) {
     let began = Instant::now();
     loop {
@@ -400,7 +398,7 @@ fn certificates_name_users() {
         ca.issue(folder.path(), file, &issue)
     };
     let server = issue("server", "server");
-    let shown = ["root", "tls", "nobody"].map(|name| issue(name, name));
+    let shown = ["root", "tls", "nosuch"].map(|name| issue(name, name));
     let results = [Kind::Cairn, Kind::Etcd].map(|kind| {
         let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
         let flags = vec![
@@ -416,8 +414,8 @@ fn certificates_name_users() {
         let member = Member::new(kind, &format!("{kind:?}")).with_tls(flags);
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
-        let run = |who: usize, arguments: &[&str]| {
-            with_certificate(server.url(), &bundle, &shown[who], arguments)
+        let run = |user: usize, arguments: &[&str]| {
+            with_certificate(server.url(), &bundle, &shown[user], arguments)
         };
         for command in USERS {
             let (code, text) = run(1, command);
@@ -433,7 +431,7 @@ fn certificates_name_users() {
             run(1, &["user", "list"]),
             run(2, &["get", "a/1"]),
             run(2, &["user", "list"]),
-            // A password goes before the certificate.
+            // A password takes precedence over the certificate.
             run(2, &["get", "a/1", ANN]),
             run(0, &["get", "x", ANN]),
         ]

@@ -1,4 +1,4 @@
-//! Backups to any moment: `cairn backup` against servers, on a folder and on a real S3 server.
+//! Point-in-time backups: `cairn backup` against servers, with a folder and with a real S3 server.
 
 mod clocks;
 mod clusters;
@@ -34,13 +34,13 @@ use tonic::{Code, Request, Status};
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
 const ROOT: &str = "--user=root:secret";
-/// What compressed files begin with.
+/// The magic number of zstd files.
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// Where an archive is, with what a process has to know to reach it.
+/// The location of an archive, and the settings that a process needs to reach it.
 struct Store {
     place: String,
-    /// What it is encrypted with, if it is.
+    /// The encryption key, if the archive is encrypted.
     key: Option<String>,
     variables: BTreeMap<&'static str, String>,
     server: Option<Child>,
@@ -65,7 +65,7 @@ pub fn s3_arguments(folder: &Path, address: &str) -> Vec<String> {
     .into()
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
@@ -98,7 +98,7 @@ impl Store {
         }
     }
 
-    /// A real S3 server on loopback; what lies there is encrypted.
+    /// An encrypted archive on a real S3 server on loopback.
     fn s3(folder: &Path, flags: &[String]) -> Self {
         let key = folder.join("key");
         fs::write(&key, "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE=").unwrap();
@@ -138,7 +138,7 @@ impl Store {
                     .iter()
                     .map(|key| format!("--encryption-key-file={key}")),
             )
-            // Credentials of this machine are nothing to a test.
+            // Tests must not use this machine's credentials.
             .env_clear()
             .envs(&self.variables);
         command
@@ -155,7 +155,7 @@ impl Store {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Runs a command that must fail with these words.
+    /// Runs a command that must fail with a message that contains `words`.
     fn refuses(&self, arguments: &[&str], words: &str) {
         let output = self.run(arguments);
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -177,7 +177,7 @@ impl Store {
         json(&self.ok(&["now", "--endpoints", server.url(), "-o", "json"]))
     }
 
-    /// Restores a moment below `folder`, and starts a member on it.
+    /// Restores a point in time below `folder`, and starts a member on it.
     fn start_restored(&self, folder: &Path, more: &[&str]) -> (Server, Etcdctl) {
         fs::create_dir_all(folder).unwrap();
         let data = format!("--data-dir={}", folder.join("data").display());
@@ -241,7 +241,7 @@ impl Archiver {
         Self(child.unwrap())
     }
 
-    /// Ends it as Kubernetes does.
+    /// Stops the archiver as Kubernetes does.
     fn stop(mut self) {
         signal(self.0.id(), "TERM");
         assert!(self.0.wait().unwrap().success());
@@ -292,7 +292,7 @@ fn state(etcdctl: &Etcdctl, more: &[&str]) -> Value {
         "ann": run(&["user", "get", "ann"]) })
 }
 
-/// Time now, as people write it.
+/// The current time, in the format that users type.
 pub fn now() -> String {
     let date = Command::new("date")
         .args(["-u", "+%Y-%m-%dT%H:%M:%S.%3NZ"])
@@ -303,7 +303,8 @@ pub fn now() -> String {
         .to_owned()
 }
 
-/// The whole thread: a server writes, all keys are deleted, and they come back as they were a second before.
+/// The main scenario: a server takes writes, all keys are deleted, and a restore returns them as they were a second
+/// earlier.
 fn thread(store: &Store, folder: &Path) {
     let server = Server::start(Kind::Cairn, folder, &[]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
@@ -319,7 +320,7 @@ fn thread(store: &Store, folder: &Path) {
     let archiver = Archiver::start(store, &server, &folder.join("archiver.log"), &[ROOT]);
     store.wait_for(2);
 
-    // All of this is in no base.
+    // No base contains any of the following.
     run(&["user", "add", "ann:hers"]);
     run(&["role", "add", "reader"]);
     run(&[
@@ -351,7 +352,7 @@ fn thread(store: &Store, folder: &Path) {
     store.wait_for(gone);
     archiver.stop();
 
-    // Who changed a key, also by a request that deleted others too.
+    // The log shows which user changed a key, also for a request that deleted other keys too.
     let log = store.ok(&["log", "--key=k/00", "-w", "json"]);
     let log: Vec<Value> = log.lines().map(json).collect();
     let changes: Vec<&str> = log
@@ -374,14 +375,14 @@ fn thread(store: &Store, folder: &Path) {
     let restore = |to: &str, name: &str| {
         let data = folder.join(name);
         let target = format!("--data-dir={}", data.display());
-        let said = store.ok(&[
+        let printed = store.ok(&[
             "restore",
             &format!("--to={to}"),
             &target,
             "--name=m",
             "--initial-cluster=m=http://127.0.0.1:2",
         ]);
-        assert!(said.contains(&format!("revision {at} ")), "{said}");
+        assert!(printed.contains(&format!("revision {at} ")), "{printed}");
         let log = folder.join(format!("{name}.log"));
         let mut server = Server::launch_single(Kind::Cairn, &data, log, &[]);
         server.wait_ready();
@@ -390,12 +391,12 @@ fn thread(store: &Store, folder: &Path) {
     let by_time = restore(&moment, "by-time");
     let restored = Etcdctl::new(&tool("etcdctl"), by_time.url());
     assert_eq!(state(&restored, &[ROOT]), before);
-    // Clients that saw later revisions see none of them again, and watchers of old ones are told.
+    // Revisions that clients saw after the restored point are not reused, and watchers of old revisions are canceled.
     let newest = revision(&restored, &[ROOT]);
     assert!(newest > gone, "{newest} {gone}");
     let old = restored.run(&["get", "k/00", &format!("--rev={at}"), ROOT]);
     assert!(old.errors.contains("compacted"), "{old:?}");
-    // Passwords and rights are those of then.
+    // Passwords and permissions are those of the restored point.
     ok(restored.run(&["get", "k/00", "--user=ann:hers"]));
     drop(by_time);
 
@@ -403,7 +404,7 @@ fn thread(store: &Store, folder: &Path) {
     let restored = Etcdctl::new(&tool("etcdctl"), by_revision.url());
     assert_eq!(state(&restored, &[ROOT]), before);
 
-    // A real etcd starts on the snapshot, by its own tool.
+    // A real etcd starts on the snapshot, restored with etcd's own tool.
     let snapshot = folder.join("snapshot.db");
     store.ok(&[
         "restore",
@@ -439,7 +440,7 @@ fn deleted_keys_come_back_from_s3() {
     let store = Store::s3(folder.path(), &[]);
     thread(&store, folder.path());
 
-    // What lies there is encrypted, and Tink opens it without Cairn.
+    // The objects are encrypted, and Tink decrypts them without Cairn.
     let archive = folder.path().join("buckets/backups/clusters/a");
     let objects = files(&archive.join("v1"));
     let (sealed, plain): (Vec<_>, Vec<_>) = objects
@@ -477,7 +478,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Writes keys with long values until the members have dropped the beginning of their short logs.
+/// Writes large values until the members have truncated their short logs.
 fn outgrow_log(etcdctl: &Etcdctl) {
     for n in 0..60 {
         ok(etcdctl.run_with(&["put", &format!("long/{}", n % 3)], &"x".repeat(20_000)));
@@ -500,7 +501,7 @@ fn a_gap_is_closed_by_a_new_base() {
     let log = fs::read_to_string(folder.path().join("first.log")).unwrap();
     assert!(!log.contains(r#""level":"error""#), "{log}");
 
-    // It continues where it was, and needs no other base.
+    // The archiver resumes where it stopped, and needs no new base.
     let archiver = Archiver::start(&store, &server, &folder.path().join("second.log"), &[]);
     let history = store.wait_for(put("c"));
     archiver.stop();
@@ -529,11 +530,14 @@ fn a_gap_is_closed_by_a_new_base() {
         !output.status.success() && errors.contains("missing"),
         "{errors}"
     );
-    let said = store.ok(&["restore", &snapshot]);
-    assert!(said.contains(&format!("revision {newest} ")), "{said}");
+    let printed = store.ok(&["restore", &snapshot]);
+    assert!(
+        printed.contains(&format!("revision {newest} ")),
+        "{printed}"
+    );
 }
 
-/// What `docs/backups.md` tells people to type.
+/// Runs the commands of `docs/backups.md`.
 #[test]
 fn the_page_works_as_it_is_written() {
     let folder = tempfile::tempdir().unwrap();
@@ -555,7 +559,7 @@ fn the_page_works_as_it_is_written() {
             .env("PATH", format!("{}:/usr/bin:/bin", programs().display()));
         command
     };
-    let said = |mut command: Command| {
+    let printed = |mut command: Command| {
         let output = command.output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{command:?}: {errors}");
@@ -571,16 +575,16 @@ fn the_page_works_as_it_is_written() {
     ok(etcdctl.run(&["del", "orders/17"]));
     store.wait_for(4);
     archiver.stop();
-    assert!(said(typed("docs/backups.md", "backup list", "")).contains("revisions 2 to 4"));
-    assert!(said(typed("docs/backups.md", "backup log", "")).contains("put \"paid\""));
-    assert!(said(typed("docs/backups.md", "backup now --archive", "")).contains("revision 4 "));
-    assert!(said(typed("docs/backups.md", "backup verify", "")).contains("equals the base"));
-    let restored = said(typed("docs/backups.md", "backup restore", &moment));
+    assert!(printed(typed("docs/backups.md", "backup list", "")).contains("revisions 2 to 4"));
+    assert!(printed(typed("docs/backups.md", "backup log", "")).contains("put \"paid\""));
+    assert!(printed(typed("docs/backups.md", "backup now --archive", "")).contains("revision 4 "));
+    assert!(printed(typed("docs/backups.md", "backup verify", "")).contains("equals the base"));
+    let restored = printed(typed("docs/backups.md", "backup restore", &moment));
     assert!(restored.contains("revision 3 "), "{restored}");
     assert!(folder.path().join("recovered/member").is_dir());
 }
 
-/// Opens the journal and returns what it begins with.
+/// Opens the journal and returns its beginning.
 async fn follow(
     url: &str,
     after: Option<Position>,

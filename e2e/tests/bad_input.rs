@@ -1,5 +1,5 @@
-//! What a server does with what it cannot use: flags, ports. It ends with a word that says
-//! what to do, and touches nothing. Where etcd refuses too, with its exit code and its words.
+//! Invalid flags, ports and data directories. The server exits with a message that says what to do, and changes
+//! nothing. Where etcd also refuses, the exit code and the message are etcd's.
 
 use std::{
     fs::{self, OpenOptions},
@@ -22,9 +22,9 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 
 const READY: &str = "ready to serve client requests";
-/// SIGTERM's number: how a process ends that had no time to ask for the signal.
+/// The number of SIGTERM, which kills a process that has not yet installed its signal handler.
 const SIGTERM: i32 = 15;
-/// The same of SIGINT.
+/// The same for SIGINT.
 const SIGINT: i32 = 2;
 
 /// A server in a folder of its own.
@@ -76,15 +76,18 @@ impl Place {
         process
     }
 
-    /// The member ends by itself, says why, and changes nothing on its disk.
-    fn assert_refuses(&self, says: &[&str]) {
+    /// Asserts that the member exits, logs the reason, and changes nothing on its disk.
+    fn assert_refuses(&self, expected_text: &[&str]) {
         let before = contents(&self.data());
         let mut process = self.start();
         let status = process.wait_end();
         let log = process.log();
         assert_eq!(status.code(), Some(1), "{log}");
-        for says in says {
-            assert!(log.contains(says), "{says:?} is missing: {log}");
+        for expected_text in expected_text {
+            assert!(
+                log.contains(expected_text),
+                "{expected_text:?} is missing: {log}"
+            );
         }
         let after = contents(&self.data());
         for (path, found) in &before {
@@ -106,12 +109,12 @@ impl Place {
     }
 }
 
-/// What both refuse: flags and variables, the exit code, and words that both say.
+/// A case that both servers reject: flags, environment variables, the exit code, and a part of the message.
 type Refused<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], i32, &'a str);
 
-/// What etcd's log says of flags that it has read and cannot use.
+/// etcd's log message for flags that parse but fail validation.
 const UNVERIFIED: &str = "failed to verify flags";
-/// Without this the other flags of tracing are not even looked at.
+/// Without this flag the other tracing flags are not validated.
 const TRACING: &str = "--enable-distributed-tracing";
 
 #[test]
@@ -345,13 +348,13 @@ fn flags_that_mean_nothing_are_refused_as_etcd_does() {
     ];
     let peer = format!("http://127.0.0.1:{}", free_port());
     let mut wrong = Vec::new();
-    for (arguments, env, code, says) in cases {
+    for (arguments, env, code, expected_text) in cases {
         let mut unverified = false;
         for etcds in [true, false] {
             let data = path("data");
             let mut all = vec![];
             let named = |name| arguments.iter().any(|argument| argument.starts_with(name));
-            // A file stands alone, and its own flags come last: the last one counts.
+            // A config file replaces all flags. Otherwise the case's own flags come last, because the last value wins.
             if !named("--config-file") {
                 all.push(format!("--data-dir={}", data.display()));
                 all.push(format!("--listen-peer-urls={peer}"));
@@ -369,26 +372,26 @@ fn flags_that_mean_nothing_are_refused_as_etcd_does() {
             };
             let status = process.wait_end();
             let log = process.log().replace("\\\"", "\"");
-            let who = if etcds { "etcd" } else { "cairn" };
-            let found = format!("{who} {arguments:?} {env:?}: {status}: {log}");
-            let mut right = status.code() == Some(*code) && log.contains(says);
-            // etcd looks at some only when it starts.
+            let program = if etcds { "etcd" } else { "cairn" };
+            let found = format!("{program} {arguments:?} {env:?}: {status}: {log}");
+            let mut right = status.code() == Some(*code) && log.contains(expected_text);
+            // etcd validates some flags only when the server starts.
             right &= log.contains(UNVERIFIED) || !unverified;
             unverified = log.contains(UNVERIFIED);
             if !right || (!etcds && (data.exists() || log.contains("panicked"))) {
                 wrong.push(found);
             }
-            // etcd makes its own before it finds out.
+            // etcd creates its data directory before it finds the error.
             let _ = fs::remove_dir_all(&data);
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Scripts look for it in the log that the flags ask for. What a config file says of the log counts only
-/// when all of the file is good.
+/// Scripts look for the error in the configured log output. The log settings of a config file apply only if the whole
+/// file is valid.
 #[test]
-fn what_is_wrong_with_flags_is_told_in_their_log() {
+fn flag_errors_go_to_the_configured_log() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let path = |name: &str| folder.path().join(format!("{kind:?}.{name}"));
@@ -404,19 +407,19 @@ fn what_is_wrong_with_flags_is_told_in_their_log() {
             let command = Command::new(program(kind));
             let mut process = Process::of(command, &path("output"), flags, &[]);
             assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
-            let told = if logged {
+            let output = if logged {
                 fs::read_to_string(&log).unwrap()
             } else {
                 process.log()
             };
             assert_eq!(process.log().is_empty(), logged, "{}", process.log());
-            let line: Value = serde_json::from_str(told.lines().last().unwrap()).unwrap();
+            let line: Value = serde_json::from_str(output.lines().last().unwrap()).unwrap();
             let line = ["level", "msg", "error"].map(|field| line[field].as_str().unwrap());
             let expected = "--heartbeat-interval must be >0 (set to 0ms)";
             assert_eq!(line, ["warn", UNVERIFIED, expected], "{kind:?}");
         }
     }
-    // Where etcd ends without a word.
+    // In this case etcd exits silently.
     let quiet = ["--heartbeat-interval=0", "--log-level=error"];
     let mut process = Process::cairn(&folder.path().join("quiet"), &quiet, &[]);
     assert_eq!(process.wait_end().code(), Some(1));
@@ -439,8 +442,8 @@ async fn a_data_directory_of_etcd_without_its_log_is_refused_unchanged() {
     arguments.push(format!("--data-dir={}", place.data().display()));
     let mut cairn = Process::cairn(&besides.folder.path().join("log"), &arguments, &[]);
     assert_eq!(cairn.wait_end().code(), Some(1), "{}", cairn.log());
-    let told = "another process has it open; end that etcd first";
-    assert!(cairn.log().contains(told), "{}", cairn.log());
+    let message = "another process has it open; end that etcd first";
+    assert!(cairn.log().contains(message), "{}", cairn.log());
     put(&place.url(), "k", "still there").await;
     etcd.kill();
     fs::remove_dir_all(place.data().join("member/wal")).unwrap();
@@ -471,7 +474,7 @@ async fn one_data_directory_serves_one_process() {
         "{}",
         process.log()
     );
-    // The same flags meet the port first.
+    // With identical flags, the port conflict is detected first.
     let mut process = Process::cairn(
         &second.folder.path().join("log"),
         &place.arguments(&[]),
@@ -479,18 +482,18 @@ async fn one_data_directory_serves_one_process() {
     );
     assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
     assert!(process.log().contains("is another server running"));
-    // The first one did not notice.
+    // The first server is not affected.
     put(&place.url(), "k", "w").await;
     first.kill();
     let _process = place.serve();
     assert_eq!(get(&place.url(), "k", false).await.as_deref(), Some("w"));
 }
 
-/// Where the records of a segment end: the rest is zeros.
+/// The offset at which the records of a segment end. The rest is zeros.
 fn end_of_records(segment: &Path) -> u64 {
     let bytes = fs::read(segment).unwrap();
     let last = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64;
-    // Records fill whole words.
+    // Records are padded to 8 bytes.
     (last / 8 + 1) * 8
 }
 
@@ -502,7 +505,7 @@ async fn a_torn_tail_is_cut_and_damage_is_refused() {
         put(&place.url(), &format!("k{n}"), &"v".repeat(300)).await;
     }
     process.kill();
-    // A write that a power cut tore: its length and its first bytes reached the disk.
+    // A torn write: its length and its first bytes reached the disk before the power cut.
     let segment = place.segment();
     let end = end_of_records(&segment);
     let file = OpenOptions::new().write(true).open(&segment).unwrap();
@@ -521,7 +524,7 @@ async fn a_torn_tail_is_cut_and_damage_is_refused() {
     put(&place.url(), "after", "w").await;
     process.kill();
 
-    // A byte in the middle that is another one now.
+    // Corrupt a byte in the middle.
     let mut byte = [0];
     let at = end / 2;
     let file = OpenOptions::new()
@@ -536,7 +539,7 @@ async fn a_torn_tail_is_cut_and_damage_is_refused() {
         "the member does not start",
         "remove the member from the cluster",
     ]);
-    // Put right again it goes on.
+    // With the byte restored, the member starts.
     file.write_all_at(&byte, at).unwrap();
     let _process = place.serve();
     assert_eq!(
@@ -555,7 +558,7 @@ async fn parts_of_data_that_do_not_belong_together_are_refused() {
     let kept = place.folder.path().join("kept");
     copy(&member.join("wal"), &kept);
 
-    // A change of the members flushes the engine; then the log of before is put back.
+    // A membership change flushes the engine. Then the older log is restored.
     let mut process = place.serve();
     let mut client = ClusterClient::new(channel(&place.url()));
     let learner = MemberAddRequest {
@@ -601,15 +604,14 @@ async fn parts_of_data_that_do_not_belong_together_are_refused() {
         "{}",
         process.log()
     );
-    // As it says: without an engine it is built anew from the log.
+    // As the message says: without an engine, the state is rebuilt from the log.
     fs::remove_dir_all(member.join("engine")).unwrap();
     let _process = place.serve();
     assert_eq!(get(&place.url(), "k", false).await.as_deref(), Some("v"));
     assert_eq!(get(&place.url(), "foreign", false).await, None);
 }
 
-/// Whether this process ignores SIGINT, and so do those that it starts: a shell does that to what it
-/// runs in the background.
+/// Whether this process ignores SIGINT, which its children inherit. A shell sets this for background jobs.
 fn ignores_interrupts() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -618,15 +620,15 @@ fn ignores_interrupts() -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_word_to_end_is_heard_at_any_time_of_the_start() {
+async fn a_termination_signal_is_handled_at_any_time_of_the_start() {
     let place = Place::new();
-    // Nobody hears before it listens what it was started to ignore.
+    // A signal that the process inherits as ignored is lost until its handler is installed.
     let words = if ignores_interrupts() {
         ["TERM", "TERM"]
     } else {
         ["TERM", "INT"]
     };
-    // Of a start whose moments differ from run to run.
+    // Random delays, because the timing of a start differs from run to run.
     let mut random = StdRng::from_rng(&mut rand::rng());
     let mut by_itself = 0;
     for round in 0..24 {
@@ -637,7 +639,7 @@ async fn a_word_to_end_is_heard_at_any_time_of_the_start() {
         use std::os::unix::process::ExitStatusExt;
         match (status.code(), status.signal()) {
             (Some(0), _) => by_itself += 1,
-            // Before it could ask for signals the system ends it.
+            // Killed before it installed its signal handlers.
             (None, Some(SIGTERM | SIGINT)) => {}
             _ => panic!("{status}: {}", process.log()),
         }

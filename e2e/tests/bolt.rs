@@ -1,5 +1,5 @@
-//! Our bbolt files and bbolt itself, each on what the other wrote, and the files of a real etcd.
-//! `bolttool` beside this folder holds the Go side; `go.mod` pins bbolt.
+//! Our bbolt code and bbolt itself each read what the other wrote. Also covers the files of a real etcd. The Go side is
+//! `e2e/bolttool`, and `go.mod` pins bbolt.
 
 use std::{
     collections::BTreeMap,
@@ -21,13 +21,13 @@ use proto::etcdserverpb::{
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 
-/// Files of each kind that the tests with random rows make.
+/// The number of files that each test with random rows creates.
 const FILES: u64 = 8;
 
 /// Rows of all buckets.
 type Content = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// Runs it on a file; the error is what bbolt said.
+/// Runs `bolttool` on a file. The error is bbolt's message.
 fn bolttool(command: &str, file: &Path, more: &[&str]) -> Result<Vec<u8>, String> {
     let mut tool = Command::new(tool("bolttool"));
     let output = tool.arg(command).arg(file).args(more).output().unwrap();
@@ -73,10 +73,10 @@ fn read(file: &Path) -> Result<Content, Error> {
     Ok(content)
 }
 
-/// Both find the same, and it is this.
+/// Asserts that both readers find `content`.
 fn assert_holds(file: &Path, content: &Content) {
     let theirs = read_by_bbolt(file).unwrap();
-    // Not assert_eq: nobody reads a message of megabytes.
+    // Not assert_eq: its message would be megabytes long.
     assert!(&theirs.content == content, "bbolt found other rows");
     assert!(&read(file).unwrap() == content, "we found other rows");
 }
@@ -104,7 +104,7 @@ fn write(file: &Path, content: &Content) {
     assert_eq!(fs::metadata(file).unwrap().len(), length);
 }
 
-/// Rows of all lengths, with keys that `bolttool change` then hits.
+/// Rows of all lengths, with keys that `bolttool change` modifies.
 fn any_rows(rng: &mut StdRng, rows: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let row = |_| {
         let mut key = format!("key{:04}", rng.random_range(0..2000)).into_bytes();
@@ -134,8 +134,8 @@ fn any_content(seed: u64) -> Content {
     content
 }
 
-/// Trees of all heights: many short rows; branches of a few of the longest keys; branches that have
-/// room for one key each, so that bbolt's deletes show whether one of them has only that child.
+/// Trees of all heights: many short rows, branches with a few of the longest keys, and branches that fit only one key
+/// each. With the last kind, bbolt's deletes reveal a branch that has a single child.
 fn high_content() -> Content {
     let short = |i: u64| (i.to_be_bytes().to_vec(), vec![i as u8; 30]);
     let long = |i: u8| {
@@ -174,7 +174,7 @@ fn bbolt_reads_what_we_write_and_goes_on_in_it() {
         let changed = read_by_bbolt(&file).unwrap();
         assert_holds(&file, &changed.content);
         assert_eq!(changed.content == content, seed == 0);
-        // And we write again what came of it.
+        // Write the result again with our writer.
         write(&file, &changed.content);
         assert_holds(&file, &changed.content);
     }
@@ -199,7 +199,7 @@ fn we_read_what_bbolt_writes() {
     }
 }
 
-/// The list of free pages is then written in another way, and takes many pages itself.
+/// Such a freelist has another encoding, and spans many pages.
 #[test]
 fn we_read_a_freelist_that_is_longer_than_a_header_can_say() {
     let folder = tempfile::tempdir().unwrap();
@@ -210,7 +210,7 @@ fn we_read_a_freelist_that_is_longer_than_a_header_can_say() {
     assert_holds(&file, &theirs.content);
 }
 
-/// etcd has none of these: their pages are checked, and their rows are not taken for others.
+/// etcd has no nested buckets. Their pages are checked, and their rows are not mistaken for the parent's.
 #[test]
 fn buckets_in_buckets_are_checked_and_not_read() {
     let folder = tempfile::tempdir().unwrap();
@@ -237,13 +237,13 @@ fn bbolt_refuses_damaged_files_as_we_do() {
     let content = any_content(2);
     write(&file, &content);
     let good = fs::read(&file).unwrap();
-    let both_refuse = |bytes: &[u8], says: &str| {
+    let both_refuse = |bytes: &[u8], expected_text: &str| {
         fs::write(&file, bytes).unwrap();
         assert!(read_by_bbolt(&file).is_err());
         let error = read(&file).unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(expected_text), "{error}");
     };
-    // Keys out of order: those of the first leaf with two or more, of the same length.
+    // Keys out of order, in the first leaf that has two or more keys of the same length.
     let pages = good.chunks(PAGE_BYTES).position(|page| {
         let leaf = page[8] == 2 && u16::from_le_bytes([page[10], page[11]]) > 2;
         leaf && page[16 + 8..16 + 12] == page[32 + 8..32 + 12]
@@ -279,7 +279,7 @@ async fn hash(url: &str) -> HashKvResponse {
     hash.into_inner()
 }
 
-/// Puts, overwrites, deletes, leases and a compaction, so that the file is one that etcd worked in.
+/// Runs puts, overwrites, deletes, leases and a compaction, so that the file is a realistic etcd database.
 async fn fill(url: &str, leases: RangeInclusive<i64>) {
     let mut kv = KvClient::new(client::channel(url));
     let mut revision = 0;
@@ -332,7 +332,7 @@ async fn etcds_own_file_is_read_and_etcd_runs_on_ours() {
     assert_eq!(content[b"lease".as_slice()].len(), 20);
     assert!(content[b"meta".as_slice()].contains_key(b"consistent_index".as_slice()));
 
-    // The same rows in a file of ours, where etcd's was.
+    // Replace etcd's file with a file of ours that has the same rows.
     let ours = folder.path().join("ours");
     write(&ours, &content);
     assert_holds(&ours, &content);
@@ -346,7 +346,7 @@ async fn etcds_own_file_is_read_and_etcd_runs_on_ours() {
     let last = client::get(etcd.url(), "/last", false).await;
     assert_eq!(last.as_deref(), Some("word"));
 
-    // And it works in there.
+    // etcd can also write to it.
     fill(etcd.url(), 21..=30).await;
     let before = hash(etcd.url()).await;
     etcd.stop();

@@ -1,5 +1,5 @@
-//! A member that fell behind receives the state as a whole: the engine's own files between two Cairns of this version, etcd's
-//! database file otherwise.
+//! A member that fell behind receives a snapshot: engine files between two Cairns of this version, etcd's database file
+//! otherwise.
 
 use std::time::{Duration, Instant};
 
@@ -11,15 +11,15 @@ use e2e::{
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
-/// How often the log of the others is shortened before the member needs a snapshot.
+/// The number of log truncations on the other members after which the member needs a snapshot.
 const SHORTENED: usize = 3;
 /// Ten keys are written in each round.
 const ROUNDS: usize = 10;
-/// What a Cairn logs of the state that it received.
+/// How a Cairn logs the format of a received snapshot.
 const AS_FILES: &str = r#""form":"EngineFiles""#;
 const AS_DATABASE: &str = r#""form":"Database""#;
 
-/// The log of a member of the kind `behind` that fell behind two `others`, after it has caught up.
+/// Lets a member of kind `behind` fall behind two `others` and catch up. Returns its log.
 async fn catch_up(others: Kind, behind: Kind) -> String {
     let folder = tempfile::tempdir().unwrap();
     let members = [("a", others), ("b", others), ("c", behind)]
@@ -31,10 +31,10 @@ async fn catch_up(others: Kind, behind: Kind) -> String {
     let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
     let before = [0, 1].map(|at| shortened(&servers[at]));
     let (began, mut round) = (Instant::now(), 0);
-    // An etcd does not log it. It shortens its log every 20 entries.
-    let tells = !matches!(others, Kind::Etcd | Kind::Etcd36);
+    // etcd does not log truncations. It truncates its log every 20 entries.
+    let logs_truncation = !matches!(others, Kind::Etcd | Kind::Etcd36);
     while round < ROUNDS
-        || tells && (0..2).any(|at| shortened(&servers[at]) < before[at] + SHORTENED)
+        || logs_truncation && (0..2).any(|at| shortened(&servers[at]) < before[at] + SHORTENED)
     {
         assert!(began.elapsed() < LIMIT, "the logs are not shortened");
         for key in 0..10 {
@@ -42,7 +42,7 @@ async fn catch_up(others: Kind, behind: Kind) -> String {
         }
         round += 1;
     }
-    // The state moves on while it is sent.
+    // Writes continue while the snapshot is sent.
     let mut server = servers.remove(2);
     let restarted = tokio::task::spawn_blocking(move || {
         server.restart();
@@ -64,7 +64,7 @@ async fn catch_up(others: Kind, behind: Kind) -> String {
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     agree(&urls).await;
     let log = servers[2].log();
-    // What it received is durable, and it goes on from there.
+    // The snapshot is durable, and the member restarts from it.
     servers[2].kill();
     servers[2].restart();
     put(servers[2].url(), "last", "1").await;

@@ -1,5 +1,5 @@
-//! The charts as helm renders them, without a Kubernetes: what they make for which values, what
-//! they refuse, and that they agree with the CRD and with what the operator may do.
+//! The charts as helm renders them, without Kubernetes: the objects for given values, the values that are rejected, and
+//! consistency with the CRD and with the operator's permissions.
 
 mod conventions;
 mod docs;
@@ -36,7 +36,7 @@ fn documents(yaml: &str) -> Vec<Value> {
     documents
 }
 
-/// 50.0 is 50 to YAML and to Kubernetes.
+/// YAML and Kubernetes treat 50.0 as 50.
 fn whole_numbers(value: &mut Value) {
     match value {
         Value::Number(number) => {
@@ -56,15 +56,15 @@ fn file(path: &str) -> Value {
     documents(&text).remove(0)
 }
 
-/// What `helm template` makes of a chart, or what it says against it.
+/// The output of `helm template`, or its error.
 fn try_render(chart: &str, more: &[&str]) -> Result<Vec<Value>, String> {
     let mut arguments = vec!["template", "test", chart, "--namespace", NAMESPACE];
     arguments.extend(more);
-    let said = Helm::new().run(&arguments);
-    if said.success {
-        Ok(documents(&said.out))
+    let output = Helm::new().run(&arguments);
+    if output.success {
+        Ok(documents(&output.out))
     } else {
-        Err(said.err)
+        Err(output.err)
     }
 }
 
@@ -101,7 +101,7 @@ fn only<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
     found[0]
 }
 
-/// Kinds that run nothing.
+/// Kinds that create no pods.
 const INERT: &[&str] = &[
     "ClusterRole",
     "ClusterRoleBinding",
@@ -119,7 +119,7 @@ const INERT: &[&str] = &[
     "ValidatingAdmissionPolicyBinding",
 ];
 
-/// The pod that an object makes, if any.
+/// The pod that an object creates, if any.
 fn pod(object: &Value) -> Option<&Value> {
     match text(object, "/kind") {
         "Pod" => Some(&object["spec"]),
@@ -135,9 +135,13 @@ fn both_lint_without_a_warning() {
     for chart in [OPERATOR, CLUSTER] {
         for values in variations(chart) {
             let values = values.display().to_string();
-            let said = helm.run(["lint", "--strict", chart, "--values", &values]);
-            assert!(said.success, "{values}: {}{}", said.out, said.err);
-            assert!(!said.out.contains("[WARNING]"), "{values}: {}", said.out);
+            let output = helm.run(["lint", "--strict", chart, "--values", &values]);
+            assert!(output.success, "{values}: {}{}", output.out, output.err);
+            assert!(
+                !output.out.contains("[WARNING]"),
+                "{values}: {}",
+                output.out
+            );
         }
     }
 }
@@ -150,7 +154,7 @@ fn both_have_the_version_of_what_they_install() {
     }
 }
 
-/// Kubernetes' pod security standard `restricted`, and what this project asks beyond it.
+/// Checks the `restricted` Pod Security Standard, and this project's additional rules.
 fn restricted(pod: &Value) -> Result<(), String> {
     let refuse = |what: &str| Err(format!("{what}: {pod:#}"));
     for host in ["hostNetwork", "hostPID", "hostIPC", "initContainers"] {
@@ -206,7 +210,7 @@ fn every_pod_is_restricted() {
     assert!(pods > 0);
 }
 
-/// The check above would also pass if it looked at nothing.
+/// The test above would also pass if `restricted` checked nothing.
 #[test]
 fn a_pod_that_is_not_restricted_is_noticed() {
     let objects = render(OPERATOR, &[]);
@@ -265,7 +269,7 @@ fn the_crds_are_those_of_the_crate_and_stay() {
     assert_eq!(crds.len(), names("crds/yaml").len());
     for mut crd in crds.into_iter().cloned() {
         assert_eq!(crd["metadata"]["annotations"][keep], "keep");
-        // Nothing but metadata is added on the way through helm.
+        // helm adds only metadata.
         let annotations = crd["metadata"]["annotations"].as_object_mut().unwrap();
         annotations.remove(keep);
         let metadata = crd["metadata"].as_object_mut().unwrap();
@@ -298,10 +302,10 @@ fn environment(objects: &[Value]) -> BTreeMap<String, Value> {
 }
 
 #[test]
-fn the_operator_is_told_what_the_values_say() {
+fn values_become_the_operators_environment() {
     let objects = render(OPERATOR, &[]);
     let name = text(only(&objects, "Deployment"), "/metadata/name");
-    let told = environment(&objects);
+    let variables = environment(&objects);
     for (variable, value) in [
         ("CAIRN_SERVER_IMAGE", "cairn"),
         ("CAIRN_METRICS_ADDRESS", "0.0.0.0:8080"),
@@ -311,12 +315,12 @@ fn the_operator_is_told_what_the_values_say() {
         ("CAIRN_LOG_LEVEL", "info"),
         ("CAIRN_LOG_FORMAT", "json"),
     ] {
-        assert_eq!(told[variable], value, "{variable}");
+        assert_eq!(variables[variable], value, "{variable}");
     }
-    assert!(!told.contains_key("CAIRN_TRACING_ADDRESS"));
+    assert!(!variables.contains_key("CAIRN_TRACING_ADDRESS"));
     let field = |path: &str| json!({"fieldRef": {"fieldPath": path}});
-    assert_eq!(told["POD_NAME"], field("metadata.name"));
-    assert_eq!(told["POD_NAMESPACE"], field("metadata.namespace"));
+    assert_eq!(variables["POD_NAME"], field("metadata.name"));
+    assert_eq!(variables["POD_NAMESPACE"], field("metadata.namespace"));
     let container = &pod(only(&objects, "Deployment")).unwrap()["containers"][0];
     assert_eq!(
         container["image"],
@@ -325,7 +329,7 @@ fn the_operator_is_told_what_the_values_say() {
 
     let full = root().join(OPERATOR).join("ci/full-values.yaml");
     let objects = render(OPERATOR, &["--values", full.to_str().unwrap()]);
-    let told = environment(&objects);
+    let variables = environment(&objects);
     for (variable, value) in [
         (
             "CAIRN_SERVER_IMAGE",
@@ -340,7 +344,7 @@ fn the_operator_is_told_what_the_values_say() {
         ("CAIRN_TRACING_SAMPLING_RATE", "1000000"),
         ("HTTPS_PROXY", "http://proxy.example:3128"),
     ] {
-        assert_eq!(told[variable], value, "{variable}");
+        assert_eq!(variables[variable], value, "{variable}");
     }
     let pod = pod(only(&objects, "Deployment")).unwrap();
     let image = text(pod, "/containers/0/image");
@@ -366,7 +370,7 @@ fn the_operator_is_told_what_the_values_say() {
     assert_eq!(*secrets, json!([{"name": "registry"}]));
 }
 
-/// Whether all labels of a selector are among those of what it shall select.
+/// Whether `labels` contain all labels of a selector.
 fn selects(selector: &Value, labels: &Value) -> bool {
     let selector = selector.as_object().unwrap();
     !selector.is_empty() && selector.iter().all(|(name, value)| &labels[name] == value)
@@ -400,7 +404,7 @@ fn selectors_find_the_operator_and_nothing_else() {
             }
         }
     }
-    // The check of labels can fail.
+    // The label check can fail.
     assert!(!selects(&json!({"a": "b"}), &json!({"a": "c"})));
 }
 
@@ -431,7 +435,7 @@ fn a_budget_exists_only_beside_a_second_operator() {
     assert!(of_kind(&objects, "PodDisruptionBudget").is_empty());
 }
 
-/// Also for helm 3, whose `--wait` is content with as many as may be missing.
+/// Also with helm 3, whose `--wait` tolerates `maxUnavailable` missing pods.
 #[test]
 fn an_update_leaves_an_operator_at_work_until_the_next_one_is_ready() {
     for (replicas, surge, unavailable) in [("1", 1, 0), ("2", 0, 1), ("3", 0, 1)] {
@@ -454,7 +458,7 @@ fn what_is_switched_off_is_not_there() {
 
 #[test]
 fn bad_values_are_refused_with_a_word() {
-    // Chart, values, and what the refusal has to name.
+    // Chart, values, and the words that the error must contain.
     let cases: &[(&str, &str, &[&str])] = &[
         (OPERATOR, "replica=2", &["replica", "not allowed"]),
         (
@@ -639,23 +643,27 @@ fn a_release_whose_name_cannot_be_a_cluster_is_refused() {
         (long.as_str(), "at most 42"),
         ("1st", "starts with a letter"),
     ] {
-        let said = helm.run(["template", release, CLUSTER]);
-        assert!(!said.success && said.err.contains(word), "{}", said.err);
-        let said = helm.run(["template", release, CLUSTER, "--set", "name=fine"]);
-        assert!(said.success, "{}", said.err);
+        let output = helm.run(["template", release, CLUSTER]);
+        assert!(
+            !output.success && output.err.contains(word),
+            "{}",
+            output.err
+        );
+        let output = helm.run(["template", release, CLUSTER, "--set", "name=fine"]);
+        assert!(output.success, "{}", output.err);
     }
 }
 
-/// Names that Kubernetes takes, also for the longest release.
+/// Names are valid in Kubernetes, also for the longest release name.
 #[test]
 fn names_stay_short_enough() {
     let release = format!("r{}", "x".repeat(52));
     for name in ["", "--set=fullnameOverride=o"] {
         let mut arguments = vec!["template", &release, OPERATOR, "--set", "replicas=2"];
         arguments.extend(Some(name).filter(|name| !name.is_empty()));
-        let said = Helm::new().run(&arguments);
-        assert!(said.success, "{}", said.err);
-        for object in documents(&said.out) {
+        let output = Helm::new().run(&arguments);
+        assert!(output.success, "{}", output.err);
+        for object in documents(&output.out) {
             let (kind, name) = (text(&object, "/kind"), text(&object, "/metadata/name"));
             let longest = match kind {
                 "CustomResourceDefinition" | "ClusterRole" | "ClusterRoleBinding" => 253,
@@ -674,7 +682,7 @@ fn names_stay_short_enough() {
     }
 }
 
-/// One right: group, resource, verb; a resource with a name behind `/=` is limited to it.
+/// One permission: group, resource, verb. `resource/=name` limits it to one object.
 type Right = (String, String, String);
 
 /// What the rules of a role grant.
@@ -702,8 +710,8 @@ fn granted(role: &Value) -> BTreeSet<Right> {
     rights
 }
 
-/// What of its rights is of no namespace. What it does to a cluster's objects is compared with what
-/// it may do in `operator/tests/model/rights.rs`.
+/// The operator's cluster-scoped permissions. `operator/tests/model/rights.rs` checks the permissions for a cluster's
+/// objects against the requests that the operator makes.
 const OF_NO_NAMESPACE: &[(&str, &str, &[&str])] = &[
     ("", "nodes", &["get", "list", "watch"]),
     ("storage.k8s.io", "storageclasses", &["get"]),
@@ -713,7 +721,7 @@ const OF_NO_NAMESPACE: &[(&str, &str, &[&str])] = &[
         &["get"],
     ),
 ];
-/// What it may do in its own namespace.
+/// The operator's permissions in its own namespace.
 const LEASE: &[(&str, &str, &[&str])] = &[
     ("coordination.k8s.io", "leases", &["create"]),
     ("coordination.k8s.io", "leases/=LEASE", &["get", "update"]),
@@ -727,7 +735,7 @@ fn rights(table: &[(&str, &str, &[&str])]) -> BTreeSet<Right> {
     rows.collect()
 }
 
-/// What a role grants to whom: the role that a binding names.
+/// The permissions of the role that a binding refers to.
 fn bound(objects: &[Value], binding: &Value) -> BTreeSet<Right> {
     let account = only(objects, "ServiceAccount");
     let name = text(account, "/metadata/name");
@@ -786,7 +794,7 @@ fn in_named_namespaces_the_operator_has_the_same_rights_and_none_elsewhere() {
 }
 
 #[test]
-fn protected_clusters_are_deleted_by_nobody() {
+fn protected_clusters_cannot_be_deleted() {
     let objects = render(OPERATOR, &[]);
     let policy = only(&objects, "ValidatingAdmissionPolicy");
     let binding = only(&objects, "ValidatingAdmissionPolicyBinding");
@@ -796,22 +804,25 @@ fn protected_clusters_are_deleted_by_nobody() {
     );
     let rule = &policy["spec"]["matchConstraints"]["resourceRules"][0];
     assert_eq!(rule["operations"], json!(["DELETE"]));
-    // The field is the CRD's.
+    // The CRD has the field.
     let crd = file("crds/yaml/etcdclusters.yaml");
     let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
     assert!(crd.pointer(spec).unwrap()["deletionProtection"].is_object());
-    let said = text(policy, "/spec/validations/0/expression");
-    assert!(said.contains("oldObject.spec.deletionProtection"), "{said}");
-    // A namespace that ends takes its clusters with it, whichever user the namespace controller is.
+    let output = text(policy, "/spec/validations/0/expression");
+    assert!(
+        output.contains("oldObject.spec.deletionProtection"),
+        "{output}"
+    );
+    // Deleting a namespace deletes its clusters, whichever user the namespace controller runs as.
     let ends = "has(namespaceObject.metadata.deletionTimestamp)";
-    assert!(said.contains(ends), "{said}");
+    assert!(output.contains(ends), "{output}");
     assert!(!policy.to_string().contains("userInfo"), "{policy}");
     let objects = render(OPERATOR, &["--set", "deletionProtection=false"]);
     assert!(of_kind(&objects, "ValidatingAdmissionPolicy").is_empty());
 }
 
 #[test]
-fn who_may_edit_a_namespace_may_edit_its_clusters() {
+fn namespace_editors_may_edit_its_clusters() {
     let label = |role: &str| format!("rbac.authorization.k8s.io/aggregate-to-{role}");
     let objects = render(OPERATOR, &[]);
     let mut found = BTreeMap::new();
@@ -838,19 +849,28 @@ fn who_may_edit_a_namespace_may_edit_its_clusters() {
         }
         let scales = found[user].contains(&right("etcdclusters/scale", "update"));
         assert_eq!(scales, user != "view", "{user}");
-        // What the operator says of a cluster only the operator may say.
+        // Only the operator may write a cluster's status.
         assert!(!found[user].contains(&right("etcdclusters/status", "update")));
     }
     let objects = render(OPERATOR, &["--set", "rbac.aggregate=false"]);
     assert_eq!(of_kind(&objects, "ClusterRole").len(), 1);
 }
 
-/// All paths of fields that a schema has, with `*` for what lists and maps hold.
+/// Collects all field paths of a schema, with `*` for the items of lists and maps.
 fn fields(schema: &Value, path: &str, found: &mut BTreeSet<String>) {
+    // Large types of Kubernetes, which the chart and the operator pass on whole.
+    const WHOLE: [&str; 4] = [
+        "affinity",
+        "containerSecurityContext",
+        "securityContext",
+        "topologySpreadConstraints",
+    ];
     let properties = schema["properties"].as_object().into_iter().flatten();
     for (name, schema) in properties {
         let path = format!("{path}/{name}");
-        fields(schema, &path, found);
+        if !WHOLE.contains(&name.as_str()) {
+            fields(schema, &path, found);
+        }
         found.insert(path);
     }
     for inner in ["items", "additionalProperties"] {
@@ -860,7 +880,7 @@ fn fields(schema: &Value, path: &str, found: &mut BTreeSet<String>) {
     }
 }
 
-/// The paths among them that a value has.
+/// Collects the field paths that a value sets.
 fn used(schema: &Value, value: &Value, path: &str, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(entries) => {
@@ -915,13 +935,17 @@ fn every_field_of_the_spec_passes_through_the_cluster_chart() {
     assert!(forgotten.is_empty(), "{values} lacks {forgotten:?}");
 }
 
-/// The Secrets from which a probe has its CAs, its certificate and its key.
+/// The Secrets that provide a probe's CA bundle, certificate and key.
 fn secrets_by_file(probe: &Value) -> Vec<String> {
     let container = &probe["spec"]["containers"][0];
     let arguments = container["args"].as_array().unwrap().iter();
     let arguments = arguments.map(|argument| argument.as_str().unwrap());
     let files = ["--cacert=", "--cert=", "--key="].into_iter();
-    let files = files.filter_map(|flag| arguments.clone().find_map(|said| said.strip_prefix(flag)));
+    let files = files.filter_map(|flag| {
+        arguments
+            .clone()
+            .find_map(|output| output.strip_prefix(flag))
+    });
     let find = |list: &Value, key: &str, value: &str| {
         let mut items = list.as_array().unwrap().iter();
         items.find(|item| item[key] == value).unwrap().clone()
@@ -938,6 +962,7 @@ fn secrets_by_file(probe: &Value) -> Vec<String> {
 #[test]
 fn the_tests_of_the_charts_probe_the_service_of_their_cluster() {
     let given = format!("{CLUSTER}/ci/full-values.yaml");
+    let zones = format!("{CLUSTER}/ci/zones-values.yaml");
     let own = "cairn-operator:";
     let mirrored = "registry.example:5000/cairn-operator@sha256:";
     // The Secrets with the CAs, the certificate and its key; none without TLS.
@@ -979,6 +1004,7 @@ fn the_tests_of_the_charts_probe_the_service_of_their_cluster() {
             &elsewhere,
             mirrored,
         ),
+        (CLUSTER, ["--values", &zones], NAMESPACE, &elsewhere, own),
     ] {
         let objects = render(chart, &more);
         let cluster = only(&objects, "EtcdCluster");
@@ -1001,7 +1027,7 @@ fn the_tests_of_the_charts_probe_the_service_of_their_cluster() {
         );
         assert!(of_kind(&none, "Pod").is_empty());
     }
-    // The operator's test takes its cluster's disk along.
+    // The operator's helm test deletes the PVC of its cluster.
     let objects = render(OPERATOR, &[]);
     let cluster = only(&objects, "EtcdCluster");
     assert_eq!(cluster["metadata"]["annotations"]["helm.sh/hook"], "test");
@@ -1012,9 +1038,9 @@ fn notes(chart: &str, more: &[&str]) -> String {
     let mut arguments = vec!["install", "test", chart, "--namespace", NAMESPACE];
     arguments.extend(["--dry-run=client"]);
     arguments.extend(more);
-    let said = Helm::new().run(&arguments);
-    assert!(said.success, "{}", said.err);
-    let (_, notes) = said.out.split_once("\nNOTES:\n").unwrap();
+    let output = Helm::new().run(&arguments);
+    assert!(output.success, "{}", output.err);
+    let (_, notes) = output.out.split_once("\nNOTES:\n").unwrap();
     notes.to_owned()
 }
 
@@ -1026,7 +1052,7 @@ fn the_operator_s_notes_hold_a_cluster_to_paste() {
     let cluster = documents(pasted).remove(0);
     assert_eq!(text(&cluster, "/apiVersion"), "cairn.dev/v1alpha1");
     assert_eq!(text(&cluster, "/kind"), "EtcdCluster");
-    // It is one that the other chart's schema takes too: the same fields, the same types.
+    // The schema of the cluster chart accepts it too, with the same fields and types.
     let folder = tempfile::tempdir().unwrap();
     let values = folder.path().join("values.yaml");
     fs::write(&values, json!({"spec": cluster["spec"]}).to_string()).unwrap();

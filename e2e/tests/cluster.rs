@@ -1,4 +1,4 @@
-//! Clusters: kills in turns under load, members that come and go, and Cairn among real etcds.
+//! Clusters: members killed in turn under load, membership changes, and mixed clusters of Cairn and real etcd.
 
 use std::{
     collections::HashMap,
@@ -24,15 +24,15 @@ use tonic::transport::Channel;
 
 /// Kills in the gate.
 const KILLS: usize = 30;
-/// How long one call may take before a writer turns to another member.
+/// Call timeout, after which a writer tries another member.
 const CALL: Duration = Duration::from_secs(2);
-/// Writers, each with a key of its own for each number that it writes.
+/// The number of writers. Each write uses a new key.
 const WRITERS: usize = 6;
 
 /// What was acknowledged: key to revision.
 type Book = Arc<Mutex<HashMap<String, i64>>>;
 
-/// Writes keys once each, at whichever member answers.
+/// Writes each key once, to any member that responds.
 async fn write(writer: usize, urls: Vec<String>, book: Book, stop: Arc<AtomicBool>) {
     let clients: Vec<Channel> = urls.iter().map(|url| channel(url)).collect();
     let mut at = writer;
@@ -52,7 +52,7 @@ async fn write(writer: usize, urls: Vec<String>, book: Book, stop: Arc<AtomicBoo
                 let revision = response.into_inner().header.unwrap().revision;
                 book.lock().unwrap().insert(key, revision);
             }
-            // Nothing is known of this one; the next goes elsewhere.
+            // The outcome is unknown. The next write goes to another member.
             _ => at += 1,
         }
     }
@@ -61,7 +61,7 @@ async fn write(writer: usize, urls: Vec<String>, book: Book, stop: Arc<AtomicBoo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_lose_nothing_to_kills_in_turns() {
     let folder = tempfile::tempdir().unwrap();
-    // The log is shortened all the time, so that some are brought up to date by snapshots.
+    // The log is truncated continuously, so that some members catch up by snapshots.
     let members =
         ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_flags(short(Kind::Cairn)));
     let mut servers = Server::found(folder.path(), &members);
@@ -111,9 +111,9 @@ async fn three_members_lose_nothing_to_kills_in_turns() {
     );
 }
 
-/// The others need not find out by an election's timeout; and none of this is an error to anybody.
+/// The other members need not wait for the election timeout, and no member logs an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_told_to_end_hands_the_lead_on() {
+async fn a_terminated_leader_transfers_leadership() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let mut servers = Server::found(folder.path(), &members);
@@ -161,7 +161,7 @@ async fn a_promotion_holds_for_all_calls_behind_it() {
     let refused = kv.put(put.clone()).await.unwrap_err();
     let text = "etcdserver: rpc not supported for learner";
     assert_eq!(refused.message(), text);
-    // From now on it shows each state later.
+    // From now on the learner publishes each state late.
     let slow = "sleep(\"300ms\")";
     assert!(second.failpoints().tell("beforeWritebackBuf", slow));
     let promote = MemberPromoteRequest {
@@ -171,13 +171,13 @@ async fn a_promotion_holds_for_all_calls_behind_it() {
     kv.put(put).await.unwrap();
 }
 
-/// etcd refuses that for five seconds after each start, whatever the members' connections are like.
+/// etcd refuses this for five seconds after each start, even if all members are connected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_can_be_added_right_after_a_start() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let mut servers = Server::found(folder.path(), &members);
-    // One that follows is not told when the leader has yet to apply the change before.
+    // Use the leader: a follower cannot know whether the leader has applied the previous change.
     let leader = leader(servers[0].url()).await;
     let ids = ids(&servers).await;
     let leading = ids.iter().position(|id| *id == leader).unwrap();
@@ -192,7 +192,7 @@ async fn members_can_be_added_right_after_a_start() {
         .member_remove(MemberRemoveRequest { id })
         .await
         .unwrap();
-    // A connection that comes and goes has to last first.
+    // After a reconnect, a connection must stay up for a while before it counts.
     let began = Instant::now();
     let other = (leading + 1) % 3;
     servers[other].kill();
@@ -205,10 +205,10 @@ async fn members_can_be_added_right_after_a_start() {
     }
 }
 
-/// Each read is repeated as soon as there is a leader, and not when its own time for that has come.
+/// Each read is retried as soon as there is a leader, not when its own retry timer fires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_that_wait_for_a_leader_are_answered_together() {
-    /// Less than the time between two attempts without a new leader.
+    /// Less than the retry interval without a new leader.
     const TOGETHER: Duration = Duration::from_millis(300);
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
@@ -263,14 +263,14 @@ async fn members_come_and_go() {
     );
     agree(&[first.url(), second.url()]).await;
 
-    // The leader leaves and the other leads at once.
+    // The leader is removed, and the other member becomes leader at once.
     if leader(first.url()).await != id {
         lead(first.url(), id).await;
     }
     assert_eq!(leader(first.url()).await, id);
     shrink(first.url(), id).await;
     put(first.url(), "alone again", "3").await;
-    // A removed member ends by itself and does not come back.
+    // A removed member exits and does not start again.
     let began = Instant::now();
     while !second.log().contains("permanently removed") {
         assert!(began.elapsed() < LIMIT, "{}", second.log());
@@ -286,7 +286,7 @@ async fn members_come_and_go() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_comes_back_to_others_than_it_left() {
     let folder = tempfile::tempdir().unwrap();
-    // Or nobody could be added while one is away.
+    // Otherwise no member could be added while one is down.
     let flags = || vec!["--strict-reconfig-check=false".to_owned()];
     let [a, b, c, d, e] =
         ["a", "b", "c", "d", "e"].map(|name| Member::new(Kind::Cairn, name).with_flags(flags()));
@@ -310,7 +310,7 @@ async fn a_member_comes_back_to_others_than_it_left() {
     agree(&[away.url(), new_d.url(), new_e.url()]).await;
 }
 
-/// It has forgotten what it acknowledged, and for whom it voted.
+/// It has lost the entries that it acknowledged, and its vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_its_data_does_not_found_its_cluster_again() {
     for kind in [Kind::Etcd, Kind::Cairn] {
@@ -345,14 +345,14 @@ async fn a_member_without_its_data_does_not_found_its_cluster_again() {
     }
 }
 
-/// Who it is follows from `--initial-cluster` alone, under whichever name that has its address.
+/// Its identity comes from `--initial-cluster` alone, under any host name that resolves to its address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_joins_under_another_name_of_its_address() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let (a, b) = (Member::new(kind, "a"), Member::new(kind, "b"));
         let named = match kind {
-            // The one name that it does not look up.
+            // etcd does not resolve `localhost`.
             Kind::Etcd => b.peer_url().to_owned(),
             _ => b.peer_url().replace("127.0.0.1", "localhost"),
         };
@@ -383,7 +383,7 @@ async fn cairn_joins_leads_and_replaces_real_etcds() {
     put(cairn.url(), "through cairn", "1").await;
     agree(&[etcd.url(), cairn.url()]).await;
 
-    // Cairn leads an etcd: reads, writes and leases through the follower.
+    // Cairn is the leader of an etcd: reads, writes and leases go through the follower.
     lead(etcd.url(), cairn_id).await;
     assert_eq!(leader(etcd.url()).await, cairn_id);
     put(etcd.url(), "through etcd", "2").await;
@@ -392,7 +392,7 @@ async fn cairn_joins_leads_and_replaces_real_etcds() {
         Some("2")
     );
     let mut lease = LeaseClient::new(channel(etcd.url()));
-    // The follower may know of a lease before the leader has applied it, who is asked at once.
+    // The follower may apply a grant before the leader does, and it queries the leader at once.
     for id in 7..107 {
         let grant = LeaseGrantRequest { id, ttl: 600 };
         eventually("grant", async || lease.lease_grant(grant).await).await;
@@ -405,7 +405,7 @@ async fn cairn_joins_leads_and_replaces_real_etcds() {
     assert_eq!(left.granted_ttl, 600);
     agree(&[etcd.url(), cairn.url()]).await;
 
-    // A second Cairn, so that the etcd can go.
+    // Add a second Cairn, so that the etcd can be removed.
     let third = Member::new(Kind::Cairn, "third");
     let (_, second) = grow(cairn.url(), &third, &[&old, &new, &third], folder.path()).await;
     agree(&[etcd.url(), cairn.url(), second.url()]).await;
@@ -420,8 +420,8 @@ async fn cairn_joins_leads_and_replaces_real_etcds() {
     agree(&[cairn.url(), second.url()]).await;
 }
 
-/// Each kind brings the other up to date by a snapshot: a Cairn that joins behind what an etcd's log
-/// still has, and an etcd that joins, or comes back, behind what a Cairn's has.
+/// Each kind sends a snapshot to the other. A Cairn joins after etcd has truncated its log. An etcd joins, and later
+/// restarts, after Cairn has truncated its log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshots_go_both_ways_between_etcd_and_cairn() {
     let folder = tempfile::tempdir().unwrap();
@@ -453,7 +453,7 @@ async fn snapshots_go_both_ways_between_etcd_and_cairn() {
     let left = eventually("lease", async || lease.lease_time_to_live(ask).await).await;
     assert_eq!(left.into_inner().keys, ["leased"]);
 
-    // Now the Cairn leads, shortens its log, and an etcd joins.
+    // Now the Cairn becomes leader and truncates its log, and an etcd joins.
     lead(etcd.url(), cairn_id).await;
     assert_eq!(leader(cairn.url()).await, cairn_id);
     for n in 0..300 {
@@ -478,7 +478,7 @@ async fn snapshots_go_both_ways_between_etcd_and_cairn() {
         joined.log()
     );
     agree(&[etcd.url(), cairn.url(), joined.url()]).await;
-    // What it got is good for more than this run.
+    // The received state survives a restart.
     joined.kill();
     put(cairn.url(), "while it is away", "1").await;
     joined.restart();

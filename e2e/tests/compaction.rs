@@ -1,4 +1,4 @@
-//! Histories that are compacted without anybody asking, beside real etcd.
+//! Auto-compaction, compared with real etcd.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,14 @@ use tonic::Code;
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-/// A busy machine may elect another leader while it is looked at.
+/// On a busy machine the leader may change during an attempt.
 const ATTEMPTS: usize = 5;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETENTION: &str = "--auto-compaction-retention=1s";
 /// Keys that are written, one revision each; an empty store has revision 1.
 const WRITES: i64 = 20;
 
-/// Where a store is compacted, as a watcher of all its history is told; 0 when it is not.
+/// The compact revision that a watcher from the first revision receives, or 0 if nothing is compacted.
 async fn compacted(url: &str) -> i64 {
     let request = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -34,7 +34,7 @@ async fn compacted(url: &str) -> i64 {
     let mut stream = watch.watch(requests_of).await.unwrap().into_inner();
     let created = stream.message().await.unwrap().unwrap();
     assert!(created.created && !created.canceled, "{created:?}");
-    // The next one has either events, of the key that each store has, or the reason for none.
+    // The next response has either events of the key that each store has, or the compact revision.
     let next = tokio::time::timeout(LIMIT, stream.message()).await;
     next.unwrap().unwrap().unwrap().compact_revision
 }
@@ -47,7 +47,7 @@ async fn wait_compacted(url: &str, revision: i64) {
             return;
         }
         assert!(began.elapsed() < LIMIT, "compacted at {at}, not {revision}");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -57,7 +57,7 @@ async fn write(url: &str) {
     }
 }
 
-/// What is older than the retention goes, what is current stays, and then nothing more happens.
+/// History older than the retention is compacted, current keys stay, and no further compaction follows.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_history_is_compacted_when_it_is_old_enough() {
     for kind in [Kind::Etcd, Kind::Cairn] {
@@ -86,7 +86,7 @@ async fn a_history_is_compacted_when_it_is_old_enough() {
     }
 }
 
-/// A member that does not lead notes revisions and compacts nothing.
+/// A follower records revisions but does not compact.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_leader_compacts() {
     for _ in 0..ATTEMPTS {
@@ -94,10 +94,10 @@ async fn only_the_leader_compacts() {
             return;
         }
     }
-    panic!("each time the lead changed hands");
+    panic!("the leader changed in every attempt");
 }
 
-/// False when another member led meanwhile, so that nothing can be said.
+/// Returns false if the leader changed meanwhile, which makes the attempt inconclusive.
 async fn one_leader_compacts() -> bool {
     let folder = tempfile::tempdir().unwrap();
     let flags = vec![RETENTION.to_owned()];

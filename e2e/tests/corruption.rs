@@ -1,5 +1,5 @@
-//! Members that differ: each check of etcd's, by Cairn and by real etcd, of members of both kinds;
-//! and no false alarm among members that are well.
+//! Corruption checks: Cairn and real etcd each run etcd's checks on members of both kinds. Healthy members raise no
+//! false alarm.
 
 use std::{
     io::{Read, Write},
@@ -26,14 +26,14 @@ use proto::etcdserverpb::{
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
-/// How long the members that are well are watched.
+/// How long healthy members are observed.
 const WATCHED: Duration = Duration::from_secs(20);
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// What a row holds, and what it holds where it was changed.
+/// The value of a row, and its value on the corrupted member.
 const RIGHT: &str = "the right value";
 const WRONG: &str = "the wrong value";
 const KEY: &str = "a/key";
-/// The check of all keys, and that of compactions.
+/// Flags for the periodic check of all keys, and for the check of compaction hashes.
 const KEYS: &[&str] = &["--corrupt-check-time=500ms"];
 const COMPACTIONS: &[&str] = &[
     "--feature-gates=CompactHashCheck=true",
@@ -42,8 +42,7 @@ const COMPACTIONS: &[&str] = &[
 const INITIAL: &[&str] = &["--feature-gates=InitialCorruptCheck=true"];
 const INCONSISTENT: &str = "found data inconsistency with peers";
 
-/// The data directories of three members of an etcd cluster that has ended, the last of which has
-/// one row with other contents.
+/// The data directories of a stopped three-member etcd cluster. One row differs on the last member.
 struct Prepared {
     folder: PathBuf,
     members: Vec<Member>,
@@ -113,7 +112,7 @@ impl Cluster {
         self.members[member].launch(&self.folder, &cluster, "new")
     }
 
-    /// Starts so many of them, from the first one on.
+    /// Starts the first `count` members.
     fn start(&mut self, count: usize) {
         self.servers = (0..count).map(|member| self.launch(member)).collect();
         self.servers.iter_mut().for_each(Server::wait_ready);
@@ -123,7 +122,7 @@ impl Cluster {
         self.servers[member].url()
     }
 
-    /// Makes a member lead.
+    /// Transfers leadership to a member.
     async fn lead(&self, member: usize) {
         let id = id_of(self.url(member)).await;
         until("the leader", async || {
@@ -132,7 +131,7 @@ impl Cluster {
                 let own = status.header.unwrap_or_default().member_id;
                 if status.leader == own && own != id {
                     let mut client = MaintenanceClient::new(channel(server.url()));
-                    // It may lead no more.
+                    // The called member may no longer be the leader.
                     let _ = client
                         .move_leader(MoveLeaderRequest { target_id: id })
                         .await;
@@ -186,12 +185,11 @@ async fn compact(url: &str) {
         physical: true,
     };
     let mut kv = KvClient::new(channel(url));
-    // Another one may have been faster.
+    // Another compaction may have come first.
     let _ = kv.compact(request).await;
 }
 
-/// One member of three has a row with other contents. The first one leads and is the only one that
-/// looks.
+/// One of three members has a differing row. The first member is the leader, and the only one that runs the check.
 async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str]) {
     let what = format!("{kinds:?} {flags:?}");
     let mut cluster = prepared.copy(to, [(kinds[0], flags), (kinds[1], &[]), (kinds[2], &[])]);
@@ -218,12 +216,16 @@ async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str])
         alarm: AlarmType::Corrupt as i32,
     };
     assert_eq!(raised, [expected], "{what}");
-    let says = if by_compaction {
+    let expected_text = if by_compaction {
         "Detected compaction hash mismatch"
     } else {
         "same compact revision then hashes must match"
     };
-    assert!(cluster.log(0).contains(says), "{what}: {}", cluster.log(0));
+    assert!(
+        cluster.log(0).contains(expected_text),
+        "{what}: {}",
+        cluster.log(0)
+    );
 
     // Writes are refused, and reads are served.
     for member in 0..3 {
@@ -241,10 +243,10 @@ async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str])
         };
         assert!(kv.delete_range(delete).await.is_err(), "{what}");
         assert!(get(cluster.url(member), KEY, false).await.is_some());
-        // Nobody decided that it may not be asked.
+        // Status is still served.
         assert_eq!(status(cluster.url(member)).await.errors.len(), 1, "{what}");
     }
-    // Without that member the alarm is cleared, and stays so.
+    // With that member stopped, the alarm can be disarmed and does not return.
     cluster.servers[2].kill();
     let cleared = alarms(cluster.url(0), AlarmAction::Deactivate, wrong).await;
     assert_eq!(cleared, [expected], "{what}");
@@ -256,7 +258,7 @@ async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str])
     assert!(alarms(cluster.url(1), AlarmAction::Get, 0).await.is_empty());
 }
 
-/// One member of three has a row with other contents and looks before it serves.
+/// One of three members has a differing row, and runs the initial check before it serves.
 async fn refused(prepared: &Prepared, to: &Path, kinds: [Kind; 3]) {
     let mut cluster = prepared.copy(
         to,
@@ -276,7 +278,7 @@ async fn refused(prepared: &Prepared, to: &Path, kinds: [Kind; 3]) {
         log.contains("found different hash values from remote peer"),
         "{log}"
     );
-    // One that is well starts with the same check, also while nobody serves the third.
+    // A healthy member passes the same check, also while the third member is down.
     cluster.servers[1].kill();
     let mut again = cluster.launch(1);
     again.wait_ready();
@@ -314,7 +316,7 @@ async fn a_member_that_differs_is_found_by_either_kind() {
     }
 }
 
-/// The same questions to a member of each kind have the same answers, byte for byte.
+/// Members of both kinds return the same responses to the same peer requests, byte for byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a minute and a half, since etcd keeps one of the streams open: make full SHARD=slow"]
 async fn peers_are_answered_as_by_etcd() {
@@ -385,7 +387,7 @@ async fn peers_are_answered_as_by_etcd() {
             assert_eq!(etcd, cairn, "{path} {headers}");
         }
     }
-    // From each other, but to somebody else.
+    // Requests from the other member, but addressed to a wrong member ID.
     let mut misled = Vec::new();
     for (to, other) in [(&a, &servers[1]), (&b, &servers[0])] {
         let from = status(other.url()).await.header.unwrap().member_id;
@@ -396,20 +398,20 @@ async fn peers_are_answered_as_by_etcd() {
     assert_eq!(misled[0], misled[1]);
 }
 
-/// What tools can see of an answer.
+/// The parts of a response that tools can see.
 #[derive(Debug, PartialEq)]
-struct Answer {
+struct PeerResponse {
     status: u16,
     headers: Vec<String>,
     body: String,
 }
 
-/// Asks a member by hand: a GET may have a body, as few clients make one.
-fn ask(member: &Member, method: &str, path: &str, header: &str, body: &str) -> Answer {
+/// Sends a raw HTTP request to a member, because few clients support a GET with a body.
+fn ask(member: &Member, method: &str, path: &str, header: &str, body: &str) -> PeerResponse {
     let address = member.peer_url().strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
-    // In one piece: who answers without reading the body resets what comes of it later.
+    // Use a single write: a server that responds without reading the body resets the connection when more arrives.
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: {address}\r\n{header}\r\n\
          connection: close\r\ncontent-length: {}\r\n\r\n{body}",
@@ -421,23 +423,23 @@ fn ask(member: &Member, method: &str, path: &str, header: &str, body: &str) -> A
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     let mut lines = head.lines();
     let status = lines.next().unwrap().split(' ').nth(1).unwrap();
-    let told = ["content-type:", "x-etcd-cluster-id:"];
+    let header_names = ["content-type:", "x-etcd-cluster-id:"];
     let mut headers: Vec<String> = lines
         .map(str::to_lowercase)
-        .filter(|line| told.iter().any(|name| line.starts_with(name)))
+        .filter(|line| header_names.iter().any(|name| line.starts_with(name)))
         .collect();
     headers.sort();
-    Answer {
+    PeerResponse {
         status: status.parse().unwrap(),
         headers,
         body: body.to_owned(),
     }
 }
 
-/// Members of both kinds, all checks, and everything that moves revisions and hashes: writes,
-/// deletes, compactions, changes of the leader, a member that comes back.
+/// Members of both kinds with all checks enabled, and everything that changes revisions and hashes: writes, deletes,
+/// compactions, leader changes and a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_are_well_raise_no_alarm() {
+async fn healthy_members_raise_no_alarm() {
     let folder = tempfile::tempdir().unwrap();
     let flags = [
         "--corrupt-check-time=300ms",
@@ -478,7 +480,7 @@ async fn members_that_are_well_raise_no_alarm() {
         let leader = round % 3;
         cluster.lead(leader).await;
         until("checks by this leader", async || {
-            // One that lost the lead checks nothing any more.
+            // A member that has lost leadership stops checking.
             cluster.lead(leader).await;
             checked(&cluster.servers[leader])
         })
@@ -515,7 +517,7 @@ async fn write_and_delete(writer: usize, urls: Vec<String>, stop: &AtomicBool, w
         }
         let mut kv = clients[(writer + n / 50) % clients.len()].clone();
         let key = format!("{writer}/{}", n % 17);
-        // Either may be lost with a member or a leader.
+        // Either request may fail when a member stops or the leader changes.
         let done = match n % 5 {
             4 => {
                 let request = DeleteRangeRequest {

@@ -1,5 +1,5 @@
-//! Bits that flip on the disk: each is refused with a word that names the file and says what to do,
-//! or changes nothing; and what `cairn check` says of such data.
+//! Bit flips on disk. Each one either changes nothing, or causes an error that names the file and says what to do. Also
+//! tests `cairn check` on such data.
 
 use std::{
     collections::BTreeMap,
@@ -32,20 +32,20 @@ use serde_json::Value;
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-/// Flips besides one in every file; `CAIRN_FLIPS` sets another number.
+/// The number of flips in addition to one in every file. `CAIRN_FLIPS` overrides it.
 const FLIPS: usize = 25;
-/// So that there are several segments and files of the engine.
+/// Flags that produce several log segments and engine files.
 const SHORT: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
-/// A part of whatever says what to do.
+/// Fragments of the advice in error messages.
 const ADVICE: [&str; 5] = [
     "delete its data directory and add it again",
     "remove this member and add a new one",
     "start the newer cairn that wrote it",
     "put the right folder back",
-    "the engine is built anew from a whole log",
+    "the engine is then rebuilt if the log is complete",
 ];
 
 /// What clients can see of a store.
@@ -57,7 +57,7 @@ struct State {
     leases: Vec<i64>,
 }
 
-/// Reads all of it; an error when the server does not answer, as one that ends.
+/// Reads the whole state. Fails if the server does not respond, for example because it exits.
 async fn state(url: &str) -> Result<State, tonic::Status> {
     let mut maintenance = MaintenanceClient::new(channel(url));
     let hash = maintenance.hash_kv(HashKvRequest { revision: 0 }).await?;
@@ -127,7 +127,7 @@ async fn work(url: &str, round: usize) {
     }
 }
 
-/// A data directory whose member was killed, and what was in it.
+/// Creates a data directory whose member was killed. Returns its state.
 async fn prepared(folder: &Path) -> State {
     let mut server = Server::start(Kind::Cairn, folder, &SHORT);
     for round in 0..4 {
@@ -160,8 +160,8 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Flips one bit of a file; returns where. Half of them lie in the first pages, where heads and
-/// small files are.
+/// Flips one bit of a file and returns its position. Half of the flips are in the first pages, which hold headers and
+/// all of a small file.
 fn flip(file: &Path, rng: &mut StdRng) -> Option<String> {
     let length = fs::metadata(file).unwrap().len();
     if length == 0 {
@@ -185,7 +185,7 @@ fn flip_at(file: &Path, at: u64, bit: u32) {
     opened.write_all_at(&[byte[0] ^ (1 << bit)], at).unwrap();
 }
 
-/// As README.md has people type it.
+/// Runs `cairn check` as README.md shows it.
 fn check(data: &Path, more: &[&str]) -> Output {
     let typed = pages::command("README.md", "cairn check --data-dir");
     let typed = typed.replace("DIRECTORY", &data.display().to_string());
@@ -197,23 +197,28 @@ fn check(data: &Path, more: &[&str]) -> Output {
         .unwrap()
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     let text = [&output.stdout[..], &output.stderr].concat();
     String::from_utf8(text).unwrap()
 }
 
-/// The line with which a server ends.
-fn last_words(server: &Server) -> String {
+/// The log line with a server's fatal error.
+fn fatal_line(server: &Server) -> String {
     let log = server.log();
-    let told = |line: &&str| line.contains("cairn cannot start") || line.contains("cannot go on");
-    log.lines().rev().find(told).unwrap_or_default().to_owned()
+    let is_fatal =
+        |line: &&str| line.contains("cairn cannot start") || line.contains("cannot go on");
+    log.lines()
+        .rev()
+        .find(is_fatal)
+        .unwrap_or_default()
+        .to_owned()
 }
 
-/// What became of a server on damaged data.
+/// How a server behaved on damaged data.
 enum Outcome {
-    /// It served what was there before.
+    /// It served the original state.
     Same,
-    /// It did not start, or ended when it read what was damaged.
+    /// It did not start, or exited when it read the damaged data.
     Ended(String),
 }
 
@@ -241,7 +246,7 @@ async fn outcome(data: &Path, expected: &State, what: &str) -> Outcome {
     }
     let code = server.ended().unwrap().code();
     assert_eq!(code, Some(1), "{what}: {}", server.log());
-    Outcome::Ended(last_words(&server))
+    Outcome::Ended(fatal_line(&server))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -255,7 +260,7 @@ async fn flipped_bits_are_refused_or_change_nothing() {
     let expected = prepared(folder.path()).await;
     let data = folder.path().join("data");
     let whole = check(&data, &[]);
-    assert_eq!(whole.status.code(), Some(0), "{}", said(&whole));
+    assert_eq!(whole.status.code(), Some(0), "{}", output_text(&whole));
     let all = files(&data);
     let extra = (0..flips).map(|_| all[rng.random_range(0..all.len())].clone());
     let chosen: Vec<PathBuf> = all
@@ -279,14 +284,19 @@ async fn flipped_bits_are_refused_or_change_nothing() {
                 ended += 1;
                 let name = file.file_name().unwrap().to_str().unwrap();
                 let parent = file.parent().unwrap().to_str().unwrap();
-                // A name that is lost leads to its folder.
+                // If a file name is damaged, the message names the folder.
                 assert!(
                     words.contains(name) || words.contains(parent),
                     "{what}: {words}"
                 );
                 let advises = ADVICE.iter().any(|advice| words.contains(advice));
                 assert!(advises, "{what}: {words}");
-                assert_ne!(checked.status.code(), Some(0), "{what}: {}", said(&checked));
+                assert_ne!(
+                    checked.status.code(),
+                    Some(0),
+                    "{what}: {}",
+                    output_text(&checked)
+                );
             }
         }
         fs::remove_dir_all(&damaged).unwrap();
@@ -295,7 +305,7 @@ async fn flipped_bits_are_refused_or_change_nothing() {
     assert!(ended > 5, "only {ended} were refused");
 }
 
-/// A block that nobody has read since the start.
+/// The damaged block has not been read since the start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_block_ends_the_server_that_reads_it() {
     let folder = tempfile::tempdir().unwrap();
@@ -324,29 +334,29 @@ async fn a_damaged_block_ends_the_server_that_reads_it() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(server.ended().unwrap().code(), Some(1));
-    let words = last_words(&server);
+    let words = fatal_line(&server);
     assert!(
         words.contains(".sst") && words.contains(ADVICE[0]),
         "{words}"
     );
     let checked = check(&folder.path().join("data"), &[]);
-    assert_eq!(checked.status.code(), Some(1), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(1), "{}", output_text(&checked));
     assert!(
-        said(&checked).contains("engine is DAMAGED"),
+        output_text(&checked).contains("engine is DAMAGED"),
         "{}",
-        said(&checked)
+        output_text(&checked)
     );
 }
 
-/// Keeps second names of what comes from another member, a database or a folder with files: it is removed as soon as it
-/// is in the engine.
+/// Keeps hard links to a received snapshot (a database, or a folder of engine files), because the member removes it
+/// right after the installation.
 fn keep_received(snapshots: PathBuf, kept: PathBuf, stop: Arc<AtomicBool>) -> JoinHandle<()> {
     std::thread::spawn(move || {
         while !stop.load(Ordering::Relaxed) {
             for entry in fs::read_dir(&snapshots).into_iter().flatten().flatten() {
                 let name = entry.file_name();
                 let text = name.to_string_lossy();
-                // Kept already, or gone by now.
+                // An error means that the file is already linked, or gone.
                 if text.ends_with(".snap.db") {
                     let _ = fs::hard_link(entry.path(), kept.join(name));
                 } else if text.ends_with(".snap.engine") {
@@ -362,8 +372,8 @@ fn keep_received(snapshots: PathBuf, kept: PathBuf, stop: Arc<AtomicBool>) -> Jo
     })
 }
 
-/// A snapshot that came, and a crash before it was the state: the log says that it stands for all
-/// before it, and the engine is the old one.
+/// A crash after a snapshot was received and before it was installed: the log already begins at the snapshot, and the
+/// engine is still the old one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_received_snapshot_is_used_only_as_it_came() {
     used_only_as_it_came(Kind::Cairn).await;
@@ -394,7 +404,7 @@ async fn used_only_as_it_came(others: Kind) {
     servers[2].kill();
     let (data, old) = (folder.path().join("c"), folder.path().join("old"));
     copy(&data, &old);
-    // Until neither of the others has the entries any more that this one lacks.
+    // Write until both other members have truncated the entries that this one lacks.
     let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
     let before: Vec<usize> = servers[..2].iter().map(shortened).collect();
     let (began, mut round) = (Instant::now(), 0);
@@ -424,14 +434,14 @@ async fn used_only_as_it_came(others: Kind) {
     let received = fs::read_dir(&kept).unwrap().next();
     let received = received.expect("a received snapshot").unwrap().file_name();
 
-    // What the crash would have left.
+    // Recreate what the crash would have left.
     let snapshots = data.join("member/snap");
     fs::create_dir_all(&snapshots).unwrap();
     copy(&kept.join(&received), &snapshots.join(&received));
     fs::remove_dir_all(data.join("member/engine")).unwrap();
     copy(&old.join("member/engine"), &data.join("member/engine"));
     let whole = check(&data, &[]);
-    assert_eq!(whole.status.code(), Some(0), "{}", said(&whole));
+    assert_eq!(whole.status.code(), Some(0), "{}", output_text(&whole));
 
     let seed = rand::rng().random::<u64>();
     let mut rng = StdRng::seed_from_u64(seed);
@@ -455,17 +465,17 @@ async fn used_only_as_it_came(others: Kind) {
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let words = last_words(&server);
+        let words = fatal_line(&server);
         let named = words.contains(received.to_str().unwrap());
         assert!(
             named && words.contains(ADVICE[0]),
             "{seed} {flipped}: {words}"
         );
         let checked = check(&damaged, &[]);
-        assert_eq!(checked.status.code(), Some(1), "{}", said(&checked));
+        assert_eq!(checked.status.code(), Some(1), "{}", output_text(&checked));
         fs::remove_dir_all(&damaged).unwrap();
     }
-    // As it came it becomes the state.
+    // The undamaged snapshot is installed.
     servers.iter_mut().for_each(Server::relaunch);
     servers.iter_mut().for_each(Server::wait_ready);
     let installed = "installing a snapshot that was received";
@@ -483,7 +493,7 @@ async fn used_only_as_it_came(others: Kind) {
     }
 }
 
-/// Everything that a look at a folder could change.
+/// Everything about a folder that a check could change.
 fn picture(folder: &Path) -> BTreeMap<PathBuf, (Vec<u8>, i64, i64)> {
     let of = |file: PathBuf| {
         let path = folder.join(&file);
@@ -503,16 +513,16 @@ async fn a_check_reads_everything_and_changes_nothing() {
     }
     let data = folder.path().join("data");
     let busy = check(&data, &[]);
-    assert_eq!(busy.status.code(), Some(2), "{}", said(&busy));
+    assert_eq!(busy.status.code(), Some(2), "{}", output_text(&busy));
     assert!(
-        said(&busy).contains("could not be checked"),
+        output_text(&busy).contains("could not be checked"),
         "{}",
-        said(&busy)
+        output_text(&busy)
     );
     assert!(
-        said(&busy).contains("end the server that runs on it first"),
+        output_text(&busy).contains("end the server that runs on it first"),
         "{}",
-        said(&busy)
+        output_text(&busy)
     );
     let saved = folder.path().join("saved.db");
     let save = ["snapshot", "save", saved.to_str().unwrap()];
@@ -524,18 +534,18 @@ async fn a_check_reads_everything_and_changes_nothing() {
 
     let before = picture(&data);
     let checked = check(&data, &["-w", "json"]);
-    assert_eq!(checked.status.code(), Some(0), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(0), "{}", output_text(&checked));
     assert!(picture(&data) == before, "a check changed something");
     let report: Value = serde_json::from_slice(&checked.stdout).unwrap();
     assert_eq!(report["verdict"], "whole");
     let engine = &report["parts"][1];
     assert_eq!(engine["name"], "engine");
-    // The log may hold more than the engine had to make durable.
+    // The log may be ahead of the engine's last flush.
     let found = engine["facts"]["revision"].as_i64().unwrap();
     assert!(found > 1 && found <= revision, "{report}");
-    assert!(said(&check(&data, &[])).contains("log is whole"));
+    assert!(output_text(&check(&data, &[])).contains("log is whole"));
 
-    // What was taken over is durable whole.
+    // After a takeover the whole state is durable.
     let restored = folder.path().join("restored");
     fs::create_dir(&restored).unwrap();
     let output = Command::new(tool("etcdutl"))
@@ -545,48 +555,53 @@ async fn a_check_reads_everything_and_changes_nothing() {
         .arg("--initial-advertise-peer-urls=http://127.0.0.1:2")
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", said(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
     let mut taken_over = Server::start(Kind::Cairn, &restored, &[]);
     let state_taken = state(taken_over.url()).await.unwrap();
     taken_over.stop();
     let checked = check(&restored.join("data"), &["-w", "json"]);
-    assert_eq!(checked.status.code(), Some(0), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(0), "{}", output_text(&checked));
     let report: Value = serde_json::from_slice(&checked.stdout).unwrap();
     let engine = &report["parts"][1]["facts"];
     assert_eq!(engine["hash"], state_taken.hash.0);
     assert_eq!(engine["revision"], revision);
     assert_eq!(engine["keys"], state_taken.keys.len());
 
-    // What came from another member and is not in use yet, with its checksum.
+    // A received snapshot that is not installed yet, with its checksum.
     let received = data.join("member/snap/00000000000000ff.snap.db");
     fs::create_dir_all(received.parent().unwrap()).unwrap();
     fs::copy(&saved, &received).unwrap();
     let checked = check(&data, &[]);
-    assert_eq!(checked.status.code(), Some(0), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(0), "{}", output_text(&checked));
     assert!(
-        said(&checked).contains("checksum \"fits\""),
+        output_text(&checked).contains("checksum \"fits\""),
         "{}",
-        said(&checked)
+        output_text(&checked)
     );
     let bytes = fs::metadata(&received).unwrap().len();
     for at in [9000, bytes / 2, bytes - 40, bytes - 1] {
         flip_at(&received, at, 2);
         let checked = check(&data, &[]);
-        assert_eq!(checked.status.code(), Some(1), "{at}: {}", said(&checked));
+        assert_eq!(
+            checked.status.code(),
+            Some(1),
+            "{at}: {}",
+            output_text(&checked)
+        );
         assert!(
-            said(&checked).contains("received snapshot is DAMAGED"),
+            output_text(&checked).contains("received snapshot is DAMAGED"),
             "{at}"
         );
         assert!(
-            said(&checked).contains(ADVICE[0]),
+            output_text(&checked).contains(ADVICE[0]),
             "{at}: {}",
-            said(&checked)
+            output_text(&checked)
         );
         flip_at(&received, at, 2);
     }
     fs::remove_file(&received).unwrap();
 
-    // A log without its state, a state without its log, another member's.
+    // A log without its engine, an engine without its log, and another member's data.
     let copied = |name: &str| {
         let to = folder.path().join(name);
         copy(&data, &to);
@@ -607,8 +622,8 @@ async fn a_check_reads_everything_and_changes_nothing() {
     )
     .unwrap();
     let checked = check(&foreign, &[]);
-    assert_eq!(checked.status.code(), Some(1), "{}", said(&checked));
-    assert!(said(&checked).contains("is that of \"member 1 of cluster 2\""));
+    assert_eq!(checked.status.code(), Some(1), "{}", output_text(&checked));
+    assert!(output_text(&checked).contains("is that of \"member 1 of cluster 2\""));
     let newer = copied("newer");
     for file in files(&newer.join("member/engine")) {
         if file.ends_with("CAIRN_FORMAT") {
@@ -616,11 +631,11 @@ async fn a_check_reads_everything_and_changes_nothing() {
         }
     }
     let checked = check(&newer, &[]);
-    assert_eq!(checked.status.code(), Some(2), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(2), "{}", output_text(&checked));
     assert!(
-        said(&checked).contains("start the newer cairn"),
+        output_text(&checked).contains("start the newer cairn"),
         "{}",
-        said(&checked)
+        output_text(&checked)
     );
     let moved = copied("moved");
     let elsewhere = folder.path().join("elsewhere");
@@ -638,15 +653,19 @@ async fn a_check_reads_everything_and_changes_nothing() {
     assert!(segments.len() > 2, "{segments:?}");
     fs::remove_file(gap.join("member/wal").join(segments[segments.len() - 2])).unwrap();
     let checked = check(&gap, &[]);
-    assert_eq!(checked.status.code(), Some(1), "{}", said(&checked));
-    assert!(said(&checked).contains("has a hole"), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(1), "{}", output_text(&checked));
+    assert!(
+        output_text(&checked).contains("has a hole"),
+        "{}",
+        output_text(&checked)
+    );
 
     assert_eq!(
         check(&folder.path().join("nothing"), &[]).status.code(),
         Some(2)
     );
     assert_eq!(check(&data, &["-w", "table"]).status.code(), Some(2));
-    // It is still the member that it was.
+    // The member's state is unchanged.
     server.restart();
     assert!(state(server.url()).await.unwrap() == state_then);
 }
@@ -660,23 +679,23 @@ async fn a_check_reads_data_of_etcd() {
     }
     let data = folder.path().join("data");
     let busy = check(&data, &[]);
-    assert_eq!(busy.status.code(), Some(2), "{}", said(&busy));
+    assert_eq!(busy.status.code(), Some(2), "{}", output_text(&busy));
     etcd.stop();
     let before = picture(&data);
     let checked = check(&data, &[]);
-    assert_eq!(checked.status.code(), Some(0), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(0), "{}", output_text(&checked));
     assert!(
-        said(&checked).contains("etcd's database is whole"),
+        output_text(&checked).contains("etcd's database is whole"),
         "{}",
-        said(&checked)
+        output_text(&checked)
     );
     assert!(picture(&data) == before, "a check changed something");
     let database = data.join("member/snap/db");
     let whole = fs::read(&database).unwrap();
-    // Flags, counts and places of pages. Values have no checksum.
+    // Damage the flags, counts and numbers of pages. Values have no checksum.
     let mut found = 0;
     for page in 2..whole.len() / 4096 {
-        // Its kind, in a page that is in use.
+        // The type of a page that is in use.
         if whole[page * 4096 + 8] != 2 {
             continue;
         }
@@ -693,10 +712,10 @@ async fn a_check_reads_data_of_etcd() {
         .set_len(5 * 4096)
         .unwrap();
     let checked = check(&data, &[]);
-    assert_eq!(checked.status.code(), Some(1), "{}", said(&checked));
+    assert_eq!(checked.status.code(), Some(1), "{}", output_text(&checked));
     assert!(
-        said(&checked).contains("member/snap/db"),
+        output_text(&checked).contains("member/snap/db"),
         "{}",
-        said(&checked)
+        output_text(&checked)
     );
 }

@@ -1,8 +1,7 @@
-//! The same random requests to Cairn and to real etcd, one by one: every field of every answer,
-//! every error with its code, every watch event and every hash must be the same.
+//! Sends the same random requests to Cairn and to real etcd. Every response field, error, status code, watch event and
+//! hash must be equal.
 //!
-//! `CAIRN_REQUESTS` sets how many requests each server gets, `CAIRN_SEED` which; a failure prints
-//! both.
+//! `CAIRN_REQUESTS` sets the number of requests for each server, `CAIRN_SEED` the random seed. A failure prints both.
 
 use std::{fmt::Debug, time::Duration};
 
@@ -33,11 +32,11 @@ use tonic_prost::ProstCodec;
 
 /// Requests to each server in the gate.
 const REQUESTS: usize = 15_000;
-/// Requests between two looks at the watchers and hashes.
+/// Requests between two comparisons of the watchers and hashes.
 const ROUND: usize = 500;
-/// How long watchers may take to bring what has happened.
+/// How long watchers may take to receive all events.
 const SETTLE: Duration = Duration::from_secs(20);
-/// The key whose event tells that a watcher has everything before it.
+/// A watcher that receives the event of this key has received all earlier events.
 const BARRIER: &str = "\u{7f}barrier";
 
 /// One server's clients.
@@ -55,7 +54,7 @@ struct Side {
 impl Side {
     async fn start(kind: Kind) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        // Durability is for other tests; here the disk would only cost time.
+        // Other tests cover durability. Here fsync would only cost time.
         let server = Server::start(kind, folder.path(), &["--unsafe-no-fsync=true"]);
         let channel = Channel::from_shared(server.url().to_owned()).unwrap();
         let channel = channel.connect().await.unwrap();
@@ -72,20 +71,20 @@ impl Side {
     }
 }
 
-/// An answer or an error, as they are compared.
-type Answer<T> = Result<T, (tonic::Code, String)>;
+/// A response or an error, in the form that is compared.
+type CallResult<T> = Result<T, (tonic::Code, String)>;
 
-type RangeAnswer = Answer<RangeResponse>;
+type RangeResult = CallResult<RangeResponse>;
 
-fn answer<T>(result: Result<tonic::Response<T>, Status>) -> Answer<T> {
+fn answer<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
     match result {
         Ok(response) => Ok(response.into_inner()),
         Err(status) => Err((status.code(), status.message().to_owned())),
     }
 }
 
-/// Compares two answers; `what` says which request they are to.
-fn same<T: PartialEq + Debug>(what: &dyn Debug, cairn: &Answer<T>, etcd: &Answer<T>) {
+/// Compares two responses. `what` identifies the request.
+fn same<T: PartialEq + Debug>(what: &dyn Debug, cairn: &CallResult<T>, etcd: &CallResult<T>) {
     assert!(
         cairn == etcd,
         "to {what:?}\n cairn: {cairn:?}\n etcd:  {etcd:?}"
@@ -98,7 +97,7 @@ struct Watcher {
     seen: [Seen; 2],
 }
 
-/// What one server told a watcher.
+/// What a watcher received from one server.
 struct Seen {
     requests: mpsc::Sender<WatchRequest>,
     responses: mpsc::UnboundedReceiver<WatchResponse>,
@@ -160,7 +159,7 @@ impl Seen {
         }
     }
 
-    /// Reads until the server says that there is nothing more up to `revision`.
+    /// Reads until the server reports progress up to `revision`.
     async fn settle(&mut self, revision: i64) {
         while self.ended.is_none() {
             let ask = WatchRequest {
@@ -169,7 +168,7 @@ impl Seen {
             if self.requests.send(ask).await.is_err() {
                 return;
             }
-            // etcd answers only when its watcher is synced, and is silent otherwise.
+            // etcd responds to a progress request only if the watcher is synced.
             let wait = Duration::from_millis(150);
             while let Ok(Some(response)) = tokio::time::timeout(wait, self.responses.recv()).await {
                 let progress = response.watch_id == -1 && response.events.is_empty();
@@ -305,7 +304,7 @@ impl Pair {
     fn compare(&mut self) -> Compare {
         let n = self.rng.random_range(0..6);
         Compare {
-            // One more of each than there are.
+            // Each range includes one invalid value.
             result: self.rng.random_range(0..5),
             target: self.rng.random_range(0..6),
             key: self.key(),
@@ -331,7 +330,7 @@ impl Pair {
             request: match self.rng.random_range(0..10) {
                 0..4 => Some(Request::RequestRange(self.range_request())),
                 4..7 => Some(Request::RequestPut(PutRequest {
-                    // etcd ends itself when a delete of the same transaction took the key.
+                    // etcd crashes if an earlier delete in the same transaction removed the key.
                     ignore_value: false,
                     ignore_lease: false,
                     ..self.put_request()
@@ -372,7 +371,7 @@ impl Pair {
             }
             30..50 => {
                 let request = self.range_request();
-                // In pieces etcd loses keys of another order than theirs.
+                // etcd's RangeStream loses keys when it sorts by anything but the key.
                 let in_order = request.sort_target == 0;
                 let (mut cairn, mut etcd) = if in_order && self.rng.random_bool(0.3) {
                     self.in_pieces(&request).await
@@ -425,7 +424,7 @@ impl Pair {
                 };
                 let (mut cairn, mut etcd) = both!(self, lease.lease_time_to_live(request));
                 for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
-                    // Keys come in no order, and a second may end between the two answers.
+                    // Keys are unordered, and the TTL may drop by a second between the two responses.
                     answer.keys.sort();
                     answer.ttl = if answer.ttl > 0 { 1 } else { answer.ttl };
                 }
@@ -450,7 +449,7 @@ impl Pair {
                 let request = AlarmRequest {
                     action: self.rng.random_range(0..3) * 2 % 3,
                     member_id: 7,
-                    // Corrupt, so that nothing is refused for want of space.
+                    // Not NOSPACE, so that no write is rejected for lack of space.
                     alarm: 0,
                 };
                 let (cairn, etcd) = both!(self, maintenance.alarm(request));
@@ -468,7 +467,7 @@ impl Pair {
         }
     }
 
-    async fn in_pieces(&mut self, request: &RangeRequest) -> (RangeAnswer, RangeAnswer) {
+    async fn in_pieces(&mut self, request: &RangeRequest) -> (RangeResult, RangeResult) {
         self.requests += 1;
         let whole = async |client: &mut KvClient<Channel>| {
             let whole = e2e::client::range_stream(client, request.clone()).await;
@@ -477,7 +476,7 @@ impl Pair {
         tokio::join!(whole(&mut self.cairn.kv), whole(&mut self.etcd.kv))
     }
 
-    /// The ends of numbers, where sums go wrong.
+    /// Boundary values, at which sums overflow.
     fn extreme(&mut self) -> i64 {
         let extremes = [i64::MIN, i64::MIN + 1, -1, 0, 1, i64::MAX - 1, i64::MAX];
         extremes[self.rng.random_range(0..extremes.len())]
@@ -511,17 +510,17 @@ impl Pair {
         let request = HashKvRequest { revision };
         let (cairn, etcd) = both!(self, maintenance.hash_kv(request));
         same(&request, &cairn, &etcd);
-        // Not 1, which may be there.
+        // Not 1, which may exist.
         let id = self.extreme() & !1;
         let request = LeaseTimeToLiveRequest { id, keys: true };
         let (cairn, etcd) = both!(self, lease.lease_time_to_live(request));
         same(&request, &cairn, &etcd);
     }
 
-    /// A lease with an ID or a time that nobody means. It goes at once: it may end soon.
+    /// Grants a lease with an extreme ID or TTL. It is revoked at once, because it may expire soon.
     async fn odd_lease(&mut self) {
         let id = match self.extreme() {
-            // That would be chosen by each server, and this is one of the ordinary ones.
+            // With 0 each server would choose the ID, and 1 is used by the ordinary requests.
             0 | 1 => -7,
             id => id,
         };
@@ -529,11 +528,11 @@ impl Pair {
         let request = LeaseGrantRequest { id, ttl };
         let (cairn, etcd) = both!(self, lease.lease_grant(request));
         same(&request, &cairn, &etcd);
-        // It may have ended on one of them by now.
+        // It may have expired on one server by now.
         let _ = both!(self, lease.lease_revoke(LeaseRevokeRequest { id }));
     }
 
-    /// Requests that are larger than they may be, and transactions with about as many operations.
+    /// Sends oversized requests, and transactions near the limit of operations.
     async fn too_much(&mut self) {
         if self.rng.random_bool(0.1) {
             let request = PutRequest {
@@ -569,7 +568,7 @@ impl Pair {
         same(&(outer, inner), &cairn, &etcd);
     }
 
-    /// What one member without users and with nobody beside it has to refuse.
+    /// Sends requests that a single member without authentication must reject.
     async fn out_of_place(&mut self) {
         let id = [0, 99, u64::MAX][self.rng.random_range(0..3)];
         match self.rng.random_range(0..10) {
@@ -628,7 +627,7 @@ impl Pair {
                 let request = AlarmRequest {
                     action: self.rng.random_range(0..3),
                     member_id: 7,
-                    // One that nobody knows.
+                    // An unknown alarm type.
                     alarm: 3,
                 };
                 let (cairn, etcd) = both!(self, maintenance.alarm(request));
@@ -688,7 +687,7 @@ impl Pair {
                 _ => vec![],
             },
             prev_kv: self.rng.random(),
-            // Of -1 etcd sends events before it says that there is such a watcher.
+            // For ID -1, etcd sends events before it confirms the watcher's creation.
             watch_id: [-2, 0, 0, 1, 2, 3, 4][self.rng.random_range(0..7)],
             fragment: self.rng.random(),
         };
@@ -733,7 +732,7 @@ impl Pair {
         assert_ne!(canceled.len(), 1, "one ended and the other did not");
     }
 
-    /// Waits until every watcher has everything, and compares what they saw.
+    /// Waits until every watcher has caught up, and compares their events.
     async fn settle(&mut self) {
         let revision = self.revision().await;
         for watcher in &mut self.watchers {
@@ -746,8 +745,8 @@ impl Pair {
                 settled.unwrap_or_else(|_| panic!("no progress of {request:?}"));
             }
             let [cairn, etcd] = &mut watcher.seen;
-            // etcd reads what was there before an event when it sends it, and finds nothing if a
-            // compaction came first; Cairn has kept it.
+            // etcd reads an event's previous value when it sends the event, and finds none if a compaction came first.
+            // Cairn keeps the value.
             for (ours, theirs) in cairn.events.iter_mut().zip(&etcd.events) {
                 let at = ours.kv.as_ref().unwrap().mod_revision;
                 if theirs.prev_kv.is_none() && at - 1 < self.compacted {
@@ -803,55 +802,55 @@ impl Pair {
     }
 }
 
-/// All that a server says of its health.
+/// All responses of a server's health service.
 async fn health(server: &Server) -> String {
     let mut client = HealthClient::new(e2e::client::channel(server.url()));
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for service in ["", "etcdserverpb.KV"] {
         let service = || HealthCheckRequest {
             service: service.to_owned(),
         };
-        told.push(format!("{:?}", answer(client.check(service()).await)));
+        results.push(format!("{:?}", answer(client.check(service()).await)));
         let mut changes = client.watch(service()).await.unwrap().into_inner();
-        told.push(format!("{:?}", changes.message().await.unwrap()));
+        results.push(format!("{:?}", changes.message().await.unwrap()));
     }
     let all = answer(client.list(HealthListRequest {}).await);
-    told.push(format!("{all:?}"));
-    told.join("\n")
+    results.push(format!("{all:?}"));
+    results.join("\n")
 }
 
 #[tokio::test]
-async fn health_is_told_as_by_etcd() {
+async fn health_is_reported_as_by_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let of_kind = folder.path().join(format!("{kind:?}"));
         std::fs::create_dir(&of_kind).unwrap();
-        told.push(health(&Server::start(kind, &of_kind, &[])).await);
+        results.push(health(&Server::start(kind, &of_kind, &[])).await);
     }
-    assert_eq!(told[0], told[1]);
-    // With the gate for it nobody should be sent here during a defragmentation.
+    assert_eq!(results[0], results[1]);
+    // With this feature gate, the member reports that it is not serving during a defragmentation.
     let gate = "--feature-gates=StopGRPCServiceOnDefrag=true".to_owned();
     let member = Member::new(Kind::Cairn, "m").with_flags(vec![gate]);
     let member = member.with_failpoints("defragBeforeCopy=sleep(\"3s\")");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
-    assert_eq!(health(&server).await, told[0]);
+    assert_eq!(health(&server).await, results[0]);
     let mut maintenance = MaintenanceClient::new(e2e::client::channel(server.url()));
     let defragmented = tokio::spawn(async move {
         maintenance.defragment(DefragmentRequest {}).await.unwrap();
     });
-    e2e::client::eventually("told", async || {
-        let said = health(&server).await;
-        let stops = said.contains("NotServing");
-        stops.then_some(()).ok_or(said)
+    e2e::client::eventually("the health status", async || {
+        let output = health(&server).await;
+        let stops = output.contains("NotServing");
+        stops.then_some(()).ok_or(output)
     })
     .await;
     defragmented.await.unwrap();
-    assert_eq!(health(&server).await, told[0]);
+    assert_eq!(health(&server).await, results[0]);
 }
 
-/// Newer clients ask for methods that a server may not have, and go by what it says.
+/// Newer clients call methods that a server may lack, and act on the error.
 #[tokio::test]
 async fn unknown_methods_are_refused_alike() {
     let sides = [
@@ -859,40 +858,39 @@ async fn unknown_methods_are_refused_alike() {
         Side::start(Kind::Etcd).await,
     ];
     for path in ["/etcdserverpb.KV/Nothing", "/etcdserverpb.Nothing/Range"] {
-        let mut told = Vec::new();
+        let mut results = Vec::new();
         for side in &sides {
             let mut client = Grpc::new(e2e::client::channel(side.server.url()));
             client.ready().await.unwrap();
             let codec = ProstCodec::<RangeRequest, RangeResponse>::default();
             let request = tonic::Request::new(RangeRequest::default());
             let path = PathAndQuery::from_static(path);
-            told.push(answer(client.unary(request, path, codec).await));
+            results.push(answer(client.unary(request, path, codec).await));
         }
-        assert_eq!(told[0], told[1], "{path}");
+        assert_eq!(results[0], results[1], "{path}");
     }
 }
 
-/// Clients may compress what they send.
+/// Clients may compress their requests.
 #[tokio::test]
 async fn compressed_requests_are_taken() {
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let side = Side::start(kind).await;
-        told.push(e2e::client::compressed(side.server.url()).await);
+        results.push(e2e::client::compressed(side.server.url()).await);
     }
-    assert_eq!(told[0], told[1]);
+    assert_eq!(results[0], results[1]);
 }
 
-/// A list of keys without values has their leases, which etcd 3.7.3 leaves out. `keys_only_has_leases`
-/// compares them with etcd 3.6.
-fn forget_leases(request: &RangeRequest, cairn: &mut RangeAnswer, etcd: &RangeAnswer) {
+/// A keys-only range includes leases, which etcd 3.7.3 omits. `keys_only_has_leases` compares them with etcd 3.6.
+fn forget_leases(request: &RangeRequest, cairn: &mut RangeResult, etcd: &RangeResult) {
     if let (Ok(cairn), Ok(etcd)) = (cairn, etcd) {
         forget_leases_of(request, cairn, etcd);
     }
 }
 
 fn forget_leases_of(request: &RangeRequest, cairn: &mut RangeResponse, etcd: &RangeResponse) {
-    // It reads values where they are to be sorted.
+    // etcd reads the values if it sorts by them.
     const BY_VALUE: i32 = 4;
     if !request.keys_only || request.sort_target == BY_VALUE {
         return;
@@ -928,11 +926,11 @@ fn forget_txn_leases(request: &TxnRequest, cairn: &mut TxnResponse, etcd: &TxnRe
     }
 }
 
-/// Vitess takes a key without a lease for a lock that nobody holds. etcd 3.6 is right.
+/// Vitess treats a key without a lease as a lock that is not held. etcd 3.6 returns the leases.
 #[tokio::test]
 async fn keys_only_has_leases() {
     const LEASE: i64 = 77;
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd36] {
         let mut side = Side::start(kind).await;
         let grant = LeaseGrantRequest {
@@ -943,7 +941,7 @@ async fn keys_only_has_leases() {
         for (key, lease, length) in [
             ("k1", LEASE, 1),
             ("k2", 0, 1),
-            // Longer than what lies beside its key.
+            // Too long to be stored inline with its key.
             ("k3", LEASE, 3000),
             ("k1", 0, 2),
         ] {
@@ -966,7 +964,7 @@ async fn keys_only_has_leases() {
             range_end: Bytes::new(),
             ..all.clone()
         };
-        // As it was before the lease of the first key went.
+        // A revision at which the first key still had its lease.
         let before = RangeRequest {
             revision: 4,
             ..all.clone()
@@ -991,17 +989,16 @@ async fn keys_only_has_leases() {
             Some(Response::ResponseRange(range)) => answers.push(range.kvs),
             other => panic!("{other:?}"),
         }
-        told.push(answers);
+        results.push(answers);
     }
-    assert_eq!(told[0], told[1]);
-    let leases = |at: usize| -> Vec<i64> { told[0][at].iter().map(|kv| kv.lease).collect() };
+    assert_eq!(results[0], results[1]);
+    let leases = |at: usize| -> Vec<i64> { results[0][at].iter().map(|kv| kv.lease).collect() };
     assert_eq!(leases(0), [0, 0, LEASE]);
     assert_eq!(leases(2), [LEASE, 0, LEASE]);
-    assert!(told[0].iter().flatten().all(|kv| kv.value.is_empty()));
+    assert!(results[0].iter().flatten().all(|kv| kv.value.is_empty()));
 }
 
-/// The order of equal values is nobody's promise: a result that is sorted by something that may be
-/// equal is compared by what it is sorted by.
+/// The order of equal values is unspecified. If the sort field can have ties, only that field is compared.
 fn settle_ties(request: &RangeRequest, response: &mut RangeResponse) {
     if request.sort_target == 0 {
         return;
@@ -1016,7 +1013,7 @@ fn settle_ties(request: &RangeRequest, response: &mut RangeResponse) {
         2 => response.kvs.is_sorted_by(|a, b| by(a) >= by(b)),
         _ => response.kvs.is_sorted_by(|a, b| by(a) <= by(b)),
     };
-    // Values are gone from what shows keys only.
+    // A keys-only response has no values.
     assert!(ordered || request.keys_only, "{request:?}: {response:?}");
     if response.more {
         for kv in &mut response.kvs {

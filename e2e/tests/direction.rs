@@ -1,22 +1,22 @@
-//! Which crate may depend on which, and what the core must never see. A crate that is not in the
-//! table fails: its author decides here, in the open, where it stands.
+//! Which crate may depend on which, and what the core must never depend on. A crate that is missing from the table
+//! fails the test, so that its author must assign it a place.
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
 use serde_json::Value;
 
-/// What a crate is part of.
+/// The layer of a crate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     /// Plain structs: no runtime, no RPC library, no engine.
     Core,
-    /// May hold what the core may not.
+    /// May use what the core may not.
     Edge,
 }
 
 use Part::{Core, Edge};
 
-/// Every crate of the workspace, and which others it may name outside of its tests.
+/// Every crate of the workspace, and the workspace crates that it may depend on outside of its tests.
 const CRATES: &[(&str, Part, &[&str])] = &[
     ("proto", Core, &[]),
     ("failpoint", Core, &[]),
@@ -119,7 +119,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
     ("e2e", Edge, &["history", "proto"]),
 ];
 
-/// What no crate of the core may be built with, however far down.
+/// Dependencies that no core crate may have, even transitively.
 const NOT_IN_THE_CORE: &[&str] = &[
     "tokio",
     "tonic",
@@ -134,8 +134,8 @@ const NOT_IN_THE_CORE: &[&str] = &[
     "rand",
 ];
 
-/// What a crate of the core may be built with nevertheless, and need not use: raft-rs draws its
-/// election timeouts at random, from a range that the driver narrows to one value.
+/// Allowed exceptions that have no effect: raft-rs draws random election timeouts, from a range that the driver narrows
+/// to one value.
 const EXCEPT: &[(&str, &str)] = &[("consensus", "rand")];
 
 fn cargo(arguments: &[&str]) -> String {
@@ -151,7 +151,7 @@ fn cargo(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The names of each workspace crate's own dependencies, those of its tests left out.
+/// The direct dependencies of each workspace crate, without dev-dependencies.
 fn workspace() -> BTreeMap<String, Vec<String>> {
     let metadata = cargo(&["metadata", "--format-version=1", "--no-deps"]);
     let metadata: Value = serde_json::from_str(&metadata).unwrap();
@@ -207,7 +207,7 @@ fn the_core_is_built_without_runtime_rpc_or_engine() {
     }
 }
 
-/// The check above would pass for ever if it looked in the wrong place.
+/// The test above would always pass if it inspected the wrong dependency tree.
 #[test]
 fn the_engine_would_not_pass_as_core() {
     let tree = cargo(&[

@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Time for a server's own work after its start.
 const SETTLE: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(20);
-/// Small segments: the log's beginning is soon gone, and an etcd cannot start on it.
+/// Small segments: the log is soon truncated, and etcd cannot start on it.
 const SHORT: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
@@ -57,7 +57,7 @@ fn wait(what: &str, server: &Server, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until a server has ended, and returns its log. The server must not have served clients.
+/// Waits until a server has exited, and returns its log. The server must not have served clients.
 fn refused(mut server: Server) -> String {
     let began = Instant::now();
     while server.ended().is_none() {
@@ -82,8 +82,8 @@ fn no_etcd_gets_into_the_directory_of_a_cairn_that_runs() {
     for kind in [Kind::Etcd, Kind::Etcd36] {
         let known = keys(&cairn);
         let log = folder.path().join(format!("{kind:?}.log"));
-        let said = refused(Server::launch_single(kind, &data, log, &[]));
-        assert!(said.contains("file already locked"), "{said}");
+        let output = refused(Server::launch_single(kind, &data, log, &[]));
+        assert!(output.contains("file already locked"), "{output}");
         assert_eq!(keys(&cairn), known);
         // The etcd created its database before it failed.
         assert!(database(&data).exists());
@@ -103,16 +103,16 @@ fn no_cairn_gets_into_the_directory_of_an_etcd_that_runs() {
     run(&etcd, &["put", "k", "v"]);
     let known = keys(&etcd);
     let log = || folder.path().join("cairn.log");
-    let said = refused(Server::launch_single(Kind::Cairn, &data, log(), &[]));
-    assert!(said.contains("another process has it open"), "{said}");
-    assert!(said.contains("member/snap/db"), "{said}");
+    let output = refused(Server::launch_single(Kind::Cairn, &data, log(), &[]));
+    assert!(output.contains("another process has it open"), "{output}");
+    assert!(output.contains("member/snap/db"), "{output}");
     // The lock on the log is enough.
     let flag = format!("--wal-dir={}", data.join("member/wal").display());
     let other = folder.path().join("other");
-    let said = refused(Server::launch_single(Kind::Cairn, &other, log(), &[&flag]));
+    let output = refused(Server::launch_single(Kind::Cairn, &other, log(), &[&flag]));
     assert!(
-        said.contains("another process uses this data directory"),
-        "{said}"
+        output.contains("another process uses this data directory"),
+        "{output}"
     );
     assert!(!export(&data, &folder.path().join("out")).status.success());
 
@@ -122,7 +122,7 @@ fn no_cairn_gets_into_the_directory_of_an_etcd_that_runs() {
     assert!(keys(&etcd).len() > known.len());
 }
 
-/// Each visit leaves another kind of database behind.
+/// Each failed start of etcd leaves a different kind of database.
 #[test]
 fn a_cairn_goes_on_after_a_visit_of_etcd_that_failed() {
     let folder = tempfile::tempdir().unwrap();
@@ -215,11 +215,11 @@ fn a_cluster_is_founded_where_an_etcd_did_not_begin() {
     let data = other.join("data");
     fs::rename(data.join("member/wal"), other.join("wal")).unwrap();
     let log = folder.path().join("refused.log");
-    let said = refused(Server::launch_single(Kind::Cairn, &data, log, &[]));
-    assert!(said.contains("there is no log in"), "{said}");
+    let output = refused(Server::launch_single(Kind::Cairn, &data, log, &[]));
+    assert!(output.contains("there is no log in"), "{output}");
 }
 
-/// An etcd that is started without `--wal-dir` finds no log and founds a new cluster with the same IDs.
+/// An etcd that is started without `--wal-dir` finds no log and bootstraps a new cluster with the same IDs.
 #[test]
 fn a_state_of_another_log_is_not_taken_over() {
     let folder = tempfile::tempdir().unwrap();
@@ -281,7 +281,7 @@ fn only_the_owner_can_access_what_a_server_writes() {
         server.stop();
         (line["level"].clone(), line["error"].clone())
     };
-    let told = warning(Kind::Cairn, "1");
+    let first_warning = warning(Kind::Cairn, "1");
     for (path, mode) in modes(&data) {
         assert_eq!(mode & 0o077, 0, "{}: {mode:o}", path.display());
     }
@@ -295,7 +295,7 @@ fn only_the_owner_can_access_what_a_server_writes() {
     let engine = data.join("member/engine");
     for (before, after) in [(0o755, 0o700), (0o2775, 0o2770)] {
         allow(&engine, before);
-        assert_eq!(warning(Kind::Cairn, "2"), told);
+        assert_eq!(warning(Kind::Cairn, "2"), first_warning);
         let mode = fs::metadata(&engine).unwrap().permissions().mode() & 0o7777;
         assert_eq!(mode, after);
     }
@@ -304,7 +304,7 @@ fn only_the_owner_can_access_what_a_server_writes() {
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&copied, &data).unwrap();
     allow(&data, 0o755);
-    assert_eq!(warning(Kind::Etcd, "3"), told);
+    assert_eq!(warning(Kind::Etcd, "3"), first_warning);
 }
 
 /// Bytes that a process has written to disks.
@@ -318,14 +318,14 @@ fn written(server: &Server) -> u64 {
 
 #[test]
 fn a_start_writes_little() {
-    const MOST: u64 = 4 << 20;
+    const MAX_BYTES: u64 = 4 << 20;
     let folder = tempfile::tempdir().unwrap();
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &[]);
     for _ in 0..2 {
         run(&cairn, &["put", "k", "v"]);
         std::thread::sleep(SETTLE);
         let bytes = written(&cairn);
-        assert!(bytes < MOST, "{bytes}");
+        assert!(bytes < MAX_BYTES, "{bytes}");
         cairn.stop();
         cairn.restart();
     }

@@ -1,5 +1,4 @@
-//! Founding members that nobody lists: from SRV records and from keys in another cluster, beside real
-//! etcd and mixed with it.
+//! Bootstrap by discovery: from SRV records and from keys in another cluster, compared and mixed with real etcd.
 
 use std::{
     net::Ipv4Addr,
@@ -26,7 +25,7 @@ use Kind::{Cairn, Etcd};
 
 const READY: &str = "ready to serve client requests";
 
-/// A member that finds the others out.
+/// A member that discovers its peers.
 struct Member {
     name: &'static str,
     client: String,
@@ -46,13 +45,13 @@ impl Member {
         }
     }
 
-    /// The same with other flags of its own.
+    /// Sets the member's own flags.
     fn with(mut self, flags: &[String]) -> Self {
         self.flags.extend_from_slice(flags);
         self
     }
 
-    /// Starts it, by `command`, which runs a server of some kind.
+    /// Starts the member with `command`, which runs Cairn or etcd.
     fn launch(&self, command: Command, scheme: &str, env: &[(&str, &str)]) -> Process {
         let peer = format!("{scheme}://127.0.0.1:{}", self.peer);
         let mut arguments = vec![
@@ -82,7 +81,7 @@ async fn members(url: &str) -> Vec<(String, u64, Vec<String>)> {
             .map(|member| (member.name, member.id, member.peer_ur_ls))
             .collect();
         members.sort();
-        // A name is told by its member itself, once it serves.
+        // Each member publishes its own name once it serves.
         if members
             .iter()
             .all(|(name, ..)| ["a", "b", "c"].contains(&name.as_str()))
@@ -95,7 +94,7 @@ async fn members(url: &str) -> Vec<(String, u64, Vec<String>)> {
     .await
 }
 
-/// All members serve, know the same members, and what one takes the others have.
+/// Checks that all members serve, list the same members, and replicate each other's writes.
 async fn are_one_cluster(members_: &[Member], processes: &mut [Process]) {
     for process in processes.iter_mut() {
         process.wait_for(READY);
@@ -112,7 +111,7 @@ async fn are_one_cluster(members_: &[Member], processes: &mut [Process]) {
     }
 }
 
-/// The error that a server ended with.
+/// The error that a server exited with.
 fn last_error(process: &Process) -> String {
     let log = process.log();
     let mut errors = log.lines().filter_map(|line| {
@@ -127,7 +126,7 @@ fn last_error(process: &Process) -> String {
         .unwrap_or_else(|| panic!("no error:\n{log}"))
 }
 
-/// One name for each member, which leads to this machine.
+/// A name server with one host name for each member, which resolves to this machine.
 fn hosts_of(members: &[Member]) -> NameServer {
     let names = NameServer::new();
     for member in members {
@@ -140,7 +139,7 @@ fn host_of(member: &Member) -> String {
     format!("{}.example.test", member.name)
 }
 
-/// The same with records of a service.
+/// The same with SRV records.
 fn names_of(members: &[Member], service: &str) -> NameServer {
     let names = hosts_of(members);
     for member in members {
@@ -184,7 +183,7 @@ async fn members_are_found_by_records() {
             .map(|(member, kind)| launch(member, kind))
             .collect();
         are_one_cluster(&members, &mut processes).await;
-        // With data no records are needed, only the hosts that they led to.
+        // A member with data needs no SRV records, only the host names.
         drop(names);
         let names = hosts_of(&members);
         for (at, kind) in kinds.into_iter().enumerate() {
@@ -195,10 +194,10 @@ async fn members_are_found_by_records() {
     }
 }
 
-/// Without a CA of its own a member that is called must show a certificate for the domain, whatever
-/// host the records name.
+/// Without a configured CA, a dialed member must present a certificate for the discovery domain, whichever host the
+/// records name.
 #[tokio::test]
-async fn what_records_say_is_believed_by_certificates_of_the_domain() {
+async fn discovered_members_need_certificates_for_the_domain() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
@@ -232,12 +231,12 @@ async fn what_records_say_is_believed_by_certificates_of_the_domain() {
         .map(|(member, kind)| member.launch(names.command(&program(kind)), "https", &env))
         .collect();
     are_one_cluster(&members, &mut processes).await;
-    // etcd would not know any more which name it asks for.
+    // After a restart, etcd would no longer know which name to verify.
     processes[0].kill();
     processes[0] = members[0].launch(names.command(&program(Cairn)), "https", &env);
     are_one_cluster(&members, &mut processes).await;
     drop(processes);
-    // Certificates for the hosts alone let nobody talk: neither kind becomes a cluster.
+    // Certificates for only the hosts are rejected: neither kind forms a cluster.
     for kind in [Cairn, Etcd] {
         let folder = tempfile::tempdir().unwrap();
         let members: Vec<Member> = ["a", "b"]
@@ -250,20 +249,20 @@ async fn what_records_say_is_believed_by_certificates_of_the_domain() {
         let names = names_of(&members, "_etcd-server-ssl");
         let launch = |member: &Member| member.launch(names.command(&program(kind)), "https", &env);
         let mut processes: Vec<Process> = members.iter().map(launch).collect();
-        let said = match kind {
+        let expected_text = match kind {
             Etcd => "tls: bad certificate",
             _ => "x509: certificate is valid for",
         };
-        processes[0].wait_for(said);
+        processes[0].wait_for(expected_text);
         assert!(!processes[0].log().contains(READY));
     }
 }
 
-/// Gives a name server what a case needs.
+/// Adds the records of a test case to a name server.
 type Prepare<'a> = &'a dyn Fn(&NameServer, &Member);
 
 #[test]
-fn records_that_make_no_cluster_are_told_in_etcds_words() {
+fn unusable_records_fail_with_etcds_errors() {
     let end = |kind: Kind, prepare: Prepare<'_>| {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["--discovery-srv=example.test".to_owned()];
@@ -354,7 +353,7 @@ async fn members_are_found_by_keys_in_another_cluster() {
             .collect();
         let mut processes = launch_all(&members, &kinds);
         are_one_cluster(&members, &mut processes).await;
-        // Who comes now is too late, whatever it is.
+        // The cluster is full for a further member of either kind.
         for kind in [Etcd, Cairn] {
             let folder = tempfile::tempdir().unwrap();
             let late = Member::new("late", folder.path()).with(&registry.flags("t"));
@@ -369,7 +368,7 @@ async fn members_are_found_by_keys_in_another_cluster() {
                 assert!(log.contains(line), "{kind:?}: {log}");
             }
         }
-        // Who was there comes back without asking.
+        // An existing member restarts without the registry.
         drop(registry);
         processes[0].kill();
         processes[0] = members[0].launch(Command::new(program(kinds[0])), "http", &[]);
@@ -400,7 +399,7 @@ async fn a_registry_that_goes_away_is_waited_for() {
 }
 
 #[test]
-fn a_registry_without_a_size_is_told_in_etcds_words() {
+fn a_registry_without_a_size_fails_with_etcds_error() {
     let registry = Registry::new(Etcd);
     registry.size("bad", "three");
     registry.size("none", "0");
@@ -415,7 +414,7 @@ fn a_registry_without_a_size_is_told_in_etcds_words() {
     }
 }
 
-/// The registry asks who comes, and both sides show certificates.
+/// The registry requires authentication and mutual TLS.
 #[tokio::test]
 async fn a_registry_may_ask_for_users_and_certificates() {
     let folder = tempfile::tempdir().unwrap();
@@ -423,7 +422,7 @@ async fn a_registry_may_ask_for_users_and_certificates() {
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
     let files = ca.issue(folder.path(), "server", &Issue::default());
-    // Its name would make it a user otherwise.
+    // Otherwise the certificate's common name would select a user.
     let shown = ca.issue(folder.path(), "shown", &Issue::default());
     let path = |file: &Path| file.display().to_string();
     let port = free_port();
@@ -505,7 +504,7 @@ async fn a_registry_may_ask_for_users_and_certificates() {
     }
 }
 
-/// A member that asks a registry which takes its connection and answers nothing.
+/// A member whose registry accepts the connection and never responds.
 struct Asking {
     process: Process,
     connection: TcpStream,
@@ -537,10 +536,10 @@ impl Asking {
         }
     }
 
-    /// When the connection is asked whether it lives, and when it is given up, both since the member was started:
-    /// a slow machine makes them longer, never shorter.
+    /// The times of the keepalive ping and of the disconnect, both since the member's start. A slow machine makes them
+    /// longer, never shorter.
     async fn patience(&mut self) -> (Duration, Duration) {
-        /// The settings that every HTTP/2 connection begins with, and the word that the other side's are taken.
+        /// The initial SETTINGS frame of HTTP/2, and the acknowledgement of the peer's settings.
         const SETTINGS: [u8; 18] = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 4, 1, 0, 0, 0, 0];
         const PREFACE: usize = 24;
         const PING: u8 = 6;
@@ -562,7 +561,7 @@ impl Asking {
     }
 }
 
-/// Each time is longer than that which holds without its flag.
+/// Each configured timeout is longer than its default.
 #[tokio::test]
 async fn a_registry_that_does_not_answer_is_waited_for_as_flags_say() {
     let speaks = async |kind, flag| {
@@ -594,8 +593,8 @@ async fn a_registry_that_does_not_answer_is_waited_for_as_flags_say() {
         let asking = Asking::new(kind, &["--discovery-request-timeout=8s"]).await;
         eventually("a failure", async || {
             let log = asking.process.log();
-            let told = log.contains("failed to get cluster size from discovery service");
-            told.then_some(()).ok_or(log)
+            let is_logged = log.contains("failed to get cluster size from discovery service");
+            is_logged.then_some(()).ok_or(log)
         })
         .await;
         assert!(asking.began.elapsed() > Duration::from_secs(8), "{kind:?}");
@@ -621,8 +620,8 @@ async fn a_registry_that_does_not_answer_is_waited_for_as_flags_say() {
         );
         (plain, secured, error)
     });
-    let told = futures::future::join_all(both).await;
-    assert_eq!(told[0], told[1]);
+    let results = futures::future::join_all(both).await;
+    assert_eq!(results[0], results[1]);
     // The first bytes of HTTP/2 and of TLS.
-    assert_eq!((told[0].0, told[0].1), (b'P', 0x16));
+    assert_eq!((results[0].0, results[0].1), (b'P', 0x16));
 }

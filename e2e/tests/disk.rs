@@ -16,7 +16,7 @@ use proto::etcdserverpb::{
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use tonic::Status;
 
-/// A disk, and what must be free of it with segments of 1 MiB.
+/// The size of a disk, and the free space that a member needs with segments of 1 MiB.
 const DISK: u64 = 96 << 20;
 const LOW: u64 = 16 << 20;
 const FLAGS: [&str; 2] = [
@@ -37,7 +37,7 @@ async fn try_put(url: &str, key: &str, value: Vec<u8>) -> Result<(), Status> {
     KvClient::new(channel(url)).put(request).await.map(drop)
 }
 
-/// Waits until writes are refused as etcd refuses them.
+/// Waits until writes are rejected with etcd's error.
 async fn refuses(url: &str) {
     let began = Instant::now();
     loop {
@@ -49,7 +49,7 @@ async fn refuses(url: &str) {
     }
 }
 
-/// Waits until writes are taken again, which nobody asked for.
+/// Waits until writes succeed again, without a manual disarm.
 async fn takes(url: &str) {
     eventually("a write with room on the disk", async || {
         try_put(url, "taken", b"v".to_vec()).await
@@ -84,7 +84,7 @@ async fn revision(url: &str) -> i64 {
     answer.into_inner().header.unwrap().revision
 }
 
-/// What etcd does under NOSPACE is done: reads, deletes, compactions.
+/// Checks the requests that etcd allows under NOSPACE: reads, deletes and compactions.
 async fn serves_the_rest(url: &str, deleted: &str) {
     assert_eq!(get(url, "k", false).await.as_deref(), Some("v"));
     assert_eq!(get(url, "k", true).await.as_deref(), Some("v"));
@@ -135,7 +135,7 @@ async fn a_disk_that_fills_up_refuses_writes_until_there_is_room() {
     assert_eq!(alarms(&url).await, [raised]);
     serves_the_rest(&url, "gone").await;
 
-    // A user may take the alarm back; without room it comes again.
+    // A user may disarm the alarm. It is raised again while the disk is still full.
     let mut client = MaintenanceClient::new(channel(&url));
     let disarm = AlarmRequest {
         action: AlarmAction::Deactivate as i32,
@@ -145,7 +145,7 @@ async fn a_disk_that_fills_up_refuses_writes_until_there_is_room() {
     client.alarm(disarm).await.unwrap();
     refuses(&url).await;
 
-    // Over a kill as well, and the next life knows whose alarm it is.
+    // The alarm survives a kill, and the restarted member knows that it raised the alarm itself.
     server.kill();
     server.restart();
     assert_eq!(alarms(&url).await, [raised]);
@@ -157,12 +157,12 @@ async fn a_disk_that_fills_up_refuses_writes_until_there_is_room() {
     assert!(alarms(&url).await.is_empty());
     assert_eq!(get(&url, "k", false).await.as_deref(), Some("v"));
     assert_eq!(get(&url, "gone", false).await, None);
-    wait_for_log(&server, "there is room on the disk again").await;
+    wait_for_log(&server, "the disk has enough free space again").await;
 }
 
-/// One that goes beyond the quota at the same time stays refused: that alarm is the user's.
+/// A member that also exceeds its quota keeps rejecting writes: only a user disarms that alarm.
 #[tokio::test]
-async fn an_alarm_of_the_quota_is_not_taken_back() {
+async fn a_quota_alarm_is_not_disarmed_automatically() {
     let volume = Volume::new(DISK);
     let more = [&FLAGS[..], &["--quota-backend-bytes=1048576"]].concat();
     let mut server = Server::start(Kind::Cairn, volume.path(), &more);
@@ -188,7 +188,7 @@ async fn an_alarm_of_the_quota_is_not_taken_back() {
 /// Bytes of all files in a folder.
 fn bytes_in(folder: &std::path::Path) -> u64 {
     let files = std::fs::read_dir(folder).unwrap();
-    // They come and go.
+    // Files may be removed meanwhile.
     let lengths = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
     lengths.sum()
 }
@@ -220,7 +220,7 @@ async fn a_full_disk_ends_the_member_clearly_and_loses_nothing() {
         tokio::time::sleep(POLL).await;
     }
     volume.fill(0);
-    // The engine writes all of its rows anew, for which there is no room.
+    // The engine rewrites all rows, and runs out of space.
     let mut client = MaintenanceClient::new(channel(&url));
     let began = Instant::now();
     let status = loop {
@@ -233,10 +233,11 @@ async fn a_full_disk_ends_the_member_clearly_and_loses_nothing() {
     let log = server.log();
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("cairn cannot go on"), "{log}");
-    let says = log.contains("the disk is full") || log.contains("could not write to its disk");
-    assert!(says, "{log}");
+    let is_reported =
+        log.contains("the disk is full") || log.contains("could not write to its disk");
+    assert!(is_reported, "{log}");
 
-    // The next life has what the ballast held, and serves all but writes.
+    // After a restart the member has the space of the ballast file, and serves everything except writes.
     server.restart();
     refuses(&url).await;
     assert_eq!(get(&url, "k", false).await.as_deref(), Some("v"));
@@ -246,8 +247,8 @@ async fn a_full_disk_ends_the_member_clearly_and_loses_nothing() {
     assert_eq!(hash(&url, revision).await, before);
 }
 
-/// The log goes on while nobody may write: deletes and compactions are entries, too. Nothing is kept ready
-/// for it then, and what it could not have then does not end the member later.
+/// The log grows while writes are rejected, because deletes and compactions are entries too. No segment is preallocated
+/// then, and a preallocation that failed then does not stop the member later.
 #[tokio::test]
 async fn the_log_leaves_the_last_room_to_the_engine() {
     const SEGMENT: u64 = 16 << 20;
@@ -265,7 +266,7 @@ async fn the_log_leaves_the_last_room_to_the_engine() {
         names.retain(|path| path.extension().is_some_and(|end| end == "tmp"));
         names.len()
     };
-    // A segment is made ready when the one before it is used.
+    // A segment is preallocated when the previous one comes into use.
     let until_one_is_ready = async || {
         let began = Instant::now();
         while drafts() == 0 {
@@ -278,7 +279,7 @@ async fn the_log_leaves_the_last_room_to_the_engine() {
     let free = 3 * SEGMENT / 4;
     volume.fill(free);
     refuses(&url).await;
-    // One cut takes what was ready, and for another one there is no room.
+    // One cut uses the preallocated segment, and there is no space for another.
     let mut kv = KvClient::new(channel(&url));
     for _ in 0..SEGMENT as usize / LARGE {
         let delete = DeleteRangeRequest {
@@ -296,7 +297,7 @@ async fn the_log_leaves_the_last_room_to_the_engine() {
         try_put(&url, &key, vec![b'x'; LARGE]).await.unwrap();
     }
 
-    // What the life before had ready goes first, and nothing takes its place.
+    // A restart first deletes the old preallocated segment, and creates no new one.
     until_one_is_ready().await;
     volume.fill(free);
     server.kill();
@@ -317,7 +318,7 @@ async fn three(disk: &std::path::Path, rest: &std::path::Path, flags: &[&str]) -
     )
 }
 
-/// The same with another first one.
+/// The same with a given first member.
 fn three_with(first: Member, rest: &std::path::Path, flags: &[&str]) -> Vec<Server> {
     let flags: Vec<String> = flags.iter().map(|&flag| flag.to_owned()).collect();
     let others = ["b", "c"].map(|name| Member::new(Kind::Cairn, name));
@@ -326,7 +327,7 @@ fn three_with(first: Member, rest: &std::path::Path, flags: &[&str]) -> Vec<Serv
     Server::found(rest, &members)
 }
 
-/// Makes a member lead, or makes it not lead.
+/// Transfers leadership to the first member, or away from it.
 async fn lead(servers: &[Server], first_leads: bool) {
     let began = Instant::now();
     let id = status(servers[0].url()).await.header.unwrap().member_id;
@@ -339,7 +340,7 @@ async fn lead(servers: &[Server], first_leads: bool) {
         }
         for server in servers {
             let mut client = MaintenanceClient::new(channel(server.url()));
-            // Only the leader does so.
+            // Only the leader accepts this request.
             let _ = client.move_leader(MoveLeaderRequest { target_id }).await;
         }
         assert!(began.elapsed() < LIMIT, "it does not lead");
@@ -371,7 +372,7 @@ async fn a_follower_whose_disk_fills_up_speaks_for_the_cluster() {
     }
 }
 
-/// When it starts, its alarm is not applied there yet.
+/// At its start, the member has not applied its own alarm yet.
 #[tokio::test]
 async fn an_alarm_goes_when_its_member_comes_back_with_room() {
     let volume = Volume::new(DISK);
@@ -388,7 +389,7 @@ async fn an_alarm_goes_when_its_member_comes_back_with_room() {
     }
 }
 
-/// Waits until a member knows another leader than this one.
+/// Waits until the member at `url` reports a leader other than `id`.
 async fn other_than(id: u64, url: &str) {
     let began = Instant::now();
     loop {
@@ -410,7 +411,7 @@ async fn a_leader_whose_disk_hangs_leads_no_more() {
     lead(&servers, true).await;
     let id = status(servers[0].url()).await.header.unwrap().member_id;
     let hang = power.hang();
-    // Nobody knows of it before something is written. Meanwhile the others are a quorum.
+    // The hang goes unnoticed until something is written. The other members are a quorum meanwhile.
     put(servers[1].url(), "it hangs", "v").await;
     other_than(id, servers[1].url()).await;
     for (number, server) in servers[1..].iter().enumerate() {
@@ -423,7 +424,7 @@ async fn a_leader_whose_disk_hangs_leads_no_more() {
         Some("v")
     );
     drop(hang);
-    // It follows, without a restart.
+    // The member continues as a follower, without a restart.
     assert_eq!(
         get(servers[0].url(), "while it hangs 1", false)
             .await
@@ -438,7 +439,7 @@ async fn a_leader_whose_disk_hangs_leads_no_more() {
     }
 }
 
-/// With its log on a disk of its own, a leader goes on committing what it cannot apply.
+/// With its log on a separate disk, a leader keeps committing entries that it cannot apply.
 #[tokio::test]
 async fn a_leader_whose_data_hangs_leads_no_more() {
     use proto::etcdserverpb::{MemberAddRequest, cluster_client::ClusterClient};
@@ -450,7 +451,7 @@ async fn a_leader_whose_data_hangs_leads_no_more() {
     lead(&servers, true).await;
     let id = status(servers[0].url()).await.header.unwrap().member_id;
     let hang = power.hang();
-    // Whoever applies a change of the members waits until the disk has it.
+    // Applying a membership change waits for the disk.
     let mut cluster = ClusterClient::new(channel(servers[1].url()));
     let learner = MemberAddRequest {
         peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
@@ -466,8 +467,8 @@ async fn a_leader_whose_data_hangs_leads_no_more() {
     put(servers[0].url(), "k", "v").await;
 }
 
-/// By the clock of the next leader a lease ends that nobody renews there. Whoever renews it at a member
-/// that no longer leads must hear of it, and that member's clock must not end what others renew.
+/// The new leader expires leases that are not renewed there. So a renewal at the old leader must fail, and the old
+/// leader must not expire leases that are renewed at the new one.
 #[tokio::test]
 async fn a_leader_whose_disk_hangs_decides_about_no_lease() {
     const TTL: u64 = 5;
@@ -496,8 +497,8 @@ async fn a_leader_whose_disk_hangs_decides_about_no_lease() {
     let hang = power.hang();
     put(url, "it hangs", "v").await;
     other_than(leader, url).await;
-    let told = renew(channel(servers[0].url()), id).await;
-    assert_eq!(told.unwrap_err().message(), "not a primary lessor");
+    let renewal = renew(channel(servers[0].url()), id).await;
+    assert_eq!(renewal.unwrap_err().message(), "not a primary lessor");
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(2 * TTL) {
         assert_eq!(renew(channel(url), id).await.unwrap(), TTL as i64);
@@ -505,7 +506,7 @@ async fn a_leader_whose_disk_hangs_decides_about_no_lease() {
     }
     drop(hang);
     other_than(leader, servers[0].url()).await;
-    // What it may have wanted to end for long would be gone now.
+    // An overdue revocation by the old leader would be applied by now.
     put(servers[0].url(), "it goes on", "v").await;
     assert_eq!(
         renew(channel(servers[0].url()), id).await.unwrap(),
@@ -527,12 +528,12 @@ async fn the_log_may_lie_on_a_disk_of_its_own() {
     assert!(log.join("0000000000000000-0000000000000000.wal").exists());
     assert!(!folder.path().join("data/member/wal").exists());
 
-    // A new log is renamed to its place, which a mount point does not let happen.
+    // A new log directory is renamed into place, which fails for a mount point.
     let other = tempfile::tempdir().unwrap();
     let flag = format!("--wal-dir={}", volume.path().display());
-    let said = other.path().join("log");
+    let log_file = other.path().join("log");
     let mut refused =
-        Server::launch_single(Kind::Cairn, &other.path().join("data"), said, &[&flag]);
+        Server::launch_single(Kind::Cairn, &other.path().join("data"), log_file, &[&flag]);
     wait_for_log(&refused, "is a mount point").await;
     let began = Instant::now();
     while refused.ended().is_none() {
@@ -541,9 +542,9 @@ async fn the_log_may_lie_on_a_disk_of_its_own() {
     }
 }
 
-/// The alarm of a disk that nobody writes to is nobody's.
+/// The disk alarm of a member that is down does not block the cluster.
 #[tokio::test]
-async fn a_full_disk_holds_nobody_up_when_its_member_is_gone() {
+async fn a_full_disk_blocks_no_writes_when_its_member_is_gone() {
     let volume = Volume::new(DISK);
     let rest = tempfile::tempdir().unwrap();
     let mut servers = three(volume.path(), rest.path(), &FLAGS).await;
@@ -556,28 +557,28 @@ async fn a_full_disk_holds_nobody_up_when_its_member_is_gone() {
     takes(&url).await;
     assert!(alarms(&url).await.is_empty());
 
-    // It comes back to a disk that is as full.
+    // The member restarts, and its disk is still full.
     volume.fill(LOW / 8);
     servers[0].relaunch();
     refuses(&url).await;
     assert_eq!(alarms(&url).await[0].member_id, id);
 
-    // Who was removed does not come back, so nothing is waited for.
+    // A removed member never returns, so there is no waiting period.
     servers[0].kill();
     shrink(&url, id).await;
     takes(&url).await;
     assert!(alarms(&url).await.is_empty());
 }
 
-/// Values that do not get shorter.
+/// An incompressible value.
 fn random(rng: &mut StdRng) -> Vec<u8> {
     let mut value = vec![0; 1 << 20];
     rng.fill_bytes(&mut value);
     value
 }
 
-/// Three members whose state takes some 24 MiB, of which the first one, on `volume`, does not run and has an
-/// older one that is as large. The others have shortened their logs since. It can be told to die.
+/// Three members with about 24 MiB of state. The first one, on `volume`, is stopped, has an older state of the same
+/// size, and supports failpoints. The others have truncated their logs since.
 async fn one_is_behind(volume: &Volume, rest: &std::path::Path) -> Vec<Server> {
     const KEYS: usize = 24;
     let first = Member::new(Kind::Cairn, "a").with_data_on(volume.path());
@@ -609,12 +610,12 @@ async fn one_is_behind(volume: &Volume, rest: &std::path::Path) -> Vec<Server> {
     };
     let mut kv = KvClient::new(channel(&url));
     eventually("compact", async || kv.compact(compact).await).await;
-    // The hash of what was compacted last says more than of the keys.
+    // The hash at the last compacted revision covers more than the keys, so write a later revision.
     put(&url, "later", "v").await;
     servers
 }
 
-/// Once its log had begun anew behind such a snapshot a member would have nothing else to start from.
+/// Once its log is reset to such a snapshot, a member has nothing else to start from.
 #[tokio::test]
 async fn a_snapshot_that_does_not_fit_is_not_taken() {
     let volume = Volume::new(2 * DISK);
@@ -624,7 +625,7 @@ async fn a_snapshot_that_does_not_fit_is_not_taken() {
     // Less than the engine's files take, and enough for the log.
     volume.fill(LOW + LOW / 4);
     servers[0].relaunch();
-    wait_for_log(&servers[0], "there is no room for its files").await;
+    wait_for_log(&servers[0], "not enough disk space for its files").await;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(5) {
         assert!(alarms(&url).await.is_empty());
@@ -638,7 +639,7 @@ async fn a_snapshot_that_does_not_fit_is_not_taken() {
 }
 
 #[tokio::test]
-async fn who_has_no_room_for_two_states_starts_with_the_newer_one() {
+async fn a_member_without_space_for_two_states_starts_with_the_newer_one() {
     let volume = Volume::new(2 * DISK);
     let rest = tempfile::tempdir().unwrap();
     let mut servers = one_is_behind(&volume, rest.path()).await;

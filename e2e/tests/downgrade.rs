@@ -1,5 +1,5 @@
-//! A cluster that is taken down to the release before, beside real etcd; and the etcd of that release,
-//! which then takes over.
+//! A cluster downgrade to the previous minor release, compared with real etcd. An etcd of that release then takes over
+//! the data.
 
 use std::{
     process::Command,
@@ -14,15 +14,15 @@ use tonic::transport::Channel;
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One answer, without what differs from run to run.
+/// One response, without what differs from run to run.
 async fn ask(client: &mut MaintenanceClient<Channel>, action: i32, version: &str) -> String {
     let request = DowngradeRequest {
         action,
         version: version.to_owned(),
     };
-    let said = match client.downgrade(request).await {
+    let summary = match client.downgrade(request).await {
         Ok(answer) => {
             let answer = answer.into_inner();
             let header = answer.header.unwrap();
@@ -32,14 +32,14 @@ async fn ask(client: &mut MaintenanceClient<Channel>, action: i32, version: &str
         }
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     };
-    format!("{action} {version:?}: {said}")
+    format!("{action} {version:?}: {summary}")
 }
 
-/// What a member says of versions and of the job.
+/// The versions and the downgrade job that a member reports.
 async fn shown(url: &str) -> String {
     let port = url.rsplit(':').next().unwrap().parse().unwrap();
     let (_, versions) = process::page(port, "/version").unwrap();
-    // What is asked later is as new at least.
+    // Later requests see a state that is at least as new.
     let status = client::status(url).await;
     let job = status.downgrade_info;
     format!("{} {job:?} {versions}", status.storage_version)
@@ -53,13 +53,13 @@ async fn wait_shown(url: &str, what: &str) -> String {
             return text;
         }
         assert!(began.elapsed() < LIMIT, "{what:?} is missing: {text}");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_job_is_begun_and_called_off_as_in_etcd() {
-    let mut told = Vec::new();
+    let mut transcripts = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[]);
@@ -68,28 +68,28 @@ async fn the_job_is_begun_and_called_off_as_in_etcd() {
         let validate = DowngradeAction::Validate as i32;
         let enable = DowngradeAction::Enable as i32;
         let cancel = DowngradeAction::Cancel as i32;
-        let mut said = vec![wait_shown(url, "\"storage\":\"3.7.0\"").await];
+        let mut transcript = vec![wait_shown(url, "\"storage\":\"3.7.0\"").await];
         for version in [
             "", "x", "3", "3.6.x", "v3.6", "3.5", "3.7", "3.8", "4.6", "3.6", "3.6.9",
         ] {
-            said.push(ask(&mut client, validate, version).await);
+            transcript.push(ask(&mut client, validate, version).await);
         }
         for (action, version) in [(9, "3.6"), (cancel, ""), (enable, "3.5"), (enable, "3.6.9")] {
-            said.push(ask(&mut client, action, version).await);
+            transcript.push(ask(&mut client, action, version).await);
         }
-        // Versions follow, also the store's; the members are still the old ones, so the job goes on.
-        said.push(wait_shown(url, "\"storage\":\"3.6.0\"").await);
-        said.push(ask(&mut client, validate, "3.5").await);
-        said.push(ask(&mut client, enable, "3.6").await);
-        said.push(ask(&mut client, cancel, "").await);
-        said.push(wait_shown(url, "\"storage\":\"3.7.0\"").await);
-        said.push(ask(&mut client, cancel, "").await);
+        // The cluster and storage versions change. The members still run the newer release, so the job stays active.
+        transcript.push(wait_shown(url, "\"storage\":\"3.6.0\"").await);
+        transcript.push(ask(&mut client, validate, "3.5").await);
+        transcript.push(ask(&mut client, enable, "3.6").await);
+        transcript.push(ask(&mut client, cancel, "").await);
+        transcript.push(wait_shown(url, "\"storage\":\"3.7.0\"").await);
+        transcript.push(ask(&mut client, cancel, "").await);
         client::put(url, "a", "1").await;
-        told.push(said);
+        transcripts.push(transcript);
     }
-    let (etcd, cairn) = (&told[0], &told[1]);
+    let (etcd, cairn) = (&transcripts[0], &transcripts[1]);
     for (etcd, cairn) in etcd.iter().zip(cairn) {
-        assert_eq!(cairn, etcd, "{told:#?}");
+        assert_eq!(cairn, etcd, "{transcripts:#?}");
     }
 }
 
@@ -111,7 +111,7 @@ async fn the_etcd_before_takes_over_when_the_cluster_has_gone_down() {
     client::put(&url, "b", "2").await;
     assert!(cairn.stop().success());
     let export = folder.path().join("export");
-    // As people type it who are in the folder.
+    // The documented command, run from inside the folder.
     let typed = pages::command("README.md", "cairn export --data-dir");
     let typed = typed.replace("NEW-DIRECTORY", "export");
     let typed = typed.replace("DIRECTORY", "data");
@@ -122,7 +122,7 @@ async fn the_etcd_before_takes_over_when_the_cluster_has_gone_down() {
         .unwrap();
     assert!(exported.status.success(), "{exported:?}");
     let log = folder.path().join("log36");
-    // It leads, is of the release that the job goes to, and so calls it off.
+    // This etcd is the leader and has the target version, so it ends the job.
     let flags = ["--downgrade-check-time=500ms"];
     let mut before = Server::launch_single(Kind::Etcd36, &export, log, &flags);
     before.wait_ready();

@@ -6,7 +6,7 @@ use e2e::{
     suite::{EXCUSED, Ended, Suite},
 };
 
-/// What takes longest, and is left to the whole.
+/// The slowest tests, which only the full run includes.
 const LONG: &[&str] = &[
     "TestAuthority",
     "TestMemberAdd",

@@ -1,4 +1,4 @@
-//! Flags that say how the process and its connections are kept, beside etcd.
+//! Flags for the process and its connections, compared with etcd.
 
 use std::{
     collections::BTreeMap, fs, os::unix::net::UnixDatagram, path::Path, process::Command, sync::Arc,
@@ -44,7 +44,7 @@ fn memory_is_locked_when_asked_for() {
         assert_eq!(locked(&start(kind, &format!("{name}-plain"), &[])), 0);
         assert!(locked(&start(kind, &name, &["--memory-mlock"])) > 0);
     }
-    // Without the right to: nothing is begun, and it is said what to do.
+    // Without the privilege, the server does not start and says what to do.
     let data = folder.path().join("refused");
     let output = Command::new("setpriv")
         .args(["--inh-caps=-ipc_lock", "--bounding-set=-ipc_lock"])
@@ -55,13 +55,13 @@ fn memory_is_locked_when_asked_for() {
         .env("PATH", "/usr/bin:/bin:/usr/sbin:/sbin")
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("ulimit -l"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{printed}");
+    assert!(printed.contains("ulimit -l"), "{printed}");
     assert!(!data.exists());
 }
 
-/// Who is in the cluster follows from the flags as in etcd: its ID, and how many may learn.
+/// The flags determine the cluster ID and the maximum number of learners, as in etcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clusters_token_and_its_learners_are_as_in_etcd() {
     let folder = tempfile::tempdir().unwrap();
@@ -72,26 +72,26 @@ async fn a_clusters_token_and_its_learners_are_as_in_etcd() {
         fs::create_dir(&of_kind).unwrap();
         let server = Server::start(kind, &of_kind, &flags);
         let mut cluster = ClusterClient::new(channel(server.url()));
-        let mut told = Vec::new();
+        let mut results = Vec::new();
         for port in 11..14 {
             let add = MemberAddRequest {
                 peer_ur_ls: vec![format!("http://127.0.0.1:{port}")],
                 is_learner: true,
             };
             let added = cluster.member_add(add).await;
-            told.push(match added {
+            results.push(match added {
                 Ok(added) => added.into_inner().header.unwrap().cluster_id.to_string(),
                 Err(status) => format!("{:?} {}", status.code(), status.message()),
             });
         }
-        seen.push(told);
+        seen.push(results);
     }
     assert_eq!(seen[0], seen[1]);
     assert_eq!(seen[0][0], seen[0][1]);
     assert!(seen[0][2].contains("too many learner"), "{seen:?}");
 }
 
-/// Whether a server speaks a version of TLS with somebody who speaks no other.
+/// Whether a server accepts a client that supports only this TLS version.
 async fn speaks(port: u16, ca: &Path, version: Version) -> bool {
     let options = Options {
         trusted_ca: Some(ca.to_owned()),
@@ -152,7 +152,7 @@ async fn versions_of_tls_are_those_that_flags_name() {
     }
 }
 
-/// Two processes may have one port when both say so, as in etcd.
+/// Two processes can share a port if both set the flag, as in etcd.
 #[test]
 fn a_port_is_shared_when_asked_for() {
     let folder = tempfile::tempdir().unwrap();
@@ -185,10 +185,10 @@ fn a_port_is_shared_when_asked_for() {
     }
 }
 
-/// What somebody who pretends to be a member was asked for, by path.
+/// The number of requests that a fake member received, by path.
 type Asked = Arc<Mutex<BTreeMap<String, usize>>>;
 
-/// A member that lets others open streams and says nothing on them.
+/// A fake member that accepts streams and sends nothing on them.
 async fn silent_member() -> (String, Asked) {
     let listener = TcpListener::bind(("127.0.0.1", free_port())).await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -222,12 +222,12 @@ async fn say_nothing(mut stream: TcpStream, asked: Asked) {
     let opened = b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.3\r\nX-Min-Cluster-Version: 3.0.0\r\n\
                    Transfer-Encoding: chunked\r\n\r\n";
     let _ = stream.write_all(opened).await;
-    // Until the other side has enough.
+    // Read until the peer closes the connection.
     while let Ok(1..) = stream.read(&mut chunk).await {}
 }
 
-/// etcd says the same of a time below 5 s, and then leaves no silent stream at all: the dialer of its
-/// streams has the timeout and is not asked.
+/// etcd logs the same message for a timeout below 5 s, but never closes a silent stream: the timeout is set on a dialer
+/// that its streams do not use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_stream_is_left_after_the_read_timeout() {
     let folder = tempfile::tempdir().unwrap();
@@ -262,12 +262,13 @@ async fn a_silent_stream_is_left_after_the_read_timeout() {
     let long = long.lock().clone();
     assert!(long.values().all(|times| *times == 1), "{long:?}");
     for server in [&etcd, &ours[0].0] {
-        let said = "raft-read-timeout increased to minimum value: 5s";
-        assert!(server.log().contains(said));
+        let warning = "raft-read-timeout increased to minimum value: 5s";
+        assert!(server.log().contains(warning));
     }
 }
 
-/// Asks a member's port for members on and on and takes no answer; returns when the member has left.
+/// Sends requests for the member list to a peer port and reads no response. Returns when the member closes the
+/// connection.
 async fn take_nothing(kind: Kind, folder: &Path, timeout: &str) {
     let of_kind = folder.join(format!("{kind:?}-{timeout}"));
     fs::create_dir(&of_kind).unwrap();
@@ -283,7 +284,7 @@ async fn take_nothing(kind: Kind, folder: &Path, timeout: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_takes_nothing_from_a_member_is_left_after_the_write_timeout() {
+async fn a_peer_that_does_not_read_is_disconnected_after_the_write_timeout() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         tokio::select! {
@@ -383,7 +384,7 @@ async fn a_config_file_says_which_names_clients_may_have() {
     }
 }
 
-/// Where only what speaks no gRPC is secured, it is.
+/// TLS also works if only the HTTP listener uses it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_may_be_secured_alone() {
     let folder = tempfile::tempdir().unwrap();
@@ -410,7 +411,7 @@ async fn http_may_be_secured_alone() {
     }
 }
 
-/// Clients may come over sockets that are files, by each way to write them.
+/// Clients can connect over unix sockets, with each URL syntax.
 #[test]
 fn sockets_may_be_files() {
     let folder = tempfile::tempdir().unwrap();
@@ -428,17 +429,17 @@ fn sockets_may_be_files() {
                 .args(["put", "k", "v"])
                 .output()
                 .unwrap();
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success(), "{kind:?} {scheme}: {said}");
+            let printed = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{kind:?} {scheme}: {printed}");
         }
     }
 }
 
-/// Who listens everywhere and says `localhost` tells others how the machine is reached instead.
+/// A member that listens on all addresses and has `localhost` in its URLs advertises the machine's address instead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_listens_everywhere_tells_an_address() {
     let folder = tempfile::tempdir().unwrap();
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let (client, peer) = (free_port().to_string(), free_port().to_string());
         let data = folder.path().join(format!("{kind:?}"));
@@ -459,19 +460,19 @@ async fn a_member_that_listens_everywhere_tells_an_address() {
         });
         let member = members.await.into_inner().members.remove(0);
         let urls = [member.client_ur_ls, member.peer_ur_ls].concat().join(" ");
-        told.push(urls.replace(&client, "CLIENT").replace(&peer, "PEER"));
+        results.push(urls.replace(&client, "CLIENT").replace(&peer, "PEER"));
     }
-    assert_eq!(told[0], told[1]);
-    // Where there is a way to the world there is an address for it.
+    assert_eq!(results[0], results[1]);
+    // The machine has such an address only if it has a default route.
     let routes = fs::read_to_string("/proc/net/route").unwrap();
     let way = routes.lines().any(|line| {
         let mut fields = line.split_whitespace().skip(1);
         fields.next() == Some("00000000")
     });
-    assert_eq!(!told[0].contains("localhost"), way, "{told:?}");
+    assert_eq!(!results[0].contains("localhost"), way, "{results:?}");
 }
 
-/// Right after a start nobody has been connected for long, so that strict rules let nobody in.
+/// Right after a start, no member has been connected long enough, so the strict check rejects new members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_may_be_added_at_any_time_when_rules_are_not_strict() {
     let folder = tempfile::tempdir().unwrap();
@@ -490,7 +491,7 @@ async fn members_may_be_added_at_any_time_when_rules_are_not_strict() {
     }
 }
 
-/// What many begin their config file with.
+/// Many config files start as a copy of this sample.
 #[test]
 fn etcds_sample_of_a_config_file_starts_a_server() {
     let folder = tempfile::tempdir().unwrap();
@@ -503,7 +504,7 @@ fn etcds_sample_of_a_config_file_starts_a_server() {
                 "\ndata-dir:\n",
                 &format!("\ndata-dir: {}\n", data.display()),
             )
-            // What it is by itself names the ordinary port.
+            // The default value has the standard port.
             .replace(
                 "\ninitial-cluster:\n",
                 &format!("\ninitial-cluster: default=http://{peer}\n"),
@@ -519,7 +520,7 @@ fn etcds_sample_of_a_config_file_starts_a_server() {
     }
 }
 
-/// Flags for data and ports of its own.
+/// Flags for a separate data directory and free ports.
 fn own(data: &Path) -> [String; 4] {
     let url = format!("http://127.0.0.1:{}", free_port());
     [
@@ -530,7 +531,7 @@ fn own(data: &Path) -> [String; 4] {
     ]
 }
 
-/// What a config file leaves empty is what it is without a word.
+/// An empty setting in a config file has its default value.
 #[test]
 fn a_config_file_may_leave_settings_empty() {
     let folder = tempfile::tempdir().unwrap();
@@ -550,9 +551,9 @@ fn a_config_file_may_leave_settings_empty() {
     }
 }
 
-/// A unit of type `notify`, as distributions have it for etcd, is ended when nobody says that it runs.
+/// Distributions run etcd as a systemd unit of type `notify`, which is stopped unless the server reports readiness.
 #[test]
-fn systemd_is_told_when_a_server_serves() {
+fn systemd_is_notified_when_a_server_serves() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let path = folder.path().join(format!("{kind:?}.notify"));
@@ -562,16 +563,16 @@ fn systemd_is_told_when_a_server_serves() {
         let env = [("NOTIFY_SOCKET", path.to_str().unwrap())];
         let log = folder.path().join(format!("{kind:?}.log"));
         let process = Process::of(Command::new(program(kind)), &log, &flags, &env);
-        let mut said = [0; 64];
-        let n = socket.recv(&mut said).unwrap();
-        assert_eq!(&said[..n], b"READY=1", "{kind:?}");
+        let mut datagram = [0; 64];
+        let n = socket.recv(&mut datagram).unwrap();
+        assert_eq!(&datagram[..n], b"READY=1", "{kind:?}");
         assert!(process.log().contains("ready to serve client requests"));
     }
 }
 
-/// Platforms set variables that look like flags, and some are left of older versions: those end no start.
+/// Platforms set variables that look like flags, and some are left from older versions. These do not prevent a start.
 #[test]
-fn it_is_told_which_variables_are_flags() {
+fn recognized_and_unknown_variables_are_logged() {
     let folder = tempfile::tempdir().unwrap();
     let env = [
         ("ETCD_NAME", "m"),
@@ -586,7 +587,7 @@ fn it_is_told_which_variables_are_flags() {
         process.wait_for("ready to serve client requests");
         let log = process.log();
         for (name, value) in env {
-            let told = |line: &str| match name {
+            let is_logged = |line: &str| match name {
                 "ETCD_NAME" => {
                     let value =
                         format!("\"variable-name\":\"{name}\",\"variable-value\":\"{value}\"");
@@ -595,12 +596,12 @@ fn it_is_told_which_variables_are_flags() {
                 }
                 _ => line.contains("unrecognized environment variable") && line.contains(name),
             };
-            assert!(log.lines().any(told), "{kind:?}: {name}: {log}");
+            assert!(log.lines().any(is_logged), "{kind:?}: {name}: {log}");
         }
     }
 }
 
-/// Peer URLs as people write them. The first are taken, and IDs of members are made of them.
+/// Peer URLs as users write them. The first list is accepted, and member IDs are derived from its URLs.
 const TAKEN: [&str; 8] = [
     "http://x:80",
     "HTTP://X:80",

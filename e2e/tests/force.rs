@@ -1,5 +1,5 @@
-//! A cluster that lost its majority goes on as a cluster of one: `--force-new-cluster`, on real etcd
-//! as on Cairn, and on Cairn with what an etcd left.
+//! A cluster that lost its quorum continues with one member: `--force-new-cluster` on real etcd, on Cairn, and on Cairn
+//! with etcd's data.
 
 use std::{
     sync::Arc,
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use wal::{Options, OsVfs, Wal};
 
 const FORCE: &str = "--force-new-cluster";
-/// How long members may take to hear that they were given up.
+/// How long members may take to learn that they were removed.
 const TURNED_AWAY: Duration = Duration::from_secs(30);
 
 async fn members(url: &str) -> Vec<etcdserverpb::Member> {
@@ -28,7 +28,7 @@ async fn members(url: &str) -> Vec<etcdserverpb::Member> {
     members.into_inner().members
 }
 
-/// A cluster of kind `before` loses two of its three members; the third one goes on as `after`.
+/// A cluster of kind `before` loses two of its three members. The third one continues as `after`.
 async fn goes_on_alone(before: Kind, after: Kind, flags: &[String]) {
     let folder = tempfile::tempdir().unwrap();
     let founders =
@@ -40,7 +40,7 @@ async fn goes_on_alone(before: Kind, after: Kind, flags: &[String]) {
     }
     let known = members(servers[0].url()).await;
     assert_eq!(known.len(), 3);
-    // A commit index is written with the next entry, so what counts is what comes before this one.
+    // The commit index is persisted with the next entry, so only the entries before this one count.
     put(servers[0].url(), "barrier", "1").await;
     agree(&[servers[0].url(), servers[1].url()]).await;
     drop(servers);
@@ -104,15 +104,15 @@ async fn cairn_goes_on_alone_with_what_an_etcd_left() {
     goes_on_alone(Kind::Etcd, Kind::Cairn, &short(Kind::Etcd)).await;
 }
 
-/// Two of three are given up while they run, with a quorum and clients of their own: as soon as they meet the one that
-/// went on alone they are told that they were removed, and end. Nothing of what was written there comes to it.
+/// Two of three members are removed while they still run, with their own quorum and clients. When they reach the forced
+/// member, they learn that they were removed and exit. None of their writes reaches it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_given_up_is_turned_away() {
+async fn members_removed_by_force_are_rejected() {
     let kind = Kind::Cairn;
     let folder = tempfile::tempdir().unwrap();
     let founders = ["a", "b", "c"].map(|name| Member::new(kind, name));
     let mut servers = Server::found(folder.path(), &founders);
-    // The flag keeps what a member knows to be committed, which it hears with the next entry.
+    // The flag keeps the entries that a member knows to be committed, which it learns with the next entry.
     for (key, value) in [("all", "1"), ("next", "1")] {
         put(servers[0].url(), key, value).await;
     }
@@ -140,7 +140,7 @@ async fn who_was_given_up_is_turned_away() {
         let _ = timeout(Duration::from_millis(100), kv.put(request)).await;
         written += 1;
     }
-    // One that starts again with what it has is told the same.
+    // A removed member that restarts with its data is rejected too.
     others[0].relaunch();
     let began = Instant::now();
     while others[0].ended().is_none() {
@@ -160,12 +160,12 @@ async fn who_was_given_up_is_turned_away() {
     assert_eq!(members(alone.url()).await.len(), 1);
 }
 
-/// Whoever chooses who goes on alone has to know who has the most (`docs/quorum.md`). That is more than what
-/// a member knows to be committed: here it has an entry that nobody else ever saw.
+/// To choose the surviving member, a user must know which one has the longest log (`docs/quorum.md`). The log can
+/// extend beyond the commit index: here it has an entry that no other member received.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_left_says_where_its_log_ends() {
+async fn a_surviving_member_reports_its_last_index() {
     let folder = tempfile::tempdir().unwrap();
-    // For so long a leader takes writes after it has lost the others.
+    // A leader accepts writes for this long after it has lost its followers.
     let flags = vec!["--election-timeout=5000".to_owned()];
     let founders =
         ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_flags(flags.clone()));
@@ -183,7 +183,7 @@ async fn who_is_left_says_where_its_log_ends() {
     let answer = timeout(Duration::from_secs(1), kv.put(request)).await;
     assert!(!matches!(answer, Ok(Ok(_))), "{answer:?}");
 
-    // From then on nothing comes into its log.
+    // After that, its log no longer grows.
     let mut client = MaintenanceClient::new(channel(left.url()));
     let status = eventually("it leads no more", async || {
         let status = client.status(StatusRequest {}).await;
@@ -194,7 +194,7 @@ async fn who_is_left_says_where_its_log_ends() {
         }
     })
     .await;
-    let said = status.metadata().get("cairn-last-entry").unwrap();
+    let last_index = status.metadata().get("cairn-last-entry").unwrap();
     left.kill();
     let log = folder
         .path()
@@ -203,7 +203,7 @@ async fn who_is_left_says_where_its_log_ends() {
     let (log, _) = Wal::open(Arc::new(OsVfs::new()), &log, 0, Options::default()).unwrap();
     let last = log.last_index();
     let term = log.reader().term(last).unwrap();
-    assert_eq!(said.to_str().unwrap(), format!("{term}/{last}"));
+    assert_eq!(last_index.to_str().unwrap(), format!("{term}/{last}"));
     let known = status.get_ref().raft_index;
     assert!(last > known, "{last} is committed up to {known}");
 }

@@ -1,5 +1,5 @@
-//! `cairn grpc-proxy start` beside etcd's: both stand before servers of one kind, clients ask both the
-//! same, and are told the same.
+//! `cairn grpc-proxy start` compared with etcd's proxy. Both proxy to servers of the same kind, get the same requests,
+//! and must return the same responses.
 
 use std::{
     path::Path,
@@ -86,7 +86,7 @@ fn what_cannot_start_is_said_in_etcds_words() {
     }
 }
 
-/// etcd's proxy makes calls to itself until it has no memory.
+/// etcd's proxy calls itself until it runs out of memory.
 #[test]
 fn a_proxy_does_not_lead_to_itself() {
     for (listen, endpoint) in [("0.0.0.0", "127.0.0.1"), ("127.0.0.1", "http://localhost")] {
@@ -99,13 +99,13 @@ fn a_proxy_does_not_lead_to_itself() {
             .env_clear()
             .output();
         let output = output.unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert!(said.contains("is this proxy itself"), "{said}");
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(1), "{printed}");
+        assert!(printed.contains("is this proxy itself"), "{printed}");
     }
 }
 
-/// A call through two proxies that have each other for an endpoint is refused, and says why.
+/// A call through two proxies that point to each other fails with an error that explains the loop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_do_not_go_round() {
     let folder = tempfile::tempdir().unwrap();
@@ -133,7 +133,7 @@ async fn calls_do_not_go_round() {
     assert_eq!(page(ports[0], "/health").unwrap().0, 503);
 }
 
-/// A proxy that serves.
+/// A running proxy.
 struct Proxy {
     process: Process,
     port: u16,
@@ -164,7 +164,7 @@ impl Proxy {
     }
 }
 
-/// A server with a proxy before it.
+/// A server with a proxy in front of it.
 struct Side {
     folder: tempfile::TempDir,
     server: Server,
@@ -189,7 +189,7 @@ impl Side {
         [Kind::Cairn, Kind::Etcd].map(|kind| Self::start(kind, more))
     }
 
-    fn say(&self, arguments: &[&str]) -> Outcome {
+    fn run_masked(&self, arguments: &[&str]) -> Outcome {
         self.masked(&self.etcdctl.run(arguments))
     }
 
@@ -206,12 +206,12 @@ impl Side {
 }
 
 fn same(sides: &[Side; 2], arguments: &[&str]) -> Outcome {
-    let [cairn, etcd] = sides.each_ref().map(|side| side.say(arguments));
+    let [cairn, etcd] = sides.each_ref().map(|side| side.run_masked(arguments));
     assert_eq!(cairn, etcd, "{arguments:?}: cairn left, etcd right");
     cairn
 }
 
-/// The same of a transaction, which etcdctl reads from its input.
+/// The same for a transaction, which etcdctl reads from its input.
 fn same_txn(sides: &[Side; 2]) {
     let txn = "value(\"b\") = \"1\"\n\nput b 2\n\nput b 3\nget b\n\n";
     let [cairn, etcd] = sides
@@ -275,14 +275,14 @@ fn commands_say_the_same_through_either() {
         same(&sides, arguments);
     }
     same_txn(&sides);
-    // Who may not watch is told what a member tells.
+    // A denied watch gets the same error as from a member.
     let etcdctl =
         [sides[0].server.url(), &sides[0].proxy.url].map(|url| Etcdctl::new(&tool("etcdctl"), url));
     let denied = etcdctl.map(|etcdctl| {
         ok(etcdctl.run(&["--user=root:pw", "auth", "enable"]));
-        let told = etcdctl.run(&["--user=u:pw", "watch", "l"]);
+        let received = etcdctl.run(&["--user=u:pw", "watch", "l"]);
         ok(etcdctl.run(&["--user=root:pw", "auth", "disable"]));
-        told
+        received
     });
     assert_eq!(denied[0], denied[1]);
     assert!(denied[0].errors.contains("permission denied"), "{denied:?}");
@@ -297,8 +297,8 @@ fn commands_say_the_same_through_either() {
 #[tokio::test]
 async fn compressed_requests_are_taken() {
     let [cairn, etcd] = Side::both(&[]);
-    let told = e2e::client::compressed(&cairn.proxy.url).await;
-    assert_eq!(told, e2e::client::compressed(&etcd.proxy.url).await);
+    let received = e2e::client::compressed(&cairn.proxy.url).await;
+    assert_eq!(received, e2e::client::compressed(&etcd.proxy.url).await);
 }
 
 /// A watch stream.
@@ -308,7 +308,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Opens a stream with its first watcher: etcd says nothing before it is asked.
+    /// Opens a stream with its first watcher: etcd sends nothing before the first request.
     async fn open(url: &str, first: WatchCreateRequest) -> (Self, WatchResponse) {
         let (requests, receiver) = mpsc::channel(100);
         let request_union = Some(RequestUnion::CreateRequest(first));
@@ -335,7 +335,7 @@ impl Watch {
         next.unwrap().unwrap().unwrap()
     }
 
-    /// The next so many events.
+    /// The next `count` events.
     async fn events(&mut self, count: usize) -> Vec<(i64, Event)> {
         let mut events = Vec::new();
         while events.len() < count {
@@ -377,7 +377,7 @@ async fn delete(kv: &mut KvClient<Channel>, key: &str) {
     eventually("delete", async || kv.delete_range(request.clone()).await).await;
 }
 
-/// What watchers of each kind are sent, by watcher, through a proxy with this namespace.
+/// The events that each kind of watcher receives through a proxy with this namespace.
 async fn watched(side: &Side, namespace: &str) -> Vec<(i64, Vec<Event>)> {
     let mut kv = KvClient::new(channel(side.server.url()));
     let put = async |kv: &mut KvClient<Channel>, key: &str, value: &str| {
@@ -415,7 +415,7 @@ async fn watched(side: &Side, namespace: &str) -> Vec<(i64, Vec<Event>)> {
             ..WatchCreateRequest::default()
         },
     ];
-    // Events of one may come before the answer to the next.
+    // Events of one watcher may arrive before the creation response of the next.
     let mut sent = Vec::new();
     for (at, create) in more.into_iter().enumerate() {
         stream.ask(RequestUnion::CreateRequest(create)).await;
@@ -475,9 +475,9 @@ async fn watchers_are_sent_the_same_through_either() {
                 same(&sides, arguments);
             }
         }
-        // An old revision that is gone is told.
+        // A watch of a compacted revision is canceled.
         let [cairn, etcd] = {
-            let mut told = Vec::new();
+            let mut received = Vec::new();
             for side in &sides {
                 ok(side.etcdctl.run(&["compaction", "4"]));
                 let old = WatchCreateRequest {
@@ -487,16 +487,16 @@ async fn watchers_are_sent_the_same_through_either() {
                 let (mut stream, created) = Watch::open(&side.proxy.url, old).await;
                 assert!(created.created && !created.canceled, "{created:?}");
                 let gone = stream.next().await;
-                told.push((gone.canceled, gone.compact_revision, gone.watch_id));
+                received.push((gone.canceled, gone.compact_revision, gone.watch_id));
             }
-            [told[0], told[1]]
+            [received[0], received[1]]
         };
         assert_eq!(cairn, etcd);
         assert_eq!(cairn, (true, 4, 0));
     }
 }
 
-/// One number of a page of metrics.
+/// The value of one metric.
 fn metric(port: u16, path: &str, name: &str) -> f64 {
     let (_, text) = page(port, path).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -506,8 +506,8 @@ fn metric(port: u16, path: &str, name: &str) -> f64 {
         .unwrap()
 }
 
-/// Many watch the same, one of them does not read: the others get all, and the server is watched for
-/// it once or twice. When the member dies and is back, all goes on where it was.
+/// Many clients watch the same keys, and one does not read. The others receive all events, and the proxy opens only one
+/// or two watches on the server. After the member restarts, all watchers resume.
 #[tokio::test]
 async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
     const WATCHERS: usize = 300;
@@ -548,7 +548,7 @@ async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
             );
         }
     }
-    // What does not fit between is read again when there is room.
+    // Events that did not fit in the buffers are fetched again when the client resumes reading.
     let all = slow.events(PUTS).await;
     let keys = all
         .iter()
@@ -563,28 +563,28 @@ async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
             "w/back"
         );
     }
-    // As Kubernetes asks whether it has all. Who has not is not answered, and asks again.
+    // A progress request, as Kubernetes sends it. A watcher that is behind gets no response, and retries.
     let revision = put(&mut kv, "elsewhere", "1").await;
     eventually("progress", async || {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
         slow.ask(progress).await;
-        let told = timeout(Duration::from_secs(1), slow.next()).await;
-        let told = told.map_err(|_| "no answer".to_owned())?;
-        let seen = told.header.unwrap().revision;
-        if told.watch_id == -1 && told.events.is_empty() && seen >= revision {
+        let received = timeout(Duration::from_secs(1), slow.next()).await;
+        let received = received.map_err(|_| "no answer".to_owned())?;
+        let seen = received.header.unwrap().revision;
+        if received.watch_id == -1 && received.events.is_empty() && seen >= revision {
             Ok(())
         } else {
-            Err(format!("{told:?}"))
+            Err(format!("{received:?}"))
         }
     })
     .await;
 }
 
-/// Clients and watchers are told through a proxy what an etcd may tell, also while the member behind it
-/// dies and comes back.
+/// The history that clients and watchers see through a proxy is valid for etcd, also while the member behind it is
+/// killed and restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_that_is_told_through_a_proxy_is_true() {
-    /// Between two deaths, and behind the last.
+async fn histories_through_a_proxy_are_valid() {
+    /// Operations between two kills, and after the last.
     const OPERATIONS: usize = 800;
     let mut side = Side::start(Kind::Cairn, &["--experimental-serializable-ordering"]);
     let targets = Arc::new(Targets::default());
@@ -629,26 +629,26 @@ async fn leases_live_as_long_as_clients_renew_them() {
                 .await
                 .unwrap()
                 .into_inner();
-            let mut told = Vec::new();
+            let mut received = Vec::new();
             while let Some(answer) = answers.message().await.unwrap() {
-                told.push((answer.id, answer.ttl));
+                received.push((answer.id, answer.ttl));
             }
-            told
+            received
         }));
     }
-    for (client, told) in clients.into_iter().enumerate() {
-        let told = timeout(LIMIT, told).await.unwrap().unwrap();
-        // The fourth there is not.
+    for (client, received) in clients.into_iter().enumerate() {
+        let received = timeout(LIMIT, received).await.unwrap().unwrap();
+        // The fourth lease does not exist.
         let ttl = |id| if id == 4 { 0 } else { 600 };
         let asked = (0..50).map(|n| (client as i64 + n) % 4 + 1);
-        assert_eq!(told, asked.map(|id| (id, ttl(id))).collect::<Vec<_>>());
+        assert_eq!(received, asked.map(|id| (id, ttl(id))).collect::<Vec<_>>());
     }
 }
 
-/// Where owners of keys are named.
+/// The prefix under which the owners of keys are recorded.
 const LEASING: &str = "--experimental-leasing-prefix=owners/";
 
-/// But for writes of keys that nobody owns, which etcd's proxy does twice.
+/// Except for writes to unowned keys, which etcd's proxy executes twice.
 #[test]
 fn commands_say_the_same_of_owned_keys() {
     let sides = Side::both(&[LEASING]);
@@ -680,8 +680,8 @@ fn commands_say_the_same_of_owned_keys() {
     same(&sides, &["get", "b"]);
 }
 
-/// Reads a key through each of the proxies until one answers without the member: then it owns it. Which one does is
-/// up to who reads it first after a write, and it stays so until the next one.
+/// Reads a key through each proxy until one responds without the member, and so owns the key. The first proxy that
+/// reads it after a write owns it until the next write.
 async fn until_owned(side: &Side, proxies: &[KvClient<Channel>], key: &str) {
     let port = side.server.url().rsplit_once(':').unwrap().1;
     let port = port.parse().unwrap();
@@ -708,7 +708,7 @@ async fn until_owned(side: &Side, proxies: &[KvClient<Channel>], key: &str) {
     .await;
 }
 
-/// A lease ends without a word to who owns its keys.
+/// The owner of a key is not notified when the key's lease ends.
 #[tokio::test]
 async fn owned_keys_go_with_their_leases() {
     let side = Side::start(Kind::Cairn, &[LEASING]);
@@ -742,8 +742,8 @@ async fn owned_keys_go_with_their_leases() {
     }
 }
 
-/// Two proxies own a key in turns. Whoever reads it sees what was acknowledged before, and while nobody
-/// writes it members are not asked.
+/// Two proxies own a key in turns. Every read sees all earlier acknowledged writes. Without writes, reads do not reach
+/// the members.
 #[tokio::test]
 async fn keys_are_owned_by_one_proxy_at_a_time() {
     const WRITES: usize = 60;
@@ -799,8 +799,8 @@ async fn keys_are_owned_by_one_proxy_at_a_time() {
         .unwrap();
         println!("{kinds:?}: {} reads", reads.load(Relaxed));
         until_owned(&side, &clients, "k").await;
-        // Who deletes a range gets all of it, whoever owns what is in there. Not the owners' names, of which etcd's proxy
-        // would count its own.
+        // A range delete removes all keys, whichever proxy owns them. The range excludes the ownership keys, because
+        // etcd's proxy would count its own.
         let all = DeleteRangeRequest {
             key: "a".into(),
             range_end: "o".into(),
@@ -819,8 +819,8 @@ async fn keys_are_owned_by_one_proxy_at_a_time() {
     }
 }
 
-/// Reads of what a member has are shared, but never with who may not have them, and what a client wrote
-/// is there when it reads.
+/// Serializable reads are cached, but never shared with a user that lacks permission. A client always reads its own
+/// writes.
 #[tokio::test]
 async fn shared_reads_show_what_was_written_through_the_proxy() {
     let side = Side::start(Kind::Cairn, &[]);
@@ -844,7 +844,7 @@ async fn shared_reads_show_what_was_written_through_the_proxy() {
             "etcd_grpc_proxy_cache_hits_total"
         ) > 0.0
     );
-    // What others wrote is seen soon.
+    // Writes that bypass the proxy become visible soon.
     let mut direct = KvClient::new(channel(side.server.url()));
     put(&mut direct, "k", "direct").await;
     eventually("the new value", async || {
@@ -951,7 +951,7 @@ fn both_sides_speak_tls() {
         ok(etcdctl.run(&["put", "k", "v"]));
         assert_eq!(ok(etcdctl.run(&["get", "k"])), "k\nv\n");
     }
-    // A certificate with a name would make all clients that user.
+    // A certificate with a common name would make all clients that user.
     let port = free_port();
     let listen = format!("--listen-addr=127.0.0.1:{port}");
     let named = [flag("cert", &shown.certificate), flag("key", &shown.key)];

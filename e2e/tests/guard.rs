@@ -1,5 +1,5 @@
-//! The bootstrap guard, row by row, on the real process: what is on the disk, what the record says,
-//! what the member does. A folder stands for the pod: its disk, the mounted record, the emptyDir.
+//! The bootstrap guard in the real process, for each combination of disk contents and record. A folder simulates the
+//! pod: its volume, the mounted record and the emptyDir.
 
 use std::{
     fs,
@@ -72,7 +72,7 @@ impl Pod {
         format!("{}={}", self.name, self.peer_url())
     }
 
-    /// Its disk is this one.
+    /// Uses `disk` as the pod's volume.
     fn put_on(&self, disk: &Path) {
         std::os::unix::fs::symlink(disk, self.path("disk")).unwrap();
     }
@@ -90,7 +90,7 @@ impl Pod {
         })
     }
 
-    /// Mounts a record, all of it at once, as the kubelet does.
+    /// Mounts a record atomically, as the kubelet does.
     fn mount(&self, record: &str) {
         let beside = self.path("record/beside");
         fs::write(&beside, record).unwrap();
@@ -101,7 +101,7 @@ impl Pod {
         fs::remove_file(self.path("record/record.json")).unwrap();
     }
 
-    /// Mounts a record by which this pod founds a cluster of its own.
+    /// Mounts a record that lets this pod bootstrap a new cluster.
     fn mount_new(&self, id: &str) {
         let record = self.record(id, "new", Some(self.uid), &[self.pair()]);
         self.mount(&record.to_string());
@@ -150,7 +150,7 @@ impl Pod {
         fs::create_dir(self.path("marks")).unwrap();
     }
 
-    /// The member waits: alive, not ready, nothing on its disk is touched.
+    /// Asserts that the member waits: it is alive, is not ready, and changes nothing on its disk.
     fn assert_waits(&self, process: &mut Process, why: &str) {
         let before = contents(&self.path("disk"));
         process.wait_for(why);
@@ -161,7 +161,7 @@ impl Pod {
             "{}",
             process.log()
         );
-        // To Prometheus it is up, with nothing to say yet.
+        // Prometheus sees it as up, with no metrics yet.
         let metrics = page(self.metrics, "/metrics");
         assert_eq!(metrics, Some((200, String::new())));
         let health = page(self.metrics, "/health").unwrap();
@@ -172,23 +172,23 @@ impl Pod {
         assert_eq!(before, contents(&self.path("disk")));
     }
 
-    /// The member ends, with a word for the operator, and touches nothing.
-    fn assert_refuses(&self, code: i32, reason: &str, says: &str) {
+    /// Asserts that the member exits with a termination message for the operator, and changes nothing.
+    fn assert_refuses(&self, code: i32, reason: &str, expected_text: &str) {
         let before = contents(&self.path("disk"));
         let mut process = self.start();
         let status = process.wait_end();
         let log = process.log();
         assert_eq!(status.code(), Some(code), "{log}");
-        assert!(log.contains(says), "{log}");
+        assert!(log.contains(expected_text), "{log}");
         let word = self.termination();
         assert_eq!(word["reason"], reason, "{word}");
         assert_eq!(word["exitCode"], code, "{word}");
         let message = word["message"].as_str().unwrap();
-        assert!(message.contains(says), "{word}");
+        assert!(message.contains(expected_text), "{word}");
         assert_eq!(before, contents(&self.path("disk")));
     }
 
-    /// What the member left behind for the operator to read.
+    /// The termination message that the member left for the operator.
     fn termination(&self) -> Value {
         let word = fs::read_to_string(self.path("termination")).unwrap();
         serde_json::from_str(&word).unwrap()
@@ -206,7 +206,7 @@ async fn an_empty_disk_waits_for_a_record_of_its_own_and_begins_once() {
     let mut process = pod.start();
     process.wait_for(WAITING);
     pod.assert_waits(&mut process, "there is no record yet");
-    // A word to end is heard while it waits.
+    // Termination signals are handled while the member waits.
     for signal in ["TERM", "INT"] {
         process.signal(signal);
         assert!(process.wait_end().success(), "{}", process.log());
@@ -227,7 +227,7 @@ async fn an_empty_disk_waits_for_a_record_of_its_own_and_begins_once() {
     stranger["member"] = json!("db-2");
     pod.mount(&stranger.to_string());
     pod.assert_waits(&mut process, "the record is for member db-2");
-    // What cannot be read or acted on.
+    // Records that cannot be parsed or acted on.
     pod.mount("{\"recordID\":");
     pod.assert_waits(&mut process, "the record cannot be read");
     let mut unknown = pod.record("r4", "rebuild", Some(pod.uid), &cluster);
@@ -238,7 +238,7 @@ async fn an_empty_disk_waits_for_a_record_of_its_own_and_begins_once() {
     pod.mount(&unknown.to_string());
     pod.assert_waits(&mut process, "the record cannot be acted on");
 
-    // At last the one for this pod, with a field that a later version may add.
+    // Finally the record for this pod, with a field that a later version may add.
     let mut record = pod.record("r5", "new", Some(pod.uid), &cluster);
     record["later"] = json!({"a": [1]});
     pod.mount(&record.to_string());
@@ -254,7 +254,7 @@ async fn an_empty_disk_waits_for_a_record_of_its_own_and_begins_once() {
     assert!(pod.path("marks/r5").exists());
     drop(process);
 
-    // The disk is lost in this pod's life: by hand, wholly, and all but the identity.
+    // The data is deleted by hand while the pod exists: everything, or everything except the identity file.
     fs::remove_dir_all(pod.data().join("member")).unwrap();
     pod.assert_refuses(64, "DataLost", "this member's data are gone");
     fs::remove_dir_all(pod.data()).unwrap();
@@ -293,10 +293,10 @@ async fn data_run_without_a_record_and_with_any_but_hold() {
         assert_eq!(now, id, "{record:?}");
         process.kill();
     }
-    // A record for this pod that would found anew is used up by the data that are there.
+    // A `new` record for this pod is marked as used, because data already exists.
     assert!(pod.path("marks/r2").exists());
 
-    // Held: alive, not ready, and let go again.
+    // On hold, the member is alive and not ready until it is released.
     let hold = pod.record("r4", "hold", None, &cluster).to_string();
     pod.mount(&hold);
     let mut process = pod.start();
@@ -307,11 +307,11 @@ async fn data_run_without_a_record_and_with_any_but_hold() {
     process.signal("TERM");
     assert!(process.wait_end().success());
 
-    // What this version cannot do is not done half.
+    // An unsupported action is refused before anything changes.
     pod.mount(&pod.record("r6", "restore", Some("pod-2"), &[]).to_string());
     pod.assert_refuses(67, "NotSupported", "restore");
 
-    // Without a place for marks the data run all the same.
+    // A member with data starts even without a folder for the marks.
     pod.mount_new("r7");
     fs::remove_dir_all(pod.path("marks")).unwrap();
     let process = pod.serve();
@@ -326,7 +326,7 @@ async fn an_empty_disk_that_should_hold_data_is_said_at_once() {
         pod.assert_refuses(64, "DataLost", "the record says 'run'");
     }
     assert!(!pod.data().exists());
-    // A folder that cannot be read is no empty one: nothing is said of lost data.
+    // An unreadable folder does not count as empty, so no data loss is reported.
     fs::create_dir_all(pod.data().join("member")).unwrap();
     fs::write(pod.data().join("member/wal"), "a file").unwrap();
     let mut process = pod.start();
@@ -368,16 +368,16 @@ async fn foreign_data_are_refused_and_named() {
     let identity = pod.data().join("cairn-identity.json");
     fs::remove_file(&identity).unwrap();
     pod.assert_refuses(65, "ForeignData", "data without an identity file");
-    // One that is damaged says nothing of whose data these are.
+    // A damaged identity file does not prove that the data is foreign.
     fs::write(&identity, "{").unwrap();
     let mut process = pod.start();
     assert_eq!(process.wait_end().code(), Some(1));
     assert!(process.log().contains("Restore it, or remove this member"));
 }
 
-/// No start helps: the operator is told, and replaces the member.
+/// Restarts do not help, so the member reports the damage and the operator replaces it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_data_are_told_by_a_code_of_their_own() {
+async fn damaged_data_have_their_own_exit_code() {
     let pod = Pod::new("db-1");
     pod.mount_new("r1");
     let mut process = pod.serve();
@@ -422,9 +422,9 @@ async fn a_member_joins_by_its_record_and_ends_when_it_is_removed() {
     let cluster = [seed.pair(), pod.pair()];
     let record = pod.record("r1", "join", Some(pod.uid), &cluster);
     pod.mount(&record.to_string());
-    // Nobody is there yet: it asks on.
+    // No member is reachable yet, so it retries.
     let mut process = pod.start();
-    process.wait_for("nobody to join yet; asking again");
+    process.wait_for("no member of the cluster to join responds yet; retrying");
     wait_for_page(pod.metrics, "/readyz", 503, "could not ask");
     assert_eq!(page(pod.metrics, "/livez").unwrap().0, 200);
     assert!(!pod.data().join("member").exists());
@@ -436,11 +436,11 @@ async fn a_member_joins_by_its_record_and_ends_when_it_is_removed() {
     let mut process = pod.serve();
     assert_eq!(get(&pod.url(), "k", true).await.as_deref(), Some("v"));
     assert!(pod.path("marks/r1").exists());
-    // It comes back without a record, and with the same one.
+    // It restarts without a record, and with the same record.
     process.kill();
     let mut process = pod.serve();
     process.kill();
-    // Without a vote it cannot go on alone. It is told so, and is again what it was.
+    // A learner cannot force a new cluster. It reports that, and stays a learner.
     let force = pod.record("r2", "force-new", None, &[]);
     pod.mount(&force.to_string());
     let mut process = pod.start();
@@ -473,7 +473,7 @@ async fn a_member_goes_on_alone_once_when_its_record_says_so() {
     let mut process = pod.serve();
     put(&pod.url(), "k", "v").await;
     let id = status(&pod.url()).await.header.unwrap().cluster_id;
-    // Another one gets a vote and never runs: the quorum is lost.
+    // Add a voter that never starts, so that the quorum is lost.
     let request = MemberAddRequest {
         peer_ur_ls: vec![format!("http://127.0.0.1:{}", free_port())],
         is_learner: false,
@@ -487,7 +487,7 @@ async fn a_member_goes_on_alone_once_when_its_record_says_so() {
     pod.mount(&force);
     let mut process = pod.serve();
     assert!(
-        process.log().contains("going on alone"),
+        process.log().contains("forcing a new cluster as"),
         "{}",
         process.log()
     );
@@ -497,21 +497,21 @@ async fn a_member_goes_on_alone_once_when_its_record_says_so() {
     assert!(pod.identity()["forcing"].is_null());
     put(&pod.url(), "k", "later").await;
     process.kill();
-    // The same record says nothing more, in this pod and in the next one.
+    // The same record has no further effect, in this pod or in the next one.
     for uid in ["pod-2", "pod-3"] {
         pod.replace(uid);
         let mut process = pod.serve();
         let log = process.log();
-        assert_eq!(log.matches("going on alone").count(), 0, "{log}");
+        assert_eq!(log.matches("forcing a new cluster as").count(), 0, "{log}");
         assert_eq!(get(&pod.url(), "k", true).await.as_deref(), Some("later"));
         process.kill();
     }
-    // Without data there is nothing to go on with.
+    // A member without data cannot force a new cluster.
     fs::remove_dir_all(pod.data().join("member")).unwrap();
     pod.assert_refuses(64, "DataLost", "the record says 'force-new'");
 }
 
-/// What a crash leaves behind it: the identity, and a log that holds nothing but whose it is.
+/// Creates what a crash leaves: the identity file, and a log that holds only its metadata.
 fn leave_an_empty_log(pod: &Pod, join: bool, cluster: &[String], metadata: Metadata) {
     let identity = json!({
         "clusterUID": CLUSTER,
@@ -535,7 +535,7 @@ fn leave_an_empty_log(pod: &Pod, join: bool, cluster: &[String], metadata: Metad
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_before_the_first_entry_goes_on_without_a_record() {
-    // Whoever founds: the same flags make the same IDs, as a first life shows.
+    // A bootstrapping member. The same flags give the same IDs, so a first start reveals them.
     let mut pod = Pod::new("db-1");
     pod.mount_new("r1");
     let mut process = pod.serve();
@@ -555,7 +555,7 @@ async fn a_crash_before_the_first_entry_goes_on_without_a_record() {
     assert_eq!(now.cluster_id, header.cluster_id);
     assert_eq!(now.member_id, header.member_id);
 
-    // Whoever joins.
+    // A joining member.
     let joining = Pod::new("db-2");
     let added = add(&pod.url(), &joining.peer_url()).await;
     let metadata = Metadata {
@@ -573,9 +573,9 @@ async fn a_crash_before_the_first_entry_goes_on_without_a_record() {
     drop((process, second));
 }
 
-/// Its operator can have it mounted anew, which starts on the same mount do not.
+/// The operator can have the volume remounted, which a container restart does not do.
 #[tokio::test]
-async fn a_disk_that_fails_is_told_from_damage() {
+async fn a_failing_disk_is_distinguished_from_damage() {
     let disk = PowerFs::new(1);
     let pod = Pod::new("db-1");
     pod.put_on(disk.path());
@@ -583,7 +583,7 @@ async fn a_disk_that_fails_is_told_from_damage() {
     let mut process = pod.serve();
     put(&pod.url(), "k", "v").await;
     disk.cut();
-    // It serves reads until it writes the next time.
+    // The member serves reads until its next write.
     let mut writer = KvClient::new(channel(&pod.url()));
     let write = PutRequest {
         key: "k".into(),

@@ -1,5 +1,5 @@
-//! `Maintenance.Hash`, the hash of the whole state, beside etcd: equal for the same history, and the
-//! same words for who may not ask.
+//! `Maintenance.Hash`, the hash of the whole state, compared with etcd: equal for the same history, with the same
+//! errors for unauthorized callers.
 
 use e2e::{
     Kind, Server,
@@ -27,9 +27,9 @@ impl Both {
         [self.cairn.url(), self.etcd.url()]
     }
 
-    /// Both answer the same hash at the same revision, which is not the one before.
+    /// Asserts that both servers return the same hash and revision, and that the hash has changed.
     async fn same(&self, after: &str, before: &mut u32) {
-        // Compactions, and the two entries of a start, end in their own time.
+        // Compactions, and the two entries of a start, finish asynchronously.
         let hash = eventually(after, async || {
             let [cairn, etcd] = [hash(self.cairn.url()).await, hash(self.etcd.url()).await];
             let revision = |of: &HashResponse| of.header.as_ref().unwrap().revision;
@@ -102,7 +102,7 @@ async fn alarm(url: &str, action: AlarmAction) {
     maintenance.alarm(request).await.unwrap();
 }
 
-/// Users without passwords: those of others are hashed with salt.
+/// Users without passwords, because password hashes are salted.
 async fn users(url: &str) {
     let mut auth = AuthClient::new(channel(url));
     for name in ["root", "ann"] {
@@ -179,7 +179,7 @@ async fn the_hash_of_the_whole_state_is_etcds() {
     both.same("a restart", &mut none).await;
     assert_eq!(none, kept);
 
-    // Only root may ask.
+    // Only root may call it.
     let mut refusals = Vec::new();
     for url in both.urls() {
         let mut auth = AuthClient::new(channel(url));

@@ -1,5 +1,5 @@
-//! Kubernetes on a Cairn store: nodes, volumes, names, evictions, and the crash of a node.
-//! `CAIRN_STORE=etcd` runs the same on real etcd, to tell whose fault a failure is.
+//! Kubernetes on a Cairn store: nodes, volumes, DNS, evictions, and a node crash. `CAIRN_STORE=etcd` runs the same on
+//! real etcd, to find out whether a failure is Cairn's.
 
 use std::{
     collections::BTreeSet,
@@ -14,11 +14,11 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use e2e::k8s::{self, Kubernetes, Layout, Store};
 
-/// How long anything may take on a busy machine; most of it takes seconds.
+/// Timeout for any step on a busy machine. Most steps take seconds.
 const LIMIT: Duration = Duration::from_secs(120);
 /// The pods of the StatefulSet.
 const PODS: [&str; 3] = ["web-0", "web-1", "web-2"];
-/// Three pods with a volume each, one on each node, and one to look at them from.
+/// Three pods with a volume each, one on each node, and a pod with tools.
 const OBJECTS: &str = r"
 apiVersion: v1
 kind: Namespace
@@ -79,13 +79,13 @@ spec:
     command: [/bin/sleep, '100000']
     securityContext: $CONTAINER
 ";
-/// What the namespace demands of a pod, for `$POD`.
+/// The security context that the namespace requires of a pod, for `$POD`.
 const POD: &str = "{runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, \
     seccompProfile: {type: RuntimeDefault}}";
-/// What it demands of a container, for `$CONTAINER`.
+/// The same for a container, for `$CONTAINER`.
 const CONTAINER: &str = "{allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, \
     capabilities: {drop: [ALL]}}";
-/// The form in which kubeadm runs etcd, with `$FOLDER` for its data. Only the certificates are left out.
+/// kubeadm's manifest for etcd, with `$FOLDER` for its data. Only the certificates are left out.
 const MANIFEST: &str = r"
 apiVersion: v1
 kind: Pod
@@ -115,7 +115,7 @@ spec:
   volumes:
   - {name: etcd-data, hostPath: {path: $FOLDER, type: DirectoryOrCreate}}
 ";
-/// What the namespace must refuse.
+/// A pod that the namespace must reject.
 const PRIVILEGED: &str = r"
 apiVersion: v1
 kind: Pod
@@ -194,7 +194,7 @@ fn pod(kubernetes: &Kubernetes, name: &str, field: &str) -> Result<String> {
     kubernetes.must(&["get", "pod", "--namespace=proof", name, "--output", &path])
 }
 
-/// Runs a shell's words in a pod.
+/// Runs a shell command in a pod.
 fn shell(kubernetes: &Kubernetes, pod: &str, words: &str) -> Result<String> {
     let command = ["--", "/bin/sh", "-c", words];
     let place = ["exec", "--namespace=proof", pod];
@@ -204,8 +204,11 @@ fn shell(kubernetes: &Kubernetes, pod: &str, words: &str) -> Result<String> {
 fn security(kubernetes: &Kubernetes) -> Result<()> {
     let refused = kubernetes.apply(PRIVILEGED).unwrap_err().to_string();
     ensure!(refused.contains("violates PodSecurity"), "{refused}");
-    let who = shell(kubernetes, "web-0", "id -u; touch /x 2>&1 || true")?;
-    ensure!(who.contains("65532") && who.contains("Read-only"), "{who}");
+    let identity = shell(kubernetes, "web-0", "id -u; touch /x 2>&1 || true")?;
+    ensure!(
+        identity.contains("65532") && identity.contains("Read-only"),
+        "{identity}"
+    );
     Ok(())
 }
 
@@ -218,7 +221,7 @@ fn names(kubernetes: &Kubernetes) -> Result<()> {
     for name in PODS {
         let address = pod(kubernetes, name, ".status.podIP")?;
         let full = format!("{name}.web.proof.svc.cluster.local");
-        // CoreDNS hears of a pod a moment after everybody else.
+        // CoreDNS learns about a pod a moment later than other components.
         kubernetes.wait_for(&full, LIMIT, || {
             let found = shell(kubernetes, "tools", &format!("nslookup {full} || true"))?;
             Ok(found.contains(&address).then_some(()))
@@ -244,7 +247,7 @@ fn a_deleted_pod_keeps_its_data(kubernetes: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-/// Only the image's name differs from what runs etcd: root owns the folder, and probes call etcdctl.
+/// Only the image name differs from etcd's manifest: root owns the folder, and probes call etcdctl.
 fn a_manifest_of_kubeadm_runs_cairn(kubernetes: &Kubernetes) -> Result<()> {
     let image = kubernetes.load_image(&k8s::cairn(&e2e::programs().join("cairn"))?)?;
     let folder = tempfile::tempdir()?;
@@ -263,7 +266,7 @@ fn a_manifest_of_kubeadm_runs_cairn(kubernetes: &Kubernetes) -> Result<()> {
 }
 
 fn evictions(kubernetes: &Kubernetes) -> Result<()> {
-    // Every try of a drain is refused as long as the budget does not allow it.
+    // Each eviction is refused while the disruption budget does not allow it.
     let node = pod(kubernetes, "web-1", ".spec.nodeName")?;
     let drain = [
         "drain",
@@ -353,8 +356,8 @@ fn program() -> &'static str {
     env!("CARGO_BIN_EXE_k8s")
 }
 
-/// Kills the supervisor of an instance that is starting. All that it started ends with it; what
-/// lies on disk, whose paths this gives, waits for the next one to start.
+/// Kills the supervisor of a starting instance, and with it all its processes. Returns the paths of its files, which
+/// the next instance removes at its start.
 fn kill_a_supervisor() -> Vec<PathBuf> {
     k8s::kubernetes(Store::Cairn).unwrap();
     let folder = tempfile::Builder::new()
@@ -425,15 +428,15 @@ fn complaint(command: &mut Command) -> String {
 }
 
 #[test]
-fn wrong_use_is_told_what_to_do() {
+fn usage_errors_say_what_to_do() {
     let home = tempfile::tempdir().unwrap();
     let k8s = || {
         let mut command = Command::new(program());
         command.env("XDG_CACHE_HOME", home.path());
         command
     };
-    let nobody_there = complaint(k8s().args(["kubectl", "get", "nodes"]));
-    assert!(nobody_there.contains("make k8s-up"), "{nobody_there}");
+    let not_running = complaint(k8s().args(["kubectl", "get", "nodes"]));
+    assert!(not_running.contains("make k8s-up"), "{not_running}");
     let even = complaint(k8s().args(["up", "--nodes=2"]));
     assert!(even.contains("say 1 or 3"), "{even}");
     let folder = format!("/tmp/{}", "long".repeat(40));
@@ -446,7 +449,7 @@ fn wrong_use_is_told_what_to_do() {
     ];
     let long = complaint(k8s().args(supervise).arg(folder));
     assert!(long.contains("choose a shorter folder"), "{long}");
-    // The folder of what cargo built may be closed to others.
+    // Other users may have no access to cargo's target folder.
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let copy = home.path().join("k8s");
     fs::copy(program(), &copy).unwrap();

@@ -1,4 +1,4 @@
-//! Where a server is reached, and what is left for others when clients take all connections.
+//! Listen addresses, and the file descriptors that remain when clients open all the connections they can.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream},
@@ -14,11 +14,11 @@ use e2e::{
 };
 use proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 
-/// Files of a server, of which it leaves clients three eighths.
+/// The server's limit of open files. Clients may use three eighths of it.
 const FILES: u64 = 400;
-/// Writes that fill some sixty files of the log.
+/// Writes that fill about sixty log segments.
 const WRITES: usize = 200;
-/// Connections that ask for nothing.
+/// Connections that send no request.
 const IDLE: usize = 250;
 
 #[test]
@@ -43,7 +43,7 @@ fn all_addresses_are_those_of_ipv6_too() {
     assert!(reached[1][0][0], "not even at 127.0.0.1");
 }
 
-/// Only Cairn: an etcd takes connections until it has no files for its log.
+/// Only Cairn: etcd accepts connections until it has no file descriptors left for its log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_clients_leave_files_to_the_log_and_to_probes() {
     let folder = tempfile::tempdir().unwrap();
@@ -55,12 +55,12 @@ async fn idle_clients_leave_files_to_the_log_and_to_probes() {
         format!("--advertise-client-urls={url}"),
         format!("--listen-peer-urls=http://127.0.0.1:{}", free_port()),
         format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
-        // The log goes from file to file.
+        // The log is cut often.
         "--cairn-wal-segment-bytes=65536".to_owned(),
-        // Each of them stays open until it is deleted.
+        // Each segment stays open until it is deleted.
         "--snapshot-catchup-entries=10".to_owned(),
     ];
-    // Not this process: other tests run in it.
+    // Do not limit this process: other tests run in it.
     let mut limited = Command::new("/usr/bin/prlimit");
     limited.arg(format!("--nofile={FILES}:{FILES}"));
     limited.arg(program(Kind::Cairn));
@@ -71,7 +71,7 @@ async fn idle_clients_leave_files_to_the_log_and_to_probes() {
     let idle: Vec<TcpStream> = (0..IDLE)
         .map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap())
         .collect();
-    // The engine is flushed with each file of the log, and gets small files of its own.
+    // The engine is flushed with each log segment, which creates many small files.
     for _ in 0..WRITES {
         kv.put(long()).await.unwrap();
     }
@@ -89,8 +89,8 @@ fn long() -> PutRequest {
     }
 }
 
-/// Members of one machine may meet on unix sockets. etcd names those by host and port, and its files lie in the
-/// working directory; between Cairns they may be anywhere.
+/// Members on one machine can connect over unix sockets. etcd names these by host and port, and creates them in the
+/// working directory. Between Cairns they may have any path.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_may_meet_on_unix_sockets() {
     let folder = tempfile::tempdir().unwrap();
@@ -129,8 +129,8 @@ async fn members_may_meet_on_unix_sockets() {
     }
 }
 
-/// Two members that know each other by addresses of a link, which need the name of the interface. Run in a network
-/// namespace of its own; all ends with the first process.
+/// Two members with link-local addresses, which need an interface name. The script runs in its own network namespace,
+/// and all processes exit with the first one.
 const LINK_LOCAL: &str = r#"
 ip link set lo up && ip -6 addr add fe80::1/64 dev lo || exit 3
 host='[fe80::1%25lo]'
@@ -169,7 +169,7 @@ fn members_may_meet_on_addresses_of_a_link() {
             .env("ETCDCTL", tool("etcdctl"))
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success(), "{other:?}: {said}");
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{other:?}: {printed}");
     }
 }

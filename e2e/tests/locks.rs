@@ -1,5 +1,5 @@
-//! Locks and elections that the server takes for its clients, beside real etcd: one story told by both,
-//! and every key, header, error and revision must be the same.
+//! The lock and election services, compared with real etcd. Both servers run one scenario, and every key, header, error
+//! and revision must be equal.
 
 use std::{
     fmt::Debug,
@@ -29,13 +29,13 @@ use proto::{
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, transport::Channel};
 
-/// How long an answer may take on a busy machine.
+/// Response timeout, long enough for a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Lease IDs that the story chooses.
 const LEASES: [i64; 4] = [0x11, 0x12, 0x13, 0x14];
 
-/// One server with its clients, and what it has told.
+/// One server with its clients and its transcript.
 struct Side {
     lock: LockClient<Channel>,
     election: ElectionClient<Channel>,
@@ -43,7 +43,7 @@ struct Side {
     lease: LeaseClient<Channel>,
     auth: AuthClient<Channel>,
     token: Option<String>,
-    told: Vec<String>,
+    transcript: Vec<String>,
     server: Server,
     _folder: tempfile::TempDir,
 }
@@ -61,19 +61,19 @@ impl Side {
             lease: LeaseClient::new(channel.clone()),
             auth: AuthClient::new(channel),
             token: None,
-            told: Vec::new(),
+            transcript: Vec::new(),
             server,
             _folder: folder,
         }
     }
 
-    /// Notes an answer without what differs from run to run.
-    fn tell<T: Debug>(&mut self, what: &str, answer: &Result<T, Status>) {
+    /// Records a response, without what differs from run to run.
+    fn record<T: Debug>(&mut self, what: &str, answer: &Result<T, Status>) {
         let text = match answer {
             Ok(answer) => format!("{answer:?}"),
             Err(status) => format!("{:?}: {}", status.code(), status.message()),
         };
-        self.told.push(format!("{what}: {text}"));
+        self.transcript.push(format!("{what}: {text}"));
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
@@ -107,7 +107,7 @@ impl Side {
         self.kv.range(request).await.unwrap().into_inner().kvs
     }
 
-    /// Waits until so many keys begin with a prefix.
+    /// Waits until `count` keys have a prefix.
     async fn wait_keys(&mut self, prefix: &str, count: usize) {
         let began = Instant::now();
         loop {
@@ -116,7 +116,7 @@ impl Side {
                 return;
             }
             assert!(began.elapsed() < LIMIT, "{prefix}: {keys:?}, not {count}");
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -124,14 +124,14 @@ impl Side {
         let request = self.request(lock_request(name, lease));
         let locked = answer(self.lock.lock(request)).await;
         let locked = locked.map(|r| (seen(r.header), r.key));
-        self.tell(&format!("lock {name} with {lease:x}"), &locked);
+        self.record(&format!("lock {name} with {lease:x}"), &locked);
     }
 
     async fn unlock(&mut self, key: &'static str) {
         let key = Bytes::from_static(key.as_bytes());
         let request = self.request(UnlockRequest { key: key.clone() });
         let unlocked = answer(self.lock.unlock(request)).await;
-        self.tell(
+        self.record(
             &format!("unlock {key:?}"),
             &unlocked.map(|r| seen(r.header)),
         );
@@ -143,7 +143,7 @@ impl Side {
         let leader = elected.as_ref().ok().and_then(|r| r.leader.clone());
         let shown = value.slice(..value.len().min(10));
         let elected = elected.map(|r| (seen(r.header), r.leader));
-        self.tell(
+        self.record(
             &format!("campaign {name} with {lease:x} {shown:?}"),
             &elected,
         );
@@ -157,7 +157,7 @@ impl Side {
         });
         let done = answer(self.election.proclaim(request)).await;
         let done = done.map(|r| seen(r.header));
-        self.tell(&format!("proclaim {value} as {leader:?}"), &done);
+        self.record(&format!("proclaim {value} as {leader:?}"), &done);
     }
 
     async fn resign(&mut self, leader: Option<LeaderKey>) {
@@ -166,25 +166,25 @@ impl Side {
         });
         let done = answer(self.election.resign(request)).await;
         let done = done.map(|r| seen(r.header));
-        self.tell(&format!("resign as {leader:?}"), &done);
+        self.record(&format!("resign as {leader:?}"), &done);
     }
 
     async fn leader(&mut self, name: &'static str) {
         let request = self.request(LeaderRequest { name: name.into() });
         let leader = answer(self.election.leader(request)).await;
         let leader = leader.map(|r| (seen(r.header), r.kv));
-        self.tell(&format!("leader of {name}"), &leader);
+        self.record(&format!("leader of {name}"), &leader);
     }
 
-    /// The next leader that an observer is told of.
+    /// Records the next leader that an observer receives.
     async fn observed(&mut self, observer: &mut Observer) {
         let next = tokio::time::timeout(LIMIT, observer.recv()).await;
         let next = next.expect("no leader in time").expect("it goes on");
         let next = next.map(|next| (seen(next.header), next.kv));
-        self.tell("observed", &next);
+        self.record("observed", &next);
     }
 
-    /// etcd answers an observer not at all until somebody leads, so it waits aside.
+    /// etcd does not respond to an observer until there is a leader, so the call runs in a separate task.
     fn observe(&mut self, name: &'static str) -> Observer {
         let request = self.request(LeaderRequest { name: name.into() });
         let mut client = self.election.clone();
@@ -204,7 +204,7 @@ impl Side {
     }
 }
 
-/// What an observer is told.
+/// The responses that an observer receives.
 type Observer = mpsc::Receiver<Result<LeaderResponse, Status>>;
 
 async fn connect(server: &Server) -> Channel {
@@ -212,7 +212,7 @@ async fn connect(server: &Server) -> Channel {
     channel.connect().await.unwrap()
 }
 
-/// What is the same in two runs of a header.
+/// The header fields that are equal in two runs.
 fn seen(header: Option<ResponseHeader>) -> (u64, u64, i64) {
     let header = header.expect("every answer has a header");
     assert!(header.raft_term > 0, "{header:?}");
@@ -234,7 +234,7 @@ fn campaign_request(name: &'static str, lease: i64, value: Bytes) -> CampaignReq
     CampaignRequest { name, lease, value }
 }
 
-/// What waits for an answer; dropping it is a client that goes away.
+/// A pending call. Dropping it simulates a client that disconnects.
 struct Waiting<T>(tokio::task::JoinHandle<Result<Response<T>, Status>>);
 
 impl<T: Send + 'static> Waiting<T> {
@@ -276,7 +276,7 @@ impl Side {
         waiting: Waiting<proto::v3lockpb::LockResponse>,
     ) {
         let locked = waiting.answered().await;
-        self.tell(what, &locked.map(|r| (seen(r.header), r.key)));
+        self.record(what, &locked.map(|r| (seen(r.header), r.key)));
     }
 
     async fn waiting_campaign(
@@ -299,29 +299,29 @@ impl Side {
     ) -> LeaderKey {
         let elected = waiting.answered().await;
         let leader = elected.as_ref().ok().and_then(|r| r.leader.clone());
-        self.tell(what, &elected.map(|r| (seen(r.header), r.leader)));
+        self.record(what, &elected.map(|r| (seen(r.header), r.leader)));
         leader.unwrap_or_default()
     }
 }
 
-/// Tells a story to both, and compares what they said.
+/// Runs a scenario on both servers, and compares the transcripts.
 async fn compare(more: &[&str], story: impl AsyncFn(&mut Side)) {
-    let mut told = Vec::new();
+    let mut transcripts = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let mut side = Side::start(kind, more).await;
         story(&mut side).await;
-        told.push(std::mem::take(&mut side.told));
+        transcripts.push(std::mem::take(&mut side.transcript));
     }
-    let (etcd, cairn) = (&told[0], &told[1]);
+    let (etcd, cairn) = (&transcripts[0], &transcripts[1]);
     assert!(!etcd.is_empty());
     for (etcd, cairn) in etcd.iter().zip(cairn) {
-        assert_eq!(cairn, etcd, "{told:#?}");
+        assert_eq!(cairn, etcd, "{transcripts:#?}");
     }
     assert_eq!(etcd.len(), cairn.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_are_taken_and_given_back_in_turn() {
+async fn locks_are_acquired_and_released_in_turn() {
     compare(&[], async |side| {
         for lease in LEASES {
             side.grant(lease).await;
@@ -329,7 +329,7 @@ async fn locks_are_taken_and_given_back_in_turn() {
         side.lock("n", 0x99).await;
         side.lock("n", -1).await;
         side.lock("n", LEASES[0]).await;
-        // It has the lock.
+        // This lease already holds the lock.
         side.lock("n", LEASES[0]).await;
         side.lock("", LEASES[0]).await;
         side.lock("n/n", LEASES[0]).await;
@@ -347,12 +347,12 @@ async fn locks_are_taken_and_given_back_in_turn() {
         side.revoke(LEASES[1]).await;
         side.unlock("n/13").await;
         side.locked_at_last("fourth", fourth).await;
-        // What nobody has can be given back; what has no key cannot.
+        // Unlocking a lock that is not held succeeds. Unlocking an empty key fails.
         side.unlock("n/13").await;
         side.unlock("nothing").await;
         side.unlock("").await;
         let keys = side.keys("n/").await;
-        side.tell("keys", &Ok(keys));
+        side.record("keys", &Ok(keys));
     })
     .await;
 }
@@ -369,15 +369,15 @@ async fn a_client_that_goes_away_loses_its_turn() {
         drop(gone);
         side.wait_keys("n/", 2).await;
         side.unlock("n/11").await;
-        side.locked_at_last("who stayed", stays).await;
+        side.locked_at_last("the remaining waiter", stays).await;
         side.campaign("e", LEASES[0], "v".into()).await;
         let gone = side.waiting_campaign("e", LEASES[1], 1).await;
         drop(gone);
         side.wait_keys("e/", 1).await;
         side.leader("e").await;
-        // A lock that is had stays when the client goes: its lease keeps it.
+        // A held lock survives the client's disconnect, because its lease keeps it.
         let keys = side.keys("n/").await;
-        side.tell("keys", &Ok(keys));
+        side.record("keys", &Ok(keys));
     })
     .await;
 }
@@ -419,7 +419,7 @@ async fn leaders_are_elected_in_turn() {
         side.revoke(LEASES[1]).await;
         side.proclaim(Some(leader), "too late").await;
         side.elected_at_last("third", third).await;
-        // Nobody looks whether the lease of who waited has ended.
+        // The server does not check whether a waiter's lease has ended.
         let fourth = side.waiting_campaign("e", LEASES[3], 1).await;
         side.revoke(LEASES[3]).await;
         side.revoke(LEASES[2]).await;
@@ -453,7 +453,7 @@ async fn observers_see_every_leader_and_value() {
         side.observed(&mut early).await;
         side.observed(&mut late).await;
         side.resign(Some(next)).await;
-        // Nobody leads for a while.
+        // There is no leader for a while.
         side.campaign("e", LEASES[2], "third".into()).await;
         side.observed(&mut early).await;
         side.observed(&mut late).await;
@@ -470,9 +470,9 @@ async fn observers_see_every_leader_and_value() {
     .await;
 }
 
-/// IDs are each server's own, so what holds of them is looked at.
+/// Each server chooses its own lease IDs, so only their properties are compared.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_brings_no_lease_gets_one_for_a_minute() {
+async fn a_caller_without_a_lease_gets_one_for_a_minute() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let mut side = Side::start(kind, &[]).await;
         let locked = answer(side.lock.lock(lock_request("n", 0))).await.unwrap();
@@ -491,7 +491,7 @@ async fn who_brings_no_lease_gets_one_for_a_minute() {
             assert_eq!(lease.granted_ttl, 60, "{kind:?}");
             assert_eq!(lease.keys.len(), 1, "{kind:?}");
         }
-        // A proclamation without a lease makes one, which the key then has.
+        // A proclamation without a lease grants one, and attaches the key to it.
         let anonymous = LeaderKey {
             lease: 0,
             ..leader.clone()
@@ -514,7 +514,7 @@ async fn limits_of_transactions_hold_for_locks_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_taken_with_the_rights_of_who_asks() {
+async fn a_lock_is_taken_with_the_callers_permissions() {
     compare(&[], async |side| {
         for lease in LEASES {
             side.grant(lease).await;
@@ -523,7 +523,7 @@ async fn a_lock_is_taken_with_the_rights_of_who_asks() {
         side.lock("n", LEASES[0]).await;
         side.campaign("n", LEASES[0], "v".into()).await;
         side.leader("n").await;
-        side.token = Some("nobody.1".to_owned());
+        side.token = Some("nosuch.1".to_owned());
         side.lock("n", LEASES[0]).await;
         side.leader("n").await;
         side.token = Some(token(side, "ann").await);
@@ -547,7 +547,7 @@ async fn a_lock_is_taken_with_the_rights_of_who_asks() {
     .await;
 }
 
-/// root, and ann who may do everything below `n/`.
+/// Creates root, and ann with full access below `n/`.
 async fn enable_auth(side: &mut Side) {
     let auth = &mut side.auth;
     for role in ["root", "r"] {
@@ -588,7 +588,7 @@ async fn token(side: &mut Side, user: &str) -> String {
     answer.into_inner().token
 }
 
-/// etcd's metrics know of these services only when they are used.
+/// etcd has metrics for these services only after their first use.
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_count_what_was_used() {
     let mut found = Vec::new();
@@ -617,8 +617,7 @@ async fn metrics_count_what_was_used() {
     assert_eq!(found[1], found[0]);
 }
 
-/// What a client that only says how long it waits is told at the end of that: code and text, or
-/// nothing.
+/// The status code and message, if any, that a client receives when it only sends a deadline and lets it pass.
 async fn gives_up(server: &Server) -> Option<(String, String)> {
     let client = Client::builder(TokioExecutor::new())
         .http2_only(true)
@@ -636,12 +635,12 @@ async fn gives_up(server: &Server) -> Option<(String, String)> {
     let answer = tokio::time::timeout(LIMIT, client.request(request)).await;
     let (head, body) = answer.expect("no answer in time").ok()?.into_parts();
     let trailers = body.collect().await.unwrap().trailers().cloned();
-    let told = |name: &str| {
+    let header = |name: &str| {
         let of = trailers.iter().find_map(|trailers| trailers.get(name));
         let value = of.or(head.headers.get(name)).unwrap();
         value.to_str().unwrap().replace("%20", " ")
     };
-    Some((told("grpc-status"), told("grpc-message")))
+    Some((header("grpc-status"), header("grpc-message")))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -650,10 +649,10 @@ async fn a_call_ends_when_its_client_gives_up() {
         let mut side = Side::start(kind, &[]).await;
         side.grant(LEASES[0]).await;
         side.lock("n", LEASES[0]).await;
-        let told = gives_up(&side.server).await;
-        // etcd may hang up at the same moment instead, as its clients do.
-        let hangs_up = kind == Kind::Etcd && told.is_none();
+        let status = gives_up(&side.server).await;
+        // etcd may close the stream at the same moment instead, as its clients do.
+        let hangs_up = kind == Kind::Etcd && status.is_none();
         let expected = ("4".to_owned(), "context deadline exceeded".to_owned());
-        assert!(hangs_up || told == Some(expected), "{kind:?}: {told:?}");
+        assert!(hangs_up || status == Some(expected), "{kind:?}: {status:?}");
     }
 }

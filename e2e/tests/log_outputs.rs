@@ -1,4 +1,4 @@
-//! Where log lines go, beside etcd: files that are rotated, and systemd's journal.
+//! Log outputs, compared with etcd: rotated files, and systemd's journal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use e2e::{
 };
 use proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 
-/// Files that were put aside and are kept.
+/// The number of rotated files that are kept.
 const KEPT: usize = 2;
 /// Long enough that few requests fill a file.
 const KEY_BYTES: usize = 20_000;
@@ -53,7 +53,7 @@ async fn logs_are_rotated_as_etcds_are() {
             key: "k".repeat(KEY_BYTES).into(),
             ..PutRequest::default()
         };
-        // Three files are full, of which the first is gone.
+        // Three files are full, and the first one is deleted.
         let mut names = BTreeSet::new();
         eventually("rotated files", async || {
             for _ in 0..20 {
@@ -74,12 +74,12 @@ async fn logs_are_rotated_as_etcds_are() {
         let mode = fs::metadata(&log).unwrap().permissions().mode();
         let length = fs::metadata(&log).unwrap().len();
         assert!(length <= 1 << 20, "{length}");
-        // All lines, to their ends.
+        // All lines are complete.
         let text = fs::read_to_string(&log).unwrap();
         for line in text.lines() {
             serde_json::from_str::<serde_json::Value>(line).unwrap();
         }
-        // A write may be putting the next one aside right now.
+        // A write may be rotating the next file right now.
         let found = eventually("still the same", async || {
             let shapes = shapes(&logs);
             if shapes.len() == KEPT + 1 {
@@ -93,7 +93,7 @@ async fn logs_are_rotated_as_etcds_are() {
     assert_eq!(seen[0], seen[1]);
 }
 
-/// What a server says that must not start.
+/// The output of a server that must not start.
 fn refusal(kind: Kind, folder: &Path, flags: &[&str]) -> String {
     let output = Command::new(program(kind))
         .env_clear()
@@ -138,13 +138,13 @@ fn logs_that_cannot_be_rotated_are_refused_in_etcds_words() {
     ];
     for (flags, expected) in cases {
         for kind in [Kind::Cairn, Kind::Etcd] {
-            let said = refusal(kind, folder.path(), flags);
-            assert!(said.contains(expected), "{kind:?} {flags:?}: {said}");
+            let output = refusal(kind, folder.path(), flags);
+            assert!(output.contains(expected), "{kind:?} {flags:?}: {output}");
         }
     }
 }
 
-/// The fields of an entry of the journal, in its form.
+/// Parses the fields of a journal entry.
 fn fields(mut entry: &[u8]) -> BTreeMap<String, String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
     let mut fields = BTreeMap::new();
@@ -164,7 +164,7 @@ fn fields(mut entry: &[u8]) -> BTreeMap<String, String> {
     fields
 }
 
-/// A program runs where `/run/systemd` is a folder of the test's, in a namespace of its own.
+/// The server runs in its own mount namespace, where `/run/systemd` is a folder of the test.
 #[test]
 fn the_journal_gets_what_etcd_gives_it() {
     let mut seen = Vec::new();
@@ -208,7 +208,7 @@ fn the_journal_gets_what_etcd_gives_it() {
         let message: serde_json::Value = serde_json::from_str(&ready["MESSAGE"]).unwrap();
         let caller = message["caller"].as_str().unwrap();
         let folder_of_caller = caller.rsplit_once('/').map_or("", |(folder, _)| folder);
-        // Go calls an empty one a dot.
+        // Go writes a dot for an empty path.
         let package = ready["PACKAGE"].trim_start_matches('.');
         assert_eq!(package, folder_of_caller);
         let names: Vec<String> = ready.keys().cloned().collect();

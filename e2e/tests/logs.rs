@@ -1,4 +1,4 @@
-//! What the log says beside etcd: of a start, and of requests that take long, which all do here.
+//! Log messages, compared with etcd: those of a start, and those of slow requests. Here every request counts as slow.
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +33,7 @@ const FIELDS: [&str; 5] = [
     "response count",
 ];
 
-/// The same requests to any server.
+/// Sends a fixed set of requests.
 async fn ask(url: &str) {
     let mut kv = KvClient::new(channel(url));
     let put = |key: &str, lease| PutRequest {
@@ -91,7 +91,7 @@ async fn ask(url: &str) {
         .unwrap();
 }
 
-/// What a log says, without what differs from run to run.
+/// The lines of a log, without what differs from run to run.
 fn lines(log: &str) -> BTreeSet<String> {
     let lines = log.lines().filter_map(|line| {
         let line: Value = serde_json::from_str(line).ok()?;
@@ -119,12 +119,12 @@ fn lines(log: &str) -> BTreeSet<String> {
         let content = content.join(" ").replace(" >", ">");
         Some(format!("{msg}: {content} {}", fields.join(" ")))
     });
-    // Members' own requests have no place here.
+    // Ignore the members' internal requests.
     lines.filter(|line| !line.contains("cluster_")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_requests_are_told_in_etcds_words() {
+async fn slow_requests_are_logged_as_by_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let [cairn, etcd] = [(Kind::Cairn, "cairn"), (Kind::Etcd, "etcd")].map(|(kind, name)| {
         let folder = folder.path().join(name);
@@ -134,8 +134,8 @@ async fn slow_requests_are_told_in_etcds_words() {
     for server in [&cairn, &etcd] {
         ask(server.url()).await;
     }
-    // The log of a request may lag behind its answer.
-    let told = eventually("lines", async || {
+    // A request may be logged after its response is sent.
+    let logged = eventually("lines", async || {
         let lines = lines(&etcd.log());
         if lines.iter().any(|line| line.contains("LeaseGrant")) {
             Ok(lines)
@@ -144,12 +144,12 @@ async fn slow_requests_are_told_in_etcds_words() {
         }
     })
     .await;
-    assert!(told.len() > 14, "{told:#?}");
+    assert!(logged.len() > 14, "{logged:#?}");
     eventually("the same", async || {
         let own = lines(&cairn.log());
         let (more, fewer): (Vec<_>, Vec<_>) = (
-            own.difference(&told).collect(),
-            told.difference(&own).collect(),
+            own.difference(&logged).collect(),
+            logged.difference(&own).collect(),
         );
         if more.is_empty() && fewer.is_empty() {
             Ok(())
@@ -163,9 +163,9 @@ async fn slow_requests_are_told_in_etcds_words() {
     }
 }
 
-/// What is looked for first when a cluster is slow.
+/// Users search for this message first when a cluster is slow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_sync_is_told_in_etcds_words() {
+async fn a_slow_sync_is_logged_as_by_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::new(Kind::Cairn, "m").with_failpoints("");
     let mut server = member.launch(folder.path(), &[&member], "new");
@@ -180,16 +180,16 @@ async fn a_slow_sync_is_told_in_etcds_words() {
     assert!(line["took"].as_str().unwrap().ends_with('s'), "{line}");
 }
 
-/// How a server tells that it was started: its arguments without its own name.
+/// The arguments that a server logs at its start, without the program name.
 fn arguments(server: &Server) -> Vec<Value> {
     let log = server.log();
-    let told = log.lines().find(|line| line.contains("\"Running: \""));
-    let told: Value = serde_json::from_str(told.unwrap()).unwrap();
-    told["args"].as_array().unwrap()[1..].to_vec()
+    let logged = log.lines().find(|line| line.contains("\"Running: \""));
+    let logged: Value = serde_json::from_str(logged.unwrap()).unwrap();
+    logged["args"].as_array().unwrap()[1..].to_vec()
 }
 
-/// Of etcd's settings those that nothing here needs, or that say something of Go.
-const NOT_TOLD: [&str; 10] = [
+/// Settings of etcd that Cairn does not need, or that are specific to Go.
+const NOT_LOGGED: [&str; 10] = [
     "caller",
     "compact-check-time-interval",
     "git-sha",
@@ -202,14 +202,14 @@ const NOT_TOLD: [&str; 10] = [
     "v2-deprecation",
 ];
 
-/// The settings that a server tells when it starts, with what is its own replaced.
+/// The settings that a server logs at its start, with placeholders for its own values.
 fn settings(server: &Server, folder: &str) -> Map<String, Value> {
     let log = server.log();
     let mut lines = log
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let line = lines.find(|line| line["msg"] == "starting an etcd server");
-    let line = line.unwrap_or_else(|| panic!("nothing is told: {log}"));
+    let line = line.unwrap_or_else(|| panic!("no settings are logged: {log}"));
     let peer = line["listen-peer-urls"][0].as_str().unwrap().to_owned();
     let text = line.to_string().replace(folder, "FOLDER");
     let text = text.replace(server.url(), "CLIENT").replace(&peer, "PEER");
@@ -221,12 +221,12 @@ fn settings(server: &Server, folder: &str) -> Map<String, Value> {
 fn keep_comparable(settings: &mut Map<String, Value>) {
     settings.retain(|name, _| {
         let of_go = name.starts_with("go-") || name.starts_with("discovery-");
-        !of_go && !NOT_TOLD.contains(&name.as_str())
+        !of_go && !NOT_LOGGED.contains(&name.as_str())
     });
 }
 
 #[test]
-fn a_start_tells_the_settings_that_etcd_tells() {
+fn a_start_logs_the_same_settings_as_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let other = [
         "--logger=zap",
@@ -247,7 +247,7 @@ fn a_start_tells_the_settings_that_etcd_tells() {
         "--max-learners=+2",
         "--quota-backend-bytes=8_589_934_592",
     ];
-    // What a launcher writes with variables that are not set.
+    // What a launcher passes when its variables are not set.
     let empty = [
         "--advertise-client-urls=",
         "--auto-compaction-retention=",
@@ -294,7 +294,7 @@ fn a_start_tells_the_settings_that_etcd_tells() {
     }
 }
 
-/// Settings in a config file as programs and people write them, by name. The settings of the test's own follow them.
+/// Named config files, as programs and users write them. The test appends its own settings.
 const FILES: [(&str, &str); 10] = [
     (
         "helm",
@@ -329,7 +329,7 @@ const FILES: [(&str, &str); 10] = [
     ),
 ];
 
-/// What a server says of its settings that was started with a config file.
+/// The settings that a server logs when it starts with a config file.
 fn settings_of_file(
     kind: Kind,
     folder: &Path,
@@ -364,7 +364,7 @@ fn settings_of_file(
     settings
 }
 
-/// Files from Windows begin with a mark, and may be in UTF-16.
+/// Files from Windows begin with a byte order mark, and may be in UTF-16.
 #[test]
 fn a_config_file_says_what_it_says_to_etcd() {
     let utf8: fn(&str) -> Vec<u8> = |text| text.as_bytes().to_vec();
@@ -389,7 +389,7 @@ fn a_config_file_says_what_it_says_to_etcd() {
     }
 }
 
-/// A lost member is searched for in the log by its ID.
+/// Users search the log for the ID of a lost member.
 #[test]
 fn a_lost_member_is_named_as_in_etcd() {
     let folder = tempfile::tempdir().unwrap();
@@ -404,7 +404,7 @@ fn a_lost_member_is_named_as_in_etcd() {
     let lost = own["local-member-id"].clone();
     servers[2].kill();
     let last = "peer became inactive (message send to peer failed)";
-    // About the member that is lost, by its ID.
+    // Finds a message with the ID of the lost member.
     let find = |server: &Server, msg: &str| -> Option<Vec<String>> {
         let log = server.log();
         let lines = log
@@ -443,12 +443,12 @@ fn a_lost_member_is_named_as_in_etcd() {
     }
 }
 
-/// What launchers warn their users of.
+/// Launchers pass these warnings on to their users.
 #[test]
-fn flags_that_will_be_dropped_are_told_in_etcds_words() {
+fn deprecated_flags_are_logged_as_by_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--max-snapshots=5", "--v2-deprecation=write-only"];
-    let told = [Kind::Cairn, Kind::Etcd].map(|kind| {
+    let logged = [Kind::Cairn, Kind::Etcd].map(|kind| {
         let of_kind = folder.path().join(format!("{kind:?}"));
         fs::create_dir(&of_kind).unwrap();
         let log = Server::start(kind, &of_kind, &flags).log();
@@ -460,11 +460,11 @@ fn flags_that_will_be_dropped_are_told_in_etcds_words() {
                 .as_str()
                 .is_some_and(|msg| msg.contains("is deprecated"))
         });
-        let told = deprecated.map(|line| format!("{} {}", line["level"], line["msg"]));
-        told.collect::<BTreeSet<String>>()
+        let logged = deprecated.map(|line| format!("{} {}", line["level"], line["msg"]));
+        logged.collect::<BTreeSet<String>>()
     });
-    assert_eq!(told[0], told[1]);
-    assert_eq!(told[0].len(), flags.len());
+    assert_eq!(logged[0], logged[1]);
+    assert_eq!(logged[0].len(), flags.len());
 }
 
 /// Digits of a time before its offset.
@@ -487,7 +487,7 @@ fn times_have_the_offset_of_the_machines_zone() {
     }
 }
 
-/// Lines for people have etcd's columns: time, level, place, message, and the rest as JSON.
+/// The console format has etcd's columns: time, level, caller, message, and the rest as JSON.
 #[test]
 fn lines_for_people_are_as_etcds() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! All tests of the tree as a whole, in one program: it is linked once. `cargo test -p e2e -- tls::` runs a part of it.
+//! All end-to-end tests, in one program, so that it is linked once. `cargo test -p e2e -- tls::` runs a part of it.
 
 #![allow(clippy::unwrap_used)]
 

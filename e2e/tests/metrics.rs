@@ -1,5 +1,5 @@
-//! `/metrics` beside etcd's: the same names, types, labels and buckets, and after the same requests
-//! the same counts. What there is, and what is missing and why, stands in `src/etcd_metrics.rs`.
+//! `/metrics` compared with etcd: the same names, types, labels and buckets, and the same counts after the same
+//! requests. `src/etcd_metrics.rs` lists the supported metrics, and the missing ones with their reasons.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,8 +36,8 @@ use tonic::{
     codec::{Codec, EncodeBuf, Encoder},
 };
 
-/// Counters that must be equal after the same requests. `grpc_server_msg_*` are not: Go's library
-/// also counts the receive that finds the end of a stream, and an answer that is an error.
+/// Counters that must be equal after the same requests. `grpc_server_msg_*` are not: Go's library also counts the
+/// receive at the end of a stream, and error responses.
 const EQUAL: &[&str] = &[
     "etcd_debugging_lease_granted_total",
     "etcd_debugging_lease_renewed_total",
@@ -66,14 +66,14 @@ const EQUAL: &[&str] = &[
     "grpc_server_started_total",
 ];
 
-/// What etcd shows only once it has happened, by chance also here.
+/// Families that etcd exports only after their first event, which may happen here by chance.
 const LATE: &[&str] = &[
     "etcd_network_peer_received_failures_total",
     "etcd_network_disconnected_peers_total",
     "etcd_network_peer_sent_failures_total",
 ];
 
-/// Families whose cause does not happen here.
+/// Families whose event does not happen in this test.
 const NOT_MET: &[&str] = &[
     "etcd_debugging_server_alarms",
     "etcd_network_server_stream_failures_total",
@@ -82,7 +82,7 @@ const NOT_MET: &[&str] = &[
     "etcd_server_learner_promote_failures",
 ];
 
-/// What must have been compared, since it appears only when it has happened.
+/// Families that appear only after their first event, and must have been compared.
 const HAPPENED: &[&str] = &[
     "etcd_network_peer_round_trip_time_seconds",
     "etcd_network_snapshot_receive_inflights_total",
@@ -95,7 +95,7 @@ const HAPPENED: &[&str] = &[
     "grpc_server_handling_seconds",
 ];
 
-/// More than two heartbeats, and less than anybody waits for a leader.
+/// Longer than two heartbeats, and shorter than the election timeout.
 const STOPPED: Duration = Duration::from_millis(500);
 
 /// One family: its type, and its values by their labels.
@@ -146,7 +146,7 @@ fn parse(text: &str) -> BTreeMap<String, Family> {
         assert!(name.starts_with(&current), "{line} is not of {current}");
         let mut labels: Vec<&str> = labels.split(',').filter(|of| !of.is_empty()).collect();
         labels.sort_unstable();
-        // A histogram's parts are told apart by their names' ends.
+        // The parts of a histogram differ in their name suffix.
         let part = &name[current.len()..];
         let labels = match part {
             "" | "_bucket" => labels.join(","),
@@ -170,7 +170,7 @@ fn put_request(key: &str) -> PutRequest {
     }
 }
 
-/// One of everything that is counted.
+/// Sends one request of each counted kind.
 async fn use_it(url: &str) {
     let channel = channel(url);
     let mut kv = KvClient::new(channel.clone());
@@ -237,7 +237,7 @@ async fn use_it(url: &str) {
     maintenance.defragment(DefragmentRequest {}).await.unwrap();
 }
 
-/// A watch whose client goes away with its connection: with all its tasks.
+/// Opens a watch, then drops the client's connection and all its tasks.
 fn watch_and_leave(url: &str) {
     let url = url.to_owned();
     let client = std::thread::spawn(move || {
@@ -296,7 +296,7 @@ impl Codec for Raw {
 
 type Answers = tonic_prost::ProstCodec<WatchRequest, WatchResponse>;
 
-/// Streams whose first message is none: its first field is longer than it says.
+/// Opens streams whose first message is malformed: the length of its first field is wrong.
 async fn send_what_is_no_request(url: &str) {
     for method in [
         "/etcdserverpb.Watch/Watch",
@@ -329,7 +329,7 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     let mut first = members[0].launch(folder.path(), &[&members[0]], "new");
     first.wait_ready();
     use_it(first.url()).await;
-    // The second one is to come in by a snapshot.
+    // Write enough that the second member needs a snapshot.
     let mut kv = KvClient::new(channel(first.url()));
     for n in 0..80 {
         let mut put = put_request(&format!("long{n}"));
@@ -356,7 +356,7 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     let mut second = members[1].launch(folder.path(), &[&members[0], &members[1]], "existing");
     second.wait_ready();
     assert!(get(second.url(), "k2", true).await.is_some());
-    // The end of the watch is heard of, and the streams between the two are there.
+    // Wait until the end of the watch is counted, and the peer streams are established.
     let canceled = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Watch\",\
                     grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 1";
     eventually("canceled", async || {
@@ -373,7 +373,7 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
         }
     })
     .await;
-    // A leader that does not run sends no heartbeats.
+    // A paused leader sends no heartbeats.
     first.signal("STOP");
     tokio::time::sleep(STOPPED).await;
     first.signal("CONT");
@@ -391,7 +391,7 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     let (status, text) = page(port(&first), "/metrics").unwrap();
     assert_eq!(status, 200);
     let mut families = parse(&text);
-    // What only who receives a snapshot has.
+    // Metrics that only the receiver of a snapshot has.
     let (_, text) = page(port(&second), "/metrics").unwrap();
     for (name, family) in parse(&text) {
         families.entry(name).or_insert(family);
@@ -475,14 +475,14 @@ async fn names_types_labels_and_counts_are_etcds() {
     println!("{compared} families of metrics are etcd's");
 }
 
-/// Values that are not 0: which of the others are shown is chance.
+/// The non-zero values. Which zero values are exported is random.
 fn counts(values: &BTreeMap<String, f64>) -> BTreeMap<String, f64> {
     let counted = values.iter().filter(|(_, value)| **value != 0.0);
     counted.map(|(key, value)| (key.clone(), *value)).collect()
 }
 
-/// Clients are told the same. etcd's library cancels such a stream before etcd sees what came, and
-/// counts it as the client's doing.
+/// Clients get the same error. etcd's gRPC library cancels such a stream before etcd sees the message, and counts it as
+/// canceled by the client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_that_bring_no_request_are_counted() {
     let folder = tempfile::tempdir().unwrap();
@@ -512,8 +512,8 @@ async fn streams_that_bring_no_request_are_counted() {
     .await;
 }
 
-/// What etcd's mixin, its alerts and its dashboard, asks Prometheus for: the words of its files that
-/// look like names of series of a server.
+/// The series that the alerts and the dashboard of etcd's mixin query: all words in its files that look like server
+/// metrics.
 fn asked_for_by_the_mixin() -> BTreeSet<String> {
     let mixin = etcd_file("contrib/mixin");
     let mut names = BTreeSet::new();
@@ -525,7 +525,7 @@ fn asked_for_by_the_mixin() -> BTreeSet<String> {
                 let of_server = ["etcd_", "grpc_server_", "process_"];
                 of_server.iter().any(|prefix| word.starts_with(prefix))
             });
-            // Names of its own settings.
+            // Names of the mixin's own settings.
             let series =
                 series.filter(|word| !["etcd_selector", "etcd_instance_labels"].contains(word));
             names.extend(series.map(str::to_owned));
@@ -534,7 +534,7 @@ fn asked_for_by_the_mixin() -> BTreeSet<String> {
     names
 }
 
-/// Alerts and the dashboard of etcd's mixin find every series that they ask for.
+/// Every series that the alerts and the dashboard of etcd's mixin query exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_mixin_finds_all_that_it_asks_for() {
     let names = asked_for_by_the_mixin();
@@ -567,7 +567,7 @@ async fn the_mixin_finds_all_that_it_asks_for() {
         }
     })
     .await;
-    // And not only by name: what the alert about slow commits looks at has been measured.
+    // The histogram of the slow commit alert also has samples.
     let (_, text) = page(port(&servers[0]), "/metrics").unwrap();
     let families = parse(&text);
     for name in [
@@ -581,7 +581,7 @@ async fn the_mixin_finds_all_that_it_asks_for() {
     }
 }
 
-/// Requests that find no quorum; a change of members is none of them.
+/// Requests that fail without a quorum are counted. A membership change is not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_requests_are_failed_proposals() {
     let folder = tempfile::tempdir().unwrap();
@@ -592,7 +592,7 @@ async fn only_requests_are_failed_proposals() {
             Member::new(kind, name).with_flags(vec![loose.to_owned()])
         });
         let mut servers = Server::found(folder.path(), &members);
-        // Members propose their cluster's version and the store's by themselves.
+        // Members propose the cluster and storage versions by themselves.
         eventually("the versions are noted", async || {
             let (_, versions) = page(port(&servers[0]), "/version").unwrap();
             let noted = versions.contains(r#""storage":"3.7.0""#);
@@ -601,8 +601,8 @@ async fn only_requests_are_failed_proposals() {
         .await;
         servers[1].kill();
         let url = servers[0].url();
-        // What raft takes is lost with its leader; without one it takes nothing.
-        eventually("nobody leads", async || match status(url).await.leader {
+        // A proposal that raft accepted is lost with its leader. Without a leader, raft accepts none.
+        eventually("no leader", async || match status(url).await.leader {
             0 => Ok(()),
             leader => Err(leader),
         })
@@ -699,8 +699,8 @@ async fn use_auth(url: &str) {
         .unwrap();
 }
 
-/// The series of a member after such requests, and after another member was removed: their families and
-/// labels, with members by what they are, and for whether they are known their values.
+/// A member's series after these requests and after the removal of another member. Each has its family and labels, with
+/// roles in place of member IDs. Series about known peers also have their values.
 async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
     let folder = tempfile::tempdir().unwrap();
     let members = names.map(|name| Member::new(kind, name));
@@ -757,7 +757,7 @@ async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
     series
 }
 
-/// Dashboards add up over series: none may be missing that etcd has.
+/// Dashboards sum over series, so Cairn must have every series that etcd has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_same_requests_leave_the_same_series() {
     let cairn = series_of(Kind::Cairn, ["a", "b"]).await;
@@ -765,8 +765,8 @@ async fn the_same_requests_leave_the_same_series() {
     let compared = |series: &String| {
         let (name, _) = series.split_once('{').unwrap();
         let is_missing = MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
-        // etcd counts heartbeats of streams as of member 0. It has one series for each code that there is, and
-        // some only once they have happened.
+        // etcd attributes stream heartbeats to member 0. It has one series for each status code, and some series only
+        // after their first event.
         !is_missing
             && !series.contains("From=\"0\"")
             && !name.starts_with("grpc_server_")

@@ -1,5 +1,5 @@
-//! A cluster of etcds becomes one of Cairns, member by member, and then one of etcds again, while
-//! clients read and write, watchers watch and holders renew their leases. Nobody may notice.
+//! Migrates a cluster from etcd to Cairn and back, member by member, while clients read, write, watch and renew leases.
+//! No client may notice.
 
 use std::{
     path::Path,
@@ -20,7 +20,7 @@ struct Running {
     id: u64,
 }
 
-/// The cluster as it is.
+/// The current members of the cluster.
 struct Fleet<'a> {
     folder: &'a Path,
     running: Vec<Running>,
@@ -44,7 +44,7 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    /// The newest member comes, the oldest one goes; a new member leads every second time.
+    /// Adds a member and removes the oldest one. Every second time, the new member becomes leader.
     async fn replace(&mut self, new: Member) {
         let survivor = self.running.last().unwrap().server.url().to_owned();
         let mut all: Vec<&Member> = self.running.iter().map(|one| &one.member).collect();
@@ -66,7 +66,7 @@ impl<'a> Fleet<'a> {
         self.agree(&[]).await;
     }
 
-    /// The newest member leads, and no longer has what a new one would need first.
+    /// Makes the newest member leader, and waits until it has truncated its log, so that a new member needs a snapshot.
     async fn lead_with_a_short_log(&self) {
         let newest = self.running.last().unwrap();
         let began = Instant::now();
@@ -93,7 +93,7 @@ async fn move_over_and_back(kind: Kind, cairns: &[&str]) {
     let founders = ["e1", "e2", "e3"].map(|name| Member::new(kind, name));
     let mut fleet = Fleet::found(folder.path(), founders.to_vec()).await;
     let load = Load::start(Arc::clone(&fleet.targets), Options::default()).await;
-    // Most come in by the log; on the way back it is too short for that.
+    // Most members catch up from the log. On the way back the log is too short for that.
     for name in cairns {
         let cairn = Member::new(Kind::Cairn, name).with_flags(short(Kind::Cairn));
         fleet.replace(cairn).await;
@@ -119,8 +119,8 @@ async fn a_cluster_moves_to_cairn_and_back_under_load() {
     move_over_and_back(Kind::Etcd, &["c1", "c2", "c3"]).await;
 }
 
-/// One of the version before is always there: without it the cluster's version would be raised, and
-/// no other could join any more.
+/// One member of the previous version always stays. Otherwise the cluster version would be raised, and no other such
+/// member could join.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a minute and a half under load: make full SHARD=slow"]
 async fn a_cluster_of_the_version_before_takes_cairns_in_and_loses_them_under_load() {

@@ -1,7 +1,6 @@
-//! The operator at a real kube-apiserver with the rights that its chart grants, and no others: in all
-//! namespaces, and in one that is named. Nothing that it asks for is forbidden, and a collector is
-//! told of all of it. There is no node, so a cluster gets as far as to the StatefulSet of its first
-//! member.
+//! The operator against a real kube-apiserver, with only the permissions that its chart grants: for all namespaces, and
+//! for one. None of its requests is forbidden, and a collector receives spans for all of them. There is no node, so a
+//! cluster only gets as far as the StatefulSet of its first member.
 
 use std::{
     fs,
@@ -25,7 +24,7 @@ use opentelemetry_proto::tonic::{common::v1::any_value::Value as Text, trace::v1
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-/// How long anything that ends well may take on a busy machine.
+/// Timeout for any successful step on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 const STEP: Duration = Duration::from_millis(200);
 
@@ -74,7 +73,7 @@ impl Cluster {
         .await;
     }
 
-    /// Installs the chart and runs what it installs as the account that it makes.
+    /// Installs the chart, and runs the operator with the chart's service account.
     async fn operate(&self, folder: &Path, namespace: &str, values: &str) -> (Process, u16) {
         let chart = root().join("charts/cairn-operator");
         let installed = Command::new(helm().unwrap())
@@ -85,8 +84,8 @@ impl Cluster {
             .env("HOME", folder)
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&installed.stderr);
-        assert!(installed.status.success(), "{said}");
+        let found = String::from_utf8_lossy(&installed.stderr);
+        assert!(installed.status.success(), "{found}");
 
         let deployments: Api<Deployment> = Api::namespaced(self.client.clone(), namespace);
         let deployment = deployments.get("cairn-operator").await.unwrap();
@@ -100,11 +99,11 @@ impl Cluster {
         fs::write(&kubeconfig, config.to_string()).unwrap();
 
         let port = free_port();
-        let said = pod.containers[0].env.clone().unwrap();
-        let said = said
+        let found = pod.containers[0].env.clone().unwrap();
+        let found = found
             .into_iter()
             .filter_map(|set| Some((set.name, set.value?)));
-        let mut environment: Vec<(String, String)> = said.collect();
+        let mut environment: Vec<(String, String)> = found.collect();
         environment.retain(|(name, _)| name != "CAIRN_METRICS_ADDRESS");
         environment.extend([
             (
@@ -123,7 +122,7 @@ impl Cluster {
         (Process::of::<&str>(program, &log, &[], &environment), port)
     }
 
-    /// Asks for a cluster; gives its first StatefulSet.
+    /// Creates an EtcdCluster.
     async fn ask_for_etcd(&self, namespace: &str) {
         let path = format!("/apis/cairn.dev/v1alpha1/namespaces/{namespace}/etcdclusters");
         let cluster = json!({
@@ -139,7 +138,7 @@ impl Cluster {
     }
 }
 
-/// Requests that were refused for want of a right.
+/// Requests that were rejected for lack of permission.
 fn forbidden(port: u16) -> Vec<String> {
     let (_, metrics) = page(port, "/metrics").unwrap();
     assert!(
@@ -165,7 +164,7 @@ async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
     let (mut first, port) = cluster
         .operate(folder.path(), "everywhere", "replicas=1")
         .await;
-    first.wait_for("the lease is ours");
+    first.wait_for("acquired the lease");
     cluster.ask_for_etcd("orders").await;
     let what = "no member is made with the ClusterRole";
     eventually(what, async || {
@@ -173,7 +172,7 @@ async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
     })
     .await;
     assert_eq!(forbidden(port), Vec::<String>::new(), "{}", first.log());
-    // What is shown of a cluster goes with it, or alerts about it would go on.
+    // The series of a deleted cluster are removed. Otherwise its alerts would keep firing.
     let shown = || {
         page(port, "/metrics")
             .unwrap()
@@ -187,10 +186,10 @@ async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
     eventually("its series stay", async || (!shown()).then_some(())).await;
     first.kill();
 
-    // Another one that may do something in one namespace only, and leaves the others alone.
+    // A second operator, which has permissions in one namespace and ignores the others.
     let values = "crds.enabled=false,watchNamespaces={shop}";
     let (mut second, port) = cluster.operate(folder.path(), "named", values).await;
-    second.wait_for("the lease is ours");
+    second.wait_for("acquired the lease");
     cluster.ask_for_etcd("named").await;
     cluster.ask_for_etcd("shop").await;
     let what = "no member is made with the Role";
@@ -203,10 +202,10 @@ async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
 }
 
 /// An attribute of a span, as text.
-fn said(span: &Span, key: &str) -> String {
+fn attribute_text(span: &Span, key: &str) -> String {
     let mut attributes = span.attributes.iter();
-    let said = attributes.find(|said| said.key == key);
-    match said.and_then(|said| said.value.as_ref()?.value.as_ref()) {
+    let found = attributes.find(|found| found.key == key);
+    match found.and_then(|found| found.value.as_ref()?.value.as_ref()) {
         Some(Text::StringValue(text)) => text.clone(),
         Some(Text::IntValue(number)) => number.to_string(),
         other => format!("{other:?}"),
@@ -214,7 +213,7 @@ fn said(span: &Span, key: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_done_is_told_to_a_collector() {
+async fn reconciliations_are_traced_to_a_collector() {
     let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Cairn, folder.path(), &[]);
     let cluster = Cluster::start(&folder.path().join("kubernetes"), &store).await;
@@ -225,13 +224,13 @@ async fn what_is_done_is_told_to_a_collector() {
     let (collector, serving) = Collector::serve(port).await.unwrap();
     let values = format!("replicas=1,tracing.address=127.0.0.1:{port}");
     let (mut operator, _) = cluster.operate(folder.path(), "traced", &values).await;
-    operator.wait_for("the lease is ours");
+    operator.wait_for("acquired the lease");
     cluster.ask_for_etcd("traced").await;
     eventually("no member is made", async || {
         (cluster.sets("traced").await == 1).then_some(())
     })
     .await;
-    // Its last traces leave when it ends.
+    // The operator flushes its last traces when it exits.
     operator.signal("TERM");
     assert!(operator.wait_end().success(), "{}", operator.log());
     serving.abort();
@@ -244,21 +243,21 @@ async fn what_is_done_is_told_to_a_collector() {
     };
 
     let path = "/apis/apps/v1/namespaces/traced/statefulsets";
-    let created = |span: &&Span| span.name == "POST" && said(span, "url.path") == path;
+    let created = |span: &&Span| span.name == "POST" && attribute_text(span, "url.path") == path;
     let request = spans.iter().find(created).unwrap();
-    assert_eq!(said(request, "http.response.status_code"), "201");
+    assert_eq!(attribute_text(request, "http.response.status_code"), "201");
     let step = outer(request);
     assert_eq!(step.name, "CreateSet");
     let whole = outer(step);
     assert_eq!(whole.name, "reconcile");
-    assert_eq!(said(whole, "cairn.cluster"), "db");
-    // The log calls the operation the same.
+    assert_eq!(attribute_text(whole, "cairn.cluster"), "db");
+    // The log uses the same name for the operation.
     let log = operator.log();
     let mut lines = log
         .lines()
         .map(|line| serde_json::from_str::<Value>(line).unwrap());
     let done = lines.find(|line| line["message"] == "done" && line["step"] == "CreateSet");
-    let operation = said(step, "cairn.operation");
+    let operation = attribute_text(step, "cairn.operation");
     assert_eq!(done.unwrap()["span"]["operation"], operation);
     assert!(!operation.is_empty());
 }

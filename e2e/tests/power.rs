@@ -1,9 +1,9 @@
-//! Power cuts: one member on a disk that loses what was not synced. After each cut it starts,
-//! everything that was acknowledged is there, nothing is invented. The same with fsync turned off
-//! must be caught, or none of this would show anything.
+//! Power cuts: one member on a disk that loses unsynced writes. After each cut the member starts, has every
+//! acknowledged write, and has no invented one. With fsync disabled the same check must fail, or it would prove
+//! nothing.
 //!
-//! `CAIRN_CUTS` sets how many cuts there are, `CAIRN_SEED` what they leave. `CAIRN_KEEP` names a
-//! folder that is to get the disk as the member found it when a test fails.
+//! `CAIRN_CUTS` sets the number of cuts, `CAIRN_SEED` which writes they lose. `CAIRN_KEEP` names a folder to which a
+//! failing test copies the disk as the member found it.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -32,37 +32,37 @@ use tonic::{
 
 /// Cuts in the gate.
 const CUTS: u64 = 40;
-/// Cuts of one disk, after which its log alone must lead to the same state.
+/// Cuts for each disk. After them, replaying only its log must give the same state.
 const CUTS_OF_A_DISK: u64 = 20;
-/// The first cuts of every second disk come while the member founds its cluster.
+/// On every second disk, this many of the first cuts happen during the bootstrap.
 const FOUNDING: u64 = 6;
-/// Calls of the first start before it serves, about.
+/// The approximate number of file system calls of the first start.
 const FOUNDING_CALLS: u64 = 300;
-/// With this cut of a disk the log goes on to its next segment.
+/// The cut of each disk that happens while the log switches to its next segment.
 const NEXT_SEGMENT: u64 = 9;
-/// Cuts after which a member that does not sync must have been caught.
+/// A member that does not sync must be caught within this many cuts.
 const CONTROL: u64 = 20;
 /// Writers, each with keys of its own.
 const WRITERS: u64 = 6;
 /// Keys of one writer.
 const KEYS: u64 = 12;
-/// Every so many operations on a key one deletes it.
+/// Every nth operation on a key deletes it.
 const DELETES: u64 = 6;
 /// Bytes of values: a few sectors, or many pages.
 const SMALL: usize = 3000;
 const LARGE: usize = 100_000;
-/// What a start, or the way to a moment, may take on a busy machine.
+/// Timeout for a start, or for reaching the moment of a cut, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(5);
-/// All values together are more than a client takes by default.
+/// All values together exceed the client's default response limit.
 const ANSWER_BYTES: usize = 64 << 20;
 const LEASE_SECONDS: i64 = 100_000;
 
 /// What went wrong after a cut.
 enum Harm {
-    /// Something acknowledged is gone, or something is there that nobody wrote.
+    /// An acknowledged write is lost, or a value exists that no client wrote.
     Lost(String),
-    /// The member does not start, or ended although the power was on.
+    /// The member does not start, or exited while the power was on.
     Refused(String),
 }
 
@@ -75,7 +75,7 @@ struct Known {
     revision: i64,
     /// The last operation that was sent.
     sent: u64,
-    /// One that was sent since the last start and of which nothing is known.
+    /// An operation since the last start whose outcome is unknown.
     open: Option<u64>,
 }
 
@@ -91,7 +91,7 @@ enum Step {
 #[derive(Clone, Debug, Default)]
 struct Lease {
     granted: Step,
-    /// A key that hangs on it.
+    /// The key that is attached to the lease.
     key: Step,
     revoked: Step,
 }
@@ -103,7 +103,7 @@ struct Book {
     leases: BTreeMap<i64, Lease>,
     /// The highest revision that was compacted.
     compacted: i64,
-    /// The highest revision in an answer.
+    /// The highest revision in a response.
     revision: i64,
     acknowledged: u64,
 }
@@ -123,7 +123,7 @@ fn deletes(operation: u64) -> bool {
     operation.is_multiple_of(DELETES)
 }
 
-/// The value that an operation puts. Nobody else could have written it.
+/// The value that an operation puts. It is unique to the key and the operation.
 fn value(key: &str, operation: u64, size: usize) -> Bytes {
     let mut value = format!("{operation} {size} {key} ").into_bytes();
     let from = value.len();
@@ -152,13 +152,13 @@ fn kv(channel: &Channel) -> KvClient<Channel> {
     KvClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES)
 }
 
-/// Flags of a member whose log is shortened all the time.
+/// Flags of a member whose log is truncated continuously.
 const SHORT: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
 
-/// Puts and deletes until the member does not answer any more.
+/// Puts and deletes until the member stops responding.
 async fn write(channel: Channel, book: SharedBook, writer: u64, seed: u64, size: usize) -> Status {
     let mut rng = StdRng::seed_from_u64(seed ^ writer << 32);
     let mut client = kv(&channel);
@@ -198,7 +198,7 @@ async fn write(channel: Channel, book: SharedBook, writer: u64, seed: u64, size:
     }
 }
 
-/// Grants and revokes leases, compacts and defragments until the member does not answer any more.
+/// Grants and revokes leases, compacts and defragments until the member stops responding.
 async fn keep_house(channel: Channel, book: SharedBook, seed: u64, defragment: bool) -> Status {
     let mut rng = StdRng::seed_from_u64(seed);
     loop {
@@ -290,7 +290,7 @@ async fn compact(channel: &Channel, book: &SharedBook) -> Result<(), Status> {
     };
     match kv(channel).compact(request).await {
         Ok(_) => book.lock().unwrap().compacted = revision,
-        // A compaction of which nothing was heard before the last cut.
+        // A compaction before the last cut was applied without a response.
         Err(status) if status.code() == Code::OutOfRange => {}
         Err(status) => return Err(status),
     }
@@ -301,16 +301,16 @@ fn lease_key(id: i64) -> String {
     format!("l/{id}")
 }
 
-/// What a member says is there.
+/// The state that a member reports.
 struct Found {
     revision: i64,
     keys: HashMap<String, (Bytes, i64)>,
     leases: Vec<i64>,
-    /// What reading right below the compacted revision answers.
+    /// The result of a read just below the compacted revision.
     compacted: Option<Result<(), Status>>,
 }
 
-async fn look(channel: &Channel, compacted: i64) -> Result<Found, Status> {
+async fn read_state(channel: &Channel, compacted: i64) -> Result<Found, Status> {
     let all = RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
@@ -344,7 +344,7 @@ async fn look(channel: &Channel, compacted: i64) -> Result<Found, Status> {
 }
 
 impl Book {
-    /// Compares what is there with what is known, and knows from then on what is there.
+    /// Compares the member's state with the expected one, and adopts it as the new expectation.
     fn check(&mut self, found: &Found) -> Result<(), String> {
         if found.revision < self.revision {
             let (now, before) = (found.revision, self.revision);
@@ -420,23 +420,23 @@ impl Lease {
     }
 }
 
-/// Until when a member lives, and what it does.
+/// One run of a member: its workload, and when the power is cut.
 #[derive(Clone, Copy, Debug)]
 struct Life {
     moment: Moment,
-    /// How long it is under load when the moment does not come.
+    /// How long the load runs if the moment is not reached.
     limit: Duration,
-    /// Bytes of values, up to.
+    /// The maximum size of values in bytes.
     size: usize,
-    /// Whether the engine is defragmented, for which it writes what is in memory to the disk.
+    /// Whether the engine is defragmented, which flushes its memtables.
     defragment: bool,
 }
 
-/// A moment that does not come.
+/// A moment that is never reached.
 const NEVER: Moment = Moment::Calls(u64::MAX);
 
-/// What the control goes through. Its engine syncs: an engine ahead of the log is refused at the
-/// start, before anybody could see what is lost.
+/// The run of the control test. It does not flush the engine, which always syncs: a member whose engine is ahead of its
+/// log refuses to start, before a client could see the lost writes.
 const CONTROLLED: Life = Life {
     moment: NEVER,
     limit: Duration::from_millis(300),
@@ -444,7 +444,7 @@ const CONTROLLED: Life = Life {
     defragment: false,
 };
 
-/// A life until the log is in its second segment, well after that got its name.
+/// A run that lasts until well after the second log segment was renamed into place.
 const SECOND_SEGMENT: Life = Life {
     moment: Moment::Name(".wal", 1000),
     limit: PATIENCE,
@@ -452,7 +452,7 @@ const SECOND_SEGMENT: Life = Life {
     defragment: false,
 };
 
-/// One disk and the member that lives on it.
+/// One disk and its member.
 struct World {
     server: Option<Server>,
     power: PowerFs,
@@ -462,7 +462,7 @@ struct World {
     rng: StdRng,
     seed: u64,
     cuts: u64,
-    /// Whether the first cuts come before it is founded.
+    /// Whether the first cuts happen during the bootstrap.
     founding: bool,
     life: Option<Life>,
     /// Cuts before the member served.
@@ -528,7 +528,7 @@ impl World {
         }
     }
 
-    /// Whether a call failed because the power was cut. Anything else is harm.
+    /// Checks that a call failed because of a power cut. Any other cause fails the test.
     fn was_cut(&mut self, status: &Status) -> Result<(), Harm> {
         if self.power.is_cut() {
             Ok(())
@@ -537,11 +537,11 @@ impl World {
         }
     }
 
-    /// Whether all that is known is there. `None` when the power was cut while it was asked.
+    /// Checks that the member has all expected data. `None` if the power was cut during the check.
     async fn check(&mut self) -> Result<Option<Channel>, Harm> {
         let compacted = self.book().compacted;
         let looked = match connect(self.server().url()).await {
-            Ok(channel) => look(&channel, compacted)
+            Ok(channel) => read_state(&channel, compacted)
                 .await
                 .map(|found| (channel, found)),
             Err(error) => Err(Status::unavailable(error.to_string())),
@@ -618,9 +618,9 @@ impl World {
             .count()
     }
 
-    /// The log alone must lead to the same state as the engine that went through all cuts.
+    /// Replaying only the log must give the same state as the engine that survived all cuts.
     async fn replay(&mut self) -> Result<(), Harm> {
-        // The cut beside the name of the second segment may have taken that name back.
+        // The cut near the rename of the second segment may have undone that rename.
         while self.segments() < 2 {
             self.live(SECOND_SEGMENT).await?;
         }
@@ -628,7 +628,7 @@ impl World {
         self.check().await?;
         let before = self.hash().await;
         assert_eq!(self.server().stop().code(), Some(0));
-        // What was shut down in order needs nothing that is not synced either.
+        // After a clean shutdown, too, the member needs no unsynced data.
         self.power.cut();
         self.power.power_on();
         let engine = self.power.path().join("data/member/engine");
@@ -644,7 +644,7 @@ impl World {
         Ok(())
     }
 
-    /// A life for the next cut.
+    /// Chooses the run for the next cut.
     fn next_life(&mut self) -> Life {
         let rng = &mut self.rng;
         let mut life = Life {
@@ -657,7 +657,7 @@ impl World {
             (0..FOUNDING, _) if self.founding => {
                 life.moment = Moment::Calls(rng.random_range(0..FOUNDING_CALLS));
             }
-            // What the founding did not sync must not outlive its first cut by luck.
+            // Data that the bootstrap did not sync must not survive the first cut by luck.
             (0, _) => {}
             (NEXT_SEGMENT, _) => {
                 life.moment = Moment::Name(".wal", rng.random_range(0..8));
@@ -703,7 +703,7 @@ async fn nothing_acknowledged_is_lost_to_power_cuts() {
     println!("CAIRN_CUTS={cuts} CAIRN_SEED={seed}");
     let (mut done, mut early, mut acknowledged) = (0, 0, 0);
     for disk in 0..cuts.div_ceil(CUTS_OF_A_DISK) {
-        // Every other one shortens its log all the time; that log alone is not the whole state.
+        // Every second member truncates its log continuously, so its log alone cannot rebuild the state.
         let short = disk % 2 == 1;
         let more: &[&str] = if short { &SHORT } else { &[] };
         let mut world = World::new(seed.wrapping_add(disk), more);
@@ -725,8 +725,8 @@ async fn nothing_acknowledged_is_lost_to_power_cuts() {
     );
 }
 
-/// A member that was founded as it should be and does not sync from then on: its names are durable,
-/// so that what a cut takes is what it wrote.
+/// A member that was bootstrapped with fsync and then runs without it. Its directory entries are durable, so a cut
+/// loses only file contents.
 async fn without_sync(seed: u64) -> World {
     let mut world = World::new(seed, &[]);
     must(world.live(CONTROLLED).await);
@@ -735,7 +735,7 @@ async fn without_sync(seed: u64) -> World {
     world
 }
 
-/// Without fsync the same must lose acknowledged writes, and the check must see it.
+/// Without fsync the same workload must lose acknowledged writes, and the check must detect it.
 #[tokio::test]
 async fn a_member_that_does_not_sync_is_caught() {
     let seed = setting("CAIRN_SEED", 1);
@@ -746,7 +746,7 @@ async fn a_member_that_does_not_sync_is_caught() {
             Ok(()) => cuts += 1,
             Err(Harm::Lost(what)) => break what,
             Err(Harm::Refused(why)) => {
-                // Harm as well, but not the one that is looked for.
+                // This is also a failure, but not the one that the test looks for.
                 println!("refused: {}", why.lines().last().unwrap_or_default());
                 refused += 1;
                 world = without_sync(seed.wrapping_add(refused)).await;

@@ -1,7 +1,7 @@
-//! Power cuts while a state moves as a whole: a snapshot that is installed, a data directory of
-//! etcd's that is taken over, one that is exported. `power.rs` has those under load.
+//! Power cuts while a whole state is transferred: a snapshot installation, a takeover of an etcd data directory, and an
+//! export. `power.rs` covers cuts under load.
 //!
-//! `CAIRN_CUTS` sets how many cuts there are, a third of each kind, `CAIRN_SEED` where they come.
+//! `CAIRN_CUTS` sets the number of cuts, a third for each kind, and `CAIRN_SEED` their positions.
 
 use std::{
     fs::{self, File},
@@ -25,7 +25,7 @@ use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 
 /// Cuts in the gate.
 const CUTS: u64 = 9;
-/// Cuts of one move at most; then it is let through.
+/// The maximum number of cuts for one transfer. The next attempt may finish.
 const IN_A_ROW: u64 = 3;
 const KEYS: usize = 40;
 /// Bytes of a value: enough for several pieces and segments.
@@ -33,23 +33,23 @@ const VALUE: usize = 10_000;
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(5);
-/// The name of what is exported.
+/// The name of the exported directory.
 const EXPORTED: &str = "exported";
-/// How often the log of the others is shortened before a member that was away needs a snapshot.
+/// The number of log truncations on the other members after which a stopped member needs a snapshot.
 const SHORTENED: usize = 3;
 const SHORT: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
 
-/// A third of the cuts, and where they come.
+/// Returns a third of the cuts, and the generator for their positions.
 fn begin(kind: &str) -> (u64, StdRng) {
     let (cuts, seed) = (setting("CAIRN_CUTS", CUTS), setting("CAIRN_SEED", 1));
     println!("{kind}: CAIRN_CUTS={cuts} CAIRN_SEED={seed}");
     (cuts.div_ceil(3), StdRng::seed_from_u64(seed))
 }
 
-/// Writes all keys anew. Returns the revision after it.
+/// Overwrites all keys. Returns the resulting revision.
 async fn write(url: &str, rng: &mut StdRng) -> i64 {
     let mut revision = 0;
     for key in 0..KEYS {
@@ -79,7 +79,7 @@ async fn hash(url: &str, revision: i64) -> (u32, i64) {
     (hash, hash_revision)
 }
 
-/// Waits until the power is cut, or the member serves: whether it was cut. Then it is dead.
+/// Waits until the power is cut or the member serves. Returns whether it was cut, in which case the member is dead.
 fn cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
     let began = Instant::now();
     while !power.is_cut() {
@@ -88,7 +88,7 @@ fn cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
         }
         if server.ended().is_some() && !power.is_cut() {
             let log = server.log();
-            // Somebody else on this machine may have had its port for a moment.
+            // Another process on this machine may have used its port for a moment.
             assert!(
                 log.contains("Address already in use"),
                 "it ended with power on:\n{log}"
@@ -107,7 +107,7 @@ fn cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
     true
 }
 
-/// Copies a folder so that a power cut takes nothing of it.
+/// Copies a folder durably.
 fn copy_synced(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
@@ -125,14 +125,14 @@ fn copy_synced(from: &Path, to: &Path) {
     }
 }
 
-/// The data of a member that was ended in order, in `folder/m`, and their hash.
+/// Creates the data of a cleanly stopped member in `folder/m`, and returns its hash.
 async fn some_data(folder: &Path, rng: &mut StdRng) -> (u32, i64) {
     let member = Member::new(Kind::Cairn, "m");
     let mut server = member.launch(folder, &[&member], "new");
     server.wait_ready();
     let revision = write(server.url(), rng).await;
     let hash = hash(server.url(), revision).await;
-    // The engine has them on the disk, so that an export has rows.
+    // Flush the engine, so that an export has rows.
     let mut client = MaintenanceClient::new(channel(server.url()));
     let defragment = async || client.defragment(DefragmentRequest {}).await;
     eventually("defragment", defragment).await;
@@ -149,7 +149,7 @@ async fn a_takeover_survives_power_cuts() {
     assert!(export(&rest.path().join("m"), &of_etcd).status.success());
     let mut power = PowerFs::new(rng.random());
     let logs = tempfile::tempdir().unwrap();
-    // What a takeover takes, so that cuts come in all of it.
+    // `calls` is the number of file system calls of a takeover, so that cuts hit all of its parts.
     let (mut done, mut moves, mut calls) = (0, 0, 300);
     while done < cuts {
         let data = power.path().join(format!("t{moves}"));
@@ -199,7 +199,7 @@ async fn an_export_survives_power_cuts() {
         for _ in 0..rng.random_range(1..=IN_A_ROW) {
             let before = power.calls();
             let moment = match rng.random_range(0..4) {
-                // When it gets its name.
+                // At the final rename.
                 0 => Moment::Name(EXPORTED, rng.random_range(0..2)),
                 _ => Moment::Calls(rng.random_range(0..calls)),
             };
@@ -227,7 +227,7 @@ async fn an_export_survives_power_cuts() {
         assert_eq!(hash(server.url(), 0).await, expected, "export {exports}");
         server.kill();
         fs::remove_dir_all(&output).unwrap();
-        // Or a later cut brings it back.
+        // Otherwise a later cut could undo the removal.
         File::open(power.path()).unwrap().sync_all().unwrap();
     }
     println!("{done} power cuts in {exports} exports, {whole} of them whole after a cut");
@@ -246,7 +246,8 @@ async fn an_install_survives_power_cuts() {
     }
 }
 
-/// Cuts the power of a member while it takes the state of `others`, which comes in the form that its log names as `form`.
+/// Cuts the power of a member while it installs a snapshot from `others`. `form` is the snapshot format that its log
+/// must name.
 async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
     let rest = tempfile::tempdir().unwrap();
     let mut power = PowerFs::new(rng.random());
@@ -267,10 +268,10 @@ async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
     behind.wait_ready();
     let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
     let (mut done, mut came, mut installs) = (0, 0, 0);
-    // The log of a process begins anew with it.
+    // Each start of a process begins a new log file.
     let count = |server: &Server, line: &str| server.log().matches(line).count();
     while done < cuts {
-        // Durable on its own disk is what it acknowledged; the rest it gets again.
+        // Acknowledged entries are durable on its disk. It receives the rest again.
         power.cut();
         behind.kill();
         power.power_on();

@@ -1,5 +1,5 @@
-//! Our .proto files against the descriptors in etcd's own generated code: every message, field
-//! number, type, enum value and RPC. `prototool` beside this folder holds the Go side.
+//! Compares our .proto files with the descriptors in etcd's generated code: every message, field number, type, enum
+//! value and RPC. The Go side is `e2e/prototool`.
 
 use std::{collections::BTreeSet, process::Command};
 

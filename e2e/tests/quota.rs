@@ -1,5 +1,4 @@
-//! The quota and the alarms, beside etcd: who is refused what, in which words, and how one gets out
-//! of it again.
+//! The quota and the alarms, compared with etcd: which requests are rejected, with which errors, and how to recover.
 
 use std::path::Path;
 
@@ -36,7 +35,7 @@ fn port(server: &Server) -> u16 {
     server.url().rsplit_once(':').unwrap().1.parse().unwrap()
 }
 
-/// An answer in a word, or the code and text of a refusal.
+/// One word for a success, or the code and message of an error.
 fn word<T>(answer: Result<T, tonic::Status>) -> String {
     match answer {
         Ok(_) => "ok".to_owned(),
@@ -69,14 +68,17 @@ fn txn_of(request: Request) -> TxnRequest {
     }
 }
 
-/// What a member says to each kind of request, in a fixed order. `revision` is there to be
-/// compacted.
-async fn says(channel: &Channel, revision: i64, lease: i64) -> Vec<(&'static str, String)> {
+/// A member's responses to each kind of request, in a fixed order. `revision` is the revision to compact.
+async fn collect_responses(
+    channel: &Channel,
+    revision: i64,
+    lease: i64,
+) -> Vec<(&'static str, String)> {
     let mut kv = KvClient::new(channel.clone());
     let mut leases = LeaseClient::new(channel.clone());
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let mut cluster = ClusterClient::new(channel.clone());
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     let delete = DeleteRangeRequest {
         key: "nothing".into(),
         ..DeleteRangeRequest::default()
@@ -84,43 +86,43 @@ async fn says(channel: &Channel, revision: i64, lease: i64) -> Vec<(&'static str
     let read = Request::RequestRange(range_request("k", false));
     let read_here = Request::RequestRange(range_request("k", true));
     let write = Request::RequestPut(put_request("k", "v"));
-    said.push(("put", word(kv.put(put_request("k", "v")).await)));
-    said.push(("range", word(kv.range(range_request("k", false)).await)));
-    said.push(("range here", word(kv.range(range_request("k", true)).await)));
-    said.push(("delete", word(kv.delete_range(delete.clone()).await)));
-    said.push(("txn put", word(kv.txn(txn_of(write)).await)));
-    said.push(("txn range", word(kv.txn(txn_of(read)).await)));
-    said.push(("txn range here", word(kv.txn(txn_of(read_here)).await)));
+    responses.push(("put", word(kv.put(put_request("k", "v")).await)));
+    responses.push(("range", word(kv.range(range_request("k", false)).await)));
+    responses.push(("range here", word(kv.range(range_request("k", true)).await)));
+    responses.push(("delete", word(kv.delete_range(delete.clone()).await)));
+    responses.push(("txn put", word(kv.txn(txn_of(write)).await)));
+    responses.push(("txn range", word(kv.txn(txn_of(read)).await)));
+    responses.push(("txn range here", word(kv.txn(txn_of(read_here)).await)));
     let delete = Request::RequestDeleteRange(delete);
-    said.push(("txn delete", word(kv.txn(txn_of(delete)).await)));
-    said.push(("txn of nothing", word(kv.txn(TxnRequest::default()).await)));
+    responses.push(("txn delete", word(kv.txn(txn_of(delete)).await)));
+    responses.push(("txn of nothing", word(kv.txn(TxnRequest::default()).await)));
     let compact = CompactionRequest {
         revision,
         physical: false,
     };
-    said.push(("compact", word(kv.compact(compact).await)));
+    responses.push(("compact", word(kv.compact(compact).await)));
     let grant = LeaseGrantRequest {
         id: lease + 1,
         ttl: 100,
     };
-    said.push(("grant", word(leases.lease_grant(grant).await)));
+    responses.push(("grant", word(leases.lease_grant(grant).await)));
     let alive = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
     let alive = match leases.lease_keep_alive(alive).await {
         Ok(stream) => stream.into_inner().message().await.map(|_| ()),
         Err(status) => Err(status),
     };
-    said.push(("keep alive", word(alive)));
+    responses.push(("keep alive", word(alive)));
     let left = LeaseTimeToLiveRequest {
         id: lease,
         keys: true,
     };
-    said.push(("time to live", word(leases.lease_time_to_live(left).await)));
-    said.push((
+    responses.push(("time to live", word(leases.lease_time_to_live(left).await)));
+    responses.push((
         "leases",
         word(leases.lease_leases(LeaseLeasesRequest {}).await),
     ));
     let revoke = LeaseRevokeRequest { id: lease };
-    said.push(("revoke", word(leases.lease_revoke(revoke).await)));
+    responses.push(("revoke", word(leases.lease_revoke(revoke).await)));
     let mut watch = WatchClient::new(channel.clone());
     let create = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -136,22 +138,22 @@ async fn says(channel: &Channel, revision: i64, lease: i64) -> Vec<(&'static str
         Ok(stream) => stream.into_inner().message().await.map(|_| ()),
         Err(status) => Err(status),
     };
-    said.push(("watch", word(created)));
+    responses.push(("watch", word(created)));
     for linearizable in [true, false] {
         let list = MemberListRequest { linearizable };
-        said.push(("member list", word(cluster.member_list(list).await)));
+        responses.push(("member list", word(cluster.member_list(list).await)));
     }
     let get = AlarmRequest::default();
-    said.push(("alarms", word(maintenance.alarm(get).await)));
-    said.push(("status", word(maintenance.status(StatusRequest {}).await)));
+    responses.push(("alarms", word(maintenance.alarm(get).await)));
+    responses.push(("status", word(maintenance.status(StatusRequest {}).await)));
     let hash = HashKvRequest { revision: 0 };
-    said.push(("hash", word(maintenance.hash_kv(hash).await)));
+    responses.push(("hash", word(maintenance.hash_kv(hash).await)));
     let move_leader = MoveLeaderRequest { target_id: 1 };
     let moved = maintenance.move_leader(move_leader).await;
-    said.push(("move leader", word(moved)));
+    responses.push(("move leader", word(moved)));
     let defragmented = maintenance.defragment(DefragmentRequest {}).await;
-    said.push(("defragment", word(defragmented)));
-    said
+    responses.push(("defragment", word(defragmented)));
+    responses
 }
 
 fn assert_same(cairn: &[(&str, String)], etcd: &[(&str, String)]) {
@@ -161,10 +163,10 @@ fn assert_same(cairn: &[(&str, String)], etcd: &[(&str, String)]) {
     assert_eq!(cairn.len(), etcd.len());
 }
 
-/// Pages of both, whatever the order of their lines.
+/// Compares HTTP pages of both servers, ignoring the order of lines.
 fn assert_same_pages(servers: &[Server; 2], paths: &[&str]) {
     for path in paths {
-        // The order of etcd's checks is chance.
+        // etcd lists its checks in random order.
         let [cairn, etcd] = [0, 1].map(|at| {
             let (status, text) = page(port(&servers[at]), path).unwrap();
             let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -218,8 +220,8 @@ async fn a_full_store_says_what_etcds_says_and_is_made_room_in() {
             "ResourceExhausted: etcdserver: mvcc: database space exceeded"
         );
         assert!(written > 8, "full after {written}");
-        // What was refused is not there. An etcd whose quota is reached between the check and the write does both: it
-        // writes and refuses.
+        // The rejected write is not stored. If etcd reaches its quota between the check and the write, it both stores
+        // and rejects it.
         let refused = kv.range(range_request(&format!("k{written}"), false)).await;
         let there = refused.unwrap().into_inner().count;
         assert!(there == 0 || server.kind() == Kind::Etcd);
@@ -240,14 +242,14 @@ async fn a_full_store_says_what_etcds_says_and_is_made_room_in() {
     });
     assert_eq!(errors[0], errors[1]);
     assert!(errors[0].contains("alarm:NOSPACE"), "{errors:?}");
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     for (at, server) in servers.iter().enumerate() {
-        said.push(says(&channel(server.url()), revisions[at] - 2, 70).await);
+        responses.push(collect_responses(&channel(server.url()), revisions[at] - 2, 70).await);
     }
-    assert_same(&said[0], &said[1]);
+    assert_same(&responses[0], &responses[1]);
     assert_same_pages(&servers, PAGES);
 
-    // Out of it: delete, compact, defragment, disarm.
+    // Recover: delete, compact, defragment, disarm.
     for (at, server) in servers.iter().enumerate() {
         for n in 0..revisions[at] - 1 {
             let delete = DeleteRangeRequest {
@@ -282,7 +284,7 @@ async fn a_full_store_says_what_etcds_says_and_is_made_room_in() {
     assert_same_pages(&servers, PAGES);
 }
 
-/// One alarm request; what comes back.
+/// Sends one alarm request and returns the result.
 async fn alarm(
     server: &Server,
     action: AlarmAction,
@@ -338,7 +340,7 @@ async fn alarms_by_hand_do_what_etcds_do() {
         assert_eq!(cairn, etcd, "{action:?} {member} {kind:?}");
     }
     assert_same_pages(&servers, PAGES);
-    // A raised alarm outlives a restart, and refuses what etcd's refuses.
+    // A raised alarm survives a restart, and rejects the same requests as in etcd.
     let mut servers = servers;
     for kind in [Nospace, Corrupt] {
         for server in &mut servers {
@@ -346,12 +348,12 @@ async fn alarms_by_hand_do_what_etcds_do() {
             server.kill();
             server.restart();
         }
-        let mut said = Vec::new();
+        let mut responses = Vec::new();
         for server in &servers {
-            said.push(says(&channel(server.url()), 2, 70).await);
+            responses.push(collect_responses(&channel(server.url()), 2, 70).await);
         }
-        assert_same(&said[0], &said[1]);
-        let put = said[0][0].1.as_str();
+        assert_same(&responses[0], &responses[1]);
+        let put = responses[0][0].1.as_str();
         match kind {
             Corrupt => assert_eq!(put, "DataLoss: etcdserver: corrupt cluster"),
             _ => assert_eq!(
@@ -376,7 +378,7 @@ async fn alarms_by_hand_do_what_etcds_do() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_answers_and_refuses_what_etcds_does() {
     let folder = tempfile::tempdir().unwrap();
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     let mut pages = Vec::new();
     for (kind, one, two) in [(Kind::Cairn, "a", "b"), (Kind::Etcd, "c", "d")] {
         let (first, second) = (Member::new(kind, one), Member::new(kind, two));
@@ -397,13 +399,13 @@ async fn a_learner_answers_and_refuses_what_etcds_does() {
         let mut maintenance = MaintenanceClient::new(channel(learner.url()));
         let status = maintenance.status(StatusRequest {}).await.unwrap();
         assert!(status.into_inner().is_learner);
-        said.push(says(&channel(learner.url()), 2, 70).await);
+        responses.push(collect_responses(&channel(learner.url()), 2, 70).await);
         pages.push(
             ["/health", "/health?serializable=true", "/readyz", "/livez"]
                 .map(|path| sorted(page(port(&learner), path).unwrap())),
         );
     }
-    assert_same(&said[0], &said[1]);
+    assert_same(&responses[0], &responses[1]);
     assert_eq!(pages[0], pages[1], "cairn left, etcd right");
 }
 
@@ -414,9 +416,9 @@ fn sorted((status, body): (u16, String)) -> (u16, Vec<String>) {
     (status, lines)
 }
 
-/// As in etcd: the space is given back also when whoever asked for it hung up.
+/// As in etcd, the space is reclaimed even if the client has disconnected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_defragmentation_goes_on_when_nobody_waits_for_it() {
+async fn a_defragmentation_continues_after_its_client_disconnects() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::new(Kind::Cairn, "m").with_failpoints("defragBeforeCopy=1*sleep(1500)");
     let mut server = member.launch(folder.path(), &[&member], "new");
@@ -441,7 +443,7 @@ async fn a_defragmentation_goes_on_when_nobody_waits_for_it() {
     let asked = impatient.defragment(DefragmentRequest {});
     let ended = tokio::time::timeout(std::time::Duration::from_millis(500), asked).await;
     assert!(ended.is_err(), "it did not take long: {ended:?}");
-    eventually("the space to be given back", async || match free().await {
+    eventually("the space to be reclaimed", async || match free().await {
         0 => Ok(()),
         free => Err(format!("{free} bytes are free")),
     })

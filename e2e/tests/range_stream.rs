@@ -1,5 +1,5 @@
-//! RangeStream beside real etcd: the same keys, the same requests; what the pieces add up to and
-//! every error must be the same. How a range is cut is each server's own affair.
+//! RangeStream, compared with real etcd on the same keys and requests. The joined chunks and every error must be equal.
+//! The servers may split a range differently.
 
 use e2e::{Kind, Server, client::range_stream};
 use proto::etcdserverpb::{
@@ -11,7 +11,7 @@ use proto::etcdserverpb::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-/// Enough for many pieces.
+/// Enough for many chunks.
 const KEYS: usize = 3000;
 /// Values are of different lengths, up to this.
 const LONGEST_VALUE: usize = 5000;
@@ -130,8 +130,10 @@ async fn pieces_add_up_to_what_etcd_sends() {
     for request in requests() {
         let ours = range_stream(&mut cairn, request.clone())
             .await
-            .map_err(told);
-        let theirs = range_stream(&mut etcd, request.clone()).await.map_err(told);
+            .map_err(code_and_message);
+        let theirs = range_stream(&mut etcd, request.clone())
+            .await
+            .map_err(code_and_message);
         answered += i32::from(ours.is_ok());
         assert!(
             ours == theirs,
@@ -143,7 +145,7 @@ async fn pieces_add_up_to_what_etcd_sends() {
     assert!(answered > 15, "most requests are good ones: {answered}");
 }
 
-fn told(status: Status) -> (Code, String) {
+fn code_and_message(status: Status) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }
 
@@ -160,8 +162,8 @@ fn brief(answer: &Result<RangeResponse, (Code, String)>) -> String {
     }
 }
 
-/// A stream shows one revision, whatever is written while it is read; and ends with an error when
-/// that revision is compacted before it was sent.
+/// A stream shows one revision, regardless of concurrent writes. It fails if that revision is compacted before it is
+/// sent completely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_do_not_show_in_a_stream_and_compaction_ends_it() {
     let folder = tempfile::tempdir().unwrap();

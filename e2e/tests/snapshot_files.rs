@@ -1,5 +1,5 @@
-//! `cairn snapshot` beside etcdctl and etcdutl: the same words and exit codes, and data directories
-//! that either server starts on.
+//! `cairn snapshot`, compared with etcdctl and etcdutl: the same messages and exit codes, and data directories that
+//! either server starts on.
 
 use std::{
     fs,
@@ -16,16 +16,16 @@ use crate::snapshots::{revision, state, text, work};
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// How a command ended.
+/// The exit code and output of a command.
 #[derive(Debug, PartialEq)]
-struct Said {
+struct CommandResult {
     code: Option<i32>,
     output: String,
     errors: String,
 }
 
-/// Runs `cairn snapshot`, or what etcd has in its place, in a folder.
-fn run(program: &str, folder: &Path, arguments: &[&str], env: &[(&str, &str)]) -> Said {
+/// Runs `cairn snapshot`, or etcd's equivalent, in a folder.
+fn run(program: &str, folder: &Path, arguments: &[&str], env: &[(&str, &str)]) -> CommandResult {
     let binary = match program {
         "cairn" => programs().join("cairn"),
         name => tool(name),
@@ -44,21 +44,21 @@ fn run(program: &str, folder: &Path, arguments: &[&str], env: &[(&str, &str)]) -
     let is_log = |line: &&str| line.starts_with('{') || line.starts_with("20");
     let errors = text(&output.stderr);
     let errors: Vec<&str> = errors.lines().filter(|line| !is_log(line)).collect();
-    Said {
+    CommandResult {
         code: output.status.code(),
         output: text(&output.stdout),
         errors: errors.join("\n"),
     }
 }
 
-fn cairn(folder: &Path, arguments: &[&str]) -> Said {
+fn cairn(folder: &Path, arguments: &[&str]) -> CommandResult {
     run("cairn", folder, arguments, &[])
 }
 
-/// What a command printed that must succeed.
-fn done(said: Said) -> String {
-    assert_eq!(said.code, Some(0), "{said:?}");
-    said.output
+/// The output of a command that must succeed.
+fn done(result: CommandResult) -> String {
+    assert_eq!(result.code, Some(0), "{result:?}");
+    result.output
 }
 
 fn etcdctl(server: &Server) -> Etcdctl {
@@ -125,7 +125,7 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
     };
     let before = names();
 
-    // The words of etcd's tools stand at the beginning; what to do may follow.
+    // Errors begin with the message of etcd's tools. Advice may follow.
     let long = "http://127.0.0.1:5";
     let cluster = format!("--initial-cluster=default={long}");
     let twice = "--initial-cluster=default=http://localhost:2380,b=http://localhost:2380";
@@ -149,7 +149,7 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
             cairn(folder, arguments),
             run("etcdutl", folder, arguments, &[]),
         );
-        // It leaves what it began.
+        // etcd's tool leaves a partial directory.
         let _ = fs::remove_dir_all(folder.join("new"));
         assert_eq!(ours.code, theirs.code, "{arguments:?}: {ours:?} {theirs:?}");
         let first = theirs.errors.lines().next().unwrap();
@@ -162,7 +162,7 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
         assert_eq!(names(), before, "{arguments:?}");
     }
 
-    // Where those say little, or panic.
+    // Cases in which etcd's tools give little information, or panic.
     for (file, part) in [
         ("zipped.db", "decompress it with gunzip"),
         ("cut.db", "is cut off"),
@@ -171,9 +171,9 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
         ("data", "is no file"),
     ] {
         for command in ["status", "verify", "restore"] {
-            let said = cairn(folder, &[command, file]);
-            assert_eq!(said.code, Some(1), "{said:?}");
-            assert!(said.errors.contains(part), "{command} {file}: {said:?}");
+            let result = cairn(folder, &[command, file]);
+            assert_eq!(result.code, Some(1), "{result:?}");
+            assert!(result.errors.contains(part), "{command} {file}: {result:?}");
             assert_eq!(names(), before, "{command} {file}");
         }
     }
@@ -188,8 +188,8 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
         "{ours:?} {theirs:?}"
     );
     let unreachable = ["save", "new.db", "--endpoints=127.0.0.1:1"];
-    let said = cairn(folder, &unreachable);
-    assert_eq!(said.code, Some(5), "{said:?}");
+    let result = cairn(folder, &unreachable);
+    assert_eq!(result.code, Some(5), "{result:?}");
     assert_eq!(names(), before);
 }
 
@@ -216,7 +216,7 @@ fn an_interrupted_save_leaves_nothing() {
     server.signal("CONT");
 }
 
-/// A member alone, with a log elsewhere.
+/// A single member with a separate log directory.
 #[test]
 fn a_restored_member_has_all_that_the_old_one_had() {
     let folder = tempfile::tempdir().unwrap();
@@ -227,7 +227,7 @@ fn a_restored_member_has_all_that_the_old_one_had() {
         let inner = folder.join(format!("{kind:?}"));
         fs::create_dir(&inner).unwrap();
         let wal = format!("--wal-dir={}", inner.join("log-dir/wal").display());
-        let said = cairn(
+        let result = cairn(
             &inner,
             &[
                 "restore",
@@ -239,7 +239,7 @@ fn a_restored_member_has_all_that_the_old_one_had() {
                 &wal,
             ],
         );
-        done(said);
+        done(result);
         let mut restored = Server::start(kind, &inner, &[&wal]);
         assert_eq!(state(&restored), expected, "{kind:?}");
         work(&restored, 3);
@@ -312,8 +312,8 @@ fn a_restored_cluster_goes_on_where_no_client_has_been() {
     let as_root =
         |server: &Server, command: &[&str]| ok(etcdctl(server).run(&[command, &user].concat()));
     let hash = |server: &Server| {
-        let said = as_root(server, &["endpoint", "hashkv"]);
-        let (_, hash) = said.trim().split_once(", ").unwrap();
+        let result = as_root(server, &["endpoint", "hashkv"]);
+        let (_, hash) = result.trim().split_once(", ").unwrap();
         hash.to_owned()
     };
     let hashes: Vec<String> = servers.iter().map(hash).collect();
@@ -335,7 +335,7 @@ fn a_restored_cluster_goes_on_where_no_client_has_been() {
     assert!(json["kvs"][0]["mod_revision"].as_i64().unwrap() > 1_000_000);
 }
 
-/// What `docs/backups.md` tells people to type.
+/// Runs the commands of `docs/backups.md`.
 #[test]
 fn the_page_works_as_it_is_written() {
     let folder = tempfile::tempdir().unwrap();
@@ -351,12 +351,12 @@ fn the_page_works_as_it_is_written() {
             .envs([("PATH", &path[..]), ("ETCDCTL_ENDPOINTS", server.url())])
             .output()
             .unwrap();
-        let (said, errors) = (
+        let (result, errors) = (
             String::from_utf8_lossy(&output.stdout).into_owned(),
             String::from_utf8_lossy(&output.stderr).into_owned(),
         );
-        assert!(output.status.success(), "{words}: {said}{errors}");
-        said
+        assert!(output.status.success(), "{words}: {result}{errors}");
+        result
     };
     typed("docs/backups.md", "snapshot save");
     assert!(typed("docs/backups.md", "snapshot status").contains("TOTAL KEYS"));

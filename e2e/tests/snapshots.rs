@@ -1,5 +1,5 @@
-//! The state as a whole, in etcd's forms: snapshots for clients, data directories that move both
-//! ways between etcd and Cairn, and members that catch up by a snapshot.
+//! The whole state in etcd's formats: snapshots for clients, data directories that move both ways between etcd and
+//! Cairn, and members that catch up by a snapshot.
 
 use std::{
     fs,
@@ -55,7 +55,7 @@ pub(crate) fn work(server: &Server, round: usize) {
         let (key, value) = (format!("k/{:02}", n % 25), format!("{round}/{n}"));
         ok(etcdctl.run(&["put", &key, &value]));
     }
-    // Of several pages of the file, and too long to stand beside its key.
+    // This value spans several database pages, and is too long to be stored inline with its key.
     let long = "x".repeat(40_000);
     ok(etcdctl.run_with(&["put", &format!("long/{round}")], &long));
     ok(etcdctl.run(&["put", &format!("leased/{round}"), "1", &lease]));
@@ -80,7 +80,7 @@ pub(crate) fn revision(server: &Server) -> i64 {
     status(server)["header"]["revision"].as_i64().unwrap()
 }
 
-/// What must be equal wherever the same state is: hash, revisions, all keys with theirs, leases.
+/// What must be equal for equal states: the hash, revisions, all keys with their revisions, and leases.
 #[derive(Debug, PartialEq)]
 pub(crate) struct State {
     hash: Value,
@@ -125,13 +125,13 @@ fn a_snapshot_is_a_file_that_etcds_tools_take() {
     let info = json(&etcdutl(&["snapshot", "status", text(&file), "-w", "json"]));
     assert_eq!(info["revision"].as_i64(), Some(revision(&server)));
     assert_eq!(info["version"], "3.7.0");
-    // This one writes to the file.
+    // This command writes to the file.
     let copy = folder.path().join("copy.db");
     std::fs::copy(&file, &copy).unwrap();
     let hash = json(&etcdutl(&["hashkv", text(&copy), "-w", "json"]));
     assert_eq!(hash["hash"], state_then.hash[0]);
 
-    // What etcd's tool makes of it is a data directory for both servers.
+    // Both servers start on the data directory that etcd's tool restores.
     for kind in [Kind::Etcd, Kind::Cairn] {
         let inner = folder.path().join(format!("{kind:?}"));
         std::fs::create_dir(&inner).unwrap();
@@ -144,7 +144,7 @@ fn a_snapshot_is_a_file_that_etcds_tools_take() {
         restored.restart();
         assert_eq!(state(&restored), later, "{kind:?}");
     }
-    // With revisions that no client has seen.
+    // With a revision bump.
     for kind in [Kind::Etcd, Kind::Cairn] {
         let inner = folder.path().join(format!("{kind:?}-bumped"));
         std::fs::create_dir(&inner).unwrap();
@@ -180,7 +180,7 @@ fn a_data_directory_moves_from_etcd_to_cairn_and_back_and_forth() {
     moves_back_and_forth(Kind::Etcd);
 }
 
-/// It goes back to the newer one, as after an upgrade.
+/// The data then moves on to the newer etcd, as after an upgrade.
 #[test]
 fn a_data_directory_moves_from_the_etcd_before_to_cairn_and_on() {
     moves_back_and_forth(Kind::Etcd36);
@@ -193,7 +193,7 @@ fn moves_back_and_forth(from: Kind) {
         std::fs::create_dir_all(&path).unwrap();
         path
     };
-    // A member of etcd with snapshots and a log that was shortened.
+    // An etcd member with snapshots and a truncated log.
     let first = path("first");
     let mut etcd = Server::start(from, &first, &FEW);
     work(&etcd, 1);
@@ -202,7 +202,7 @@ fn moves_back_and_forth(from: Kind) {
     let mut known = state(&etcd);
     etcd.kill();
 
-    // In place, and it stays.
+    // Cairn takes the data over in place, and keeps it.
     let mut cairn = Server::start(Kind::Cairn, &first, &[]);
     assert_eq!(state(&cairn), known);
     work(&cairn, 3);
@@ -213,7 +213,7 @@ fn moves_back_and_forth(from: Kind) {
     work(&cairn, 4);
     known = state(&cairn);
 
-    // While it runs nobody else may have it.
+    // No other process may use the directory while the server runs.
     let data = first.join("data");
     let second = path("second");
     let refused = export(&data, &second.join("data"));
@@ -223,8 +223,8 @@ fn moves_back_and_forth(from: Kind) {
     let exported = export(&data, &second.join("data"));
     assert!(exported.status.success(), "{exported:?}");
     let again = export(&data, &second.join("data"));
-    let told = String::from_utf8_lossy(&again.stderr);
-    assert!(told.contains("is there already"), "{told}");
+    let stderr = String::from_utf8_lossy(&again.stderr);
+    assert!(stderr.contains("is there already"), "{stderr}");
 
     let mut etcd = Server::start(Kind::Etcd, &second, &FEW);
     assert_eq!(state(&etcd), known);
@@ -233,14 +233,14 @@ fn moves_back_and_forth(from: Kind) {
     etcd.stop();
     let cairn = Server::start(Kind::Cairn, &second, &[]);
     assert_eq!(state(&cairn), known);
-    // The directory that was exported is as it was.
+    // The export did not change its source.
     let first = Server::start(Kind::Cairn, &first, &[]);
     assert!(revision(&first) < revision(&cairn));
 }
 
-/// An etcd with these makes snapshots soon, and goes on from them.
+/// With these flags etcd takes snapshots early, and restarts from them.
 const FEW: [&str; 2] = ["--snapshot-count=50", "--snapshot-catchup-entries=5"];
-/// Small segments, so that the log is shortened all the time.
+/// Small segments, so that the log is truncated continuously.
 const SHORT: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
@@ -258,7 +258,7 @@ fn until_or(what: &str, mut holds: impl FnMut() -> bool, explain: impl Fn() -> S
     }
 }
 
-/// What all members said last.
+/// The last log lines of all members.
 fn ends(servers: &[Server]) -> String {
     let end = |server: &Server| -> String {
         let log = server.log();
@@ -284,7 +284,7 @@ fn a_log_stays_short_and_the_data_whole() {
         ok(etcdctl(&server).run_with(&["put", &format!("k{}", n % 50)], &value));
     }
     let data = folder.path().join("data");
-    // Several megabytes went through it.
+    // Several megabytes were written to the log.
     until("a short log", || wal_bytes(&data) < 400_000);
     for _ in 0..3 {
         let known = state(&server);
@@ -293,7 +293,7 @@ fn a_log_stays_short_and_the_data_whole() {
         assert_eq!(state(&server), known);
         ok(etcdctl(&server).run_with(&["put", "k1"], &value));
     }
-    // The engine cannot be made from a log that was shortened.
+    // The engine cannot be rebuilt from a truncated log.
     server.stop();
     let engine = data.join("member/engine");
     std::fs::rename(&engine, folder.path().join("aside")).unwrap();
@@ -341,7 +341,7 @@ fn a_member_that_fell_behind_catches_up_by_a_snapshot() {
         }
         servers[behind].restart();
         if round == 0 {
-            // Later ones may find in the logs what is kept for a while after a snapshot was sent.
+            // Later rounds may catch up from entries that are retained for a while after a snapshot was sent.
             until_or(
                 "the snapshot's arrival",
                 || servers[behind].log().contains("applied snapshot"),
@@ -354,7 +354,7 @@ fn a_member_that_fell_behind_catches_up_by_a_snapshot() {
         assert_eq!(states[0], states[1], "round {round}");
         assert_eq!(states[0], states[2], "round {round}");
     }
-    // It is durable what came.
+    // The received state is durable.
     for server in &mut servers {
         server.kill();
     }
@@ -374,7 +374,7 @@ fn a_member_that_fell_behind_catches_up_by_a_snapshot() {
     }
 }
 
-/// A start that is refused, after all that can be taken over was.
+/// Runs a start that fails after the takeover is complete.
 fn refuse_takeover(folder: &Path) {
     let flag = "--auth-token=jwt,pub-key=/none,priv-key=/none,sign-method=RS256";
     let log = folder.join("refused.log");
@@ -404,7 +404,7 @@ fn etcd_goes_on_where_a_takeover_was_refused() {
     assert!(!snap.join("db").exists() && snap.join("db.superseded").exists());
 }
 
-/// etcd applies what is committed while it writes it to its log: a crash can leave its database ahead.
+/// etcd applies committed entries while it writes them to its log, so a crash can leave its database ahead.
 #[test]
 fn a_database_that_is_ahead_of_its_log_is_taken_over() {
     let folder = tempfile::tempdir().unwrap();
@@ -426,7 +426,7 @@ fn a_database_that_is_ahead_of_its_log_is_taken_over() {
     copy(&first, &second);
 
     let mut cairn = Server::start(Kind::Cairn, &second, &[]);
-    assert!(cairn.log().contains("the log begins anew behind that"));
+    assert!(cairn.log().contains("restarting the log after"));
     assert_eq!(state(&cairn), known);
     work(&cairn, 3);
     let later = state(&cairn);
@@ -434,7 +434,7 @@ fn a_database_that_is_ahead_of_its_log_is_taken_over() {
     cairn.restart();
     assert_eq!(state(&cairn), later);
 
-    // Also then etcd can go on after a refusal.
+    // In this case too, etcd can continue after a failed start of Cairn.
     refuse_takeover(&first);
     etcd.restart();
     assert_eq!(state(&etcd), known);
@@ -458,7 +458,7 @@ fn a_directory_is_taken_over_again_and_again() {
         }
         work(&cairn, round);
         assert!(cairn.stop().success());
-        // An etcd goes on elsewhere, and comes back to the same place.
+        // An etcd continues on an export, which then moves back to the same path.
         let other = folder.path().join(round.to_string());
         fs::create_dir(&other).unwrap();
         let exported = export(&first.join("data"), &other.join("data"));
@@ -499,20 +499,20 @@ fn an_export_removes_nothing_of_others() {
         fs::write(path(name).join("notes"), "mine").unwrap();
     }
     let refused = export(&data, &path("out"));
-    let told = String::from_utf8_lossy(&refused.stderr);
-    assert!(told.contains("is in the way"), "{told}");
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert!(stderr.contains("is in the way"), "{stderr}");
     for name in ["out.tmp", "out.cairn-export"] {
         let notes = fs::read_to_string(path(name).join("notes")).unwrap();
         assert_eq!(notes, "mine");
     }
-    // What an export that was killed has left goes.
+    // The leftovers of a killed export are removed.
     fs::remove_file(path("out.cairn-export/notes")).unwrap();
     fs::create_dir_all(path("out.cairn-export/member/wal")).unwrap();
     assert!(export(&data, &path("out")).status.success());
     assert!(path("out.tmp/notes").exists() && !path("out.cairn-export").exists());
 }
 
-/// Three members, of which the last one can be told to fail.
+/// Three members. The last one supports failpoints.
 fn three(folder: &Path) -> (Vec<Member>, Vec<Server>) {
     let members = ["a", "b", "c"].map(|name| {
         let flags = SHORT.iter().map(|&flag| flag.to_owned()).collect();
@@ -526,8 +526,8 @@ fn three(folder: &Path) -> (Vec<Member>, Vec<Server>) {
     (members.to_vec(), servers)
 }
 
-/// What a sync that failed has lost nobody knows. So the member ends, and the next life gets the snapshot
-/// anew.
+/// After a failed sync it is unknown which data was lost. So the member exits, and receives the snapshot again after
+/// its restart.
 #[test]
 fn a_received_snapshot_that_cannot_be_synced_ends_the_member() {
     let folder = tempfile::tempdir().unwrap();
@@ -558,7 +558,7 @@ fn a_received_snapshot_that_cannot_be_synced_ends_the_member() {
     assert_eq!(state(&servers[2]), state(&servers[0]));
 }
 
-/// Sends a snapshot to a member, as another one does. Returns the answer.
+/// Sends a snapshot to a member, as a peer does. Returns the response.
 fn send_snapshot(to: &Member, cluster: u64, message: &Message, database: &[u8]) -> String {
     let address = to.peer_url().strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
@@ -579,8 +579,8 @@ fn send_snapshot(to: &Member, cluster: u64, message: &Message, database: &[u8]) 
     answer
 }
 
-/// It would take the place of the log and then of the state, and a member that finds it unfit only then has
-/// nothing left to start from.
+/// A snapshot replaces first the log and then the state. A member that found it invalid only then would have nothing to
+/// start from.
 #[test]
 fn a_snapshot_that_cannot_be_installed_changes_nothing() {
     const SUM: usize = 32;
@@ -621,12 +621,15 @@ fn a_snapshot_that_cannot_be_installed_changes_nothing() {
     };
     let mut damaged = database.clone();
     for page in damaged.chunks_mut(PAGE).skip(2) {
-        // It begins with its number.
+        // A page begins with its number.
         page[0] ^= 0x40;
     }
     let cluster = number(&found[0]["header"]["cluster_id"]);
-    let said = format!("is said to end with {index}");
-    for (database, says) in [(&damaged, "calls itself page"), (&database, said.as_str())] {
+    let expected_text = format!("but should end with {index}");
+    for (database, says) in [
+        (&damaged, "calls itself page"),
+        (&database, expected_text.as_str()),
+    ] {
         let answer = send_snapshot(&members[follower], cluster, &message, database);
         assert!(answer.starts_with("HTTP/1.1 500 "), "{answer}");
         assert!(answer.contains(says), "{answer}");

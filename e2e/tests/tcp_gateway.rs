@@ -1,4 +1,4 @@
-//! `cairn gateway start` beside etcd's: the same words, and clients that notice nothing.
+//! `cairn gateway start`, compared with etcd's gateway: the same messages, and transparent for clients.
 
 use std::{
     io::Write,
@@ -79,7 +79,7 @@ fn what_cannot_start_is_said_in_etcds_words() {
     }
 }
 
-/// etcd looks at the one address that it listens on, and then leads to itself.
+/// etcd checks only its exact listen address, and otherwise forwards to itself.
 #[test]
 fn a_gateway_does_not_lead_to_itself() {
     let port = free_port();
@@ -106,7 +106,7 @@ fn a_gateway_does_not_lead_to_itself() {
 fn connections(port: u16) -> usize {
     let all = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let own = format!(":{port:04X}");
-    // Neither the listener nor what the system keeps of those that have ended.
+    // Neither the listener nor closed connections that the kernel still lists.
     let open = |line: &&str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         fields[1].ends_with(&own) && !["0A", "06"].contains(&fields[3])
@@ -114,7 +114,7 @@ fn connections(port: u16) -> usize {
     all.lines().skip(1).filter(open).count()
 }
 
-/// A loop of two gateways cannot be seen at the start. Only Cairn: those of etcd use up all file descriptors.
+/// A loop of two gateways cannot be detected at the start. Only Cairn: etcd's gateways use up all file descriptors.
 #[test]
 fn gateways_that_lead_to_each_other_make_few_connections() {
     let folder = tempfile::tempdir().unwrap();
@@ -134,9 +134,12 @@ fn gateways_that_lead_to_each_other_make_few_connections() {
     }
     let mut client = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
     client.write_all(b"PRI * HTTP/2.0\r\n").unwrap();
-    let said = "the endpoint does not answer its connections";
+    let expected = "the endpoint does not answer its connections";
     let began = Instant::now();
-    while !gateways.iter().any(|gateway| gateway.log().contains(said)) {
+    while !gateways
+        .iter()
+        .any(|gateway| gateway.log().contains(expected))
+    {
         let open = ports.map(connections);
         assert!(open.iter().all(|open| *open < 600), "{open:?}");
         assert!(began.elapsed() < LIMIT, "nothing is noticed");
@@ -149,7 +152,7 @@ fn gateways_that_lead_to_each_other_make_few_connections() {
     }
 }
 
-/// A gateway that serves.
+/// Starts a gateway and waits until it serves.
 fn gateway(kind: Kind, log: &Path, endpoints: &str, more: &[&str]) -> (Process, String) {
     let address = format!("127.0.0.1:{}", free_port());
     let mut arguments = vec![
@@ -173,8 +176,8 @@ fn gateway(kind: Kind, log: &Path, endpoints: &str, more: &[&str]) -> (Process, 
     (process, address)
 }
 
-/// Clients go through a gateway to the one member that is there, to the other when it dies, and to it
-/// again when it is back.
+/// A gateway forwards clients to the first member, to the other one when the first dies, and to the first again when it
+/// returns.
 fn goes_round(gateway_kind: Kind, member_kind: Kind) -> Vec<String> {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut servers = [0, 1].map(|at| Server::start(member_kind, folders[at].path(), &[]));
@@ -198,7 +201,7 @@ fn goes_round(gateway_kind: Kind, member_kind: Kind) -> Vec<String> {
         found.contains(&"0".to_owned()) && found.contains(&"1".to_owned()),
         "{found:?}"
     );
-    // A watch is one long connection, to whichever member it was led to.
+    // A watch is one long connection, to whichever member the gateway chose.
     let watched = through.run_until(&["watch", "name", "--rev=1"], 3);
     assert!(watched.starts_with("PUT\nname\n"), "{watched}");
     servers[0].kill();
@@ -221,7 +224,7 @@ fn clients_go_round_a_member_that_died_until_it_is_back() {
 }
 
 #[test]
-fn systemd_is_told() {
+fn systemd_is_notified() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
@@ -230,12 +233,12 @@ fn systemd_is_told() {
     let arguments = ["gateway", "start", &address];
     let env = [("NOTIFY_SOCKET", path.to_str().unwrap())];
     let _gateway = Process::of(command, &folder.path().join("log"), &arguments, &env);
-    let mut said = [0; 64];
-    let n = socket.recv(&mut said).unwrap();
-    assert_eq!(&said[..n], b"READY=1");
+    let mut datagram = [0; 64];
+    let n = socket.recv(&mut datagram).unwrap();
+    assert_eq!(&datagram[..n], b"READY=1");
 }
 
-/// Records name the members; those without TLS, and those that are not there, are left out.
+/// SRV records name the members. Members without TLS and unreachable members are skipped.
 #[test]
 fn members_are_taken_from_records() {
     let folder = tempfile::tempdir().unwrap();
@@ -272,21 +275,22 @@ fn members_are_taken_from_records() {
     for arguments in [
         &[][..],
         &["--insecure-discovery", "--discovery-srv-name=x"],
-        // Of these none speaks TLS: the default endpoint is what is left.
+        // None of these supports TLS, so only the default endpoint remains.
         &["--discovery-srv-name=x"],
     ] {
         let expected = run(Kind::Etcd, arguments);
         assert_eq!(run(Kind::Cairn, arguments), expected, "{arguments:?}");
     }
-    let nobody = |kind: Kind| {
+    let without_records = |kind: Kind| {
         let mut command = names.command(&program(kind));
-        command.args(["gateway", "start", "--discovery-srv=nobody.test"]);
+        command.args(["gateway", "start", "--discovery-srv=nosuch.test"]);
         let output = command.env_clear().output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         let last = text.lines().last().unwrap().to_owned();
         (output.status.code(), last)
     };
-    let ((expected_code, expected), (code, found)) = (nobody(Kind::Etcd), nobody(Kind::Cairn));
+    let ((expected_code, expected), (code, found)) =
+        (without_records(Kind::Etcd), without_records(Kind::Cairn));
     assert_eq!(code, expected_code);
     assert!(found.ends_with(&expected), "{found} / {expected}");
 }

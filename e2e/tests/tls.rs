@@ -1,4 +1,4 @@
-//! TLS for clients and members: beside real etcd, with bad files, and with files that change.
+//! TLS for clients and peers: compared with real etcd, with invalid files, and with files that change.
 
 use std::{
     fs,
@@ -35,14 +35,14 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// How long one call may take.
 const CALL: Duration = Duration::from_secs(30);
 
-/// What a client shows and believes.
+/// A client's certificate and CA bundle.
 #[derive(Clone, Debug)]
 struct Client {
     ca: PathBuf,
     shown: Option<KeyFiles>,
 }
 
-/// A secured connection to a server, for HTTP/2 or HTTP/1.1.
+/// A TLS connection to a server, for HTTP/2 or HTTP/1.1.
 async fn connect(
     client: &Client,
     port: u16,
@@ -71,10 +71,10 @@ fn port(url: &str) -> u16 {
     url.rsplit(':').next().unwrap().parse().unwrap()
 }
 
-/// A channel that makes its connection at the first call, with the files of then.
+/// A channel that connects at its first call, and reads the files at that time.
 fn channel(client: &Client, url: &str) -> Channel {
     let (client, port) = (client.clone(), port(url));
-    // The scheme is plain, since the connector does what else tonic would.
+    // The scheme is plain, because the connector does the TLS handshake in place of tonic.
     let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
     endpoint
         .timeout(CALL)
@@ -84,7 +84,7 @@ fn channel(client: &Client, url: &str) -> Channel {
         }))
 }
 
-/// Calls again until it is answered.
+/// Retries a call until it succeeds.
 async fn eventually<T, E: std::fmt::Debug>(
     what: &str,
     mut call: impl AsyncFnMut() -> Result<T, E>,
@@ -138,7 +138,7 @@ fn etcdctl(client: &Client, url: &str, arguments: &[&str]) -> Output {
     command.args(arguments).output().unwrap()
 }
 
-/// What etcdctl says when it succeeds.
+/// The output of an etcdctl command that must succeed.
 fn ctl(client: &Client, url: &str, arguments: &[&str]) -> String {
     let output = etcdctl(client, url, arguments);
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -146,13 +146,13 @@ fn ctl(client: &Client, url: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The body of an answer to GET over HTTP/1.1.
+/// The response body of a GET over HTTP/1.1.
 async fn get(client: &Client, port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = connect(client, port, "http/1.1").await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
-    // Servers may leave out the last word of TLS.
+    // Servers may omit the TLS close_notify.
     let _ = stream.read_to_end(&mut answer).await;
     let answer = String::from_utf8_lossy(&answer).into_owned();
     match answer.split_once("\r\n\r\n") {
@@ -190,7 +190,7 @@ impl Files {
         self.ca.issue(self.path(), file, issue)
     }
 
-    /// Who may call.
+    /// A client that the cluster accepts.
     fn client(&self) -> Client {
         let root = Issue {
             name: "root",
@@ -207,7 +207,7 @@ impl Files {
         self.issue(name, &Issue::default())
     }
 
-    /// All flags for both sides, with certificates asked for.
+    /// All flags for mutual TLS with clients and peers.
     fn mutual(&self, shown: &KeyFiles) -> Vec<String> {
         vec![
             flag("cert-file", &shown.certificate),
@@ -245,7 +245,7 @@ async fn agree(client: &Client, urls: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_trust_each_other_and_nobody_else() {
+async fn three_members_trust_only_each_other() {
     let files = Files::new();
     let client = files.client();
     let members = ["a", "b", "c"].map(|name| {
@@ -272,7 +272,7 @@ async fn three_members_trust_each_other_and_nobody_else() {
         );
     }
 
-    // Who shows nothing, or a certificate of another CA, is not let in; nor are plain connections.
+    // Clients without a certificate, with a certificate of another CA, or without TLS are rejected.
     let bare = Client {
         shown: None,
         ..client.clone()
@@ -299,7 +299,7 @@ async fn three_members_trust_each_other_and_nobody_else() {
             .contains("rejected connection on client endpoint")
     );
 
-    // A member whose common name is not allowed is kept out, and it says why it does not start.
+    // A member whose common name is not allowed is rejected, and logs why it does not start.
     let stranger = Issue {
         name: "stranger",
         ..Issue::default()
@@ -321,8 +321,8 @@ async fn three_members_trust_each_other_and_nobody_else() {
     assert!(rejected, "{}", servers[0].log());
 }
 
-/// What the operator does with a cluster that is to have TLS: each member takes both, all learn the new
-/// URLs, each takes TLS only. Both ways of calling work until the last part.
+/// The operator's steps to enable TLS: each member accepts both schemes, all learn the new URLs, and each member
+/// accepts only TLS. Both schemes work until the last step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_change_to_tls_one_after_the_other() {
     let files = Files::new();
@@ -339,7 +339,7 @@ async fn members_change_to_tls_one_after_the_other() {
     let names = ["a", "b", "c"];
     let members = names.map(|name| (Member::new(Kind::Cairn, name), free_port()));
     let all: Vec<&Member> = members.iter().map(|(member, _)| member).collect();
-    // Of a flag that is given twice the last one holds.
+    // If a flag is given twice, the last value wins.
     let launch = |at: usize, schemes: &[&str]| {
         let (member, own) = &members[at];
         let listen = |port: u16| {
@@ -430,7 +430,7 @@ async fn cairn_and_real_etcds_make_one_secured_cluster() {
     assert_eq!(count(&client, urls[2]).await.unwrap(), 3);
     agree(&client, &urls).await;
 
-    // Cairn leads: it dials etcds, and they dial it.
+    // Cairn becomes leader: it dials the etcds, and they dial it.
     let mut maintenance = MaintenanceClient::new(channel(&client, urls[2]));
     let status = maintenance
         .status(StatusRequest {})
@@ -574,8 +574,7 @@ async fn both_kinds_let_in_the_same() {
     }
 }
 
-/// The certificate that a member shows those whom it calls may be another than the one that it shows
-/// those who call.
+/// A member may use different certificates as a peer client and as a peer server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_may_call_with_certificates_of_their_own() {
     let files = Files::new();
@@ -702,7 +701,7 @@ fn what_cannot_be_secured_does_not_start_and_says_why() {
     let cert = flag("cert-file", &shown.certificate);
     let key = flag("key-file", &shown.key);
     let word = str::to_owned;
-    // Both kinds, in etcd's words.
+    // Both kinds, with etcd's messages.
     for (clients, peers, flags, expected) in [
         (
             "https",
@@ -771,8 +770,8 @@ fn what_cannot_be_secured_does_not_start_and_says_why() {
             assert!(log.contains(expected), "{kind:?} with {flags:?}: {log}");
         }
     }
-    // Cairn before it serves anybody, with the file and what to do; etcd finds some of these only
-    // when it is ready.
+    // Cairn fails before it serves, names the file and says what to do. etcd finds some of these errors only after it
+    // is ready.
     let pair = |certificate: &Path, key: &Path| {
         vec![flag("cert-file", certificate), flag("key-file", key)]
     };
@@ -828,11 +827,11 @@ fn what_cannot_be_secured_does_not_start_and_says_why() {
         vec![word("--auto-tls"), word("--client-cert-auth")],
     ];
     let log = refusal(Kind::Cairn, files.path(), &flags.concat());
-    assert!(log.contains("--auto-tls lets everybody connect"), "{log}");
+    assert!(log.contains("--auto-tls accepts any client"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_port_takes_all_and_waits_for_nobody() {
+async fn one_port_serves_all_protocols_despite_silent_clients() {
     let files = Files::new();
     let shown = files.certificate("m");
     let (port, metrics, plain_metrics) = (free_port(), free_port(), free_port());
@@ -856,7 +855,7 @@ async fn one_port_takes_all_and_waits_for_nobody() {
         format!("http://127.0.0.1:{port}"),
         format!("https://127.0.0.1:{port}"),
     );
-    // These connect and say nothing, or stop in the middle of a word.
+    // These clients connect and send nothing, or stop after a few bytes.
     let silent: Vec<StdTcpStream> = (0..200)
         .map(|n| {
             let mut stream = StdTcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -922,7 +921,7 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
         .iter()
         .map(|server| server.url().to_owned())
         .collect();
-    // Clients believe what the members' bundle says, and show what is theirs at the time.
+    // Clients trust the members' CA bundle, and present their current certificate.
     let (stop, puts) = (
         Arc::new(AtomicBool::new(false)),
         Arc::new(AtomicUsize::new(0)),
@@ -969,7 +968,8 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
             wait_metric(&client, url, &row).await;
         }
     }
-    // A new CA: first both are believed, then all show what the new one signed, then it is alone.
+    // CA rotation: first both CAs are trusted, then all present certificates of the new one, then the old one is
+    // removed.
     let new = Authority::new("new");
     let bundles = async |text: &str| {
         replace(&files.bundle, text.as_bytes());
@@ -994,8 +994,8 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
     for name in names {
         new.issue(files.path(), name, &by_new);
     }
-    // Who reads two files may meet the old one of one and the new one of the other; servers wait
-    // for the pair, but these clients would fail. So they end before theirs change.
+    // A reader may see an old certificate with a new key. Servers wait for a matching pair, but these clients would
+    // fail, so they stop before their files change.
     for url in &urls {
         let row = "cairn_tls_certificate_not_after_seconds{listener=\"peer\"} 4165516800";
         wait_metric(&client, url, row).await;
@@ -1015,13 +1015,13 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
     println!("{puts} puts and {calls} calls of etcdctl, none failed");
     assert!(puts > 20 && calls > 3, "{puts} puts, {calls} calls");
 
-    // Members meet again with what is new only.
+    // Members reconnect with only the new certificates.
     servers[1].kill();
     servers[1].restart();
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     agree(&client, &urls).await;
 
-    // A broken file changes nothing and is told.
+    // A broken file is reported and not used.
     replace(&files.path().join("a.key"), b"broken");
     let row = "cairn_tls_reload_failing{listener=\"client\"} 1";
     wait_metric(&client, urls[0], row).await;

@@ -1,5 +1,5 @@
-//! Signed tokens (`--auth-token=jwt,…`) beside real etcd: each takes what the other signed, with
-//! every method; in one cluster; and with keys that change.
+//! Signed tokens (`--auth-token=jwt,…`) with real etcd: each server accepts the other's tokens for every method, also
+//! in one cluster, and keys can be rotated.
 
 use std::{
     fmt::Debug,
@@ -21,9 +21,9 @@ use tonic::{Code, Request, Status};
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How tokens may be signed; `None` by a secret.
+/// The signing methods. `None` means a shared secret.
 const METHODS: [(&str, Option<&SignatureAlgorithm>); 13] = [
     ("RS256", Some(&rcgen::PKCS_RSA_SHA256)),
     ("RS384", Some(&rcgen::PKCS_RSA_SHA256)),
@@ -56,7 +56,7 @@ impl Keys {
         keys
     }
 
-    /// Puts a new key into the files; `number` makes one secret unlike another.
+    /// Writes a new key to the files. `number` makes secrets differ.
     fn fill(&self, algorithm: Option<&'static SignatureAlgorithm>, number: u8) {
         let Some(algorithm) = algorithm else {
             return replace(&self.private, &[number; 64]);
@@ -71,7 +71,7 @@ impl Keys {
         replace(&self.private, pair.serialize_pem().as_bytes());
     }
 
-    /// The flag that has tokens signed by them.
+    /// The flag that signs tokens with these keys.
     fn flag(&self, method: &str) -> String {
         let private = self.private.display();
         if method.starts_with("HS") {
@@ -85,7 +85,7 @@ impl Keys {
     }
 }
 
-/// Root, and ann, who may read and write what begins with `a/`.
+/// Creates root, and ann with read and write access to the prefix `a/`.
 async fn users(server: &Server) {
     let mut auth = AuthClient::new(channel(server.url()));
     for name in ["root", "ann"] {
@@ -154,12 +154,12 @@ async fn use_it(server: &Server, token: &str, key: &'static str) -> Result<(), S
 }
 
 /// Code and text of an error.
-fn told<T: Debug>(answer: Result<T, Status>) -> (Code, String) {
+fn code_and_message<T: Debug>(answer: Result<T, Status>) -> (Code, String) {
     let status = answer.unwrap_err();
     (status.code(), status.message().to_owned())
 }
 
-/// Repeats what a reload or another member's entry will make right.
+/// Retries a call until a key reload or another member's entry has taken effect.
 async fn until<T: Debug>(
     what: &str,
     mut look: impl AsyncFnMut() -> Result<T, Status>,
@@ -172,7 +172,7 @@ async fn until<T: Debug>(
             return answer;
         }
         assert!(began.elapsed() < LIMIT, "{what}: {answer:?}");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -202,22 +202,26 @@ async fn each_takes_what_the_other_signed() {
                     Code::PermissionDenied,
                     "etcdserver: permission denied".to_owned(),
                 );
-                assert_eq!(told(use_it(takes, &token, "b").await), denied, "{method}");
+                assert_eq!(
+                    code_and_message(use_it(takes, &token, "b").await),
+                    denied,
+                    "{method}"
+                );
             }
-            // A letter of the claims is another.
+            // Change one character of the claims.
             let mut other = token.into_bytes();
             let claims = other.iter().position(|&c| c == b'.').unwrap() + 20;
             other[claims] ^= 1;
             let other = String::from_utf8(other).unwrap();
             let [cairn, etcd] = [&servers[0], &servers[1]].map(|server| {
                 let (other, server) = (other.clone(), server);
-                async move { told(use_it(server, &other, "a/1").await) }
+                async move { code_and_message(use_it(server, &other, "a/1").await) }
             });
             let (cairn, etcd) = (cairn.await, etcd.await);
             assert_eq!(cairn, etcd, "{method}");
             assert_eq!(cairn.0, Code::Unauthenticated);
         }
-        // A token is of its revision.
+        // A token is bound to its auth revision.
         for server in &servers {
             let token = login(server, "ann", "ann").await.unwrap();
             let root = login(server, "root", "root").await.unwrap();
@@ -230,7 +234,11 @@ async fn each_takes_what_the_other_signed() {
                 Code::InvalidArgument,
                 "etcdserver: revision of auth store is old".to_owned(),
             );
-            assert_eq!(told(use_it(server, &token, "a/1").await), old, "{method}");
+            assert_eq!(
+                code_and_message(use_it(server, &token, "a/1").await),
+                old,
+                "{method}"
+            );
             // Go's client asks for a new one by itself.
             let etcdctl = Etcdctl::new(&etcdctl, server.url());
             ok(etcdctl.run(&["put", "a/2", "v", "--user=ann:ann"]));
@@ -256,7 +264,7 @@ async fn members_of_both_kinds_take_each_others() {
         );
         let token = token.await.unwrap();
         for takes in &servers {
-            // It may be behind.
+            // This member may lag.
             let used = until(
                 "use",
                 async || use_it(takes, &token, "a/1").await,
@@ -278,17 +286,14 @@ async fn keys_change_without_a_restart() {
     let old = login(&server, "ann", "ann").await.unwrap();
     use_it(&server, &old, "a/1").await.unwrap();
 
-    // What is no pair is told and not used.
+    // Keys that do not match are reported and not used.
     let private = std::fs::read(&keys.private).unwrap();
     let other = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     replace(&keys.private, other.serialize_pem().as_bytes());
     let began = Instant::now();
-    while !server
-        .log()
-        .contains("could not use the new keys of tokens")
-    {
+    while !server.log().contains("could not use the new JWT keys") {
         assert!(began.elapsed() < LIMIT, "{}", server.log());
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     use_it(&server, &old, "a/1").await.unwrap();
     replace(&keys.private, &private);
@@ -303,10 +308,10 @@ async fn keys_change_without_a_restart() {
         Code::Unauthenticated,
         "etcdserver: invalid auth token".to_owned(),
     );
-    assert_eq!(told(refused.await), invalid);
+    assert_eq!(code_and_message(refused.await), invalid);
     let new = login(&server, "ann", "ann").await.unwrap();
     use_it(&server, &new, "a/1").await.unwrap();
-    assert!(server.log().contains("reloaded the keys of tokens"));
+    assert!(server.log().contains("reloaded the JWT keys"));
     assert!(!server.log().contains(&new), "a token is in the log");
 }
 
@@ -330,14 +335,14 @@ async fn a_member_without_the_private_key_only_checks() {
         server.stop();
         let server = start(&checking);
         use_it(&server, &token, "a/1").await.unwrap();
-        refusals.push(told(login(&server, "ann", "ann").await));
+        refusals.push(code_and_message(login(&server, "ann", "ann").await));
     }
     assert_eq!(refusals[0], refusals[1], "cairn left, etcd right");
     assert!(refusals[0].1.contains("verify-only key"), "{refusals:?}");
 }
 
 #[test]
-fn keys_of_no_use_are_told_at_the_start() {
+fn unusable_keys_are_reported_at_the_start() {
     let folder = tempfile::tempdir().unwrap();
     let keys = Keys::new(folder.path(), Some(&rcgen::PKCS_ECDSA_P256_SHA256), 1);
     let (public, private) = (keys.public.display(), keys.private.display());
@@ -365,7 +370,7 @@ fn keys_of_no_use_are_told_at_the_start() {
                 "pub-key={public},priv-key={},sign-method=ES256",
                 other.private.display()
             ),
-            "pub-key and priv-key are no pair",
+            "pub-key and priv-key do not match",
         ),
         (
             format!("priv-key={},sign-method=HS256", empty.display()),

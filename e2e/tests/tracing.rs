@@ -1,5 +1,4 @@
-//! Spans of calls, beside etcd's: both send them to a collector of the test's own, for the same
-//! requests.
+//! Spans of calls, compared with etcd. Both servers get the same requests and export to a collector of the test.
 
 use std::{
     collections::BTreeMap,
@@ -53,7 +52,7 @@ impl Caller {
     }
 }
 
-/// What is to be the same of a span.
+/// The parts of a span that must be equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Seen {
     name: String,
@@ -254,7 +253,7 @@ async fn spans_are_those_of_etcd() {
         keys(server.url(), &caller).await;
         leases(server.url(), &caller).await;
         watchers(server.url(), &caller).await;
-        // Sends its last spans; etcd then ends itself by the same signal.
+        // The server flushes its last spans. etcd then kills itself with the same signal.
         server.stop();
         serving.abort();
         let resources = collector.take();
@@ -275,7 +274,7 @@ async fn spans_are_those_of_etcd() {
     assert_eq!(cairn.len(), etcd.len());
 }
 
-/// What a server says when spans do not reach the collector, and when they do again.
+/// The log messages for a failed export of spans, and for the recovery.
 const LOST: &str = "could not send spans to the collector";
 const FOUND: &str = "the collector takes spans again";
 
@@ -299,11 +298,11 @@ async fn a_collector_may_be_away() {
         format!("--distributed-tracing-address=127.0.0.1:{port}"),
         "--distributed-tracing-sampling-rate=1000000".to_owned(),
     ];
-    // OpenTelemetry's own variable: batches leave soon.
+    // OpenTelemetry's own variable: export batches early.
     let soon = [("OTEL_BSP_SCHEDULE_DELAY", "50")];
     let mut server = Process::cairn(&log, &flags, &soon);
     server.wait_for("ready to serve client requests");
-    // Batches fail, and one is told of.
+    // Many batches fail, and only one failure is logged.
     for n in 0..20 {
         e2e::client::put(&client, &format!("k{n}"), "v").await;
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -1,5 +1,4 @@
-//! A cluster of the version before becomes one of this version, member by member, while clients
-//! read and write, watchers watch and holders renew their leases.
+//! A rolling upgrade from the previous version, while clients read, write, watch and renew leases.
 
 use std::sync::Arc;
 
@@ -49,7 +48,7 @@ async fn upgrade(before: Release) {
     let verdict = load.finish().await;
     println!("{verdict:?}");
     agree(&urls_of(&servers)).await;
-    // What the new one left is good for itself as well.
+    // The new version also restarts on its own data.
     for server in &mut servers {
         server.kill();
     }

@@ -1,5 +1,4 @@
-//! Our log and etcd's own Go package, each on what the other wrote. `waltool` beside this folder
-//! holds the Go side; `go.mod` pins etcd.
+//! Our log and etcd's Go package each read what the other wrote. The Go side is `e2e/waltool`, and `go.mod` pins etcd.
 
 use std::{
     fs,
@@ -40,12 +39,12 @@ fn read_by_etcd(dir: &Path, start: SnapshotMark) -> Result<Value, String> {
 
 const BEGINNING: SnapshotMark = SnapshotMark { index: 0, term: 0 };
 
-/// What the log holds for a state of `at_most`, in the form in which etcd's side says it.
+/// Reads the log for an applied index of `at_most`, also in the output format of `waltool`.
 fn read_by_us(dir: &Path, at_most: u64) -> (Recovered, Value) {
     let (wal, recovered) = open(dir, at_most);
     let (from, to) = (recovered.start.mark.index + 1, wal.last_index() + 1);
     let entries = wal.reader().read(from, to, usize::MAX).unwrap();
-    // What is handed over is the newest of them.
+    // Recovery returns the newest of these entries.
     assert!(entries.ends_with(&recovered.entries));
     assert_eq!(wal.metadata(), recovered.metadata);
     drop(wal);
@@ -69,7 +68,7 @@ fn read_by_us(dir: &Path, at_most: u64) -> (Recovered, Value) {
     (recovered, all)
 }
 
-/// Both sides read the same from where we begin for a state of `at_most`.
+/// Asserts that both sides read the same, from the snapshot that we choose for an applied index of `at_most`.
 fn both_read(dir: &Path, at_most: u64) -> Recovered {
     let (recovered, ours) = read_by_us(dir, at_most);
     assert_eq!(read_by_etcd(dir, recovered.start.mark).unwrap(), ours);
@@ -89,8 +88,8 @@ fn try_open(dir: &Path, at_most: u64) -> Result<(Wal<OsVfs>, Recovered), wal::Er
     unlocked(|| Wal::open(Arc::new(OsVfs::new()), dir, at_most, OPTIONS))
 }
 
-/// Calls again while a file is locked. Other tests of this process start programs: between fork and
-/// exec those hold what is open here, also what is closed here meanwhile.
+/// Retries while a file is locked. Other tests in this process start programs, which hold our open files between fork
+/// and exec, even those that we close meanwhile.
 fn unlocked<T>(call: impl Fn() -> Result<T, wal::Error>) -> Result<T, wal::Error> {
     let began = Instant::now();
     loop {
@@ -159,7 +158,7 @@ fn etcd_reads_what_we_write() {
     let dir = folder.path().join("wal");
     let mut wal = create(&dir);
     append(&mut wal, 1..=120, 1);
-    // A new leader replaces a tail; a snapshot stands for the first entries; the process restarts.
+    // A new leader replaces the tail, a snapshot covers the first entries, and the process restarts.
     append(&mut wal, 100..=130, 2);
     wal.save_snapshot_mark(mark(60, 1), members()).unwrap();
     drop(wal);
@@ -174,8 +173,8 @@ fn etcd_reads_what_we_write() {
     assert_eq!(both_read(&dir, 60).entries.len(), 80);
 }
 
-/// Truncated again and again, between restarts, and begun anew twice: at a snapshot beyond its end
-/// and at one in the place of another history. etcd opens every one at our record and goes on in it.
+/// The log is truncated repeatedly between restarts, and reset twice: at a snapshot beyond its end, and at one that
+/// replaces a divergent history. Each time etcd opens it at our snapshot record and appends to it.
 #[test]
 fn etcd_reads_what_we_leave_of_a_log() {
     let folder = tempfile::tempdir().unwrap();
@@ -221,7 +220,7 @@ fn etcd_reads_what_we_leave_of_a_log() {
             append(&mut wal, at.index + 1..=last + 560, at.term);
             continue;
         }
-        // Entries up to there are in the log still, and nobody sees them.
+        // Entries up to that index are still in the log, but are not visible.
         assert!(segments(&dir) > 3);
         append(&mut wal, at.index + 1..=at.index + 2, at.term);
         drop(wal);
@@ -253,7 +252,7 @@ fn we_read_what_etcd_writes_and_go_on_in_it() {
     assert_eq!(both_read(&dir, u64::MAX).entries.len(), 200);
 }
 
-/// With its last record far ahead of the log: the state that would have committed it never came.
+/// The last snapshot record is far ahead of the log: the hard state that would have committed it was never written.
 #[test]
 fn we_read_what_etcd_leaves_of_a_log() {
     let folder = tempfile::tempdir().unwrap();
@@ -278,7 +277,7 @@ fn we_read_what_etcd_leaves_of_a_log() {
         "{refused}"
     );
 
-    // On we go, past the record that counted for nothing.
+    // Append past the index of the ignored record.
     let (mut wal, _) = open(&dir, 230);
     append(&mut wal, 231..=300, 6);
     wal.save_snapshot_mark(mark(250, 6), members()).unwrap();
@@ -298,7 +297,7 @@ fn we_read_what_etcd_receives() {
         ran(&waltool(&["receive", path, "60", &index, "3", entries]));
         dir
     };
-    // Beyond the end of its log, and just behind it.
+    // Snapshots just after the end of the log, and far beyond it.
     for index in [61, 400] {
         let dir = receive(format!("wal{index}"), index, "10");
         let ours = both_read(&dir, index);
@@ -306,12 +305,12 @@ fn we_read_what_etcd_receives() {
         let refused = try_open(&dir, index - 1);
         assert!(refused.is_err(), "entries are missing");
     }
-    // In the place of its last entries.
+    // A snapshot that replaces the last entries.
     let dir = receive("wal".to_owned(), 45, "10");
     let ours = both_read(&dir, 45);
     let terms: Vec<_> = ours.entries.iter().map(|e| e.term.unwrap()).collect();
     assert_eq!(terms, [3; 10]);
-    // Before new ones are written, etcd gives out the old ones behind it, which raft must not see.
+    // Until new entries are written, etcd returns the stale ones after the snapshot, which raft must not see.
     let dir = receive("none".to_owned(), 45, "0");
     let etcds = read_by_etcd(&dir, mark(45, 3)).unwrap();
     assert_eq!(etcds["entries"].as_array().unwrap().len(), 15);
@@ -336,7 +335,7 @@ async fn we_read_the_log_of_a_real_etcd() {
     }
     server.stop();
     let before = segments(&dir);
-    // It purges when it starts, and then every 30 s.
+    // etcd purges segments when it starts, and then every 30 s.
     server.restart();
     let began = std::time::Instant::now();
     while segments(&dir) == before {
@@ -349,7 +348,7 @@ async fn we_read_the_log_of_a_real_etcd() {
     for n in 0..120 {
         e2e::client::put(server.url(), &format!("small{n}"), "value").await;
     }
-    // Without a word, so that the end of the log is as it was in use.
+    // Kill it, so that the end of the log is not closed cleanly.
     server.kill();
     let newest = both_read(&dir, u64::MAX);
     assert!(
@@ -382,7 +381,7 @@ fn etcd_refuses_a_damaged_log_as_we_do() {
     waltool(&["write", dir.to_str().unwrap(), "30"]);
     let file = dir.join("0000000000000000-0000000000000000.wal");
     let mut bytes = fs::read(&file).unwrap();
-    // In the data of the last entry, so that only its CRC can tell.
+    // Damage the data of the last entry, so that only its CRC detects it.
     let data = [b'a' + 10; 90];
     let at = bytes.windows(90).position(|window| window == data).unwrap();
     bytes[at + 45] ^= 1;

@@ -141,7 +141,7 @@ func create(dir string) (*wal.WAL, error) {
 	return wal.Create(zap.NewNop(), dir, metadata)
 }
 
-// save writes entries from..=to, which grow with their index, and a state that commits so much.
+// save writes the entries from..=to, whose size grows with their index, and a hard state with the given commit index.
 func save(w *wal.WAL, from, to, term, commit uint64) error {
 	for index := from; index <= to; index++ {
 		kind := raftpb.EntryNormal
@@ -162,7 +162,7 @@ func snapshot(w *wal.WAL, index, term uint64) error {
 	return w.SaveSnapshot(&walpb.Snapshot{Index: &index, Term: &term, ConfState: members})
 }
 
-// purge removes the segments that the log has let go of, as etcd's purger does.
+// purge removes the segments that the log has released, as etcd's purger does.
 func purge(dir string) error {
 	names, err := fileutil.ReadDir(dir, fileutil.WithExt(".wal"))
 	if err != nil {
@@ -220,8 +220,8 @@ func appendTo(dir string, index, term, n uint64) error {
 	return w.Close()
 }
 
-// truncate takes a snapshot every 20 entries. The last record is of a snapshot far ahead, whose state
-// a crash prevented: etcd takes no notice of it.
+// truncate takes a snapshot every 20 entries. The last record is a snapshot far ahead, whose hard state was lost in a
+// crash. etcd ignores it.
 func truncate(dir string, n uint64) error {
 	w, err := create(dir)
 	if err != nil {

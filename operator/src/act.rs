@@ -1,5 +1,5 @@
-//! How a step is done. Each is one call that changes something, inside the lease, and says which
-//! version of which object it means: what changed since the look is refused and looked at again.
+//! Executes the steps of a plan. Each step is one mutating call, bounded by the Lease. It names the UID or resource
+//! version of its object, so the API server refuses it if the object changed since it was observed.
 
 use std::{fmt::Debug, future::Future, time::Duration};
 
@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Error,
-    desired::{Wanted, covers},
+    desired::{Desired, covers},
     etcd::{Changed, Etcd},
     lease::Fence,
     names::{
@@ -34,42 +34,42 @@ use crate::{
     },
     observe::{Observed, Target},
     pki::mint::Mint,
-    plan::{Facts, Step, departing, record},
+    plan::{Facts, Step, departing_members, record},
 };
 
-/// Name under which the operator's fields are kept by the API server.
+/// The operator's field manager name.
 pub const MANAGER: &str = "cairn-operator";
-/// How long one change may take, if the lease lasts that long.
-const CALL: Duration = Duration::from_secs(10);
+/// Timeout of one mutating call. The remaining time of the Lease may shorten it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What came of a step.
+/// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is done: look again.
+    /// The step is done. Observe again.
     Done,
-    /// It has to wait: nothing changed.
+    /// The step must be retried later. Nothing changed.
     NotYet,
 }
 
-/// Those who do it.
-pub struct Hands<'a, E> {
+/// Executes steps against Kubernetes and etcd.
+pub struct Executor<'a, E> {
     /// The API server.
     pub client: &'a Client,
     /// The members.
     pub etcd: &'a E,
-    /// Whether we still may.
+    /// Bounds each call by the Lease.
     pub fence: &'a Fence,
-    /// Who makes certificates.
+    /// Generates certificates.
     pub mint: &'a Mint,
 }
 
-/// Does a call inside the lease.
-async fn within<T>(
+/// Runs a call with a timeout that ends before the Lease does.
+async fn within_lease<T>(
     fence: &Fence,
     action: &str,
     call: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let left = fence.remaining()?.min(CALL);
+    let left = fence.remaining()?.min(CALL_TIMEOUT);
     match tokio::time::timeout(left, call).await {
         Ok(result) => result,
         Err(_) => Err(Error::Timeout(action.to_owned())),
@@ -104,10 +104,12 @@ where
             .await;
         written.map_err(failed(action))
     };
-    within(fence, action, write).await.map(|_| Outcome::Done)
+    within_lease(fence, action, write)
+        .await
+        .map(|_| Outcome::Done)
 }
 
-impl<E: Etcd> Hands<'_, E> {
+impl<E: Etcd> Executor<'_, E> {
     fn api<K>(&self, seen: &Observed) -> Api<K>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
@@ -115,11 +117,15 @@ impl<E: Etcd> Hands<'_, E> {
         Api::namespaced(self.client.clone(), &seen.names.namespace)
     }
 
-    /// Writes the status over exactly the version that the plan was made from.
+    /// Writes the status, provided that the object still has the version that the plan was made from.
     ///
     /// # Errors
-    /// The object changed, or the API server does not answer.
-    pub async fn tell(&self, seen: &Observed, status: &EtcdClusterStatus) -> Result<(), Error> {
+    /// The object changed, or the API server does not respond.
+    pub async fn update_status(
+        &self,
+        seen: &Observed,
+        status: &EtcdClusterStatus,
+    ) -> Result<(), Error> {
         let mut cluster = EtcdCluster::new(&seen.names.cluster, seen.spec.clone());
         cluster.metadata.namespace = Some(seen.names.namespace.clone());
         cluster.metadata.uid = Some(seen.names.uid.clone());
@@ -130,14 +136,14 @@ impl<E: Etcd> Hands<'_, E> {
             .map(drop)
     }
 
-    /// Does one step.
+    /// Executes one step.
     ///
     /// # Errors
-    /// It was refused, not answered, or another operator may be at work. Whether it was done
-    /// nevertheless is for the next look to tell.
+    /// The request was refused or timed out, or the Lease is lost. The step may have taken effect anyway; the next
+    /// observation shows that.
     pub async fn act(&self, seen: &Observed, step: &Step) -> Result<Outcome, Error> {
         let version = seen.status.version.clone().unwrap_or_default();
-        let wanted = Wanted {
+        let desired = Desired {
             names: &seen.names,
             spec: &seen.spec,
             version: &version,
@@ -147,29 +153,31 @@ impl<E: Etcd> Hands<'_, E> {
         };
         let facts = Facts::of(seen);
         match step {
-            Step::CreatePeerService => self.create("Service", seen, wanted.peer_service()?).await,
-            Step::ApplyPeerService => self.apply("Service", seen, wanted.peer_service()?).await,
+            Step::CreatePeerService => self.create("Service", seen, desired.peer_service()?).await,
+            Step::ApplyPeerService => self.apply("Service", seen, desired.peer_service()?).await,
             Step::CreateClientService => {
-                self.create("Service", seen, wanted.first_client_service()?)
+                self.create("Service", seen, desired.first_client_service()?)
                     .await
             }
-            Step::ApplyClientService => self.apply("Service", seen, wanted.client_service()?).await,
+            Step::ApplyClientService => {
+                self.apply("Service", seen, desired.client_service()?).await
+            }
             Step::CreateBudget(least) => {
-                self.create("PodDisruptionBudget", seen, wanted.budget(*least)?)
+                self.create("PodDisruptionBudget", seen, desired.budget(*least)?)
                     .await
             }
-            Step::ApplyBudget(least) => self.change_budget(seen, &wanted.budget(*least)?).await,
+            Step::ApplyBudget(least) => self.change_budget(seen, &desired.budget(*least)?).await,
             Step::DeleteBudget(target) => {
                 let name = seen.names.budget();
                 self.delete::<PodDisruptionBudget>("PodDisruptionBudget", seen, &name, target)
                     .await
             }
             Step::CreateNetworkPolicy => {
-                self.create("NetworkPolicy", seen, wanted.network_policy()?)
+                self.create("NetworkPolicy", seen, desired.network_policy()?)
                     .await
             }
             Step::ApplyNetworkPolicy => {
-                self.apply("NetworkPolicy", seen, wanted.network_policy()?)
+                self.apply("NetworkPolicy", seen, desired.network_policy()?)
                     .await
             }
             Step::DeleteNetworkPolicy(target) => {
@@ -179,16 +187,19 @@ impl<E: Etcd> Hands<'_, E> {
             }
             Step::Hold(member) => {
                 let hold = record(&facts, *member, Action::Hold, None);
-                let map = wanted.record(*member, &hold, None, None)?;
+                let map = desired.record(*member, &hold, None, None)?;
                 self.create("ConfigMap", seen, map).await
             }
             Step::CreateVolume(member) => {
-                self.create("PersistentVolumeClaim", seen, wanted.volume(*member)?)
+                self.create("PersistentVolumeClaim", seen, desired.volume(*member)?)
                     .await
             }
             Step::CreateSet(member) => {
-                let set = wanted.set(*member, false, seen.is_still(*member))?;
-                let set = apart(dated(set, seen.now), &departing(&facts));
+                let set = desired.set(*member, false, seen.should_stop(*member))?;
+                let set = excluding_departing(
+                    with_template_time(set, seen.now),
+                    &departing_members(&facts),
+                );
                 self.create("StatefulSet", seen, set).await
             }
             Step::WriteRecord {
@@ -200,7 +211,7 @@ impl<E: Etcd> Hands<'_, E> {
                 let version = replaces
                     .as_ref()
                     .map(|target| target.resource_version.as_str());
-                let map = wanted.record(*member, record, volume_uid.as_deref(), version)?;
+                let map = desired.record(*member, record, volume_uid.as_deref(), version)?;
                 match replaces {
                     Some(_) => self.replace("write the bootstrap record", seen, &map).await,
                     None => self.create("ConfigMap", seen, map).await,
@@ -208,25 +219,28 @@ impl<E: Etcd> Hands<'_, E> {
             }
             Step::ReplaceSet { member, set } => {
                 let old = seen.members.get(member).and_then(|seen| seen.set.as_ref());
-                let (serving, still) =
+                let (serving, stopped) =
                     old.map_or_else(Default::default, |old| (old.serving, old.stopped));
-                let mut new = wanted.set(*member, serving, still)?;
+                let mut new = desired.set(*member, serving, stopped)?;
                 new.metadata.uid = Some(set.uid.clone());
                 new.metadata.resource_version = Some(set.resource_version.clone());
-                let new = apart(dated(new, seen.now), &departing(&facts));
+                let new = excluding_departing(
+                    with_template_time(new, seen.now),
+                    &departing_members(&facts),
+                );
                 self.replace("change the StatefulSet", seen, &new).await
             }
-            Step::Certificates(step) => self.certify(seen, &wanted, step).await,
-            Step::Backup(step) => Box::pin(self.back_up(seen, &wanted, step)).await,
-            other => self.adjust(seen, &wanted, other).await,
+            Step::Certificates(step) => self.certify(seen, &desired, step).await,
+            Step::Backup(step) => Box::pin(self.back_up(seen, &desired, step)).await,
+            other => self.patch_or_call_etcd(seen, &desired, other).await,
         }
     }
 
-    /// Steps that change one field of what exists, and those that etcd does.
-    async fn adjust(
+    /// Executes steps that patch one field of an existing object, and steps that call etcd.
+    async fn patch_or_call_etcd(
         &self,
         seen: &Observed,
-        wanted: &Wanted<'_>,
+        desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
         let names = &seen.names;
@@ -238,7 +252,7 @@ impl<E: Etcd> Hands<'_, E> {
             } => {
                 let change =
                     json!({ "metadata": { "uid": pod, "annotations": { RECORD: record } } });
-                self.merge::<Pod>("touch the pod", seen, &names.pod(*member), change)
+                self.merge::<Pod>("annotate the pod", seen, &names.pod(*member), change)
                     .await
             }
             Step::ServePod { member, pod } => {
@@ -254,9 +268,9 @@ impl<E: Etcd> Hands<'_, E> {
             Step::ServeSet { member, set } | Step::UnserveSet { member, set } => {
                 let serves = matches!(step, Step::ServeSet { .. }).then_some("true");
                 let label = json!({ "metadata": { "labels": { SERVING: serves } } });
-                let change = of(set, json!({ "spec": { "template": label } }));
+                let change = with_preconditions(set, json!({ "spec": { "template": label } }));
                 let name = names.member(*member);
-                self.merge::<StatefulSet>("label the pods to come", seen, &name, change)
+                self.merge::<StatefulSet>("label the pod template", seen, &name, change)
                     .await
             }
             Step::ScaleSet {
@@ -266,8 +280,13 @@ impl<E: Etcd> Hands<'_, E> {
             } => {
                 let change = json!({ "spec": { "replicas": i32::from(!stopped) } });
                 let name = names.member(*member);
-                self.merge::<StatefulSet>("scale the StatefulSet", seen, &name, of(set, change))
-                    .await
+                self.merge::<StatefulSet>(
+                    "scale the StatefulSet",
+                    seen,
+                    &name,
+                    with_preconditions(set, change),
+                )
+                .await
             }
             Step::NoteCluster {
                 member,
@@ -276,11 +295,11 @@ impl<E: Etcd> Hands<'_, E> {
             } => {
                 let notes = json!({ CLUSTER_ID: cluster_id, COVER: names.cover().name() });
                 let note = json!({ "metadata": { "annotations": notes } });
-                self.claim(
-                    "label the PVC with the cluster's UID",
+                self.patch_pvc(
+                    "annotate the PVC with the cluster ID",
                     seen,
                     *member,
-                    of(volume, note),
+                    with_preconditions(volume, note),
                 )
                 .await
             }
@@ -294,8 +313,13 @@ impl<E: Etcd> Hands<'_, E> {
                     "annotations": { IDENTITY: identity },
                 } });
                 let action = "adopt the PVC";
-                self.merge::<PersistentVolumeClaim>(action, seen, name, of(volume, change))
-                    .await
+                self.merge::<PersistentVolumeClaim>(
+                    action,
+                    seen,
+                    name,
+                    with_preconditions(volume, change),
+                )
+                .await
             }
             Step::GrowVolume { member, volume } => {
                 let size = &seen.spec.storage.size;
@@ -303,8 +327,13 @@ impl<E: Etcd> Hands<'_, E> {
                     "metadata": { "annotations": { SIZE: size, GROWN: seen.now.to_string() } },
                     "spec": { "resources": { "requests": { "storage": size } } },
                 });
-                self.claim("expand the PVC", seen, *member, of(volume, change))
-                    .await
+                self.patch_pvc(
+                    "expand the PVC",
+                    seen,
+                    *member,
+                    with_preconditions(volume, change),
+                )
+                .await
             }
             Step::OwnVolume {
                 member,
@@ -312,16 +341,16 @@ impl<E: Etcd> Hands<'_, E> {
                 volume,
             } => {
                 let owners = if *owned {
-                    json!([wanted.owner()])
+                    json!([desired.owner()])
                 } else {
                     json!([])
                 };
                 let change = json!({ "metadata": { "ownerReferences": owners } });
-                self.claim(
+                self.patch_pvc(
                     "change the PVC's owner reference",
                     seen,
                     *member,
-                    of(volume, change),
+                    with_preconditions(volume, change),
                 )
                 .await
             }
@@ -329,28 +358,27 @@ impl<E: Etcd> Hands<'_, E> {
                 let addresses = seen.addresses(None);
                 let url = names.peer_url(*member);
                 let add = self.etcd.add_learner(&addresses, &url);
-                self.change("add the member as a learner", add).await
+                self.call_etcd("add the member as a learner", add).await
             }
             Step::Promote { id, .. } => {
                 let addresses = seen.addresses(None);
                 let promote = self.etcd.promote(&addresses, *id);
-                self.change("give the member its vote", promote).await
+                self.call_etcd("promote the learner", promote).await
             }
             Step::MoveMember { member, id } => {
                 let addresses = seen.addresses(None);
                 let url = names.called_url(*member);
-                let moved = self.etcd.move_member(&addresses, *id, &url);
-                self.change("change where the others reach the member", moved)
-                    .await
+                let moved = self.etcd.update_peer_url(&addresses, *id, &url);
+                self.call_etcd("update the member's peer URL", moved).await
             }
             Step::MoveLeader { leader, to, .. } => {
                 let moved = self.etcd.move_leader(leader, *to);
-                self.change("transfer leadership", moved).await
+                self.call_etcd("transfer leadership", moved).await
             }
             Step::Compact(revision) => {
                 let addresses = seen.addresses(None);
                 let compact = self.etcd.compact(&addresses, *revision);
-                self.change("give up history", compact).await
+                self.call_etcd("compact the history", compact).await
             }
             Step::Defragment {
                 member,
@@ -358,15 +386,15 @@ impl<E: Etcd> Hands<'_, E> {
                 volume,
             } => {
                 let defragment = self.etcd.defragment(address);
-                let done = self.change("defragment the member", defragment).await?;
+                let done = self.call_etcd("defragment the member", defragment).await?;
                 if done == Outcome::NotYet {
                     return Ok(done);
                 }
-                // Without this note it has another turn: that costs time and changes nothing. No
-                // version is named, since the claim may have changed meanwhile.
+                // If this annotation is lost, the member is defragmented again, which only costs time. The patch names
+                // no resource version, because the PVC may have changed during the defragmentation.
                 let note = json!({ DEFRAGMENTED: seen.now.to_string() });
                 let change = json!({ "metadata": { "uid": volume, "annotations": note } });
-                self.claim(
+                self.patch_pvc(
                     "record the defragmentation on the PVC",
                     seen,
                     *member,
@@ -377,25 +405,26 @@ impl<E: Etcd> Hands<'_, E> {
             Step::Disarm(alarm) => {
                 let addresses = seen.addresses(None);
                 let disarm = self.etcd.disarm(&addresses, *alarm);
-                self.change("disarm the alarm", disarm).await
+                self.call_etcd("disarm the alarm", disarm).await
             }
             Step::Downgrade(to) => {
                 let addresses = seen.addresses(None);
                 let downgrade = self.etcd.downgrade(&addresses, to.as_deref());
-                self.change("take the cluster down", downgrade).await
+                self.call_etcd("enable or cancel the downgrade", downgrade)
+                    .await
             }
             Step::RemoveMember { member, id } => {
                 let addresses = seen.addresses(Some(*member));
                 let remove = self.etcd.remove(&addresses, *id);
-                self.change("remove the member from etcd's list", remove)
+                self.call_etcd("remove the member from etcd's member list", remove)
                     .await
             }
-            other => self.clear(seen, other).await,
+            other => self.remove_object(seen, other).await,
         }
     }
 
-    /// Steps that remove what a member has left behind.
-    async fn clear(&self, seen: &Observed, step: &Step) -> Result<Outcome, Error> {
+    /// Executes steps that delete or retire a member's objects.
+    async fn remove_object(&self, seen: &Observed, step: &Step) -> Result<Outcome, Error> {
         let names = &seen.names;
         match step {
             Step::DeleteSet { member, set } => {
@@ -413,8 +442,9 @@ impl<E: Etcd> Hands<'_, E> {
             }
             Step::RetireVolume { member, volume, by } => {
                 let notes = json!({ RETIRED: seen.now.to_string(), RETIRED_BY: by });
-                let change = of(volume, json!({ "metadata": { "annotations": notes } }));
-                self.claim("mark the PVC for deletion", seen, *member, change)
+                let change =
+                    with_preconditions(volume, json!({ "metadata": { "annotations": notes } }));
+                self.patch_pvc("mark the PVC as retired", seen, *member, change)
                     .await
             }
             Step::DeleteVolume { member, volume } => {
@@ -426,8 +456,8 @@ impl<E: Etcd> Hands<'_, E> {
         }
     }
 
-    /// Makes an object that is not there. One that is there and ours was made by a try whose
-    /// answer was lost; one that is not ours is left alone.
+    /// Creates an object. If it already exists and is ours, an earlier attempt created it and the response was lost. A
+    /// foreign object is not changed.
     pub(crate) async fn create<K>(
         &self,
         kind: &'static str,
@@ -451,13 +481,13 @@ impl<E: Etcd> Hands<'_, E> {
                 Err(error) => Err(failed(&action)(error)),
             }
         };
-        if within(self.fence, &action, create).await? {
+        if within_lease(self.fence, &action, create).await? {
             return Ok(Outcome::Done);
         }
-        self.whose(kind, &api, seen, &object.name_any()).await
+        self.check_owner(kind, &api, seen, &object.name_any()).await
     }
 
-    async fn whose<K>(
+    async fn check_owner<K>(
         &self,
         kind: &'static str,
         api: &Api<K>,
@@ -469,7 +499,7 @@ impl<E: Etcd> Hands<'_, E> {
     {
         let action = format!("read {kind} {name}");
         let read = async { api.get_opt(name).await.map_err(failed(&action)) };
-        let Some(there) = within(self.fence, &action, read).await? else {
+        let Some(there) = within_lease(self.fence, &action, read).await? else {
             return Ok(Outcome::Done);
         };
         let labels = there.labels();
@@ -485,7 +515,8 @@ impl<E: Etcd> Hands<'_, E> {
         }
     }
 
-    /// Brings an object that the look found to be ours back to what it should be.
+    /// Restores the desired state of an object by server-side apply. The observation must have found the object to be
+    /// ours.
     pub(crate) async fn apply<K>(
         &self,
         kind: &'static str,
@@ -500,12 +531,12 @@ impl<E: Etcd> Hands<'_, E> {
             + Debug,
     {
         let parameters = PatchParams::apply(MANAGER).force();
-        self.bring_back(kind, seen, &object, &parameters, &Patch::Apply(&object))
+        self.patch_and_verify(kind, seen, &object, &parameters, &Patch::Apply(&object))
             .await
     }
 
-    /// The same of the disruption budget. What an apply leaves out stays, and beside `maxUnavailable`,
-    /// which somebody may have put in its place, the API server takes no `minAvailable`.
+    /// Restores the desired state of the PodDisruptionBudget by a merge patch. A user may have set `maxUnavailable`. An
+    /// apply would keep that field, and the API server rejects `minAvailable` beside it.
     async fn change_budget(
         &self,
         seen: &Observed,
@@ -514,16 +545,16 @@ impl<E: Etcd> Hands<'_, E> {
         let mut change = json!(budget);
         change["spec"]["maxUnavailable"] = Value::Null;
         if let Some(there) = &seen.budget {
-            change = of(&there.target, change);
+            change = with_preconditions(&there.target, change);
         }
         let (parameters, change) = (merging(), Patch::Merge(&change));
-        self.bring_back("PodDisruptionBudget", seen, budget, &parameters, &change)
+        self.patch_and_verify("PodDisruptionBudget", seen, budget, &parameters, &change)
             .await
     }
 
-    /// Changes an object to what it should be, and looks whether it is: otherwise the same would be done
-    /// for ever.
-    async fn bring_back<K, P>(
+    /// Patches an object and verifies the result. Without the check, a change that does not stick would be repeated
+    /// forever.
+    async fn patch_and_verify<K, P>(
         &self,
         kind: &'static str,
         seen: &Observed,
@@ -549,7 +580,7 @@ impl<E: Etcd> Hands<'_, E> {
         }
     }
 
-    /// Replaces exactly the version of an object that the new one names.
+    /// Replaces an object, provided that it still has the resource version of `object`.
     pub(crate) async fn replace<K>(
         &self,
         action: &str,
@@ -570,12 +601,12 @@ impl<E: Etcd> Hands<'_, E> {
             let written = api.replace(&name, &parameters, object).await;
             written.map_err(failed(action))
         };
-        within(self.fence, action, write)
+        within_lease(self.fence, action, write)
             .await
             .map(|_| Outcome::Done)
     }
 
-    /// Deletes exactly this version of an object. What it owns goes after it.
+    /// Deletes exactly this version of an object. Its dependents are deleted in the background.
     pub(crate) async fn delete<K>(
         &self,
         kind: &'static str,
@@ -601,16 +632,16 @@ impl<E: Etcd> Hands<'_, E> {
                 answer => answer.map(|_| ()).map_err(failed(&action)),
             }
         };
-        within(self.fence, &action, delete)
+        within_lease(self.fence, &action, delete)
             .await
             .map(|()| Outcome::Done)
     }
 
-    /// Asks for the end of exactly this pod. The disruption budget may say: not yet.
+    /// Evicts exactly this pod. Returns `NotYet` if the PodDisruptionBudget refuses.
     async fn evict(&self, seen: &Observed, name: &str, pod: &Target) -> Result<Outcome, Error> {
         let action = format!("evict pod {name}");
         let api: Api<Pod> = self.api(seen);
-        // By hand: kube's own call drops the preconditions.
+        // Built by hand, because kube's `evict` drops the preconditions.
         let eviction = json!({
             "apiVersion": "policy/v1",
             "kind": "Eviction",
@@ -631,10 +662,10 @@ impl<E: Etcd> Hands<'_, E> {
                 Err(error) => Err(failed(&action)(error)),
             }
         };
-        within(self.fence, &action, evict).await
+        within_lease(self.fence, &action, evict).await
     }
 
-    pub(crate) async fn claim(
+    pub(crate) async fn patch_pvc(
         &self,
         action: &str,
         seen: &Observed,
@@ -664,7 +695,7 @@ impl<E: Etcd> Hands<'_, E> {
         merged.map(|_| Outcome::Done)
     }
 
-    /// Changes an object, and gives what the API server has of it then.
+    /// Patches an object and returns the stored result.
     async fn patch<K, P>(
         &self,
         action: &str,
@@ -685,10 +716,10 @@ impl<E: Etcd> Hands<'_, E> {
             let changed = api.patch(name, parameters, patch).await;
             changed.map_err(failed(action))
         };
-        within(self.fence, action, change).await
+        within_lease(self.fence, action, change).await
     }
 
-    async fn change(
+    async fn call_etcd(
         &self,
         action: &str,
         call: impl Future<Output = Result<Changed, String>>,
@@ -699,15 +730,15 @@ impl<E: Etcd> Hands<'_, E> {
                 answer,
             })
         };
-        Ok(match within(self.fence, action, call).await? {
+        Ok(match within_lease(self.fence, action, call).await? {
             Changed::Done => Outcome::Done,
             Changed::NotYet => Outcome::NotYet,
         })
     }
 }
 
-/// Notes on the pods to come since when there are such ones.
-fn dated(mut set: StatefulSet, now: Timestamp) -> StatefulSet {
+/// Annotates the pod template with the time at which it was written.
+fn with_template_time(mut set: StatefulSet, now: Timestamp) -> StatefulSet {
     let spec = set.spec.as_mut();
     if let Some(pod) = spec.and_then(|spec| spec.template.metadata.as_mut()) {
         let notes = pod.annotations.get_or_insert_default();
@@ -716,10 +747,10 @@ fn dated(mut set: StatefulSet, now: Timestamp) -> StatefulSet {
     set
 }
 
-/// Keeps the pods to come apart from members that stay, and not from those that leave. The place of one that leaves would
-/// count as taken otherwise, and its successor would share a node with another member for good. Numbers never come back, so
-/// this may stand in the template as long as that lasts.
-fn apart(mut set: StatefulSet, departing: &[i64]) -> StatefulSet {
+/// Excludes departing members from the anti-affinity and topology spread of the pod template. Otherwise the node of a
+/// departing member would count as taken, and its successor would permanently share a node with another member. Member
+/// numbers are never reused, so the exclusion can stay in the template.
+fn excluding_departing(mut set: StatefulSet, departing: &[i64]) -> StatefulSet {
     let pod = set
         .spec
         .as_mut()
@@ -761,7 +792,7 @@ fn apart(mut set: StatefulSet, departing: &[i64]) -> StatefulSet {
     set
 }
 
-/// How objects are written whole: fields are known to be ours.
+/// Parameters to create or replace an object as the operator's field manager.
 fn as_manager() -> PostParams {
     PostParams {
         field_manager: Some(MANAGER.to_owned()),
@@ -769,7 +800,7 @@ fn as_manager() -> PostParams {
     }
 }
 
-/// How single fields are changed.
+/// Parameters to patch single fields as the operator's field manager.
 fn merging() -> PatchParams {
     PatchParams {
         field_manager: Some(MANAGER.to_owned()),
@@ -777,8 +808,8 @@ fn merging() -> PatchParams {
     }
 }
 
-/// A change that holds for one version of one object.
-pub(crate) fn of(target: &Target, mut change: Value) -> Value {
+/// Adds the UID and resource version of `target` to a patch, as preconditions.
+pub(crate) fn with_preconditions(target: &Target, mut change: Value) -> Value {
     let metadata = &mut change["metadata"];
     if metadata.is_null() {
         *metadata = json!({});

@@ -1,4 +1,4 @@
-//! Backups and restores: what the operator sees of them ([`Backups`]) and the steps that it takes ([`Step`]).
+//! Backups and restores: their observed state ([`Backups`]) and their steps ([`Step`]).
 //!
 //! The operator never opens an archive. Pods that run `cairn backup` do: the archiver, and one pod for each task. The
 //! decisions are in `plan/backup.rs` and `plan/restore.rs`, the objects in `desired/backup.rs`.
@@ -28,18 +28,18 @@ use crate::{
 /// How long the pod of a task may take to start.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What exists of a cluster's backups.
+/// The observed state of a cluster's backups.
 #[derive(Clone, Debug, Default)]
 pub struct Backups {
-    /// The archiver's Deployment, and whether it is as it should be.
+    /// The archiver's Deployment, and whether it matches the desired state.
     pub archiver: Option<(Target, bool)>,
     /// The archiver's pod with the current template.
     pub archiver_pod: Option<PodSeen>,
-    /// What that pod reports.
+    /// The report of that pod.
     pub report: Option<Report>,
     /// A hash of the Secrets that `spec.backup` names.
     pub secrets: String,
-    /// Which of them is missing, or lacks an entry.
+    /// A message about one of these Secrets that is missing or lacks an entry.
     pub missing_secret: Option<String>,
     /// The NetworkPolicy of the archiver and the tasks.
     pub policy: Option<Policy>,
@@ -47,11 +47,11 @@ pub struct Backups {
     pub volume: Option<Volume>,
     /// The pods of tasks, by name.
     pub tasks: BTreeMap<String, Task>,
-    /// The cluster's EtcdBackups, the oldest first.
+    /// The cluster's EtcdBackups, oldest first.
     pub requests: Vec<EtcdBackup>,
-    /// Its EtcdRestores, the oldest first.
+    /// The cluster's EtcdRestores, oldest first.
     pub restores: Vec<EtcdRestore>,
-    /// Why these cannot be listed: a CRD or a permission is missing.
+    /// Why EtcdBackups and EtcdRestores cannot be listed: a CRD or a permission is missing.
     pub unreadable: Option<String>,
     /// The member that is being restored.
     pub staged: Option<Staged>,
@@ -64,7 +64,7 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Whether a member is being restored, and not yet the cluster.
+    /// Whether this member is the target of a restore that has not ended.
     pub fn is_staged(&self, number: i64) -> bool {
         self.staged
             .as_ref()
@@ -79,7 +79,7 @@ impl Backups {
     }
 }
 
-/// A pod that takes one base, or restores one moment.
+/// A pod that takes one base backup, or runs one restore.
 #[derive(Clone, Debug, Default)]
 pub struct Task {
     /// The pod.
@@ -121,8 +121,8 @@ pub struct Staged {
     pub progress: Progress,
 }
 
-/// How far a restore is. It is stored on the new member's PVC: one write moves it on, and it survives the loss of any
-/// status and the deletion of the EtcdRestore.
+/// The progress of a restore. It is stored on the new member's PVC, so one write advances it, and it survives the loss
+/// of any status and the deletion of the EtcdRestore.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Progress {
@@ -132,7 +132,7 @@ pub struct Progress {
     pub is_bootstrap: bool,
     /// The phase.
     pub phase: RestorePhase,
-    /// Since when it is in that phase. Stopping and starting count as one.
+    /// When it entered that phase. Stopping and starting count as one phase.
     pub since: Timestamp,
     /// The peer URL in the restored data.
     #[serde(rename = "peerURL")]
@@ -145,7 +145,7 @@ pub struct Progress {
     pub failure: String,
 }
 
-/// Where an archive is.
+/// The location of an archive.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Location {
     /// The bucket or volume.
@@ -156,7 +156,7 @@ pub struct Location {
     pub key_secret: Option<String>,
 }
 
-/// What holds an archive.
+/// The storage of an archive.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Store {
     /// A bucket.
@@ -236,27 +236,27 @@ pub(crate) fn bootstrap_source(spec: &EtcdClusterSpec) -> Option<&BootstrapResto
     spec.bootstrap.as_ref()?.restore.as_ref()
 }
 
-/// The scheduled base that an EtcdBackup shows; `None` for a request.
+/// The scheduled base that an EtcdBackup represents; `None` for an on-demand backup.
 pub(crate) fn shown_base(backup: &EtcdBackup) -> Option<&String> {
     backup.annotations().get(BASE)
 }
 
-/// One effect each.
+/// A step of a backup or restore. Each has one effect.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Create the PVC of the archive.
     CreateArchiveVolume,
-    /// Expand it.
+    /// Expand the PVC of the archive.
     ExpandArchiveVolume(Target),
     /// Create or update the NetworkPolicy of the archiver and the tasks.
     WritePolicy,
-    /// Delete it.
+    /// Delete that NetworkPolicy.
     DeletePolicy(Target),
     /// Create or update the archiver.
     WriteArchiver,
-    /// Delete it.
+    /// Delete the archiver.
     DeleteArchiver(Target),
-    /// Add or remove the finalizer for the last base.
+    /// Add or remove the finalizer for the final backup.
     SetFinalizer(bool),
     /// Create the pod with this name, which takes a base.
     StartBackup(String),
@@ -268,7 +268,7 @@ pub enum Step {
         from: Location,
         /// The moment.
         to: Moment,
-        /// Whether users are those of the newest moment.
+        /// Whether to keep the users of the newest moment in the archive.
         keep_users: bool,
     },
     /// Delete the pod of a task.
@@ -283,7 +283,7 @@ pub enum Step {
     ReportRestore(Box<EtcdRestore>),
     /// Create the PVC of the member that is restored.
     BeginRestore(i64, Progress),
-    /// Record the next phase on that PVC; `None` makes it an ordinary one.
+    /// Record the next phase on that PVC. `None` turns it into an ordinary member PVC.
     AdvanceRestore(i64, Target, Option<Progress>),
     /// Remove the old cluster's ID from a retired PVC.
     ForgetClusterId(i64, Target),

@@ -1,4 +1,4 @@
-//! The objects as they are to be. Pure: a cluster's spec in, objects out.
+//! Builds the desired objects from a cluster's spec. These functions are pure.
 
 mod backup;
 mod network;
@@ -29,113 +29,113 @@ use crate::{
         CLASS, CLIENT_PORT, COVER, IDENTITY, METRICS_PORT, Names, PEER_PORT, RESTART, SERVING,
         SIZE, SPEC_HASH, TEMPLATE_HASH, VERSION, VOLUME_UID, WANTED,
     },
-    pki::Cover,
+    pki::TlsMode,
 };
 
 /// The user and group that the server runs as.
 const USER: i64 = 65532;
-/// Where the claim is mounted; the data directory lies below, beside what the file system puts
-/// there.
+/// Mount path of the PVC. The data directory is a subdirectory, because the file system has entries of its own there.
 const VOLUME: &str = "/var/lib/cairn";
-/// Learners that a cluster may have at a time. The same for all members: with different values
-/// they would judge one request differently.
+/// Maximum number of learners in a cluster. All members need the same value, or they would decide the same request
+/// differently.
 pub const MAX_LEARNERS: usize = 2;
-/// Room for the marks of records that were acted on.
+/// Size limit of the volume with the marker files of used bootstrap records.
 const MARKS_SIZE: &str = "4Mi";
-/// How members find out by themselves whose keys are not those of the others: after each compaction, and,
-/// as there may be none, every few hours, since all keys are read for it. Not when they start: with that a
-/// good member would not start beside a wrong one, and both would be missing.
+/// Flags for corruption checks. Members compare hashes after each compaction. There may be no compaction, so they also
+/// compare periodically, but only every few hours, because that reads all keys. The initial check stays off: a healthy
+/// member would not start beside a corrupt one, and both would be down.
 const CHECKS: [(&str, &str); 2] = [
     ("feature-gates", "CompactHashCheck=true"),
     ("corrupt-check-time", "4h"),
 ];
-/// The server's flag for how large its database may become, in bytes.
+/// The server's flag for the maximum database size, in bytes.
 pub(crate) const QUOTA: &str = "--quota-backend-bytes";
-/// What members of a new cluster request when its spec does not say: pods without requests are the first that a kubelet
-/// evicts. A member with a million keys uses 160 to 250 MiB (`e2e/bench/results`).
+/// Default resource requests for the members of a new cluster. A kubelet evicts pods without requests first. A member
+/// with a million keys uses 160 to 250 MiB (`e2e/bench/results`).
 const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "256Mi")];
-/// Failures of the startup probe, two seconds apart, until the kubelet restarts a member.
+/// Failures of the startup probe, two seconds apart, after which the kubelet restarts a member.
 const STARTUP_FAILURES: u32 = 300;
 
-/// What objects are made of.
+/// The inputs from which a cluster's desired objects are built.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted<'a> {
+pub struct Desired<'a> {
     /// The cluster's names.
     pub names: &'a Names,
-    /// What the user wants.
+    /// The cluster's spec.
     pub spec: &'a EtcdClusterSpec,
-    /// The latched version of the server.
+    /// The server version that is recorded in the status.
     pub version: &'a str,
-    /// The restart that was asked for last.
+    /// The latest restart request.
     pub restart: Option<&'a str>,
-    /// The latched requests of the server's container.
+    /// The resource requests of the server's container that are recorded in the status.
     pub requests: Option<&'a Requests>,
     /// The operator's settings.
     pub settings: &'a Settings,
 }
 
-/// Amounts that a container requests, by resource.
+/// Resource requests of a container, by resource name.
 pub type Requests = BTreeMap<String, Quantity>;
 
-/// What members request when `spec.pod.resources` is unset: what was latched. A cluster without a latched version is new, or
-/// its status was lost. Then it is what its StatefulSets have, so that no member is restarted for it.
+/// The resource requests of members when `spec.pod.resources` is unset: those recorded in the status. A status without
+/// a version is new or was lost. Then the requests of existing StatefulSets are kept, so that no member restarts.
 pub(crate) fn requests(status: &EtcdClusterStatus, sets: &[&StatefulSet]) -> Option<Requests> {
     if status.version.is_some() {
         return status.requests.clone();
     }
     let Some(set) = sets.first() else {
-        let default = REQUESTS.into_iter();
-        let default = default.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
+        let default = REQUESTS
+            .into_iter()
+            .map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
         return Some(default.collect());
     };
     let pod = set.spec.as_ref()?.template.spec.as_ref()?;
     pod.containers.first()?.resources.as_ref()?.requests.clone()
 }
 
-/// What a pod was made from. Its annotations say so, and its StatefulSet's template those of the
-/// next one.
+/// Identifies the template of a pod. It is stored in annotations of the pod and of its StatefulSet's template.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Made {
-    /// Hash of what the user says about pods.
+pub struct TemplateId {
+    /// Hash of the user's pod settings.
     pub spec: String,
-    /// Hash of everything: another operator may make another pod from the same spec.
+    /// Hash of the whole template. Another operator version may build a different pod from the same spec.
     pub whole: String,
     /// Version of the server.
     pub version: String,
-    /// The restart that was asked for last.
+    /// The latest restart request.
     pub restart: Option<String>,
-    /// What its ports take; `None` of one that an older operator made.
-    pub cover: Option<Cover>,
+    /// The TLS mode of its ports; `None` for a pod from an older operator.
+    pub cover: Option<TlsMode>,
 }
 
-impl Made {
-    /// What annotations say.
+impl TemplateId {
+    /// Reads it from annotations.
     pub fn read(annotations: Option<&BTreeMap<String, String>>) -> Self {
-        let said = |key: &str| annotations.and_then(|all| all.get(key)).cloned();
+        let annotated = |key: &str| annotations.and_then(|all| all.get(key)).cloned();
         Self {
-            spec: said(SPEC_HASH).unwrap_or_default(),
-            whole: said(TEMPLATE_HASH).unwrap_or_default(),
-            version: said(VERSION).unwrap_or_default(),
-            restart: said(RESTART),
-            cover: annotations.and_then(Cover::read),
+            spec: annotated(SPEC_HASH).unwrap_or_default(),
+            whole: annotated(TEMPLATE_HASH).unwrap_or_default(),
+            version: annotated(VERSION).unwrap_or_default(),
+            restart: annotated(RESTART),
+            cover: annotations.and_then(TlsMode::read),
         }
     }
 
-    /// Whether the first operator made it, which noted nothing on pods.
+    /// Whether it comes from the first operator version, which did not annotate pods.
     pub(crate) fn is_older(&self) -> bool {
         self.whole.is_empty()
     }
 
     fn annotations(self) -> impl Iterator<Item = (String, String)> {
-        let said = [
+        let annotated = [
             (SPEC_HASH, Some(self.spec)),
             (TEMPLATE_HASH, Some(self.whole)),
             (VERSION, Some(self.version)),
             (RESTART, self.restart),
             (COVER, self.cover.map(|cover| cover.name().to_owned())),
         ];
-        let said = said.into_iter();
-        said.filter_map(|(key, value)| Some((key.to_owned(), value?)))
+        annotated
+            .into_iter()
+            .filter_map(|(key, value)| Some((key.to_owned(), value?)))
     }
 }
 
@@ -146,8 +146,8 @@ pub(crate) fn object<K: DeserializeOwned>(what: &'static str, value: Value) -> R
     })
 }
 
-/// Equal values have equal hashes, whatever order a build's JSON library keeps keys in. Nulls count
-/// as absent, so that a field added to a type later changes no hash while nobody sets it.
+/// Hashes JSON independently of the key order of the JSON library. Nulls count as absent, so a field that is added to a
+/// type later changes no hash while it is unset.
 pub(crate) fn hash(value: &Value) -> String {
     let mut text = String::new();
     canonical(value, &mut text);
@@ -186,8 +186,8 @@ fn value<T: Serialize>(of: &T) -> Value {
     serde_json::to_value(of).unwrap_or_default()
 }
 
-impl Wanted<'_> {
-    /// The cluster's object as owner: with it go its children.
+impl Desired<'_> {
+    /// The owner reference to the EtcdCluster. Objects that have it are deleted with the cluster.
     pub fn owner(&self) -> OwnerReference {
         OwnerReference {
             api_version: format!("{}/{}", crds::GROUP, crds::VERSION),
@@ -199,18 +199,18 @@ impl Wanted<'_> {
         }
     }
 
-    /// What pods are made from now.
-    pub fn made(&self) -> Made {
+    /// Identifies the desired pod template.
+    pub fn made(&self) -> TemplateId {
         let spec = hash(&json!({
             "etcd": value(&self.spec.etcd),
             "pod": value(&self.spec.pod),
-            // One whose fields were all taken back stays as an empty object.
+            // `spec.image` remains as an empty object after all its fields were unset.
             "image": self.spec.image.as_ref().filter(|image| **image != Image::default()),
             "version": self.version,
         }));
-        Made {
+        TemplateId {
             spec,
-            // Members differ by their numbers alone: one stands for all.
+            // Members differ only by their numbers, so member 0 represents all.
             whole: hash(&json!([
                 self.pod_labels(0),
                 self.spec.pod.annotations,
@@ -236,8 +236,8 @@ impl Wanted<'_> {
         })
     }
 
-    /// The headless service that gives pods their names, also before they are ready: members find
-    /// each other by them to become ready.
+    /// The headless Service that gives pods their DNS names. It includes pods that are not ready, because members must
+    /// find each other to become ready.
     pub fn peer_service(&self) -> Result<Service, Error> {
         let ports = json!([
             port("client", CLIENT_PORT),
@@ -257,13 +257,13 @@ impl Wanted<'_> {
         object("the peer Service", service)
     }
 
-    /// The service for clients: only pods whose member votes.
+    /// The client Service. It selects only the pods of voters.
     pub fn client_service(&self) -> Result<Service, Error> {
         self.service(&self.spec.services.client)
     }
 
-    /// The same as it is made. What the user wants of it beyond that is applied after: of what an object
-    /// was made with an apply takes nothing away.
+    /// The client Service as it is first created. The user's settings are applied afterwards, because a server-side
+    /// apply never removes fields that an object was created with.
     pub fn first_client_service(&self) -> Result<Service, Error> {
         self.service(&ClientService::default())
     }
@@ -285,8 +285,8 @@ impl Wanted<'_> {
         object("the client Service", service)
     }
 
-    /// The disruption budget. A number and not a percentage, which the disruption controller
-    /// would take of each StatefulSet.
+    /// The PodDisruptionBudget. It uses a number, because the disruption controller would take a percentage of each
+    /// StatefulSet.
     pub fn budget(&self, min_available: i32) -> Result<PodDisruptionBudget, Error> {
         let mut budget = json!({
             "metadata": self.metadata(self.names.budget(), &self.names.labels()),
@@ -300,7 +300,7 @@ impl Wanted<'_> {
         object("the PodDisruptionBudget", budget)
     }
 
-    /// A member's record. `resource_version` is that of the one it replaces.
+    /// The ConfigMap with a member's bootstrap record. `resource_version` is that of the ConfigMap that it replaces.
     pub fn record(
         &self,
         number: i64,
@@ -326,7 +326,7 @@ impl Wanted<'_> {
         )
     }
 
-    /// A member's claim. It stays when the cluster is deleted, unless the spec says otherwise.
+    /// A member's PVC. It is retained when the cluster is deleted, unless the spec says otherwise.
     pub fn volume(&self, number: i64) -> Result<PersistentVolumeClaim, Error> {
         let storage = &self.spec.storage;
         let mut metadata =
@@ -345,10 +345,11 @@ impl Wanted<'_> {
         object("the PVC", json!({ "metadata": metadata, "spec": spec }))
     }
 
-    /// A member's StatefulSet: one pod on the claim that the operator made. No claim templates:
-    /// they would give a member that lost its disk a blank one. `serving`: its pods are born with the
-    /// label of those that clients reach. Of a member that is to stand still it has no pod.
-    pub fn set(&self, number: i64, serving: bool, still: bool) -> Result<StatefulSet, Error> {
+    /// A member's StatefulSet: one pod on the PVC that the operator created. It has no volume claim templates, which
+    /// would give an empty volume to a member that lost its PVC.
+    ///
+    /// With `serving`, new pods have the label that the client Service selects. With `stopped`, it has zero replicas.
+    pub fn set(&self, number: i64, serving: bool, stopped: bool) -> Result<StatefulSet, Error> {
         let labels = self.names.member_labels(number);
         let metadata = self.metadata(self.names.member(number), &labels);
         let mut annotations = self.spec.pod.annotations.clone();
@@ -369,7 +370,7 @@ impl Wanted<'_> {
                 "metadata": metadata,
                 "spec": {
                     "serviceName": self.names.peer_service(),
-                    "replicas": i32::from(!still),
+                    "replicas": i32::from(!stopped),
                     "podManagementPolicy": "Parallel",
                     "updateStrategy": { "type": "OnDelete" },
                     "selector": { "matchLabels": selector },
@@ -392,7 +393,7 @@ impl Wanted<'_> {
         labels
     }
 
-    /// What all pods of the cluster have, and `own` besides.
+    /// The pod spec fields that all pods of the cluster share, extended by `own`.
     fn pod_with(&self, own: Value) -> Value {
         let pod = &self.spec.pod;
         let mut spec = json!({
@@ -474,7 +475,7 @@ impl Wanted<'_> {
         }
     }
 
-    /// What all containers of the cluster have, and `own` besides.
+    /// The fields that all containers of the cluster share, extended by `own`.
     fn container_with(&self, own: Value) -> Value {
         let image = self.spec.image.clone().unwrap_or_default();
         let pull = match image.pull_policy {
@@ -486,7 +487,7 @@ impl Wanted<'_> {
             "name": "cairn",
             "image": self.image(),
             "imagePullPolicy": pull,
-            // Of a server that ends without a word of its own, its last lines say why.
+            // If a server exits without a termination message, its last log lines show why.
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "command": ["/usr/local/bin/cairn"],
             "securityContext": {
@@ -534,7 +535,7 @@ impl Wanted<'_> {
             },
             "volumeMounts": [
                 { "name": "data", "mountPath": VOLUME },
-                // Whole, without subPath: a file mounted alone is never refreshed.
+                // No subPath: the kubelet never refreshes a file that is mounted alone.
                 { "name": "record", "mountPath": "/record", "readOnly": true },
                 { "name": "marks", "mountPath": "/marks" },
             ],
@@ -568,9 +569,12 @@ impl Wanted<'_> {
         let names = self.names;
         let cover = names.cover();
         let listen = |port: i32| {
-            let urls = cover.schemes().iter();
-            let urls = urls.map(|scheme| format!("{scheme}://0.0.0.0:{port}"));
-            urls.collect::<Vec<_>>().join(",")
+            cover
+                .schemes()
+                .iter()
+                .map(|scheme| format!("{scheme}://0.0.0.0:{port}"))
+                .collect::<Vec<_>>()
+                .join(",")
         };
         let mut arguments = vec![
             format!("--name={}", names.member(number)),
@@ -616,8 +620,10 @@ impl Wanted<'_> {
         for (flag, number) in numbers {
             arguments.extend(number.map(|number| format!("--{flag}={number}")));
         }
-        let given = etcd.extra_args.iter();
-        let given = given.map(|arg| (arg.name.as_str(), arg.value.as_str()));
+        let given = etcd
+            .extra_args
+            .iter()
+            .map(|arg| (arg.name.as_str(), arg.value.as_str()));
         let named = |flag: &str| etcd.extra_args.iter().any(|arg| arg.name == flag);
         let checks = CHECKS.into_iter().filter(|(flag, _)| !named(flag));
         arguments.extend(
@@ -648,7 +654,7 @@ fn port(name: &str, port: i32) -> Value {
     json!({ "name": name, "port": port, "targetPort": name })
 }
 
-/// Notes on the object what it is to be, so that a label that the spec no longer has is noticed.
+/// Annotates an object with the hash of its desired state, so that a label removed from the spec is detected.
 fn mark_wanted(object: &mut Value) {
     let hash = hash(object);
     let annotations = &mut object["metadata"]["annotations"];
@@ -660,41 +666,41 @@ fn mark_wanted(object: &mut Value) {
     }
 }
 
-/// Lists to which others may add entries: the API server tells these apart by a key, and no apply of ours
-/// takes theirs away.
+/// Lists to which other field managers may add entries. The API server merges them by key, so our apply never removes
+/// those entries.
 const SHARED: [&str; 2] = ["/metadata/ownerReferences", "/spec/ports"];
 
-/// Whether an object has all that is wanted of it; what the API server or others added is theirs.
-pub fn covers<K: Serialize>(seen: &K, wanted: &K) -> bool {
-    let (seen, mut wanted) = (value(seen), value(wanted));
+/// Whether an object has all desired fields. Fields that the API server or others added are ignored.
+pub fn covers<K: Serialize>(seen: &K, desired: &K) -> bool {
+    let (seen, mut desired) = (value(seen), value(desired));
     let shared = SHARED.iter().all(|list| {
-        let wanted = wanted.pointer_mut(list).map(Value::take);
-        let has = |wanted| {
+        let desired = desired.pointer_mut(list).map(Value::take);
+        let has = |desired| {
             let seen = seen.pointer(list).and_then(Value::as_array);
-            seen.is_some_and(|seen| seen.iter().any(|seen| contains(seen, wanted)))
+            seen.is_some_and(|seen| seen.iter().any(|seen| contains(seen, desired)))
         };
-        let wanted = wanted.as_ref().and_then(Value::as_array);
-        wanted.into_iter().flatten().all(has)
+        let desired = desired.as_ref().and_then(Value::as_array);
+        desired.into_iter().flatten().all(has)
     });
-    shared && contains(&seen, &wanted)
+    shared && contains(&seen, &desired)
 }
 
-fn contains(seen: &Value, wanted: &Value) -> bool {
-    match (seen, wanted) {
-        (Value::Object(seen), Value::Object(wanted)) => wanted.iter().all(|(key, wanted)| {
-            let seen = seen.get(key).filter(|_| !wanted.is_null());
-            seen.map_or_else(|| is_empty(wanted), |seen| contains(seen, wanted))
+fn contains(seen: &Value, desired: &Value) -> bool {
+    match (seen, desired) {
+        (Value::Object(seen), Value::Object(desired)) => desired.iter().all(|(key, desired)| {
+            let seen = seen.get(key).filter(|_| !desired.is_null());
+            seen.map_or_else(|| is_empty(desired), |seen| contains(seen, desired))
         }),
-        (Value::Array(seen), Value::Array(wanted)) => {
-            seen.len() == wanted.len() && seen.iter().zip(wanted).all(|(a, b)| contains(a, b))
+        (Value::Array(seen), Value::Array(desired)) => {
+            seen.len() == desired.len() && seen.iter().zip(desired).all(|(a, b)| contains(a, b))
         }
-        _ => seen == wanted,
+        _ => seen == desired,
     }
 }
 
-/// Whether the API server may leave it out.
-fn is_empty(wanted: &Value) -> bool {
-    match wanted {
+/// Whether the API server may omit this value.
+fn is_empty(desired: &Value) -> bool {
+    match desired {
         Value::Null => true,
         Value::Array(items) => items.is_empty(),
         Value::Object(fields) => fields.values().all(is_empty),
@@ -731,11 +737,11 @@ mod tests {
 
     pub(super) fn with<T>(
         change: impl FnOnce(&mut EtcdClusterSpec),
-        look: impl FnOnce(Wanted<'_>) -> T,
+        look: impl FnOnce(Desired<'_>) -> T,
     ) -> T {
         let mut spec = EtcdClusterSpec::default();
         change(&mut spec);
-        look(Wanted {
+        look(Desired {
             names: &names(),
             spec: &spec,
             version: "0.1.0",
@@ -747,7 +753,7 @@ mod tests {
 
     #[test]
     fn pods_pass_the_restricted_standard() {
-        let set = with(|_| {}, |wanted| wanted.set(0, false, false).unwrap());
+        let set = with(|_| {}, |desired| desired.set(0, false, false).unwrap());
         let pod = set.spec.unwrap().template.spec.unwrap();
         let security = pod.security_context.unwrap();
         assert_eq!(security.run_as_non_root, Some(true));
@@ -760,7 +766,7 @@ mod tests {
         assert_eq!(container.capabilities.unwrap().drop.unwrap(), ["ALL"]);
     }
 
-    /// As the spec of clusters from before has it, whose status has a version and no requests.
+    /// The status of an older cluster has a version and no requests.
     #[test]
     fn only_members_of_new_clusters_request_what_the_spec_does_not_say() {
         let requested = |status: &EtcdClusterStatus, sets: &[&StatefulSet], own: Option<Value>| {
@@ -768,10 +774,13 @@ mod tests {
             let resources = own.map(|own| serde_json::from_value(own).unwrap());
             let set = with(
                 |spec| spec.pod.resources = resources,
-                |wanted| {
+                |desired| {
                     let requests = requests.as_ref();
-                    let wanted = Wanted { requests, ..wanted };
-                    (wanted.set(0, false, false).unwrap(), wanted.made())
+                    let desired = Desired {
+                        requests,
+                        ..desired
+                    };
+                    (desired.set(0, false, false).unwrap(), desired.made())
                 },
             );
             let pod = value(&set.0)["spec"]["template"]["spec"].clone();
@@ -787,21 +796,21 @@ mod tests {
         assert_eq!(resources, usual);
         let (resources, (bare, before)) = requested(&older, &[], None);
         assert_eq!(resources, Value::Null);
-        // A later operator adds nothing to running members, nor does one that finds no status.
-        assert_eq!(before, with(|_| {}, |wanted| wanted.made()));
+        // Neither a newer operator nor a lost status adds requests to running members.
+        assert_eq!(before, with(|_| {}, |desired| desired.made()));
         assert_eq!(requested(&new, &[&set], None).1.1, made);
         assert_eq!(requested(&new, &[&bare], None).1.1, before);
-        // What the spec says holds alone, also that there are to be none.
+        // Resources in the spec replace the defaults entirely, even when they are empty.
         let own = json!({ "limits": { "memory": "4Gi" } });
         assert_eq!(requested(&new, &[], Some(own.clone())).0, own);
         assert_eq!(requested(&new, &[], Some(json!({}))).0, json!({}));
-        // The user has said nothing else by it.
+        // The defaults do not change the hash of the user's settings.
         assert_eq!(made.spec, before.spec);
     }
 
     #[test]
     fn the_record_is_mounted_whole_and_may_be_missing() {
-        let set = with(|_| {}, |wanted| wanted.set(2, false, false).unwrap());
+        let set = with(|_| {}, |desired| desired.set(2, false, false).unwrap());
         let spec = set.spec.unwrap();
         assert!(spec.volume_claim_templates.unwrap_or_default().is_empty());
         let pod = spec.template.spec.unwrap();
@@ -828,7 +837,7 @@ mod tests {
                     spec.pod.labels.insert(key.into(), value.into());
                 }
             },
-            |wanted| wanted.set(1, false, false).unwrap(),
+            |desired| desired.set(1, false, false).unwrap(),
         );
         let labels = set.spec.unwrap().template.metadata.unwrap().labels.unwrap();
         assert_eq!(labels[crate::names::MEMBER], "1");
@@ -846,7 +855,7 @@ mod tests {
                     value: "5000".into(),
                 }];
             },
-            |wanted| wanted.arguments(0),
+            |desired| desired.arguments(0),
         );
         for flag in [
             "--name=db-0",
@@ -865,12 +874,12 @@ mod tests {
     }
 
     #[test]
-    fn what_the_user_says_is_told_from_what_the_operator_adds() {
-        let plain = with(|_| {}, |wanted| wanted.made());
-        let bigger = with(|spec| spec.replicas = 5, |wanted| wanted.made());
+    fn user_settings_and_operator_settings_have_separate_hashes() {
+        let plain = with(|_| {}, |desired| desired.made());
+        let bigger = with(|spec| spec.replicas = 5, |desired| desired.made());
         let level = with(
             |spec| spec.etcd.log_level = LogLevel::Debug,
-            |wanted| wanted.made(),
+            |desired| desired.made(),
         );
         let other = Settings {
             server_image: "elsewhere.example/cairn".into(),
@@ -878,9 +887,13 @@ mod tests {
         };
         let moved = with(
             |_| {},
-            |wanted| {
+            |desired| {
                 let settings = &other;
-                Wanted { settings, ..wanted }.made()
+                Desired {
+                    settings,
+                    ..desired
+                }
+                .made()
             },
         );
         assert_eq!(plain, bigger);
@@ -895,20 +908,20 @@ mod tests {
                 let own = [(SPEC_HASH.to_owned(), "mine".to_owned())];
                 spec.pod.annotations.extend(own);
             },
-            |wanted| {
+            |desired| {
                 let restart = Some("today");
-                let wanted = Wanted { restart, ..wanted };
-                (wanted.made(), wanted.set(3, false, false).unwrap())
+                let desired = Desired { restart, ..desired };
+                (desired.made(), desired.set(3, false, false).unwrap())
             },
         );
         let metadata = set.spec.unwrap().template.metadata.unwrap();
-        assert_eq!(Made::read(metadata.annotations.as_ref()), made);
+        assert_eq!(TemplateId::read(metadata.annotations.as_ref()), made);
         assert_eq!(made.restart.as_deref(), Some("today"));
     }
 
     #[test]
-    fn claims_outlive_the_cluster_unless_told_otherwise() {
-        let kept = with(|_| {}, |wanted| wanted.volume(0).unwrap());
+    fn pvcs_outlive_the_cluster_by_default() {
+        let kept = with(|_| {}, |desired| desired.volume(0).unwrap());
         assert!(
             kept.metadata
                 .owner_references
@@ -917,7 +930,7 @@ mod tests {
         );
         let gone = with(
             |spec| spec.storage.retain.on_delete = RetainPolicy::Delete,
-            |wanted| wanted.volume(0).unwrap(),
+            |desired| desired.volume(0).unwrap(),
         );
         assert_eq!(gone.metadata.owner_references.unwrap()[0].uid, "uid-1");
     }
@@ -931,7 +944,7 @@ mod tests {
                         spec.services.client.labels.insert("a".into(), "b".into());
                     }
                 },
-                |wanted| wanted.client_service().unwrap(),
+                |desired| desired.client_service().unwrap(),
             )
         };
         assert!(covers(&labelled(true), &labelled(true)));
@@ -943,9 +956,9 @@ mod tests {
 
     #[test]
     fn a_port_that_others_added_is_theirs_and_one_they_changed_is_not() {
-        let wanted = with(|_| {}, |wanted| wanted.client_service().unwrap());
+        let desired = with(|_| {}, |desired| desired.client_service().unwrap());
         let edited = |edit: fn(&mut Value)| {
-            let mut service = value(&wanted);
+            let mut service = value(&desired);
             edit(&mut service["spec"]["ports"]);
             object::<Service>("the edited Service", service).unwrap()
         };
@@ -953,10 +966,10 @@ mod tests {
             let ports = ports.as_array_mut().unwrap();
             ports.insert(0, json!({ "name": "own", "port": 9100 }));
         });
-        assert!(covers(&added, &wanted));
-        assert!(!covers(&wanted, &added));
+        assert!(covers(&added, &desired));
+        assert!(!covers(&desired, &added));
         let moved = edited(|ports| ports[0]["port"] = json!(9100));
-        assert!(!covers(&moved, &wanted));
-        assert!(!covers(&edited(|ports| *ports = json!([])), &wanted));
+        assert!(!covers(&moved, &desired));
+        assert!(!covers(&edited(|ports| *ports = json!([])), &desired));
     }
 }

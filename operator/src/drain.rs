@@ -1,4 +1,4 @@
-//! Says when a node is about to be emptied: the lead should leave it before the eviction comes.
+//! Watches for cordoned nodes, so that leadership is transferred before a drain evicts the leader.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use kube::{
     },
 };
 
-/// An item for each node that is cordoned from now on. Only cordoned nodes are watched: all others
-/// tell of themselves all the time.
+/// Yields an item for each newly cordoned node. Only cordoned nodes are watched, because all nodes update their status
+/// constantly.
 pub fn cordons(client: Client) -> impl Stream<Item = ()> + Send + 'static {
     let cordoned = watcher::Config::default().fields("spec.unschedulable=true");
     let events = watcher(Api::<Node>::all(client), cordoned).default_backoff();
@@ -24,7 +24,7 @@ pub fn cordons(client: Client) -> impl Stream<Item = ()> + Send + 'static {
     })
 }
 
-/// Whether an event is the first one of a node that is cordoned.
+/// Whether an event is the first one for a cordoned node.
 fn is_new(known: &mut BTreeSet<String>, event: Event<Node>) -> bool {
     match event {
         Event::Apply(node) | Event::InitApply(node) => known.insert(node.name_any()),
@@ -50,7 +50,7 @@ mod tests {
         };
         assert!(!is_new(&mut known, Event::Init));
         assert!(is_new(&mut known, Event::InitApply(node())));
-        // Its kubelet goes on telling of it.
+        // The kubelet keeps updating the node's status.
         assert!(!is_new(&mut known, Event::Apply(node())));
         assert!(!is_new(&mut known, Event::Delete(node())));
         assert!(is_new(&mut known, Event::Apply(node())));

@@ -1,4 +1,4 @@
-//! What the operator asks of etcd's members, and the members themselves over gRPC.
+//! The operator's calls to etcd members: the trait [`Etcd`] and its gRPC implementation.
 
 use std::{
     collections::BTreeMap,
@@ -29,58 +29,58 @@ use crate::{
         Shown,
         reach::{Dialer, Ports, Reach},
     },
-    slow::Slow,
+    slow::SlowCalls,
     versions,
 };
 
-/// How long a member has to answer a question.
-const CALL: Duration = Duration::from_secs(3);
-/// How long a change of members may take.
-const CHANGE: Duration = Duration::from_secs(8);
-/// How long a defragmentation may take: a large database is written anew.
-const DEFRAGMENT: Duration = Duration::from_secs(1800);
-/// How long a member may take to sum up all its keys.
-const HASH: Duration = Duration::from_secs(1800);
-/// What a Cairn says beside its status of the end of its log (`server/api/src/maintenance.rs`).
+/// Timeout of a read-only call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a mutating call, such as a membership change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout of a defragmentation, which rewrites the whole database.
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(1800);
+/// Timeout for hashing all keys of a member.
+const HASH_TIMEOUT: Duration = Duration::from_secs(1800);
+/// Metadata key in Cairn's status response: the last log entry (`server/api/src/maintenance.rs`).
 const LAST_ENTRY: &str = "cairn-last-entry";
-/// Beside a member's status: free space on its disk, and how much of it a snapshot needs, in bytes.
+/// Metadata key in Cairn's status response: free disk space and the space that a snapshot needs, in bytes.
 const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
 
-/// What a member says of itself.
+/// A member's response to a status request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
-    /// The cluster that it is of.
+pub struct StatusReport {
+    /// The ID of its cluster.
     pub cluster_id: u64,
     /// Its own ID.
     pub member_id: u64,
     /// The leader's ID; 0 when it knows none.
     pub leader: u64,
-    /// Version of etcd that it stands for.
+    /// The etcd version that it reports.
     pub version: String,
-    /// Bytes of its database.
+    /// The size of its database, in bytes.
     pub db_size: u64,
-    /// Those of them that hold something; the others a defragmentation gives back.
+    /// The bytes in use. Defragmentation reclaims the rest.
     pub db_in_use: u64,
-    /// Bytes from which on it refuses writes; 0 when it does not say.
+    /// The database size at which it refuses writes, in bytes; 0 if it does not report one.
     pub db_quota: u64,
     /// The store's revision.
     pub revision: i64,
-    /// Whether it has no vote.
+    /// Whether it is a learner.
     pub learner: bool,
     /// Index of the last entry in its log that it knows to be committed.
     pub raft_index: u64,
     /// Its term.
     pub raft_term: u64,
-    /// The last entry of its log, known to be committed or not. An etcd does not say it, nor does an older Cairn.
+    /// The last entry of its log, committed or not. etcd and older Cairn versions do not report it.
     pub last_entry: Option<Entry>,
     /// Space for a snapshot on its disk. Members that do not report it neither send nor take engine files as snapshots.
     pub snapshot_room: Option<SnapshotRoom>,
-    /// What is wrong with it.
+    /// The errors that it reports.
     pub errors: Vec<String>,
-    /// The release whose form its database has, if it says so.
+    /// The storage version of its database, if it reports one.
     pub storage: Option<versions::Number>,
-    /// The release that its cluster was told to go down to.
-    pub descends_to: Option<versions::Number>,
+    /// The target version of an enabled downgrade.
+    pub downgrade_target: Option<versions::Number>,
 }
 
 /// An entry of a member's log.
@@ -93,7 +93,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Out of what a member says beside its status.
+    /// Parses the form `term/index`.
     fn read(text: &str) -> Option<Self> {
         let (term, index) = text.split_once('/')?;
         Some(Self {
@@ -113,7 +113,7 @@ pub struct SnapshotRoom {
 }
 
 impl SnapshotRoom {
-    /// Reads the form `12884901888/9663676416`.
+    /// Parses the form `12884901888/9663676416`.
     fn read(text: &str) -> Option<Self> {
         let (free, needed) = text.split_once('/')?;
         Some(Self {
@@ -123,7 +123,7 @@ impl SnapshotRoom {
     }
 }
 
-/// One line of the member list.
+/// An entry of etcd's member list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// etcd's ID.
@@ -132,158 +132,157 @@ pub struct Member {
     pub name: String,
     /// Where other members reach it.
     pub peer_urls: Vec<String>,
-    /// Whether it has no vote.
+    /// Whether it is a learner.
     pub learner: bool,
 }
 
-/// Part of what a member says of itself while an alarm stands.
+/// Part of the error in a member's status while an alarm is active.
 pub const ALARM: &str = "alarm:";
 
-/// What members say with authentication on to who does not tell which user it is.
-pub const NAMELESS: &str = "user name is empty";
+/// etcd's error for a request without a user while authentication is enabled.
+pub const USER_EMPTY: &str = "user name is empty";
 
-/// An alarm that stands. While one does, no member of the cluster takes writes.
+/// An active alarm. While one is active, all members of the cluster refuse writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alarm {
-    /// What it says.
+    /// Its type.
     pub kind: AlarmKind,
-    /// etcd's ID of the member that it is about; 0 when nobody could say which.
+    /// etcd's ID of the affected member; 0 if that could not be determined.
     pub member: u64,
 }
 
-/// What an alarm says.
+/// The type of an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AlarmKind {
-    /// A database is as large as it may be, or a disk nearly full.
+    /// A database has reached its quota, or a disk is nearly full.
     NoSpace,
-    /// A member's keys are not those of the others.
+    /// A member's keys differ from those of the others.
     Corrupt,
 }
 
-/// The sum of a member's keys. Of members of one cluster it is the same for the same revisions.
+/// The hash of a member's keys. Members of one cluster have equal hashes for equal revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Hash {
-    /// Of which revision.
+    /// The revision that was hashed.
     pub revision: i64,
-    /// Behind which compaction.
+    /// The compaction revision.
     pub compacted: i64,
-    /// The sum.
+    /// The hash.
     pub hash: u32,
 }
 
-/// Sums of members' keys, by the members' addresses.
+/// Hashes of members' keys, by member address.
 pub type Hashes = BTreeMap<String, Hash>;
 
-/// How a change of members ended.
+/// The result of a mutating call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Changed {
     /// It is done.
     Done,
-    /// The cluster says: not yet. Nothing changed.
+    /// The cluster cannot do it yet. Nothing changed.
     NotYet,
 }
 
-/// The members of clusters. Addresses are IPs of pods.
+/// A client for etcd members. Addresses are pod IPs.
 pub trait Etcd: Send + Sync + Sized + 'static {
-    /// The members of one cluster, as they are reached.
+    /// Returns a client with the connection settings of one cluster.
     fn reaching(&self, reach: &Reach) -> Self;
-    /// The certificates that a member shows, and whom it believes. Each of its ports has this long
-    /// to answer.
-    fn shows(
+    /// Fetches hashes of the certificates that a member presents and of its CA bundles. `limit` applies to each port.
+    fn fetch_certificates(
         &self,
         address: &str,
         limit: Duration,
     ) -> impl Future<Output = Result<Shown, String>> + Send;
-    /// What the archiver at this address reports, within this time.
+    /// Fetches the report of the archiver at this address, within `limit`.
     fn backup_report(
         &self,
         address: &str,
         limit: Duration,
     ) -> impl Future<Output = Result<Report, String>> + Send;
-    /// What one member says of itself, within this time.
+    /// Fetches one member's status, within `limit`.
     fn status(
         &self,
         address: &str,
         limit: Duration,
-    ) -> impl Future<Output = Result<Answer, String>> + Send;
-    /// The member list, as a quorum knows it.
+    ) -> impl Future<Output = Result<StatusReport, String>> + Send;
+    /// Fetches the member list with a linearizable read, which needs a quorum.
     fn members(
         &self,
         addresses: &[String],
     ) -> impl Future<Output = Result<Vec<Member>, String>> + Send;
-    /// Whether authentication is on.
-    fn authenticates(
+    /// Whether authentication is enabled.
+    fn is_auth_enabled(
         &self,
         addresses: &[String],
     ) -> impl Future<Output = Result<bool, String>> + Send;
-    /// Adds a learner. One that is there already counts as done.
+    /// Adds a learner. If it already exists, that counts as done.
     fn add_learner(
         &self,
         addresses: &[String],
         peer_url: &str,
     ) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// Gives a learner its vote.
+    /// Promotes a learner to a voter.
     fn promote(
         &self,
         addresses: &[String],
         id: u64,
     ) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// Changes where other members reach a member.
-    fn move_member(
+    /// Updates a member's peer URL.
+    fn update_peer_url(
         &self,
         addresses: &[String],
         id: u64,
         peer_url: &str,
     ) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// Takes a member out of the list. One that is not there counts as done.
+    /// Removes a member. If it is not in the list, that counts as done.
     fn remove(
         &self,
         addresses: &[String],
         id: u64,
     ) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// Lets the leader, at this address, hand the lead over to a voter.
+    /// Transfers leadership from the leader at this address to a voter.
     fn move_leader(
         &self,
         leader: &str,
         to: u64,
     ) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// The alarms that stand.
+    /// Lists the active alarms.
     fn alarms(
         &self,
         addresses: &[String],
     ) -> impl Future<Output = Result<Vec<Alarm>, String>> + Send;
-    /// Takes an alarm back. One that does not stand counts as done.
+    /// Disarms an alarm. If it is not active, that counts as done.
     fn disarm(
         &self,
         addresses: &[String],
         alarm: Alarm,
     ) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// Tells a cluster to go down to a release, or no longer to go down. What it was told already counts as
-    /// done.
+    /// Enables a downgrade to a version, or cancels it with `None`. If one is already in progress, that counts as done.
     fn downgrade(
         &self,
         addresses: &[String],
         to: Option<&str>,
     ) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// Gives up the history before this revision. One that is given up already counts as done.
+    /// Compacts the history before this revision. If it is already compacted, that counts as done.
     fn compact(
         &self,
         addresses: &[String],
         revision: i64,
     ) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// Whether the history before this revision is given up.
+    /// Whether the history before this revision is compacted.
     fn is_compacted(
         &self,
         addresses: &[String],
         revision: i64,
     ) -> impl Future<Output = Result<bool, String>> + Send;
-    /// Lets one member give back the space that nothing uses. That may take minutes: `NotYet` says
-    /// that it goes on, and whoever asks again waits for the same one.
+    /// Defragments one member, which may take minutes. `NotYet` means that it is still running; a repeated call waits
+    /// for the same defragmentation.
     fn defragment(&self, address: &str) -> impl Future<Output = Result<Changed, String>> + Send;
-    /// Lets the members at these addresses sum up their keys, and says by address what came of it; who
-    /// fails is left out. They read all of them, which may take minutes: `None` says that they are still
-    /// at it, and whoever asks again because of the same alarms waits for the same sums: of a member that was
-    /// named since, they may be older than what befell it.
+    /// Hashes the keys of the members at these addresses. Members that fail are omitted from the result.
+    ///
+    /// This reads all keys, which may take minutes. `None` means that it is still running. A repeated call waits for
+    /// the same hashes only if the alarms are the same: for a member with a newer alarm, they may be older than the
+    /// damage.
     fn hashes(
         &self,
         addresses: &[String],
@@ -291,7 +290,7 @@ pub trait Etcd: Send + Sync + Sized + 'static {
     ) -> impl Future<Output = Result<Option<Hashes>, String>> + Send;
 }
 
-/// A connection whose calls are parts of the trace under way, also for who is called.
+/// A connection that records its calls in the current trace, and propagates the trace to the server.
 struct Traced {
     channel: Channel,
     address: String,
@@ -318,16 +317,16 @@ impl Service<Request<Body>> for Traced {
     }
 }
 
-/// Over gRPC.
+/// The gRPC implementation of [`Etcd`].
 #[derive(Clone, Default)]
 pub struct Grpc {
     dialer: Dialer,
-    defragmentations: Slow<()>,
-    sums: Slow<Hashes>,
+    defragmentations: SlowCalls<()>,
+    hash_calls: SlowCalls<Hashes>,
 }
 
 impl Grpc {
-    /// Of members that listen elsewhere than those of Kubernetes.
+    /// A client for members that listen on other ports than the default ones.
     pub fn on(ports: Ports) -> Self {
         Self {
             dialer: Dialer::on(ports),
@@ -335,7 +334,7 @@ impl Grpc {
         }
     }
 
-    /// Asks one after the other until one answers.
+    /// Calls the addresses in turn until one succeeds.
     async fn first<T, F, Fut>(
         &self,
         addresses: &[String],
@@ -346,7 +345,7 @@ impl Grpc {
         F: Fn(Traced) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let mut failed = "no member to ask".to_owned();
+        let mut failed = "no member is reachable".to_owned();
         for address in addresses {
             let asked = async {
                 let channel = self.dialer.channel(address, limit).await?;
@@ -368,7 +367,7 @@ impl Grpc {
 
     async fn hash(&self, address: String) -> Option<(String, Hash)> {
         let addresses = [address];
-        let answer = self.first(&addresses, HASH, |channel| async {
+        let answer = self.first(&addresses, HASH_TIMEOUT, |channel| async {
             MaintenanceClient::new(channel)
                 .hash_kv(HashKvRequest::default())
                 .await
@@ -389,12 +388,12 @@ impl Etcd for Grpc {
         Self {
             dialer: self.dialer.reaching(reach),
             defragmentations: self.defragmentations.clone(),
-            sums: self.sums.clone(),
+            hash_calls: self.hash_calls.clone(),
         }
     }
 
-    async fn shows(&self, address: &str, limit: Duration) -> Result<Shown, String> {
-        self.dialer.shows(address, limit).await
+    async fn fetch_certificates(&self, address: &str, limit: Duration) -> Result<Shown, String> {
+        self.dialer.fetch_certificates(address, limit).await
     }
 
     async fn backup_report(&self, address: &str, limit: Duration) -> Result<Report, String> {
@@ -405,7 +404,7 @@ impl Etcd for Grpc {
         serde_json::from_str(&page).map_err(|error| error.to_string())
     }
 
-    async fn status(&self, address: &str, limit: Duration) -> Result<Answer, String> {
+    async fn status(&self, address: &str, limit: Duration) -> Result<StatusReport, String> {
         let addresses = [address.to_owned()];
         let answer = self.first(&addresses, limit, |channel| async {
             MaintenanceClient::new(channel)
@@ -413,13 +412,12 @@ impl Etcd for Grpc {
                 .await
         });
         let answer = answer.await?;
-        let last_entry = answer.metadata().get(LAST_ENTRY);
-        let last_entry = last_entry.and_then(|text| Entry::read(text.to_str().ok()?));
-        let snapshot_room = answer.metadata().get(SNAPSHOT_ROOM);
-        let snapshot_room = snapshot_room.and_then(|text| SnapshotRoom::read(text.to_str().ok()?));
+        let metadata = |key: &str| answer.metadata().get(key)?.to_str().ok();
+        let last_entry = metadata(LAST_ENTRY).and_then(Entry::read);
+        let snapshot_room = metadata(SNAPSHOT_ROOM).and_then(SnapshotRoom::read);
         let answer = answer.into_inner();
         let header = answer.header.unwrap_or_default();
-        Ok(Answer {
+        Ok(StatusReport {
             cluster_id: header.cluster_id,
             member_id: header.member_id,
             leader: answer.leader,
@@ -435,15 +433,15 @@ impl Etcd for Grpc {
             snapshot_room,
             errors: answer.errors,
             storage: versions::number(&answer.storage_version),
-            descends_to: answer
+            downgrade_target: answer
                 .downgrade_info
-                .filter(|told| told.enabled)
-                .and_then(|told| versions::number(&told.target_version)),
+                .filter(|info| info.enabled)
+                .and_then(|info| versions::number(&info.target_version)),
         })
     }
 
     async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, String> {
-        let answer = self.first(addresses, CALL, |channel| async {
+        let answer = self.first(addresses, CALL_TIMEOUT, |channel| async {
             let request = MemberListRequest { linearizable: true };
             ClusterClient::new(channel).member_list(request).await
         });
@@ -457,22 +455,22 @@ impl Etcd for Grpc {
         Ok(members.collect())
     }
 
-    async fn authenticates(&self, addresses: &[String]) -> Result<bool, String> {
-        let answer = self.first(addresses, CALL, |channel| async {
+    async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, String> {
+        let answer = self.first(addresses, CALL_TIMEOUT, |channel| async {
             AuthClient::new(channel)
                 .auth_status(AuthStatusRequest::default())
                 .await
         });
         match answer.await {
             Ok(answer) => Ok(answer.into_inner().enabled),
-            // Otherwise nobody is refused.
-            Err(error) if [NAMELESS, DENIED].iter().any(|text| error.contains(text)) => Ok(true),
+            // These errors occur only when authentication is enabled.
+            Err(error) if [USER_EMPTY, DENIED].iter().any(|text| error.contains(text)) => Ok(true),
             Err(error) => Err(error),
         }
     }
 
     async fn add_learner(&self, addresses: &[String], peer_url: &str) -> Result<Changed, String> {
-        let added = self.first(addresses, CHANGE, |channel| async move {
+        let added = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = MemberAddRequest {
                 peer_ur_ls: vec![peer_url.to_owned()],
                 is_learner: true,
@@ -485,7 +483,7 @@ impl Etcd for Grpc {
     }
 
     async fn promote(&self, addresses: &[String], id: u64) -> Result<Changed, String> {
-        let promoted = self.first(addresses, CHANGE, |channel| async move {
+        let promoted = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             ClusterClient::new(channel)
                 .member_promote(MemberPromoteRequest { id })
                 .await
@@ -495,13 +493,13 @@ impl Etcd for Grpc {
         outcome(promoted, &known)
     }
 
-    async fn move_member(
+    async fn update_peer_url(
         &self,
         addresses: &[String],
         id: u64,
         peer_url: &str,
     ) -> Result<Changed, String> {
-        let moved = self.first(addresses, CHANGE, |channel| async move {
+        let moved = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = MemberUpdateRequest {
                 id,
                 peer_ur_ls: vec![peer_url.to_owned()],
@@ -512,7 +510,7 @@ impl Etcd for Grpc {
     }
 
     async fn remove(&self, addresses: &[String], id: u64) -> Result<Changed, String> {
-        let removed = self.first(addresses, CHANGE, |channel| async move {
+        let removed = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             ClusterClient::new(channel)
                 .member_remove(MemberRemoveRequest { id })
                 .await
@@ -523,7 +521,7 @@ impl Etcd for Grpc {
 
     async fn move_leader(&self, leader: &str, to: u64) -> Result<Changed, String> {
         let addresses = [leader.to_owned()];
-        let moved = self.first(&addresses, CHANGE, |channel| async move {
+        let moved = self.first(&addresses, CHANGE_TIMEOUT, |channel| async move {
             MaintenanceClient::new(channel)
                 .move_leader(MoveLeaderRequest { target_id: to })
                 .await
@@ -535,7 +533,7 @@ impl Etcd for Grpc {
     }
 
     async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, String> {
-        let answer = self.first(addresses, CALL, |channel| async {
+        let answer = self.first(addresses, CALL_TIMEOUT, |channel| async {
             MaintenanceClient::new(channel)
                 .alarm(AlarmRequest::default())
                 .await
@@ -558,7 +556,7 @@ impl Etcd for Grpc {
             AlarmKind::NoSpace => AlarmType::Nospace,
             AlarmKind::Corrupt => AlarmType::Corrupt,
         };
-        let disarmed = self.first(addresses, CHANGE, |channel| async move {
+        let disarmed = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = AlarmRequest {
                 action: AlarmAction::Deactivate.into(),
                 member_id: alarm.member,
@@ -570,7 +568,7 @@ impl Etcd for Grpc {
     }
 
     async fn downgrade(&self, addresses: &[String], to: Option<&str>) -> Result<Changed, String> {
-        let told = self.first(addresses, CHANGE, |channel| async move {
+        let result = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let action = match to {
                 Some(_) => DowngradeAction::Enable,
                 None => DowngradeAction::Cancel,
@@ -581,11 +579,11 @@ impl Etcd for Grpc {
             };
             MaintenanceClient::new(channel).downgrade(request).await
         });
-        outcome(told.await.map(|_| ()), &["a downgrade job in progress"])
+        outcome(result.await.map(|_| ()), &["a downgrade job in progress"])
     }
 
     async fn compact(&self, addresses: &[String], revision: i64) -> Result<Changed, String> {
-        let compacted = self.first(addresses, CHANGE, |channel| async move {
+        let compacted = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = CompactionRequest {
                 revision,
                 physical: false,
@@ -596,12 +594,12 @@ impl Etcd for Grpc {
     }
 
     async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, String> {
-        // Of the compacted revision itself what was there can still be read.
+        // The compaction revision itself can still be read.
         let before = revision.saturating_sub(1);
         if before < 1 {
             return Ok(true);
         }
-        let read = self.first(addresses, CALL, |channel| async move {
+        let read = self.first(addresses, CALL_TIMEOUT, |channel| async move {
             let request = RangeRequest {
                 key: vec![0].into(),
                 revision: before,
@@ -620,7 +618,7 @@ impl Etcd for Grpc {
     async fn defragment(&self, address: &str) -> Result<Changed, String> {
         let (own, addresses) = (self.clone(), [address.to_owned()]);
         let call = || async move {
-            let done = own.first(&addresses, DEFRAGMENT, |channel| async {
+            let done = own.first(&addresses, DEFRAGMENT_TIMEOUT, |channel| async {
                 MaintenanceClient::new(channel)
                     .defragment(DefragmentRequest {})
                     .await
@@ -637,28 +635,28 @@ impl Etcd for Grpc {
         alarms: &[Alarm],
     ) -> Result<Option<Hashes>, String> {
         let (own, all) = (self.clone(), addresses.to_vec());
-        // One call for all: sums can only be compared when they are there together.
+        // One call for all members, because hashes can be compared only when all are available together.
         let call = || async move {
-            let sums = all.into_iter().map(|address| own.hash(address));
-            Ok(join_all(sums).await.into_iter().flatten().collect())
+            let hashes = all.into_iter().map(|address| own.hash(address));
+            Ok(join_all(hashes).await.into_iter().flatten().collect())
         };
         let name = format!("{addresses:?} {alarms:?}");
-        self.sums.ask(&name, call).await
+        self.hash_calls.ask(&name, call).await
     }
 }
 
-/// What etcd says of a revision whose history is given up.
+/// etcd's error for a compacted revision.
 const COMPACTED: &str = "required revision has been compacted";
 
-/// What etcd says to a user who may not do something.
+/// etcd's error for a user that lacks a permission.
 const DENIED: &str = "permission denied";
 
-/// What Cairn says of a lead that was not taken in time.
+/// Cairn's error for a leadership transfer that timed out.
 const TIMED_OUT: &str = "request timed out";
 
-/// What etcd says when a change of members has to wait: a learner is behind, a connection is
-/// young, a member is down, another one leads by now or does not take the lead in time.
-const NOT_NOW: [&str; 6] = [
+/// etcd's errors for a change that must be retried later: a learner lags, a connection is too recent, a member is down,
+/// the leader has changed, or a leadership transfer timed out.
+const RETRYABLE: [&str; 6] = [
     "in sync with leader",
     "unhealthy cluster",
     "not enough started members",
@@ -667,11 +665,11 @@ const NOT_NOW: [&str; 6] = [
     "leader transfer took too long",
 ];
 
-/// A refusal that is an answer: etcd tells it by its text.
+/// Maps expected errors to `NotYet`, and those in `done` to `Done`. etcd distinguishes them only by their text.
 fn outcome(result: Result<(), String>, done: &[&str]) -> Result<Changed, String> {
     match result {
         Ok(()) => Ok(Changed::Done),
-        Err(error) if NOT_NOW.iter().any(|text| error.contains(text)) => Ok(Changed::NotYet),
+        Err(error) if RETRYABLE.iter().any(|text| error.contains(text)) => Ok(Changed::NotYet),
         Err(error) if done.iter().any(|text| error.contains(text)) => Ok(Changed::Done),
         Err(error) => Err(error),
     }
@@ -683,14 +681,17 @@ mod tests {
 
     #[test]
     fn refusals_that_are_answers() {
-        let said = |text: &str| outcome(Err(text.into()), &["Peer URLs already exist"]);
+        let classify = |text: &str| outcome(Err(text.into()), &["Peer URLs already exist"]);
         assert_eq!(
-            said("etcdserver: Peer URLs already exists"),
+            classify("etcdserver: Peer URLs already exists"),
             Ok(Changed::Done)
         );
         let behind = "etcdserver: can only promote a learner member which is in sync with leader";
-        assert_eq!(said(behind), Ok(Changed::NotYet));
-        assert_eq!(said("etcdserver: unhealthy cluster"), Ok(Changed::NotYet));
-        assert!(said("etcdserver: permission denied").is_err());
+        assert_eq!(classify(behind), Ok(Changed::NotYet));
+        assert_eq!(
+            classify("etcdserver: unhealthy cluster"),
+            Ok(Changed::NotYet)
+        );
+        assert!(classify("etcdserver: permission denied").is_err());
     }
 }

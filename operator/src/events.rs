@@ -1,7 +1,7 @@
-//! Events of clusters, for people: nothing rests on them.
+//! Kubernetes events of clusters. They are informational: no decision depends on them.
 //!
-//! The client library has a recorder, and it is not used: it counts events of one reason as one, whatever they say, so that
-//! only the first of three members was ever named.
+//! The client library's recorder is not used. It merges events with the same reason regardless of their notes, so only
+//! the first of three members would be named.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,26 +19,26 @@ use serde_json::json;
 
 use crate::act::MANAGER;
 
-/// The same event within this time after the last one is counted, and makes no new object.
+/// An event that repeats within this time increments the count of the series instead of creating an object.
 const SERIES: Duration = Duration::from_secs(360);
-/// Longest note that Kubernetes takes, in bytes.
+/// Maximum length of a note that Kubernetes accepts, in bytes.
 const MAX_NOTE_BYTES: usize = 1000;
 
-/// How much of a matter an event is.
+/// The type of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// Something came about as it should.
+    /// Normal operation.
     Normal,
-    /// Somebody may want to look.
+    /// May need attention.
     Warning,
 }
 
-/// What is reported.
+/// The content of an event.
 #[derive(Clone, Copy, Debug)]
-pub struct News<'a> {
-    /// How much of a matter it is.
+pub struct EventContent<'a> {
+    /// Its type.
     pub kind: Kind,
-    /// One word.
+    /// The reason, in one word.
     pub reason: &'a str,
     /// What the operator did, in one word.
     pub action: &'a str,
@@ -46,7 +46,7 @@ pub struct News<'a> {
     pub note: &'a str,
 }
 
-/// An event that may come again: the cluster's UID, the reason and the note.
+/// Identifies a repeated event: the cluster's UID, the reason and the note.
 type Key = (String, String, String);
 
 struct Known {
@@ -73,15 +73,19 @@ impl Events {
         }
     }
 
-    /// Writes an event about an object, or counts it once more.
+    /// Writes an event about an object, or increments the count of an equal one.
     ///
     /// # Errors
-    /// The API server refused it or did not answer.
-    pub async fn publish(&self, regarding: &ObjectReference, news: News<'_>) -> kube::Result<()> {
+    /// The API server refused it or did not respond.
+    pub async fn publish(
+        &self,
+        regarding: &ObjectReference,
+        content: EventContent<'_>,
+    ) -> kube::Result<()> {
         let now = Timestamp::now();
-        let note = shortened(news.note);
+        let note = shortened(content.note);
         let uid = regarding.uid.clone().unwrap_or_default();
-        let key = (uid, news.reason.to_owned(), note.to_owned());
+        let key = (uid, content.reason.to_owned(), note.to_owned());
         let namespace = regarding.namespace.clone().unwrap_or_default();
         let events: Api<Event> = Api::namespaced(self.client.clone(), &namespace);
         if let Some((name, count)) = self.count(&key, now) {
@@ -96,7 +100,7 @@ impl Events {
         let cluster = regarding.name.as_deref().unwrap_or_default();
         let name = format!("{cluster}.{:x}", now.as_nanosecond());
         let event = Event {
-            action: Some(news.action.to_owned()),
+            action: Some(content.action.to_owned()),
             event_time: Some(MicroTime(now)),
             metadata: ObjectMeta {
                 name: Some(name.clone()),
@@ -104,11 +108,11 @@ impl Events {
                 ..ObjectMeta::default()
             },
             note: Some(note.to_owned()),
-            reason: Some(news.reason.to_owned()),
+            reason: Some(content.reason.to_owned()),
             regarding: Some(regarding.clone()),
             reporting_controller: Some(MANAGER.to_owned()),
             reporting_instance: Some(self.instance.clone()),
-            type_: Some(format!("{:?}", news.kind)),
+            type_: Some(format!("{:?}", content.kind)),
             ..Event::default()
         };
         events.create(&PostParams::default(), &event).await?;
@@ -117,7 +121,7 @@ impl Events {
         Ok(())
     }
 
-    /// The event that this one repeats, and how often there was one with it.
+    /// Counts a repetition. Returns the name of the repeated event and its new count.
     fn count(&self, key: &Key, now: Timestamp) -> Option<(String, i32)> {
         let mut known = self.known.lock();
         known.retain(|_, known| now.duration_since(known.last).unsigned_abs() < SERIES);

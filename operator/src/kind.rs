@@ -1,7 +1,7 @@
-//! Whether the API server serves the kind as this operator knows it.
+//! Checks that the API server serves the EtcdCluster CRD in the schema that this operator needs.
 //!
-//! Under an older CustomResourceDefinition fields that the operator relies on would be dropped
-//! without a word. So it does not begin under one, and ends when one is put in place.
+//! An older CRD would silently drop fields that the operator relies on. So the operator does not start with one, and
+//! exits when one is installed.
 
 use std::time::Duration;
 
@@ -15,67 +15,65 @@ use crate::Error;
 
 /// The CustomResourceDefinition's name.
 pub const CRD: &str = "etcdclusters.cairn.dev";
-/// How long it is waited for: a chart may install it after the operator.
-const WAIT: Duration = Duration::from_secs(120);
-/// Between two looks while it is waited for.
-const AGAIN: Duration = Duration::from_secs(1);
-/// Between two looks while it is served.
-const LOOK: Duration = Duration::from_secs(30);
+/// How long to wait for the CRD: a chart may install it after the operator.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval between checks while waiting for the CRD.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks while the CRD is served.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Waits until the kind is served.
+/// Waits until the CRD is served.
 ///
 /// # Errors
-/// [`Error::OldKind`] when it is an older one, [`Error::NoKind`] when it does not come, or the API
-/// server refuses.
+/// [`Error::OldKind`] if it is outdated, [`Error::NoKind`] if it does not appear in time, or an API error.
 pub async fn wait(client: &Client) -> Result<(), Error> {
-    let until = Instant::now() + WAIT;
-    let mut told = false;
-    while !served(client).await? {
+    let until = Instant::now() + WAIT_TIMEOUT;
+    let mut is_logged = false;
+    while !is_served(client).await? {
         if Instant::now() > until {
             return Err(Error::NoKind);
         }
-        if !told {
-            info!(crd = CRD, "waiting until the kind is served");
-            told = true;
+        if !is_logged {
+            info!(crd = CRD, "waiting for the CRD to be established");
+            is_logged = true;
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Looks once, when the lease has become ours: it may have been waited for for long.
+/// Checks the CRD once. Call it after acquiring the Lease, which may have taken a long time.
 ///
 /// # Errors
 /// As [`wait`].
 pub async fn check(client: &Client) -> Result<(), Error> {
-    if served(client).await? {
+    if is_served(client).await? {
         Ok(())
     } else {
         Err(Error::NoKind)
     }
 }
 
-/// Returns when an older kind was put in place of the one that we began with. That there is none
-/// for a while, or no answer, ends nothing.
+/// Returns when the CRD has been replaced by an outdated one. A missing CRD or a failed request is tolerated.
 pub async fn outdated(client: &Client) -> Error {
     loop {
-        sleep(LOOK).await;
-        match served(client).await {
+        sleep(CHECK_INTERVAL).await;
+        match is_served(client).await {
             Err(old @ Error::OldKind { .. }) => return old,
-            Err(error) => warn!(%error, "could not look at the kind; trying again"),
+            Err(error) => warn!(%error, "failed to read the CRD; retrying"),
             Ok(_) => {}
         }
     }
 }
 
-/// Waits until the kind is served, for an operator that may not look at CustomResourceDefinitions.
-/// Which schema it has is then not known.
+/// Waits until API discovery lists the kind. This is for an operator that may not read CRDs, so the schema is not
+/// checked.
 ///
 /// # Errors
-/// [`Error::NoKind`] when it does not come, or the API server refuses.
+/// [`Error::NoKind`] if it does not appear in time, or an API error.
 pub async fn wait_unseen(client: &Client) -> Result<(), Error> {
     let version = format!("{}/{}", crds::GROUP, crds::VERSION);
-    let until = Instant::now() + WAIT;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         match client.list_api_group_resources(&version).await {
             Ok(kinds)
@@ -88,17 +86,17 @@ pub async fn wait_unseen(client: &Client) -> Result<(), Error> {
             }
             Err(kube::Error::Api(status)) if !status.is_not_found() => {
                 return Err(Error::Api {
-                    action: format!("ask for the kinds of {version}"),
+                    action: format!("list the API resources of {version}"),
                     source: Box::new(kube::Error::Api(status)),
                 });
             }
             _ if Instant::now() > until => return Err(Error::NoKind),
-            _ => sleep(AGAIN).await,
+            _ => sleep(RETRY_INTERVAL).await,
         }
     }
 }
 
-async fn served(client: &Client) -> Result<bool, Error> {
+async fn is_served(client: &Client) -> Result<bool, Error> {
     let api: Api<CustomResourceDefinition> = Api::all(client.clone());
     let found = api.get_opt(CRD).await.map_err(|source| Error::Api {
         action: format!("read the CustomResourceDefinition {CRD}"),
@@ -114,5 +112,5 @@ async fn served(client: &Client) -> Result<bool, Error> {
     }
     let status = crd.status.unwrap_or_default();
     let mut conditions = status.conditions.iter().flatten();
-    Ok(conditions.any(|told| told.type_ == "Established" && told.status == "True"))
+    Ok(conditions.any(|condition| condition.type_ == "Established" && condition.status == "True"))
 }

@@ -1,11 +1,10 @@
-//! Only one operator works at a time, and it knows until when.
+//! Leader election among operators, with a Lease.
 //!
-//! The others take over after they have seen no renewal for the lease's length by their own clock.
-//! So the holder counts from before it sent the renewal that succeeded last, stops a margin
-//! earlier, and gives every call that changes something no longer than that. A lost lease ends the
-//! process: what is still on its way was sent inside the lease.
+//! Another operator takes over after it has seen no renewal for the lease duration, by its own clock. So the holder
+//! measures from before it sent the last successful renewal, and subtracts a margin. Every mutating call times out by
+//! that deadline. A lost Lease ends the process; any request still in flight was sent while the Lease was held.
 //!
-//! Our own and not a library's, since calls must know how much of the lease is left.
+//! No library is used, because calls must know how much of the Lease remains.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,21 +20,21 @@ use tracing::{info, warn};
 
 use crate::Error;
 
-/// How long a lease lasts without a renewal.
+/// How long the Lease lasts without a renewal.
 pub const LENGTH: Duration = Duration::from_secs(15);
-/// How often it is renewed, and looked at by those who wait.
-const RENEW: Duration = Duration::from_secs(4);
-/// How much earlier than the others the holder counts it as over.
+/// Interval between renewals, and between attempts to acquire the Lease.
+const RENEW_INTERVAL: Duration = Duration::from_secs(4);
+/// How much earlier than other operators the holder considers the Lease expired.
 const MARGIN: Duration = Duration::from_secs(3);
-/// How long one request may take.
-const CALL: Duration = Duration::from_secs(5);
+/// Timeout of one attempt.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Says how long we still may change anything.
+/// The deadline until which this operator may make changes.
 #[derive(Clone, Debug)]
 pub struct Fence(Arc<Mutex<Option<Instant>>>);
 
 impl Fence {
-    /// A fence that is shut until a lease is held.
+    /// A fence that is closed until the Lease is held.
     pub fn shut() -> Self {
         Self(Arc::new(Mutex::new(None)))
     }
@@ -55,7 +54,7 @@ impl Fence {
         *self.0.lock() = None;
     }
 
-    /// How long a call may take.
+    /// The time until the deadline.
     ///
     /// # Errors
     /// [`Error::LeaseLost`] when there is no time left.
@@ -70,18 +69,18 @@ impl Fence {
     }
 }
 
-/// One candidate for the lease.
+/// A candidate for the Lease.
 pub struct Candidate {
     api: Api<Lease>,
     name: String,
     identity: String,
     fence: Fence,
-    /// The renewal that was seen last, and when by our own clock.
+    /// The last observed resource version of the Lease, and when it was first seen, by our own clock.
     seen: Option<(String, Instant)>,
 }
 
 impl Candidate {
-    /// A candidate. `identity` differs between processes.
+    /// Creates a candidate. `identity` must be unique to this process.
     pub fn new(client: Client, namespace: &str, name: &str, identity: &str, fence: Fence) -> Self {
         Self {
             api: Api::namespaced(client, namespace),
@@ -92,10 +91,10 @@ impl Candidate {
         }
     }
 
-    /// Waits until the lease is ours.
+    /// Waits until this candidate holds the Lease.
     ///
     /// # Errors
-    /// The API server forbids it.
+    /// The API server forbids the request.
     pub async fn acquire(&mut self) -> Result<(), Error> {
         loop {
             match self.attempt().await {
@@ -103,29 +102,29 @@ impl Candidate {
                     info!(
                         lease = self.name,
                         identity = self.identity,
-                        "the lease is ours"
+                        "acquired the lease"
                     );
                     return Ok(());
                 }
                 Ok(false) => {}
-                Err(error) if is_hopeless(&error) => return Err(error),
-                Err(error) => warn!(%error, "could not take the lease; trying again"),
+                Err(error) if is_forbidden_error(&error) => return Err(error),
+                Err(error) => warn!(%error, "failed to acquire the lease; retrying"),
             }
-            sleep(RENEW).await;
+            sleep(RENEW_INTERVAL).await;
         }
     }
 
-    /// Renews the lease for as long as that succeeds. Returns when it is lost.
+    /// Renews the Lease periodically. Returns when it is lost.
     pub async fn keep(&mut self) -> Error {
         loop {
-            sleep(RENEW).await;
+            sleep(RENEW_INTERVAL).await;
             match self.attempt().await {
                 Ok(true) => {}
                 Ok(false) => {
                     self.fence.close();
                     return Error::LeaseLost;
                 }
-                Err(error) => warn!(%error, "could not renew the lease; trying again"),
+                Err(error) => warn!(%error, "failed to renew the lease; retrying"),
             }
             if self.fence.remaining().is_err() {
                 return Error::LeaseLost;
@@ -133,7 +132,7 @@ impl Candidate {
         }
     }
 
-    /// Gives the lease back, so that the next operator need not wait.
+    /// Releases the Lease, so that the next operator need not wait for it to expire.
     pub async fn release(&mut self) {
         self.fence.close();
         let given = async {
@@ -149,17 +148,17 @@ impl Candidate {
                 .await
                 .map(|_| ())
         };
-        match timeout(CALL, given).await {
+        match timeout(CALL_TIMEOUT, given).await {
             Ok(Ok(())) => info!("released the lease"),
             Ok(Err(error)) => warn!(%error, "failed to release the lease; it will expire"),
             Err(_) => warn!("failed to release the lease in time; it will expire"),
         }
     }
 
-    /// Takes or renews it. `false` when it is another's.
+    /// Acquires or renews the Lease. Returns `false` if another operator holds it.
     async fn attempt(&mut self) -> Result<bool, Error> {
         let sent = Instant::now();
-        let result = timeout(CALL, self.write()).await;
+        let result = timeout(CALL_TIMEOUT, self.write()).await;
         let held = match result {
             Ok(Ok(held)) => held,
             Ok(Err(source)) => {
@@ -187,14 +186,14 @@ impl Candidate {
         let spec = lease.spec.clone().unwrap_or_default();
         let holder = spec.holder_identity.clone().unwrap_or_default();
         let ours = holder == self.identity;
-        if !ours && !holder.is_empty() && !self.is_over(&lease) {
+        if !ours && !holder.is_empty() && !self.has_expired(&lease) {
             return Ok(false);
         }
         let changes = spec.lease_transitions.unwrap_or_default();
         let since = spec.acquire_time.clone().filter(|_| ours);
         let mut next = lease;
         next.spec = Some(self.held(changes + i32::from(!ours), since));
-        // Over the version that was read: of two that take it, one is refused.
+        // The update names the version that was read, so only one of two competing candidates succeeds.
         is_won(
             self.api
                 .replace(&self.name, &PostParams::default(), &next)
@@ -202,9 +201,9 @@ impl Candidate {
         )
     }
 
-    /// Whether a lease has been seen without a renewal for all its length. Only our own clock is
-    /// asked, since the holder's may differ.
-    fn is_over(&mut self, lease: &Lease) -> bool {
+    /// Whether the Lease has not been renewed for its whole duration. Only our own clock is used, because the holder's
+    /// may differ.
+    fn has_expired(&mut self, lease: &Lease) -> bool {
         let version = lease.resource_version().unwrap_or_default();
         let spec = lease.spec.clone().unwrap_or_default();
         let seconds = spec
@@ -241,6 +240,6 @@ fn is_won(written: kube::Result<Lease>) -> kube::Result<bool> {
     }
 }
 
-fn is_hopeless(error: &Error) -> bool {
+fn is_forbidden_error(error: &Error) -> bool {
     matches!(error, Error::Api { source, .. } if matches!(source.as_ref(), kube::Error::Api(status) if status.is_forbidden()))
 }

@@ -1,12 +1,11 @@
-//! The operator: turns `EtcdCluster` objects into clusters that look after themselves.
+//! The operator: creates and maintains etcd clusters from `EtcdCluster` objects.
 //!
-//! Owns: what of Kubernetes and etcd is looked at ([`observe`]), what is done next ([`plan`], pure
-//! and total), how it is done without taking over what is not ours ([`act`], [`desired`]), what is
-//! told about it ([`report`]), its certificates ([`pki`]), its backups ([`backup`]), that only one operator does it
-//! ([`lease`]), and none under an older CRD ([`kind`]).
+//! Owns: reading the state of Kubernetes and etcd ([`observe`]), choosing the next step ([`plan`], pure and total),
+//! executing it without adopting foreign objects ([`act`], [`desired`]), the status ([`report`]), certificates
+//! ([`pki`]), backups ([`backup`]), leader election ([`lease`]), and the check for an outdated CRD ([`kind`]).
 //!
-//! Must never know: RocksDB, raft, the server's files. It keeps no truth in memory: killed at any
-//! call, the next pass sees what was done and goes on.
+//! Must never know: RocksDB, raft, the server's files. It keeps no essential state in memory: if it is killed at any
+//! call, the next pass observes what was done and continues.
 //!
 //! Start reading in [`reconcile`], then [`plan`].
 
@@ -34,36 +33,36 @@ pub mod slow;
 pub mod telemetry;
 pub mod versions;
 
-/// What is the same for all clusters of one operator.
+/// Settings that apply to all clusters of one operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Repository of the server's image, without tag.
     pub server_image: String,
-    /// Version that a cluster gets whose spec names none: the operator's own.
+    /// The default server version, for a spec without one: the operator's own.
     pub version: String,
-    /// The releases whose servers can be run, oldest first.
+    /// The supported server releases, oldest first.
     pub releases: &'static [versions::Release],
-    /// The Kubernetes cluster's domain in DNS.
+    /// The DNS domain of the Kubernetes cluster.
     pub cluster_domain: String,
     /// The operator's own namespace.
     pub namespace: String,
-    /// Whether it works in all namespaces. Otherwise it has no rights to what is of none: nodes and
-    /// storage classes are not looked at.
+    /// Whether it watches all namespaces. Otherwise it has no permissions for cluster-scoped objects, and does not read
+    /// Nodes or StorageClasses.
     pub everywhere: bool,
 }
 
-/// What may go wrong in a pass.
+/// An error of a reconciliation pass.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The API server refused or did not answer.
+    /// The API server refused a request or did not respond.
     #[error("could not {action}: {}", answer(.source))]
     Api {
-        /// What was tried.
+        /// The attempted action.
         action: String,
-        /// What it answered.
+        /// The API server's error.
         source: Box<kube::Error>,
     },
-    /// The API server or a member took too long.
+    /// A request to the API server or a member timed out.
     #[error("could not {0}: no answer in time")]
     Timeout(String),
     /// An object of this name exists and is not ours.
@@ -77,10 +76,10 @@ pub enum Error {
         /// Its name.
         name: String,
     },
-    /// The API server took a change and the object is not as it was asked for.
+    /// The API server accepted a change, but the stored object lacks the desired state.
     #[error(
-        "{kind} {name} was changed and is not as it is to be: the API server, or what it asks before it \
-         writes, keeps something else"
+        "{kind} {name} was updated but does not match the desired state. Check for an admission webhook or policy \
+         that changes it"
     )]
     NotKept {
         /// Kind of the object.
@@ -88,49 +87,49 @@ pub enum Error {
         /// Its name.
         name: String,
     },
-    /// A member refused or did not answer.
+    /// A member refused a request or did not respond.
     #[error("could not {action}: {answer}")]
     Etcd {
-        /// What was tried.
+        /// The attempted action.
         action: String,
-        /// What they answered.
+        /// The member's error.
         answer: String,
     },
-    /// The spec holds what no object can be made of.
-    #[error("could not make {object} from the spec: {source}")]
+    /// No valid object can be built from the spec.
+    #[error("could not build {object} from the spec: {source}")]
     Spec {
-        /// What was to be made.
+        /// The object that was being built.
         object: &'static str,
-        /// Why not.
+        /// The cause.
         source: serde_json::Error,
     },
-    /// A certificate could not be made.
-    #[error("could not make a certificate: {0}")]
+    /// A certificate could not be created.
+    #[error("could not create a certificate: {0}")]
     Certificate(String),
-    /// The API server serves an older kind than this operator needs.
+    /// The installed CRD is older than this operator needs.
     #[error(
-        "the CustomResourceDefinition {crd} has schema {found} and this operator needs {needed}; it \
-         does nothing. Upgrade the CRD first (helm does, unless crds.enabled is false)",
+        "the CustomResourceDefinition {crd} has schema {found} and this operator needs {needed}, so the \
+         operator cannot run. Upgrade the CRD first (helm does, unless crds.enabled is false)",
         crd = kind::CRD,
         needed = crds::manifests::SCHEMA
     )]
     OldKind {
-        /// Its schema's generation; zero when it names none.
+        /// The generation of its schema; zero if it has none.
         found: u32,
     },
-    /// The API server does not serve the kind.
+    /// The CRD is not installed.
     #[error(
-        "the CustomResourceDefinition {crd} is not there: install the chart's CRDs",
+        "the CustomResourceDefinition {crd} is not installed: install the chart's CRDs",
         crd = kind::CRD
     )]
     NoKind,
-    /// Another operator may be at work by now.
-    #[error("the lease is lost: another operator may be at work")]
+    /// The Lease is lost, so another operator may be active.
+    #[error("the lease is lost: another operator may be active")]
     LeaseLost,
 }
 
 impl Error {
-    /// Whether the object changed between the look and the write: the next pass looks again.
+    /// Whether the object changed between the observation and the write. The next pass observes it again.
     pub fn is_conflict(&self) -> bool {
         self.status_code() == Some(409)
     }
@@ -145,8 +144,8 @@ impl Error {
         }
     }
 
-    /// In one word why trying again is of no use until somebody acts, when it is so: what was asked for
-    /// is not valid or not allowed, or another one's.
+    /// The reason, if retrying cannot succeed until a user acts: the request is invalid or forbidden, or the object is
+    /// foreign.
     pub fn refusal(&self) -> Option<&'static str> {
         let refused = match self {
             Self::Api { .. } => matches!(self.status_code(), Some(400 | 403 | 422)),
@@ -156,7 +155,7 @@ impl Error {
         refused.then(|| self.reason())
     }
 
-    /// One word for metrics and conditions.
+    /// The reason in one word, for metrics and conditions.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Api { .. } if self.is_conflict() => "Conflict",
@@ -174,7 +173,7 @@ impl Error {
     }
 }
 
-/// What the API server said, without the client library's dump of the whole answer.
+/// The API server's message, without the client library's dump of the whole response.
 fn answer(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) if !status.message.is_empty() => clause(&status.message),
@@ -183,15 +182,15 @@ fn answer(error: &kube::Error) -> String {
     }
 }
 
-/// What others said as a part of a sentence of ours: one line, and no full stop at its end.
+/// Normalizes an external message for use inside one of ours: one line, no trailing full stop.
 pub(crate) fn clause(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     let text = words.join(" ");
     text.trim_end_matches(['.', ' ']).to_owned()
 }
 
-/// How long to wait after so many failures `before` the last one: twice as long with each, up to `most`.
-fn doubled(first: Duration, before: u32, most: Duration) -> Duration {
-    // Far beyond any longest time.
-    first.saturating_mul(1 << before.min(16)).min(most)
+/// Exponential backoff: `first`, doubled for each of the failures `before` the last one, up to `max`.
+fn backoff(first: Duration, before: u32, max: Duration) -> Duration {
+    // 16 doublings exceed every maximum.
+    first.saturating_mul(1 << before.min(16)).min(max)
 }

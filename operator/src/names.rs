@@ -1,4 +1,4 @@
-//! What everything is called: objects, labels, annotations, URLs.
+//! The names of objects, labels and annotations, and the members' URLs.
 
 use std::collections::BTreeMap;
 
@@ -6,113 +6,111 @@ use crds::EtcdCluster;
 use kube::ResourceExt;
 
 use crate::{
-    desired::Made,
-    pki::{Cover, Side},
+    desired::TemplateId,
+    pki::{Side, TlsMode},
 };
 
 /// Label with the cluster's name, on every object.
 pub const CLUSTER: &str = "cairn.dev/cluster";
-/// Label with the UID of the cluster's object: a name can come back, a UID cannot.
+/// Label with the UID of the EtcdCluster. A name can be reused, a UID cannot.
 pub const CLUSTER_UID: &str = "cairn.dev/cluster-uid";
 /// Label with the member's number.
 pub const MEMBER: &str = "cairn.dev/member";
-/// Label of pods whose member votes: the client Service selects it.
+/// Label on the pods of voters. The client Service selects it.
 pub const SERVING: &str = "cairn.dev/serving";
-/// Label that tells members from Jobs.
+/// Label that distinguishes members from backup pods.
 pub const COMPONENT: &str = "app.kubernetes.io/component";
 /// Value of [`COMPONENT`] for members.
 pub const MEMBER_COMPONENT: &str = "member";
-/// Annotation of a claim with etcd's cluster ID.
+/// Annotation of a PVC: etcd's cluster ID.
 pub const CLUSTER_ID: &str = "cairn.dev/cluster-id";
-/// Annotation of a pod: hash of what of the spec went into it.
+/// Annotation of a pod: hash of the user's settings in its template.
 pub const SPEC_HASH: &str = "cairn.dev/spec-hash";
-/// Annotation of a pod: hash of all that went into it, also what only the operator says.
+/// Annotation of a pod: hash of its whole template, including what the operator adds.
 pub const TEMPLATE_HASH: &str = "cairn.dev/template-hash";
 /// Annotation of a pod: version of its server.
 pub const VERSION: &str = "cairn.dev/version";
-/// Annotation of a pod: since when its StatefulSet makes such ones, in RFC 3339. Another pod of the same is no
-/// newer by that.
+/// Annotation of a pod: when its template was written, in RFC 3339. A pod that is recreated from the same template has
+/// the same time.
 pub const TEMPLATE_SINCE: &str = "cairn.dev/template-since";
-/// Annotation of a cluster: its members are restarted, one after the other, whenever it changes. On
-/// a pod: the one that it was made under.
+/// Annotation of an EtcdCluster: each new value triggers a rolling restart. On a pod: the value that it was created
+/// with.
 pub const RESTART: &str = "cairn.dev/restart";
-/// Annotation of a record: UID of the claim that it was written for. Another claim is another
-/// disk, and the record is not renewed for it.
+/// Annotation of a bootstrap record: UID of the PVC that it was written for. Another PVC is another volume, and the
+/// record is not renewed for it.
 pub const VOLUME_UID: &str = "cairn.dev/volume-uid";
-/// Annotation of what users may add labels to: hash of what the operator wants it to be.
+/// Annotation of objects that users may add labels to: hash of the desired state.
 pub const WANTED: &str = "cairn.dev/wanted";
-/// Annotation of a pod: the record that was written last. Its change makes the kubelet refresh the
-/// pod's mounts at once and not after a minute.
+/// Annotation of a pod: the latest bootstrap record. Changing it makes the kubelet refresh the pod's mounts at once
+/// instead of after a minute.
 pub const RECORD: &str = "cairn.dev/record";
 
-/// Annotation of an EtcdCluster: names of members that are to be replaced, with commas between. A
-/// name never comes back, so it asks for one replacement however long it stays.
+/// Annotation of an EtcdCluster: comma-separated names of members to replace. Names are never reused, so each causes
+/// one replacement, however long the annotation stays.
 pub const REPLACE: &str = "cairn.dev/replace";
 
-/// Annotation of an EtcdCluster: how it goes on without a quorum, as JSON. See `plan/recover.rs`.
+/// Annotation of an EtcdCluster: a request to recover from a lost quorum, as JSON. See `plan/recover.rs`.
 pub const RECOVER: &str = "cairn.dev/recover-quorum";
 
-/// Annotation of a claim: the size that the spec asked for when the claim was made or grew. Somebody else may
-/// let it grow further, and that is no reason to have a smaller one made.
+/// Annotation of a PVC: the size in the spec when the PVC was created or last expanded. If a user expands it further,
+/// that is no reason to replace it with a smaller one.
 pub const SIZE: &str = "cairn.dev/size";
-/// Annotation of a claim: the StorageClass that the spec named when the claim was made, if it named one.
+/// Annotation of a PVC: the StorageClass in the spec when the PVC was created, if the spec named one.
 pub const CLASS: &str = "cairn.dev/storage-class";
-/// Annotation of a claim: when the operator let it grow last, in RFC 3339.
+/// Annotation of a PVC: when the operator last expanded it, in RFC 3339.
 pub const GROWN: &str = "cairn.dev/grown";
 
-/// Annotation of a claim whose member has left: when, in RFC 3339. It is no member's any more.
+/// Annotation of a retired PVC: when its member left, in RFC 3339. The PVC no longer belongs to a member.
 pub const RETIRED: &str = "cairn.dev/retired";
-/// Annotation of such a claim: the type of the operation by which its member left.
+/// Annotation of a retired PVC: the type of the operation that removed its member.
 pub const RETIRED_BY: &str = "cairn.dev/retired-by";
 
-/// Annotation of an EtcdCluster: UID of an earlier object of its name, whose disks it takes over.
+/// Annotation of an EtcdCluster: UID of an earlier cluster with the same name, whose PVCs it adopts.
 pub const ADOPT: &str = "cairn.dev/adopt";
-/// Annotation of a claim that was taken over: the UID that the data on it know their cluster by.
+/// Annotation of an adopted PVC: the cluster UID that is recorded in its data.
 pub const IDENTITY: &str = "cairn.dev/identity";
 
-/// Annotation of a claim: when its member was defragmented last, in RFC 3339.
+/// Annotation of a PVC: when its member was last defragmented, in RFC 3339.
 pub const DEFRAGMENTED: &str = "cairn.dev/defragmented";
-/// Annotation of an EtcdCluster: each new value lets all members be defragmented once.
+/// Annotation of an EtcdCluster: each new value triggers one defragmentation of all members.
 pub const DEFRAGMENT: &str = "cairn.dev/defragment";
 
-/// Annotation of a cluster: names of members, with commas, that are to stand still.
+/// Annotation of an EtcdCluster: comma-separated names of members to stop.
 pub const FENCE: &str = "cairn.dev/fence";
 
-/// Annotation of a pod: the certificates and bundles that it is to show. Its change makes the
-/// kubelet refresh the pod's mounts at once.
+/// Annotation of a pod: hashes of the certificates and CA bundles that it should use. Changing it makes the kubelet
+/// refresh the pod's mounts at once.
 pub const CERTIFICATES: &str = "cairn.dev/certificates";
-/// Annotation of a pod: those that it was seen to show.
+/// Annotation of a pod: hashes of the certificates and CA bundles that it was observed to use.
 pub const CERTIFICATES_SHOWN: &str = "cairn.dev/certificates-shown";
-/// Annotation of the Secrets of a CA and for clients, and of the public bundle: when what is believed or who signs
-/// changed last, in RFC 3339.
+/// Annotation of CA Secrets, the client Secret and the CA bundle: when the trusted CAs or the signing CA last changed,
+/// in RFC 3339.
 pub const SINCE: &str = "cairn.dev/since";
-/// Annotation of an EtcdCluster: asks for new CAs whenever its value changes; a time serves best.
-/// On a CA's Secret: the value that was heeded last.
+/// Annotation of an EtcdCluster: each new value, preferably a timestamp, triggers a CA rotation. On a CA's Secret: the
+/// last value that was handled.
 pub const ROTATE_CA: &str = "cairn.dev/rotate-ca";
-/// Annotation of an EtcdCluster: names of new CAs, with commas between, that all clients trust. Members show
-/// certificates of such a CA without waiting for `bundleGrace`. Names of CAs are unique, so it may stay.
+/// Annotation of an EtcdCluster: comma-separated names of new CAs that all clients trust. Members present certificates
+/// of such a CA without waiting for `bundleGrace`. CA names are unique, so the annotation may stay.
 pub const CLIENTS_TRUST: &str = "cairn.dev/clients-trust";
-/// Annotation of an EtcdCluster: names of CAs, with commas between, whose key has leaked. Such a CA is replaced at
-/// once, and what it signed is refused from then on.
+/// Annotation of an EtcdCluster: comma-separated names of CAs whose key has leaked. Such a CA is replaced at once, and
+/// its certificates are rejected from then on.
 pub const LEAKED_CA: &str = "cairn.dev/leaked-ca";
 
-/// Annotation of a pod: what its ports take, by the name of a [`Cover`]. Of a claim: what those of its
-/// member do.
+/// Annotation of a pod: its TLS mode, as the name of a [`TlsMode`]. On a PVC: the TLS mode of its member.
 pub const COVER: &str = "cairn.dev/tls";
-/// Annotation of an EtcdCluster that changes to TLS, or away from it: `tls` or `plain` says that all
-/// clients have changed over to it.
+/// Annotation of an EtcdCluster that switches TLS on or off: `tls` or `plain` confirms that all clients have switched.
 pub const CLIENTS_MOVED: &str = "cairn.dev/clients-moved";
 
 /// Value of [`COMPONENT`] for the archiver.
 pub const ARCHIVER_COMPONENT: &str = "archiver";
-/// Value of [`COMPONENT`] for pods that take one base, or restore one moment.
+/// Value of [`COMPONENT`] for pods that take one base backup, or run one restore.
 pub const TASK_COMPONENT: &str = "backup-task";
 /// Label of the PVC with an archive: the name of its cluster. The PVC does not have [`CLUSTER`], so a command that deletes
 /// the PVCs of a cluster by that label keeps the backups.
 pub const BACKUP_OF: &str = "cairn.dev/backup-of";
 /// Label of pods that mount an archive: a hash of the PVC's name.
 pub const ARCHIVE: &str = "cairn.dev/archive";
-/// Annotation of an EtcdBackup that shows a scheduled base: the name of the base.
+/// Annotation of an EtcdBackup that represents a scheduled base: the name of the base.
 pub const BASE: &str = "cairn.dev/base";
 /// Annotation of the PVC that a restore fills: its progress, as JSON.
 pub const RESTORE: &str = "cairn.dev/restore";
@@ -135,17 +133,17 @@ pub struct Names {
     pub cluster: String,
     /// The UID of its object.
     pub uid: String,
-    /// The UID that its members know it by: that of its first object, when this one has taken it over.
+    /// The cluster UID that is recorded in the members' data. For an adopted cluster it is the UID of the first object.
     pub identity: String,
-    /// Whether its members are called by TLS: the scheme of their URLs.
+    /// Whether members are called with TLS. This decides the scheme of their URLs.
     pub secure: bool,
-    /// Whether they take both, calls by TLS and plain ones, since they change from one to the other.
+    /// Whether members accept both TLS and plain connections, while TLS is switched on or off.
     pub both: bool,
 }
 
 impl Names {
-    /// The names of a cluster. Objects that a server has stored have a namespace and a UID. Whether
-    /// it is secure is known when more of it was seen.
+    /// The names of a stored cluster, which always has a namespace and a UID. The TLS mode is set later, during the
+    /// observation.
     pub fn of(cluster: &EtcdCluster) -> Self {
         Self {
             namespace: cluster.namespace().unwrap_or_default(),
@@ -157,25 +155,25 @@ impl Names {
         }
     }
 
-    /// What members' ports take.
-    pub fn cover(&self) -> Cover {
+    /// The desired TLS mode of the members' ports.
+    pub fn cover(&self) -> TlsMode {
         match (self.both, self.secure) {
-            (true, _) => Cover::Both,
-            (false, true) => Cover::Tls,
-            (false, false) => Cover::Plain,
+            (true, _) => TlsMode::Both,
+            (false, true) => TlsMode::Tls,
+            (false, false) => TlsMode::Plain,
         }
     }
 
-    /// What the ports of a pod take. Of one that an older operator made it is what all did then.
-    pub fn cover_of(&self, made: &Made) -> Cover {
+    /// The TLS mode of a pod. A pod from an older operator does not record one, and has that of the cluster.
+    pub fn cover_of(&self, made: &TemplateId) -> TlsMode {
         made.cover.unwrap_or(if self.secure {
-            Cover::Tls
+            TlsMode::Tls
         } else {
-            Cover::Plain
+            TlsMode::Plain
         })
     }
 
-    /// A member; also its StatefulSet, claim and record.
+    /// The name of a member, and of its StatefulSet, PVC and bootstrap record.
     pub fn member(&self, number: i64) -> String {
         format!("{}-{number}", self.cluster)
     }
@@ -187,7 +185,8 @@ impl Names {
         number.parse().ok().filter(|_| plain)
     }
 
-    /// The same of what somebody wrote: `kubectl get pods` has the name with another number behind it.
+    /// Like [`Self::number`], for user input. It also accepts the name of the member's pod, as `kubectl get pods`
+    /// prints it.
     pub fn meant(&self, name: &str) -> Option<i64> {
         let pod = || self.number(name.strip_suffix("-0")?);
         self.number(name).or_else(pod)
@@ -198,22 +197,22 @@ impl Names {
         format!("{}-0", self.member(number))
     }
 
-    /// The headless service that gives pods their names.
+    /// The headless Service that gives pods their DNS names.
     pub fn peer_service(&self) -> String {
         format!("{}-peer", self.cluster)
     }
 
-    /// The policy of who reaches the members.
+    /// The members' NetworkPolicy.
     pub fn network_policy(&self) -> String {
         self.cluster.clone()
     }
 
-    /// The service for clients.
+    /// The client Service.
     pub fn client_service(&self) -> String {
         format!("{}-client", self.cluster)
     }
 
-    /// The disruption budget.
+    /// The PodDisruptionBudget.
     pub fn budget(&self) -> String {
         self.cluster.clone()
     }
@@ -223,7 +222,7 @@ impl Names {
         format!("{}-{}-ca", self.cluster, side.name())
     }
 
-    /// The ConfigMap with the certificates of all CAs that members believe.
+    /// The ConfigMap with the CA bundles that members trust.
     pub fn trust(&self) -> String {
         format!("{}-trust", self.cluster)
     }
@@ -233,17 +232,17 @@ impl Names {
         format!("{}-tls", self.member(number))
     }
 
-    /// The member that a Secret of certificates is of.
+    /// The number of the member that a certificate Secret belongs to.
     pub fn number_of_certificates(&self, secret: &str) -> Option<i64> {
         self.number(secret.strip_suffix("-tls")?)
     }
 
-    /// The Secret with what a client needs.
+    /// The Secret with the client certificate and CA bundle for applications.
     pub fn client_secret(&self) -> String {
         format!("{}-client-tls", self.cluster)
     }
 
-    /// The Secret with what the operator shows, when that comes from elsewhere. It is never mounted.
+    /// The Secret with the operator's copy of its external client certificate. It is never mounted.
     pub fn caller_secret(&self) -> String {
         format!("{}-operator-tls", self.cluster)
     }
@@ -268,7 +267,7 @@ impl Names {
         format!("{}-restore", self.member(number))
     }
 
-    /// Whether an object of this name would stand in this cluster's way.
+    /// Whether the cluster needs this name for one of its own objects.
     pub fn claims(&self, name: &str) -> bool {
         let [client, peer] = Side::ALL.map(|side| self.authority(side));
         let around = [
@@ -286,21 +285,21 @@ impl Names {
             || around.iter().any(|own| own == name)
     }
 
-    /// The scheme by which members are called.
+    /// The URL scheme with which members are called.
     pub fn scheme(&self) -> &'static str {
         if self.secure { "https" } else { "http" }
     }
 
-    /// The scheme that members are started with. While they take both it is the one that everybody can
-    /// call; etcd's list says otherwise once it was changed there.
+    /// The scheme in the members' flags. While they accept both, it is `http`, which every caller can use. etcd's
+    /// member list differs once it has been updated.
     fn first_scheme(&self) -> &'static str {
         match self.cover() {
-            Cover::Tls => "https",
-            Cover::Both | Cover::Plain => "http",
+            TlsMode::Tls => "https",
+            TlsMode::Both | TlsMode::Plain => "http",
         }
     }
 
-    /// A pod's name in DNS.
+    /// A pod's DNS name.
     pub fn host(&self, number: i64) -> String {
         format!(
             "{}.{}.{}.svc",
@@ -310,24 +309,24 @@ impl Names {
         )
     }
 
-    /// Where other members reach a member when it joins.
+    /// The peer URL with which a member joins.
     pub fn peer_url(&self, number: i64) -> String {
         let scheme = self.first_scheme();
         format!("{scheme}://{}:{PEER_PORT}", self.host(number))
     }
 
-    /// Where they are to reach it from then on.
+    /// The peer URL that a member should have in etcd's member list.
     pub fn called_url(&self, number: i64) -> String {
         format!("{}://{}:{PEER_PORT}", self.scheme(), self.host(number))
     }
 
-    /// Where clients reach a member, as it tells them itself.
+    /// The client URL that a member advertises.
     pub fn client_url(&self, number: i64) -> String {
         let scheme = self.first_scheme();
         format!("{scheme}://{}:{CLIENT_PORT}", self.host(number))
     }
 
-    /// The member whose peer URL this is, with TLS or without.
+    /// The number of the member with this peer URL, with or without TLS.
     pub fn number_of_url(&self, url: &str) -> Option<i64> {
         let address = url
             .strip_prefix("https://")
@@ -337,39 +336,39 @@ impl Names {
         (format!("{}:{PEER_PORT}", self.host(number)) == address).then_some(number)
     }
 
-    /// The member that is called by one of these URLs.
+    /// The number of the member that has one of these peer URLs.
     pub fn number_called(&self, urls: &[String]) -> Option<i64> {
         urls.iter().find_map(|url| self.number_of_url(url))
     }
 
-    /// The clients' Service in DNS.
+    /// The DNS name of the client Service.
     pub fn service_host(&self) -> String {
         format!("{}.{}.svc", self.client_service(), self.namespace)
     }
 
-    /// Where clients reach a host.
+    /// The client URL for a host.
     pub fn endpoint(&self, host: &str) -> String {
         format!("{}://{host}:{CLIENT_PORT}", self.scheme())
     }
 
-    /// The cluster's token: no other cluster has ever had it.
+    /// The initial cluster token, which is unique to this cluster.
     pub fn token(&self) -> String {
         format!("{}-{}-{}", self.namespace, self.cluster, self.identity)
     }
 
-    /// What selects all objects of the name, whatever their UID.
+    /// Selects all objects with the cluster's name, whatever their cluster UID.
     pub fn selector(&self) -> String {
         format!("{CLUSTER}={}", self.cluster)
     }
 
-    /// What selects the pods that serve clients.
+    /// Selects the pods that serve clients.
     pub fn serving_selector(&self) -> BTreeMap<String, String> {
         let mut selector = self.pod_selector();
         selector.insert(SERVING.to_owned(), "true".to_owned());
         selector
     }
 
-    /// What selects the members' pods.
+    /// Selects the members' pods.
     pub fn pod_selector(&self) -> BTreeMap<String, String> {
         BTreeMap::from([
             (CLUSTER_UID.to_owned(), self.uid.clone()),

@@ -1,10 +1,9 @@
-//! What there is: everything that a plan rests on, read anew in each pass.
+//! Observes everything that a plan depends on. Each pass reads it again.
 //!
-//! Nothing comes from a watch's cache. A list that lags behind a write of our own would make a
-//! member twice.
+//! Nothing comes from a watch cache: a list that lags behind our own write would cause a member to be created twice.
 //!
-//! This file reads the cluster's objects and puts the picture together. `member.rs` and `pod.rs` are what each member
-//! has of them, `node.rs` where it stands, `answers.rs` what it says itself.
+//! This file reads the cluster's objects and assembles [`Observed`]. `member.rs` and `pod.rs` cover a member's objects,
+//! `node.rs` its node, and `answers.rs` its responses.
 
 mod answers;
 mod member;
@@ -43,10 +42,10 @@ use serde::de::DeserializeOwned;
 use crate::{
     Error, Settings,
     backup::{self, Backups},
-    desired::{self, Made, Wanted, covers},
+    desired::{self, Desired, TemplateId, covers},
     etcd::{Alarm, Etcd, Hash, Member},
     names::{self, Names},
-    pki::{Cover, Pki, given, look},
+    pki::{Pki, TlsMode, given, look},
     schedule::Maintenance,
     versions,
 };
@@ -61,7 +60,7 @@ pub(crate) use self::{
     pod::{pod_seen, task_end, trouble_of_backup},
 };
 pub use self::{
-    member::{Seen, Set, Volume, Written},
+    member::{MemberSeen, RecordSeen, Set, Volume},
     node::NodeSeen,
     pod::{
         DATA_DAMAGED, DATA_LOST, DISK_FAILED, FOREIGN_DATA, INVALID_FLAGS, OUT_OF_MEMORY, PodSeen,
@@ -69,19 +68,19 @@ pub use self::{
     },
 };
 
-/// How long the API server has to answer a question.
-const READ: Duration = Duration::from_secs(15);
-/// How much of the annotation that asks for a restart counts: pods bear it, too.
-const RESTART_CHARS: usize = 64;
+/// Timeout of a read.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of characters that are used of the restart annotation, which is copied to pods.
+const MAX_RESTART_CHARS: usize = 64;
 
-/// What a plan is made from.
+/// The observed state of a cluster: the input of the planner.
 #[derive(Clone, Debug)]
 pub struct Observed {
     /// The cluster's names.
     pub names: Names,
-    /// What the user wants.
+    /// The cluster's spec.
     pub spec: EtcdClusterSpec,
-    /// What was told last; also the operator's memory.
+    /// The stored status, which is also the operator's persistent state.
     pub status: EtcdClusterStatus,
     /// Generation of the spec.
     pub generation: Option<i64>,
@@ -89,127 +88,126 @@ pub struct Observed {
     pub resource_version: String,
     /// Whether the object is being deleted.
     pub deleting: bool,
-    /// The object's annotations: some ask for something to be done once.
+    /// The object's annotations. Some request one-time actions.
     pub annotations: BTreeMap<String, String>,
-    /// When this was seen.
+    /// The time of the observation.
     pub now: Timestamp,
-    /// Whether the spec lets the cluster be disturbed now.
+    /// The state of the maintenance windows.
     pub maintenance: Maintenance,
     /// The operator's settings.
     pub settings: Settings,
-    /// What pods are made from now.
-    pub template: Made,
-    /// Members that somebody asked to stop.
+    /// Identifies the desired pod template.
+    pub template: TemplateId,
+    /// Members that a user has fenced.
     pub fenced: BTreeSet<i64>,
     /// Hash of the whole spec.
     pub spec_hash: String,
-    /// What exists of each member, by its number.
-    pub members: BTreeMap<i64, Seen>,
-    /// Claims whose members have left, by their number. They are no member's any more.
+    /// The observed state of each member, by its number.
+    pub members: BTreeMap<i64, MemberSeen>,
+    /// PVCs of members that have left, by member number.
     pub retired: BTreeMap<i64, Volume>,
-    /// Objects that bear the cluster's name and are not its own.
+    /// Objects that have the cluster's label but do not belong to it.
     pub foreign: Vec<Foreign>,
-    /// The headless service: whether it is as it should be.
+    /// Whether the headless Service matches the desired state; `None` if it is missing.
     pub peer_service: Option<bool>,
-    /// The clients' service: whether it is as it should be.
+    /// Whether the client Service matches the desired state; `None` if it is missing.
     pub client_service: Option<bool>,
-    /// The disruption budget.
+    /// The PodDisruptionBudget.
     pub budget: Option<Budget>,
-    /// Who reaches the members.
+    /// The members' NetworkPolicy.
     pub network_policy: Option<Policy>,
-    /// etcd's member list, if a quorum gave it.
+    /// etcd's member list, if a quorum returned it.
     pub list: Option<Vec<Member>>,
-    /// Whether a storage class lets claims grow, for classes that matter now.
+    /// Whether a StorageClass allows volume expansion, for the classes of PVCs that are too small.
     pub classes: BTreeMap<String, bool>,
-    /// The nodes of members that lead, are not ready, or may have to leave.
+    /// The nodes of the leader, of members that are not ready, and of members that may have to leave.
     pub nodes: BTreeMap<String, NodeSeen>,
-    /// Members that somebody wants to have replaced.
+    /// Members whose replacement a user has requested.
     pub replace: BTreeSet<i64>,
-    /// Whether authentication is on. It is asked when the cluster is to leave TLS.
+    /// Whether authentication is enabled. It is queried only when the spec switches TLS off.
     pub authenticates: Option<bool>,
-    /// The alarms that stand.
+    /// The active alarms.
     pub alarms: Vec<Alarm>,
-    /// Sums of members' keys, when an alarm says that they differ.
+    /// Hashes of members' keys, while a CORRUPT alarm is active.
     pub hashes: BTreeMap<i64, Hash>,
-    /// Whether members are still at that.
+    /// Whether members are still computing those hashes.
     pub hashing: bool,
-    /// Whether the history is given up that an alarm was about.
+    /// Whether the history has been compacted to the revision in `status.reclaimed`.
     pub compacted: Option<bool>,
     /// The cluster's certificates.
     pub pki: Pki,
     /// Its backups and restores.
     pub backups: Backups,
-    /// What went wrong in this operator's last try.
+    /// The last failure of this operator process.
     pub failure: Option<Failure>,
-    /// Steps that failed and that nothing else rests on, by their names.
-    pub put_off: BTreeMap<Cow<'static, str>, PutOff>,
-    /// The last entry of the log that this operator saw a member have while there was a quorum. It is
-    /// only told.
+    /// Failed steps that no other step depends on, by step name. They are retried with a backoff.
+    pub deferred: BTreeMap<Cow<'static, str>, DeferredStep>,
+    /// The last log entry that this process saw on a member while there was a quorum. It is only reported.
     pub last_seen: Option<LogEntry>,
 }
 
-/// What failed last. It is only told, never decided upon.
+/// The last failed step. It is only reported; no decision depends on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The step's name.
     pub step: String,
-    /// One word.
+    /// The reason, in one word.
     pub reason: String,
-    /// What happened.
+    /// The error message.
     pub message: String,
-    /// How often in a row.
+    /// The number of consecutive failures.
     pub attempts: i64,
 }
 
-/// A step that failed and that others do not wait for. Should this be forgotten it is tried at once.
+/// A failed step that is retried later, while other steps continue. A new operator process retries it at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PutOff {
-    /// How often it has failed in a row.
+pub struct DeferredStep {
+    /// The number of consecutive failures.
     pub attempts: u32,
-    /// When it is tried again.
+    /// When it is retried.
     pub until: Timestamp,
-    /// What happened.
+    /// The error message.
     pub message: String,
-    /// When it fails until somebody acts: why, in a word.
+    /// The reason in one word, if it will fail until a user acts.
     pub refused: Option<&'static str>,
 }
 
-/// An object with the cluster's name on it that belongs to somebody else.
+/// An object that has the cluster's label but does not belong to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Foreign {
     /// Kind of the object.
     pub kind: &'static str,
     /// Its name.
     pub name: String,
-    /// UID of the cluster that it says it is of.
+    /// The cluster UID in its label.
     pub cluster_uid: String,
-    /// Of a claim: the UID that the data on it know their cluster by.
+    /// For a PVC: the cluster UID that is recorded in its data.
     pub identity: String,
-    /// Of a claim: etcd's ID of the cluster whose data it holds.
+    /// For a PVC: etcd's ID of the cluster whose data it holds.
     pub cluster_id: Option<String>,
-    /// Whether Kubernetes takes it away by itself: it is being deleted, or was an earlier cluster's of this name.
+    /// Whether Kubernetes will delete it: it is terminating, or an earlier cluster with this name owned it.
     pub goes: bool,
     /// This version of it.
     pub target: Target,
 }
 
-/// The disruption budget as it is.
+/// The observed PodDisruptionBudget.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Pods that stay.
+    /// Its `minAvailable`.
     pub min_available: i32,
-    /// Whether the rest of it is as it should be.
+    /// Whether its other fields match the desired state.
     pub intact: bool,
-    /// For deleting exactly this one.
+    /// This version of it.
     pub target: Target,
 }
 
-/// The network policy as it is.
+/// An observed NetworkPolicy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Whether it is as it should be.
+    /// Whether it matches the desired state.
     pub intact: bool,
-    /// For deleting exactly this one.
+    /// This version of it.
     pub target: Target,
 }
 
@@ -232,10 +230,10 @@ impl Target {
     }
 }
 
-/// Reads all that matters to one cluster. `None` when its object is gone.
+/// Observes one cluster. Returns `None` if the EtcdCluster does not exist.
 ///
 /// # Errors
-/// The API server did not answer. That members do not answer is part of the picture.
+/// A request to the API server failed. Members that do not respond are recorded in the result instead.
 pub async fn observe<E: Etcd>(
     client: &Client,
     etcd: &E,
@@ -250,8 +248,9 @@ pub async fn observe<E: Etcd>(
     };
     let names = Names::of(&cluster);
     let restart = annotation(&cluster.metadata, names::RESTART);
-    let restart: Option<String> = restart.map(|text| text.chars().take(RESTART_CHARS).collect());
-    let mut wanted = Wanted {
+    let restart: Option<String> =
+        restart.map(|text| text.chars().take(MAX_RESTART_CHARS).collect());
+    let mut desired = Desired {
         names: &names,
         spec: &cluster.spec,
         version: "",
@@ -268,9 +267,9 @@ pub async fn observe<E: Etcd>(
         now,
         maintenance: Maintenance::of(&cluster.spec.maintenance_windows, now),
         settings: settings.clone(),
-        template: Made::default(),
+        template: TemplateId::default(),
         fenced: named(&cluster.metadata, names::FENCE, &names),
-        spec_hash: wanted.spec_hash(),
+        spec_hash: desired.spec_hash(),
         members: BTreeMap::new(),
         foreign: Vec::new(),
         peer_service: None,
@@ -299,21 +298,27 @@ pub async fn observe<E: Etcd>(
             ..Backups::default()
         },
         failure,
-        put_off: BTreeMap::new(),
+        deferred: BTreeMap::new(),
         last_seen: None,
         spec: cluster.spec.clone(),
         names: names.clone(),
     };
     observed.pki.take_cluster(&cluster.metadata);
-    let pods = objects(client, &wanted, &mut observed).await?;
-    // Now it is known whether its members speak TLS, and what they run.
+    let pods = objects(client, &desired, &mut observed).await?;
+    // The TLS mode and the version are known only after the objects were read.
     let (own, version) = (observed.names.clone(), observed.version());
     let requests = observed.status.requests.clone();
-    (wanted.names, wanted.version) = (&own, &version);
-    wanted.requests = requests.as_ref();
-    observed.template = wanted.made();
+    (desired.names, desired.version) = (&own, &version);
+    desired.requests = requests.as_ref();
+    observed.template = desired.made();
     given::take(client, &mut observed).await?;
-    Box::pin(backup::observe::take(client, &wanted, &pods, &mut observed)).await?;
+    Box::pin(backup::observe::take(
+        client,
+        &desired,
+        &pods,
+        &mut observed,
+    ))
+    .await?;
     classes(client, &mut observed).await?;
     nodes(client, &mut observed).await?;
     let etcd = etcd.reaching(&observed.reach());
@@ -333,7 +338,7 @@ pub(crate) async fn read<T>(
     action: &str,
     question: impl Future<Output = kube::Result<T>>,
 ) -> Result<T, Error> {
-    match tokio::time::timeout(READ, question).await {
+    match tokio::time::timeout(READ_TIMEOUT, question).await {
         Ok(answer) => answer.map_err(|source| Error::Api {
             action: action.to_owned(),
             source: Box::new(source),
@@ -356,7 +361,7 @@ where
         .items)
 }
 
-/// The Secrets of a cluster that speaks TLS, or may do so.
+/// Lists the Secrets of a cluster that uses TLS, or may use it.
 async fn secrets(
     client: &Client,
     names: &Names,
@@ -369,17 +374,17 @@ async fn secrets(
     }
 }
 
-/// Takes in the objects with the cluster's label. Returns the pods that are no members.
+/// Reads the objects with the cluster's label. Returns the pods that are not members.
 async fn objects(
     client: &Client,
-    wanted: &Wanted<'_>,
+    desired: &Desired<'_>,
     to: &mut Observed,
 ) -> Result<Vec<Pod>, Error> {
-    let names = wanted.names;
+    let names = desired.names;
     let (sets, secrets, volumes, maps, pods, services, budgets, policies) = tokio::try_join!(
         list::<StatefulSet>(client, names, "StatefulSets"),
         secrets(client, names, to.status.tls.as_ref()),
-        list::<PersistentVolumeClaim>(client, names, "claims"),
+        list::<PersistentVolumeClaim>(client, names, "PVCs"),
         list::<ConfigMap>(client, names, "ConfigMaps"),
         list::<Pod>(client, names, "pods"),
         list::<Service>(client, names, "Services"),
@@ -389,20 +394,21 @@ async fn objects(
     let number_of = |pod: &Pod| names.number(pod.name_any().strip_suffix("-0")?);
     let (pods, other_pods): (Vec<Pod>, Vec<Pod>) =
         pods.into_iter().partition(|pod| number_of(pod).is_some());
-    // Those of an earlier cluster of the name say nothing of this one.
+    // Ignore objects of an earlier cluster with the same name.
     let own = |metadata: &ObjectMeta| is_labelled(metadata, names);
     let own_sets: Vec<&StatefulSet> = sets.iter().filter(|set| own(&set.metadata)).collect();
     to.status.requests = desired::requests(&to.status, &own_sets);
-    let templates = own_sets.iter();
-    let templates = templates.filter_map(|set| Some(&set.spec.as_ref()?.template));
-    let templates = templates.map(|pod| look::cover(pod.metadata.as_ref(), pod.spec.as_ref()));
+    let templates = own_sets
+        .iter()
+        .filter_map(|set| Some(&set.spec.as_ref()?.template))
+        .map(|pod| look::cover(pod.metadata.as_ref(), pod.spec.as_ref()));
     let own_pods = pods.iter().filter(|pod| own(&pod.metadata));
     let running = own_pods.map(|pod| look::cover(Some(&pod.metadata), pod.spec.as_ref()));
-    let mut made: Vec<Cover> = templates.chain(running).collect();
+    let mut made: Vec<TlsMode> = templates.chain(running).collect();
     let own_volumes = || volumes.iter().filter(|volume| own(&volume.metadata));
     if made.is_empty() {
-        // Of clusters that were taken over nothing else is left.
-        let noted = own_volumes().filter_map(|volume| Cover::read(volume.annotations()));
+        // An adopted cluster has only its PVCs.
+        let noted = own_volumes().filter_map(|volume| TlsMode::read(volume.annotations()));
         made.extend(noted);
     }
     let mut identities =
@@ -427,9 +433,9 @@ async fn objects(
         }
     }
     for volume in volumes {
-        // A claim has no owner while it is to outlive the cluster: its label says whose it is.
+        // A PVC that outlives the cluster has no owner reference, so its label identifies its cluster.
         let seen = volume_seen(&volume, &names.uid);
-        if backup::observe::take_staged(to, &volume, &seen) {
+        if backup::observe::record_staged(to, &volume, &seen) {
             continue;
         }
         if seen.retired_by.is_some() && is_labelled(&volume.metadata, names) {
@@ -456,22 +462,22 @@ async fn objects(
         }
     }
     for service in services {
-        service_seen(&service, wanted, to)?;
+        service_seen(&service, desired, to)?;
     }
     for budget in budgets {
-        budget_seen(&budget, wanted, to)?;
+        budget_seen(&budget, desired, to)?;
     }
     for policy in policies {
         if to.is_owned("NetworkPolicy", &policy.metadata)
             && policy.name_any() == names.network_policy()
         {
             to.network_policy = Some(Policy {
-                intact: covers(&policy, &wanted.network_policy()?),
+                intact: covers(&policy, &desired.network_policy()?),
                 target: Target::of(&policy.metadata),
             });
         } else if own(&policy.metadata) && policy.name_any() == names.archiver() {
             to.backups.policy = Some(Policy {
-                intact: covers(&policy, &wanted.backup_policy()?),
+                intact: covers(&policy, &desired.backup_policy()?),
                 target: Target::of(&policy.metadata),
             });
         }
@@ -480,26 +486,26 @@ async fn objects(
     Ok(other_pods)
 }
 
-fn service_seen(service: &Service, wanted: &Wanted<'_>, to: &mut Observed) -> Result<(), Error> {
+fn service_seen(service: &Service, desired: &Desired<'_>, to: &mut Observed) -> Result<(), Error> {
     if !to.is_owned("Service", &service.metadata) {
         return Ok(());
     }
     let name = service.name_any();
-    if name == wanted.names.peer_service() {
-        to.peer_service = Some(covers(service, &wanted.peer_service()?));
-    } else if name == wanted.names.client_service() {
-        to.client_service = Some(covers(service, &wanted.client_service()?));
+    if name == desired.names.peer_service() {
+        to.peer_service = Some(covers(service, &desired.peer_service()?));
+    } else if name == desired.names.client_service() {
+        to.client_service = Some(covers(service, &desired.client_service()?));
     }
     Ok(())
 }
 
 fn budget_seen(
     budget: &PodDisruptionBudget,
-    wanted: &Wanted<'_>,
+    desired: &Desired<'_>,
     to: &mut Observed,
 ) -> Result<(), Error> {
     if !to.is_owned("PodDisruptionBudget", &budget.metadata)
-        || budget.name_any() != wanted.names.budget()
+        || budget.name_any() != desired.names.budget()
     {
         return Ok(());
     }
@@ -513,7 +519,7 @@ fn budget_seen(
     };
     to.budget = Some(Budget {
         min_available,
-        intact: covers(budget, &wanted.budget(min_available)?),
+        intact: covers(budget, &desired.budget(min_available)?),
         target: Target::of(&budget.metadata),
     });
     Ok(())
@@ -525,8 +531,8 @@ pub(crate) fn is_labelled(metadata: &ObjectMeta, names: &Names) -> bool {
 }
 
 impl Observed {
-    /// Whether a member is to stand still.
-    pub fn is_still(&self, number: i64) -> bool {
+    /// Whether a member should be stopped: it is fenced, or the cluster is hibernated.
+    pub fn should_stop(&self, number: i64) -> bool {
         self.spec.hibernated || self.fenced.contains(&number)
     }
 
@@ -542,15 +548,15 @@ impl Observed {
             .filter(|version| !version.is_empty())
     }
 
-    /// The version that members are brought to: what was latched; when that was lost, what they
-    /// run; at first our own.
+    /// The desired server version: that in the status; if the status was lost, the highest that members run; for a new
+    /// cluster, the operator's own.
     pub fn version(&self) -> String {
         let latched = self.status.version.as_deref();
         let known = latched.or_else(|| versions::highest(self.versions()));
         known.unwrap_or(&self.settings.version).to_owned()
     }
 
-    /// Whether an object's owner is this very cluster; if not, it is noted as foreign.
+    /// Whether this cluster owns an object. If not, records the object as foreign.
     fn is_owned(&mut self, kind: &'static str, metadata: &ObjectMeta) -> bool {
         let owners = metadata.owner_references.as_deref().unwrap_or_default();
         let own = owners.iter().any(|owner| owner.uid == self.names.uid);
@@ -562,7 +568,7 @@ impl Observed {
 
     fn note_foreign(&mut self, kind: &'static str, metadata: &ObjectMeta) {
         let name = metadata.name.clone().unwrap_or_default();
-        // What else bears the label is no concern of ours.
+        // Labelled objects with other names do not conflict.
         if !self.names.claims(&name) {
             return;
         }
@@ -570,7 +576,7 @@ impl Observed {
         let uid = labels.and_then(|labels| labels.get(names::CLUSTER_UID));
         let cluster_uid = uid.cloned().unwrap_or_default();
         let identity = annotation(metadata, names::IDENTITY);
-        // Of a name there is one cluster at a time, and it is not this one.
+        // Only one cluster with this name exists at a time, so such an owner was deleted.
         let gone = |owner: &OwnerReference| {
             owner.kind == EtcdCluster::kind(&()) && owner.name == self.names.cluster
         };
@@ -587,7 +593,7 @@ impl Observed {
         });
     }
 
-    fn owned(&mut self, kind: &'static str, metadata: &ObjectMeta) -> Option<&mut Seen> {
+    fn owned(&mut self, kind: &'static str, metadata: &ObjectMeta) -> Option<&mut MemberSeen> {
         if self.is_owned(kind, metadata) {
             self.member(metadata)
         } else {
@@ -595,7 +601,7 @@ impl Observed {
         }
     }
 
-    fn labelled(&mut self, kind: &'static str, metadata: &ObjectMeta) -> Option<&mut Seen> {
+    fn labelled(&mut self, kind: &'static str, metadata: &ObjectMeta) -> Option<&mut MemberSeen> {
         if is_labelled(metadata, &self.names) {
             return self.member(metadata);
         }
@@ -603,7 +609,7 @@ impl Observed {
         None
     }
 
-    fn member(&mut self, metadata: &ObjectMeta) -> Option<&mut Seen> {
+    fn member(&mut self, metadata: &ObjectMeta) -> Option<&mut MemberSeen> {
         let number = self.names.number(metadata.name.as_deref()?)?;
         Some(self.members.entry(number).or_default())
     }
@@ -615,19 +621,19 @@ pub(crate) fn annotation(metadata: &ObjectMeta, key: &str) -> Option<String> {
 
 /// The members that an annotation names.
 fn named(metadata: &ObjectMeta, key: &str, names: &Names) -> BTreeSet<i64> {
-    let said = annotation(metadata, key).unwrap_or_default();
-    let members = said.split(',').map(str::trim);
+    let annotated = annotation(metadata, key).unwrap_or_default();
+    let members = annotated.split(',').map(str::trim);
     members.filter_map(|member| names.meant(member)).collect()
 }
 
-/// Looks at the classes of claims that are to grow.
+/// Reads the StorageClasses of PVCs that need expansion.
 async fn classes(client: &Client, to: &mut Observed) -> Result<(), Error> {
-    let wanted = quantity::bytes(&to.spec.storage.size).unwrap_or_default();
+    let desired = quantity::bytes(&to.spec.storage.size).unwrap_or_default();
     if !to.settings.everywhere {
         return Ok(());
     }
     let volumes = to.members.values().filter_map(|seen| seen.volume.as_ref());
-    let small = volumes.filter(|volume| volume.bytes() < wanted);
+    let small = volumes.filter(|volume| volume.bytes() < desired);
     let classes: Vec<String> = small.filter_map(|volume| volume.class.clone()).collect();
     for class in classes {
         if to.classes.contains_key(&class) {
@@ -643,10 +649,10 @@ async fn classes(client: &Client, to: &mut Observed) -> Result<(), Error> {
     Ok(())
 }
 
-/// A member that does not answer must not hold up all others' cluster.
+/// Adds a timeout, so that an unresponsive member does not block the reconciliation of its cluster.
 pub(crate) async fn bounded<T>(
     question: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
-    let answer = tokio::time::timeout(READ, question).await;
+    let answer = tokio::time::timeout(READ_TIMEOUT, question).await;
     answer.unwrap_or_else(|_| Err("no answer in time".to_owned()))
 }

@@ -1,13 +1,11 @@
-//! A cluster's certificates: two CAs of its own, one between clients and members and one among
-//! members, what they sign, and whom members believe.
+//! A cluster's certificates: its client CA and peer CA, the certificates that they sign, and the CA bundles.
 //!
-//! Owns: what certificates, Secrets and the public bundle say ([`Pki`], a part of the picture),
-//! making them ([`mint`], random, so never in a plan), the objects that hold them, and calls of
-//! members that show a certificate of the operator's own ([`reach`]).
+//! Owns: the observed state of certificates, Secrets and CA bundles ([`Pki`]), generating certificates ([`mint`];
+//! random, so never part of a plan), the objects that hold them, and TLS connections to members with the operator's own
+//! client certificate ([`reach`]).
 //!
-//! A member never shows what another one does not believe yet: a new CA is first believed by all,
-//! then signs, and only then the one before it is believed no longer. That a member has taken new
-//! files is seen at the member, never assumed.
+//! A member never presents a certificate that another member does not trust yet. First all members trust a new CA, then
+//! it signs, and only then is the old CA removed. The operator verifies at each member that it has loaded new files.
 
 use std::{
     borrow::Cow,
@@ -35,17 +33,17 @@ use crate::{
     observe::Target,
 };
 
-use self::given::{Given, Pair};
+use self::given::{ExternalCertificates, Pair};
 
-/// Whether a new cluster speaks TLS whose spec does not say.
+/// Whether a new cluster uses TLS if its spec does not say.
 pub const BY_DEFAULT: bool = true;
-/// Digits of a hash that tell things apart on a pod's annotation.
+/// Number of hash digits in a pod's certificate annotations.
 const DIGITS: usize = 16;
-/// How long clients have to learn of a new CA before members show certificates of it. Kubelets bring
-/// mounted Secrets up to date within two minutes.
-const CLIENTS_LEARN: SignedDuration = SignedDuration::from_mins(5);
+/// How long clients get to load a new CA before members present its certificates. Kubelets refresh mounted Secrets
+/// within two minutes.
+const CLIENT_RELOAD_TIME: SignedDuration = SignedDuration::from_mins(5);
 
-/// The two sides of a member. Each has a CA of its own: who may ask is not who may join.
+/// A member's client port or peer port. Each has its own CA, so that a client certificate cannot be used to join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
     /// Between clients and members.
@@ -55,7 +53,7 @@ pub enum Side {
 }
 
 impl Side {
-    /// Both.
+    /// Both sides.
     pub const ALL: [Self; 2] = [Self::Client, Self::Peer];
 
     /// Its name in objects and in the server's metrics.
@@ -66,7 +64,7 @@ impl Side {
         }
     }
 
-    /// What the files of a member's own certificate are called.
+    /// The file name, without extension, of a member's certificate and key.
     pub fn leaf(self) -> &'static str {
         match self {
             Self::Client => "server",
@@ -74,7 +72,7 @@ impl Side {
         }
     }
 
-    /// What the file with the CAs is called that members believe.
+    /// The file name of the CA bundle.
     pub fn bundle(self) -> &'static str {
         match self {
             Self::Client => "client-ca.crt",
@@ -83,22 +81,22 @@ impl Side {
     }
 }
 
-/// What a member's ports take, for clients and for members alike.
+/// The TLS mode of a member: which connections its client and peer ports accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cover {
-    /// Calls without TLS.
+pub enum TlsMode {
+    /// Only plain connections.
     Plain,
-    /// Both: while a cluster changes from one to the other.
+    /// Plain and TLS connections, while TLS is switched on or off.
     Both,
-    /// TLS, from who shows a certificate.
+    /// Only TLS connections with a client certificate.
     Tls,
 }
 
-impl Cover {
-    /// All of them.
+impl TlsMode {
+    /// All modes.
     pub const ALL: [Self; 3] = [Self::Plain, Self::Both, Self::Tls];
 
-    /// Its name on pods.
+    /// Its name in annotations.
     pub fn name(self) -> &'static str {
         match self {
             Self::Plain => "plain",
@@ -107,18 +105,20 @@ impl Cover {
         }
     }
 
-    /// What annotations say.
+    /// Reads it from annotations.
     pub fn read(annotations: &BTreeMap<String, String>) -> Option<Self> {
-        let said = annotations.get(COVER)?;
-        Self::ALL.into_iter().find(|known| known.name() == said)
+        let annotated = annotations.get(COVER)?;
+        Self::ALL
+            .into_iter()
+            .find(|known| known.name() == annotated)
     }
 
-    /// Whether certificates are shown.
+    /// Whether members need certificates in this mode.
     pub fn has_certificates(self) -> bool {
         self != Self::Plain
     }
 
-    /// The schemes of the URLs that are listened on.
+    /// The schemes of the listen URLs.
     pub fn schemes(self) -> &'static [&'static str] {
         match self {
             Self::Plain => &["http"],
@@ -128,7 +128,7 @@ impl Cover {
     }
 }
 
-/// A private key in PEM form. Plans cannot look at it, and logs do not show it.
+/// A private key in PEM form. The planner cannot read it, and logs do not show it.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Key(String);
 
@@ -138,24 +138,24 @@ impl fmt::Debug for Key {
     }
 }
 
-/// What a certificate says.
+/// A parsed certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// Its common name. Those of CAs are unique.
+    /// Its common name. CA names are unique.
     pub name: String,
     /// The common name of the CA that signed it.
     pub issuer: String,
-    /// Host names and addresses that it is good for.
+    /// The host names and IP addresses that it is valid for.
     pub hosts: BTreeSet<String>,
-    /// From when on it is good.
+    /// The start of its validity.
     pub from: Timestamp,
-    /// Until when it is good.
+    /// The end of its validity.
     pub until: Timestamp,
     der: Vec<u8>,
 }
 
 impl Certificate {
-    /// All certificates of a text in PEM form; what is none is left out.
+    /// Parses all certificates in a PEM text, and skips anything else.
     pub fn read(pem: &str) -> Vec<Self> {
         let found = CertificateDer::pem_slice_iter(pem.as_bytes());
         found.filter_map(|der| Self::of(&der.ok()?)).collect()
@@ -188,14 +188,14 @@ impl Certificate {
         pem::encode_config(&Pem::new("CERTIFICATE", self.der.as_slice()), config)
     }
 
-    /// SHA-256 of it, in hexadecimal digits.
+    /// Its SHA-256 fingerprint, in hexadecimal.
     pub fn sha256(&self) -> String {
         hex::encode(Sha256::digest(&self.der))
     }
 
-    /// Whether it is good for a host name, also by a wildcard, or for an address.
+    /// Whether it is valid for an IP address or a host name. Wildcards count.
     pub fn is_for(&self, host: &str) -> bool {
-        // As a certificate has them: addresses in their one short form.
+        // A certificate's addresses are in canonical form.
         if let Ok(address) = host.parse::<IpAddr>() {
             return self.hosts.contains(&address.to_string());
         }
@@ -203,24 +203,24 @@ impl Certificate {
         self.hosts.contains(host) || wildcard.is_some_and(|any| self.hosts.contains(&any))
     }
 
-    /// Whether a public key, in its algorithm's own bytes, is that of this certificate.
+    /// Whether this certificate has this public key, given as raw bytes.
     fn has_key(&self, key: &[u8]) -> bool {
         let read = X509::read(&CertificateDer::from(self.der.as_slice()));
         read.is_ok_and(|read| read.public_key() == key)
     }
 
-    /// Whether nobody takes it yet: it was made by a clock that was ahead.
+    /// Whether it is not valid yet, because it was created with a clock that was ahead.
     pub fn is_early(&self, now: Timestamp) -> bool {
         now < self.from
     }
 
-    /// When two thirds of its life are over.
+    /// When it is due for renewal: after two thirds of its lifetime.
     pub fn renewal(&self) -> Timestamp {
         self.at(2, 3)
     }
 
-    /// When there is no time left to renew one after the other.
-    pub fn last_call(&self) -> Timestamp {
+    /// When no time is left to renew members one at a time: after five sixths of its lifetime.
+    pub fn urgent_renewal(&self) -> Timestamp {
         self.at(5, 6)
     }
 
@@ -236,57 +236,57 @@ impl Certificate {
 pub struct Issuer {
     /// Its certificate.
     pub certificate: Certificate,
-    /// The key that belongs to it.
+    /// Its private key.
     pub key: Key,
 }
 
-/// What the Secret of a CA holds.
+/// The content of a CA's Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authority {
     /// This version of it.
     pub target: Target,
-    /// Who signs. `None` when its key is lost.
+    /// The signing CA; `None` if its key is lost.
     pub current: Option<Issuer>,
-    /// Who will sign when all believe it.
+    /// The CA that will sign once all members trust it.
     pub next: Option<Issuer>,
-    /// Who signed before and is still believed.
+    /// Previous CAs that are still trusted.
     pub old: Vec<Certificate>,
-    /// When the above changed last.
+    /// When these CAs last changed.
     pub since: Option<Timestamp>,
-    /// The request for a new one that was heeded last.
-    pub heeded: Option<String>,
+    /// The last rotation request that was handled.
+    pub handled_request: Option<String>,
 }
 
 impl Authority {
-    /// All that are believed, oldest first: a CA keeps its place when its part changes.
-    pub fn believed(&self) -> Vec<&Certificate> {
+    /// All trusted CAs, oldest first. A CA keeps its position when its role changes.
+    pub fn trusted(&self) -> Vec<&Certificate> {
         let issuers = self.current.iter().chain(&self.next);
         let issuers = issuers.map(|issuer| &issuer.certificate);
         self.old.iter().chain(issuers).collect()
     }
 
-    /// The file that members are to have of it.
+    /// The CA bundle for members, in PEM form.
     pub fn bundle(&self) -> String {
-        let believed = self.believed();
+        let believed = self.trusted();
         believed.into_iter().map(Certificate::pem).collect()
     }
 }
 
-/// The public bundle: whom members believe.
+/// The ConfigMap with the CA bundles that members trust.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
     /// This version of it.
     pub target: Target,
-    /// For clients, in PEM form.
+    /// The client CA bundle, in PEM form.
     pub client: String,
-    /// For members.
+    /// The peer CA bundle, in PEM form.
     pub peer: String,
-    /// When that for clients changed last. Older operators did not note it.
+    /// When the client CA bundle last changed. Older operators did not record it.
     pub since: Option<Timestamp>,
 }
 
 impl Trust {
-    /// One side's file.
+    /// One side's CA bundle.
     pub fn of(&self, side: Side) -> &str {
         match side {
             Side::Client => &self.client,
@@ -294,28 +294,28 @@ impl Trust {
         }
     }
 
-    /// The hash of one side's file, as members tell it.
+    /// The hash of one side's CA bundle, as members report it.
     pub fn sha256(&self, side: Side) -> String {
         hex::encode(Sha256::digest(self.of(side).as_bytes()))
     }
 }
 
-/// What the Secret of a member holds.
+/// The content of a member's certificate Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Leaves {
+pub struct MemberCertificates {
     /// This version of it.
     pub target: Target,
-    /// What it shows to clients; `None` when somebody changed it by hand.
+    /// Its server certificate; `None` if the Secret was edited by hand.
     pub client: Option<Certificate>,
-    /// What it shows to members.
+    /// Its peer certificate; `None` if the Secret was edited by hand.
     pub peer: Option<Certificate>,
-    /// The same with those that lead to its CA, and their keys.
+    /// The same certificates with their chains and keys.
     pub pairs: BTreeMap<Side, Pair>,
-    /// The CAs that signed them, as far as they are still there.
+    /// The CAs that signed them, if the Secret still has those.
     pub issuers: BTreeMap<Side, Vec<Certificate>>,
 }
 
-impl Leaves {
+impl MemberCertificates {
     /// One side's certificate.
     pub fn of(&self, side: Side) -> Option<&Certificate> {
         match side {
@@ -325,58 +325,58 @@ impl Leaves {
     }
 }
 
-/// What the Secret for clients holds.
+/// The content of the client Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ForClients {
+pub struct ClientSecret {
     /// This version of it.
     pub target: Target,
-    /// What a client shows; `None` when it is none or its key is another's.
+    /// The client certificate; `None` if it is invalid or does not match its key.
     pub certificate: Option<Certificate>,
-    /// Whom clients are to believe, in PEM form.
+    /// The CA bundle for clients, in PEM form.
     pub trusted: String,
-    /// When that changed last, or the next CA took over to sign for clients.
+    /// When that bundle last changed, or the next CA began to sign the client certificate.
     pub since: Option<Timestamp>,
 }
 
-impl ForClients {
-    /// Whether clients had the time to learn to believe these CAs.
-    pub fn know(&self, trusted: &str, now: Timestamp) -> bool {
+impl ClientSecret {
+    /// Whether the Secret has had these CAs long enough for clients to load them.
+    pub fn have_loaded(&self, trusted: &str, now: Timestamp) -> bool {
         let known = Certificate::read(&self.trusted);
         let wanted = Certificate::read(trusted);
         wanted.iter().all(|wanted| known.contains(wanted))
-            && self.since.is_some_and(|since| have_learnt(since, now))
+            && self.since.is_some_and(|since| is_reload_over(since, now))
     }
 }
 
-/// What the Secret with the operator's own certificate from elsewhere holds.
+/// The content of the Secret with the operator's copy of its external client certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// This version of it.
     pub target: Target,
-    /// What the operator showed when members were seen to take it, last; `None` when they would not take it now.
+    /// The last certificate and key that members were seen to accept; `None` if they would not accept it now.
     pub pair: Option<Pair>,
 }
 
-/// Whether clients know by now whom they were told at a time to believe.
-pub fn have_learnt(since: Timestamp, now: Timestamp) -> bool {
-    now.duration_since(since) >= CLIENTS_LEARN
+/// Whether clients have had enough time to load a CA bundle that changed at `since`.
+pub fn is_reload_over(since: Timestamp, now: Timestamp) -> bool {
+    now.duration_since(since) >= CLIENT_RELOAD_TIME
 }
 
-/// What one port of a member shows, and whom it believes, as hashes.
+/// Hashes of the certificate and the CA bundle that one port of a member uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Port {
-    /// SHA-256 of its certificate; empty when it did not take ours or showed a bad one.
+    /// SHA-256 of its certificate; empty if it rejected ours or presented an invalid one.
     pub certificate: String,
-    /// SHA-256 of its file of CAs.
+    /// SHA-256 of its CA bundle.
     pub bundle: String,
 }
 
-/// What a member shows.
+/// The certificates and CA bundles that a member uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shown {
-    /// To clients.
+    /// On its client port.
     pub client: Port,
-    /// To members.
+    /// On its peer port.
     pub peer: Port,
 }
 
@@ -390,7 +390,7 @@ impl Shown {
     }
 }
 
-/// As it stands on a pod's annotation.
+/// The form that is used in pod annotations.
 impl fmt::Display for Shown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let short = |hash: &str| hash.chars().take(DIGITS).collect::<String>();
@@ -400,43 +400,43 @@ impl fmt::Display for Shown {
     }
 }
 
-/// What a member's pod was told and shows.
+/// The certificate state of a member's pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pod {
-    /// What it was told to show, last.
-    pub told: Option<String>,
-    /// What it was seen to show, as was noted on it.
+    /// The certificates that were last announced to it, from its annotation.
+    pub announced: Option<String>,
+    /// The certificates that it was last seen to use, from its annotation.
     pub noted: Option<String>,
-    /// What it shows. `None` when it does not tell.
+    /// The certificates that it uses now; `None` if it does not report them.
     pub shown: Option<Shown>,
 }
 
-/// What there is of a cluster's certificates.
+/// The observed state of a cluster's certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pki {
-    /// The CA between clients and members.
+    /// The client CA.
     pub client: Option<Authority>,
-    /// The CA among members.
+    /// The peer CA.
     pub peer: Option<Authority>,
-    /// The public bundle.
+    /// The CA bundles.
     pub trust: Option<Trust>,
     /// Members' certificates, by their number.
-    pub members: BTreeMap<i64, Leaves>,
-    /// What clients need.
-    pub clients: Option<ForClients>,
+    pub members: BTreeMap<i64, MemberCertificates>,
+    /// The client Secret.
+    pub clients: Option<ClientSecret>,
     /// Members' pods, by their number.
     pub pods: BTreeMap<i64, Pod>,
-    /// Certificates from elsewhere, where the spec names some.
-    pub given: BTreeMap<Side, Given>,
-    /// What the operator showed of those, last.
+    /// External certificates, for each side on which the spec names them.
+    pub given: BTreeMap<Side, ExternalCertificates>,
+    /// The operator's copy of its last accepted external client certificate.
     pub caller: Option<Caller>,
     /// The archiver's Secret, with its certificate and key.
     pub archiver: Option<(Target, Pair)>,
-    /// What asks for new CAs, on the cluster's object.
+    /// The CA rotation request in the EtcdCluster's annotation.
     pub asked: Option<String>,
-    /// Names of new CAs that all clients trust, by the word of a user.
+    /// Names of new CAs that all clients trust, as confirmed by a user.
     pub clients_trust: BTreeSet<String>,
-    /// Names of CAs whose key has leaked, by the word of a user.
+    /// Names of CAs whose key has leaked, as reported by a user.
     pub leaked: BTreeSet<String>,
 }
 
@@ -449,7 +449,7 @@ impl Pki {
         }
     }
 
-    /// Whether there is something that a member could be given to show on one side.
+    /// Whether a certificate for this member and side can be issued, or taken from an external Secret.
     pub fn can_certify(&self, side: Side, number: i64) -> bool {
         match self.given.get(&side) {
             Some(given) => {
@@ -462,9 +462,9 @@ impl Pki {
         }
     }
 
-    /// Who renews what a member shows on one side while certificates from elsewhere do not take its place: the
-    /// cluster's own CA, if it signed that and members still believe it.
-    pub fn renews(&self, side: Side, number: i64) -> Option<&Issuer> {
+    /// The CA that renews a member's certificate while external certificates cannot replace it yet. That is the
+    /// cluster's own CA, if it signed the certificate and members still trust it.
+    pub fn renewing_issuer(&self, side: Side, number: i64) -> Option<&Issuer> {
         if self.can_certify(side, number) {
             return None;
         }
@@ -475,7 +475,7 @@ impl Pki {
         (signed && believed.contains(&issuer.certificate)).then_some(issuer)
     }
 
-    /// The file that members are to have of one side's CAs; `None` until there are some.
+    /// The desired CA bundle of one side; `None` until there is a CA.
     pub fn bundle(&self, side: Side) -> Option<String> {
         match self.given.get(&side) {
             Some(given) => {
@@ -486,8 +486,8 @@ impl Pki {
         }
     }
 
-    /// Whom clients are to believe, in PEM form. While certificates from elsewhere take the place of ours
-    /// that is whom members believe, also those before.
+    /// The CA bundle for clients, in PEM form. With external certificates it is the members' bundle, which includes the
+    /// previous CAs during the switch.
     pub fn trusted_by_clients(&self) -> Option<String> {
         if self.given.contains_key(&Side::Client) {
             self.trust.as_ref().map(|trust| trust.client.clone())
@@ -496,15 +496,15 @@ impl Pki {
         }
     }
 
-    /// CAs of a side that are known although their Secret is gone: from the public bundle, from what
-    /// they signed, from what clients believe.
-    pub fn survivors(&self, side: Side) -> Vec<Certificate> {
+    /// The CAs of a side that are known even if their Secret is lost: from the CA bundle, the members' Secrets and the
+    /// client Secret.
+    pub fn known_authorities(&self, side: Side) -> Vec<Certificate> {
         let mut known = match &self.trust {
             Some(trust) => Certificate::read(trust.of(side)),
             None => Vec::new(),
         };
         if let Some(authority) = self.authority(side) {
-            known.extend(authority.believed().into_iter().cloned());
+            known.extend(authority.trusted().into_iter().cloned());
         }
         let members = self.members.values();
         known.extend(
@@ -518,7 +518,7 @@ impl Pki {
         known
     }
 
-    /// What a member is to show: what lies in its Secret and in the public bundle.
+    /// The certificates and CA bundles that a member should use, from its Secret and the ConfigMap.
     pub fn expected(&self, number: i64) -> Option<Shown> {
         let (trust, leaves) = (self.trust.as_ref()?, self.members.get(&number)?);
         let port = |side| {
@@ -534,14 +534,14 @@ impl Pki {
     }
 }
 
-/// The names by which a member is reached.
+/// A member's own DNS names.
 fn own_hosts(names: &Names, number: i64, domain: &str) -> BTreeSet<String> {
     let host = names.host(number);
     BTreeSet::from([format!("{host}.{domain}"), host])
 }
 
-/// The host names and addresses that a member's certificate is to be good for. No wildcards and no
-/// addresses of pods: a certificate is one member's.
+/// The subject alternative names of a member's certificate. It has no wildcards and no pod IPs, so that it is valid for
+/// one member only.
 pub fn hosts(
     names: &Names,
     number: i64,
@@ -561,7 +561,7 @@ pub fn hosts(
         format!("{service}.{namespace}.svc.{domain}"),
     ]);
     hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
-    // As a certificate has them: addresses in their one short form.
+    // A certificate's addresses are in canonical form.
     hosts.extend(more.iter().map(|host| match host.parse::<IpAddr>() {
         Ok(address) => address.to_string(),
         Err(_) => host.clone(),
@@ -569,102 +569,102 @@ pub fn hosts(
     hosts
 }
 
-/// What is done to certificates: one effect each.
+/// A step that changes certificates. Each has one effect.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Make a CA. It signs at once when it is the first; otherwise when all members believe it.
+    /// Create a CA. The first one signs at once; a later one signs when all members trust it.
     Found {
-        /// Whose.
+        /// The CA's side.
         side: Side,
-        /// What is left of the one before.
+        /// The Secret of the previous CA, if it still exists.
         replaces: Option<Target>,
-        /// Those that are believed meanwhile.
+        /// The CAs that stay trusted meanwhile.
         believed: Vec<Certificate>,
-        /// Whether nobody can have believed another one.
+        /// Whether it is the first CA, so that no other one can have been trusted.
         first: bool,
     },
-    /// Make the CA that comes next.
+    /// Create the next CA.
     Prepare {
-        /// Whose.
+        /// The CA's side.
         side: Side,
         /// The CA's Secret.
         authority: Target,
     },
-    /// Let the next CA sign.
+    /// Make the next CA the signing CA.
     Switch {
-        /// Whose.
+        /// The CA's side.
         side: Side,
         /// The CA's Secret.
         authority: Target,
     },
-    /// Believe those before it no longer.
+    /// Stop trusting the previous CAs.
     Forget {
-        /// Whose.
+        /// The CA's side.
         side: Side,
         /// The CA's Secret.
         authority: Target,
     },
-    /// Write the public bundle.
+    /// Write the ConfigMap with the CA bundles.
     Publish {
-        /// The one that is there.
+        /// The existing ConfigMap.
         replaces: Option<Target>,
-        /// What it is to say.
+        /// Its desired content.
         trust: Trust,
     },
-    /// Give a member its certificates. A side for which there are none now keeps its own.
+    /// Write a member's certificates. If none is available for a side, that side keeps its current one.
     Certify {
         /// The member.
         member: i64,
-        /// Those that it has.
+        /// Its existing Secret.
         replaces: Option<Target>,
     },
-    /// Write the Secret for clients.
+    /// Write the client Secret.
     Equip {
-        /// The one that is there.
+        /// The existing Secret.
         replaces: Option<Target>,
-        /// Whether the next CA signs what clients show: all members trust it already.
+        /// Whether the next CA signs the client certificate. All members trust it already.
         by_next: bool,
     },
-    /// Keep what the operator shows of certificates from elsewhere.
+    /// Save a copy of the operator's external client certificate.
     Keep {
-        /// The Secret that is there.
+        /// The existing Secret.
         replaces: Option<Target>,
     },
     /// Write the archiver's client certificate.
     CertifyArchiver,
-    /// Touch a pod, so that its kubelet shows it the new files at once.
+    /// Annotate a pod, so that its kubelet refreshes the mounted files at once.
     Tell {
         /// The member.
         member: i64,
         /// UID of the pod.
         pod: String,
-        /// What it is to show.
+        /// The certificates that it should use.
         shown: String,
     },
-    /// Note on a pod what it was seen to show: it is asked no more.
+    /// Record on a pod which certificates it was seen to use, so that it is not queried again.
     Note {
         /// The member.
         member: i64,
         /// UID of the pod.
         pod: String,
-        /// What it shows.
+        /// The certificates that it uses.
         shown: String,
     },
-    /// Delete a Secret that nobody needs any more: of a member that is gone, in whose place
-    /// certificates come from elsewhere, or of a cluster that has left TLS.
+    /// Delete a Secret that is no longer needed: its member is gone, external certificates replace it, or TLS was
+    /// switched off.
     Discard {
         /// Its name.
         name: String,
         /// The Secret.
         secret: Target,
     },
-    /// Delete the public bundle of a cluster that has left TLS.
+    /// Delete the ConfigMap with the CA bundles after TLS was switched off.
     Unpublish(Target),
 }
 
 impl Step {
-    /// By what it is put off when it fails: its name, and whose certificates it renews, so that the other
-    /// members get theirs.
+    /// The key for the backoff after a failure: the step's name, plus the member for a renewal, so that other members
+    /// are still renewed.
     pub fn key(&self) -> Cow<'static, str> {
         match self {
             Self::Certify { member, .. } => format!("{} {member}", self.name()).into(),
@@ -691,17 +691,16 @@ impl Step {
         }
     }
 
-    /// What people are told once it is done, if they want to know: whether it is bad, a reason and a
-    /// note.
-    pub fn news(&self) -> Option<(bool, &'static str, String)> {
+    /// The event after this step, if there is one: whether it is a warning, its reason and its note.
+    pub fn event(&self) -> Option<(bool, &'static str, String)> {
         let ca = |side: &Side| format!("the {} CA", side.name());
         match self {
             Self::Found {
                 side, first: false, ..
             } => {
                 let note = format!(
-                    "{} had no key, lost or never needed beside certificates from elsewhere; a new one takes \
-                     its place",
+                    "{} has no key and is replaced by a new CA: the key was lost, or the cluster used external \
+                     certificates",
                     ca(side)
                 );
                 Some((true, "CAKeyLost", note))
@@ -712,7 +711,7 @@ impl Step {
             }
             Self::Switch { side, .. } => {
                 let note = format!(
-                    "all members believe the new one: {} signs with it now",
+                    "{} was switched: all members trust the new CA, which signs from now on",
                     ca(side)
                 );
                 Some((false, "CASwitched", note))

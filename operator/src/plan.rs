@@ -1,13 +1,17 @@
-//! What is done next: pure and total, one step at a time.
+//! The planner: a pure and total function from the observed state to the next step.
 //!
-//! [`RULES`] is the planner. In each pass the rules are asked in that order, the first one that decides wins, and its one
-//! step is done. The order is the point: it is documented there, beside each rule, and nowhere else. Each rule has a truth
-//! table in `tests/planner/rules.rs`.
+//! Each reconciliation evaluates [`RULES`] in order. The first rule that decides wins, and its one step is executed.
+//! The reasons for the order are documented beside each rule, and nowhere else. Each rule has a truth table in
+//! `tests/planner/rules.rs`.
 //!
-//! What the next step rests on is reported first: an operation stands in the status before its first effect, the cluster's
-//! ID before any member is told to run for good. A record says `new` only while no cluster of this object can exist, and
-//! `join` only to a member that has not started. A member leaves etcd's list before anything of it is deleted, its volume
-//! last and by the spec's rules.
+//! Invariants:
+//!
+//! - The status is written before a step that depends on it. An operation is in the status before its first effect, and
+//!   the cluster ID before any bootstrap record says `run`.
+//! - A record says `new` only while no etcd cluster of this object can exist, and `join` only for a member that has not
+//!   started.
+//! - A member is removed from etcd's member list before any of its objects is deleted. Its PVC is deleted last,
+//!   according to `spec.storage.retain`.
 
 mod alarms;
 mod backup;
@@ -39,70 +43,71 @@ pub use backup_status::{condition as backup_condition, status as backup_status};
 pub use begin::record;
 pub use certificates::condition as certificates_condition;
 pub use facts::{Facts, quorum};
-pub use leave::{departing, leaving};
-pub use recover::recovered;
+pub use leave::{departing_members, leaving_member};
+pub use recover::recovery_message;
 pub use restore::is_restoring;
-pub use roll::{Outlook, outlook, unmade};
+pub use roll::{UpdateState, pod_creation_failure, update_state};
 pub use step::Step;
-pub use still::is_asleep;
-pub use storage::keeps;
-pub use tls::nameless;
+pub use still::is_hibernated;
+pub use storage::are_volumes_retained;
+pub use tls::authentication_lockout;
 
 use crate::{
-    observe::{Observed, Seen},
+    observe::{MemberSeen, Observed},
     report,
 };
 
 use self::{
-    Decide::{Look, Note},
-    alarms::alarms,
+    Decide::{ReadOnly, WithStatus},
+    alarms::clear_alarms,
     backup::{back_up_before_deletion, maintain_backups},
-    begin::{podless, undrained, unreached, unscheduled, unstarted},
-    certificates::{certificates, is_pending, renew},
+    begin::{blocked_drain, missing_pod, pod_not_running, unresponsive_member, unschedulable_pod},
+    certificates::{is_reload_pending, next_certificate_step, renew_certificates},
     defrag::defragment,
     frame::{
-        is_known, isolate_foreign_members, maintain_shared_objects, mismatch, resolve_conflicts,
+        cluster_id_mismatch, is_tls_mode_known, isolate_foreign_members, maintain_shared_objects,
+        resolve_conflicts,
     },
     grow::scale_out,
     later::report_failed_requests,
     leave::{delete_retired_volumes, move_leadership, report_unknown_members, scale_in},
-    operation::{operate, settle},
-    recover::{recover_quorum, refuse_recovery, remember, report_stale_recovery},
+    operation::{run_operation, select_operation},
+    recover::{record_recovery_state, recover_quorum, refuse_recovery, report_stale_recovery},
     remount::remount_volumes,
-    repair::{misnamed, replace_member, report_lost_quorum, wrong_flags},
+    repair::{invalid_flags, replace_member, report_lost_quorum, unknown_name_in_annotation},
     restore::{prepare_restore, switch_to_restored_member},
-    roll::{note_halted, update_crowding_members, update_failed_members, update_member},
+    roll::{record_halt, update_crowding_members, update_failed_members, update_member},
     still::{report_refused_fence, stop_or_start_members},
     storage::{
-        cramped, grow_volumes, keep_volumes, set_volume_owners, snapshot_does_not_fit, ungrown,
+        grow_volumes, keep_volumes, set_volume_owners, sizes_too_small, snapshot_does_not_fit,
+        stalled_resize,
     },
     upkeep::maintain_member_objects,
-    version::{prepare_downgrade, refuse_version, version},
+    version::{prepare_downgrade, refuse_version, target_version},
 };
 
-/// The next step, and what is told meanwhile.
+/// The next step and the status to report.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// The status as it is to be. When it differs from the one that was read, writing it is all
-    /// that this pass does.
+    /// The desired status. If it differs from the observed status, this reconciliation only writes it.
     pub status: EtcdClusterStatus,
-    /// What is done once the status stands.
+    /// The step to execute once the status is up to date.
     pub step: Step,
     /// The name of the rule that decided.
     pub rule: &'static str,
 }
 
-/// Why nothing more happens, or what is under way: a reason and a message.
+/// The reason and message of a condition: why the operator is stalled, or what is in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Because {
-    /// One word.
+    /// One word in CamelCase, listed in `docs/conditions.md`.
     pub reason: &'static str,
-    /// What to do, or what is waited for.
+    /// What the user should do, or what the operator waits for.
     pub message: String,
 }
 
 impl Because {
-    /// A reason with its message.
+    /// Pairs a reason with its message.
     pub fn new(reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             reason,
@@ -120,16 +125,16 @@ pub struct Rule {
     /// For logs, metrics and tests.
     pub name: &'static str,
     decide: Decide,
-    /// Whether later rules still decide when this one only reports.
+    /// Whether later rules are still evaluated when this one only reports.
     yields: bool,
 }
 
-/// How a rule decides. `None`: it has nothing to decide.
+/// The function of a rule. It returns `None` if the rule does not apply.
 enum Decide {
-    /// By what is seen of the cluster.
-    Look(fn(&Facts<'_>) -> Option<Verdict>),
-    /// The same, and it notes in the status what must be known later: the operation that it begins.
-    Note(fn(&Facts<'_>, &mut EtcdClusterStatus) -> Option<Verdict>),
+    /// Reads only the observed state.
+    ReadOnly(fn(&Facts<'_>) -> Option<Verdict>),
+    /// Also updates the status with what later reconciliations need, such as the operation that it begins.
+    WithStatus(fn(&Facts<'_>, &mut EtcdClusterStatus) -> Option<Verdict>),
 }
 
 impl Rule {
@@ -141,115 +146,124 @@ impl Rule {
         }
     }
 
-    /// Asks this rule alone.
+    /// Evaluates only this rule.
     pub fn decide(&self, facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
         match self.decide {
-            Decide::Look(decide) => decide(facts),
-            Decide::Note(decide) => decide(facts, status),
+            Decide::ReadOnly(decide) => decide(facts),
+            Decide::WithStatus(decide) => decide(facts, status),
         }
     }
 }
 
 /// All rules, in order. The first one that decides wins.
 pub const RULES: &[Rule] = &[
-    // The cluster may be deleted at any moment, also while it is paused or something is wrong.
-    Rule::new("KeepVolumes", Look(keep_volumes)),
-    Rule::new("BackUpBeforeDeletion", Look(back_up_before_deletion)),
-    Rule::new("AwaitDeletion", Look(await_deletion)),
-    // Nothing is changed of a cluster that is paused, or that needs a name that another object has. Of one that runs
-    // the certificates are renewed: they expire all the same.
-    Rule::new("SuspendReconciliation", Look(suspend_reconciliation)),
-    Rule::new("ResolveNameConflicts", Look(resolve_name_conflicts)),
-    // Before every rule that may wait for long: certificates expire whatever else is wrong.
-    Rule::new("MaintainCertificates", Look(maintain_certificates)),
-    // While a restore stops the old members and starts the new one there are two clusters. No rule below may see that.
-    Rule::new("SwitchToRestoredMember", Note(switch_to_restored_member)),
-    // Clients are led away from members of another cluster, and nothing else is changed.
-    Rule::new("IsolateForeignMembers", Look(isolate_foreign_members)),
-    // Services, NetworkPolicy and PodDisruptionBudget. The budget is raised before the change that it is for.
-    Rule::new("MaintainSharedObjects", Look(maintain_shared_objects)),
-    Rule::new("MaintainMemberObjects", Note(maintain_member_objects)),
-    Rule::new("SetVolumeOwners", Look(set_volume_owners)),
-    // Backups matter most while something below waits. These two never wait, except that a cluster that is to start from a
-    // backup is never created empty.
-    Rule::new("MaintainBackups", Look(maintain_backups)),
-    Rule::new("PrepareRestore", Look(prepare_restore)),
-    // Without a quorum hardly anything below can be done. One member goes on alone when an annotation asks for it.
-    Rule::new("RecoverQuorum", Note(recover_quorum)),
+    // The cluster can be deleted at any moment, also while it is paused or stalled.
+    Rule::new("KeepVolumes", ReadOnly(keep_volumes)),
+    Rule::new("BackUpBeforeDeletion", ReadOnly(back_up_before_deletion)),
+    Rule::new("AwaitDeletion", ReadOnly(await_deletion)),
+    // A paused cluster, or one with a name conflict, is not changed. If it is running, its certificates are still
+    // renewed, because they would expire.
+    Rule::new("SuspendReconciliation", ReadOnly(suspend_reconciliation)),
+    Rule::new("ResolveNameConflicts", ReadOnly(resolve_name_conflicts)),
+    // Before every rule that can wait for long: certificates expire whatever else is wrong.
+    Rule::new("MaintainCertificates", ReadOnly(maintain_certificates)),
+    // While a restore stops the old members and starts the new one, there are two etcd clusters. No later rule may see
+    // that state.
+    Rule::new(
+        "SwitchToRestoredMember",
+        WithStatus(switch_to_restored_member),
+    ),
+    // Members with another cluster ID are removed from the client Service, and nothing else is changed.
+    Rule::new("IsolateForeignMembers", ReadOnly(isolate_foreign_members)),
+    // Services, NetworkPolicy and PodDisruptionBudget. The budget is raised before the change that needs it.
+    Rule::new("MaintainSharedObjects", ReadOnly(maintain_shared_objects)),
+    Rule::new("MaintainMemberObjects", WithStatus(maintain_member_objects)),
+    Rule::new("SetVolumeOwners", ReadOnly(set_volume_owners)),
+    // Backups matter most while a later rule waits. These two rules never wait, with one exception: a cluster that is
+    // to be restored from a backup is never created empty.
+    Rule::new("MaintainBackups", ReadOnly(maintain_backups)),
+    Rule::new("PrepareRestore", ReadOnly(prepare_restore)),
+    // Most later rules need a quorum. If an annotation requests it, one member continues alone.
+    Rule::new("RecoverQuorum", WithStatus(recover_quorum)),
     // Hibernation and fenced members.
-    Rule::new("StopOrStartMembers", Note(stop_or_start_members)),
-    // Members with a full volume may wait for this, and it restarts none.
-    Rule::new("GrowVolumes", Look(grow_volumes)),
-    // A member that does not run gets the newest spec, which may be what mends it. Another pod mounts a failed volume again.
-    Rule::new("UpdateFailedMembers", Note(update_failed_members)),
-    Rule::new("RemountVolumes", Look(remount_volumes)),
-    // Only people can bring back a quorum, and a version that this operator runs.
-    Rule::new("RefuseRecovery", Look(refuse_recovery)),
-    Rule::new("ReportLostQuorum", Look(report_lost_quorum)),
-    Rule::new("RefuseFirstVersion", Look(refuse_first_version)),
-    // No member takes writes while an alarm stands. One that only people can clear stays reported while later rules decide.
+    Rule::new("StopOrStartMembers", WithStatus(stop_or_start_members)),
+    // Members with a full volume may be waiting for this, and it restarts no pod.
+    Rule::new("GrowVolumes", ReadOnly(grow_volumes)),
+    // A failed member gets the newest spec, which may fix it. A new pod remounts a failed volume.
+    Rule::new("UpdateFailedMembers", WithStatus(update_failed_members)),
+    Rule::new("RemountVolumes", ReadOnly(remount_volumes)),
+    // Only a user can restore a quorum, or choose a version that this operator supports.
+    Rule::new("RefuseRecovery", ReadOnly(refuse_recovery)),
+    Rule::new("ReportLostQuorum", ReadOnly(report_lost_quorum)),
+    Rule::new("RefuseFirstVersion", ReadOnly(refuse_first_version)),
+    // An active alarm blocks all writes. If only a user can clear it, it stays reported while later rules decide.
     Rule {
         yields: true,
-        ..Rule::new("ClearAlarms", Note(alarms))
+        ..Rule::new("ClearAlarms", WithStatus(clear_alarms))
     },
-    // Leadership leaves a cordoned node before the pod is evicted.
-    Rule::new("MoveLeadership", Note(move_leadership)),
-    // An operation may wait for a node that members keep from it by an anti-affinity that the spec no longer has.
-    Rule::new("UpdateCrowdingMembers", Note(update_crowding_members)),
-    // One operation at a time. Which one is in flight follows from what is there: removed members are cleared away before
-    // others are replaced, and these before any are added or removed for the size that the spec asks for.
-    Rule::new("ContinueOperation", Note(continue_operation)),
-    // From here on no operation is in flight. A cluster that is to hibernate begins none.
-    Rule::new("HibernateCluster", Note(stop_or_start_members)),
-    Rule::new("DeleteRetiredVolumes", Look(delete_retired_volumes)),
-    Rule::new("ReplaceMember", Note(replace_member)),
-    // No pod or volume is made while the databases do not fit into the sizes of the spec.
-    Rule::new("RefuseSmallSizes", Note(refuse_small_sizes)),
-    Rule::new("RefuseVersion", Look(refuse_version)),
-    // etcd has to know before a member starts with an older release.
-    Rule::new("PrepareDowngrade", Look(prepare_downgrade)),
-    Rule::new("ChangeTLS", Note(tls::change)),
-    Rule::new("UpdateMember", Note(update_member)),
-    // Members that the operator has not added count in every quorum: none is added or removed before they are explained.
-    Rule::new("ReportUnknownMembers", Look(report_unknown_members)),
-    Rule::new("ScaleIn", Note(scale_in)),
-    Rule::new("ScaleOut", Note(scale_out)),
+    // Leadership is transferred away from a cordoned node before the pod is evicted.
+    Rule::new("MoveLeadership", WithStatus(move_leadership)),
+    // An operation may be waiting for a node, because existing pods have an anti-affinity that the spec no longer has.
+    Rule::new("UpdateCrowdingMembers", WithStatus(update_crowding_members)),
+    // One operation runs at a time, and the observed state determines which. First removed members are cleaned up, then
+    // members are replaced, then the cluster is scaled to `spec.replicas`.
+    Rule::new("ContinueOperation", WithStatus(continue_operation)),
+    // From here on no operation is in progress. A cluster that is to hibernate begins none.
+    Rule::new("HibernateCluster", WithStatus(stop_or_start_members)),
+    Rule::new("DeleteRetiredVolumes", ReadOnly(delete_retired_volumes)),
+    Rule::new("ReplaceMember", WithStatus(replace_member)),
+    // No pod or PVC is created while the databases exceed the spec's volume size or quota.
+    Rule::new("RefuseSmallSizes", WithStatus(refuse_small_sizes)),
+    Rule::new("RefuseVersion", ReadOnly(refuse_version)),
+    // The etcd cluster must be downgraded before a member starts with an older etcd version.
+    Rule::new("PrepareDowngrade", ReadOnly(prepare_downgrade)),
+    Rule::new("ChangeTLS", WithStatus(tls::change)),
+    Rule::new("UpdateMember", WithStatus(update_member)),
+    // Members that the operator did not add count towards the quorum, so they block scaling.
+    Rule::new("ReportUnknownMembers", ReadOnly(report_unknown_members)),
+    Rule::new("ScaleIn", WithStatus(scale_in)),
+    Rule::new("ScaleOut", WithStatus(scale_out)),
     // Defragmentation waits for alarms.
-    Rule::new("AwaitAlarms", Note(alarms)),
-    Rule::new("DefragmentMembers", Note(defragment)),
-    // What the spec or an annotation asks for and does not get.
-    Rule::new("ReportStaleRecovery", Look(report_stale_recovery)),
-    Rule::new("ReportRefusedFence", Look(report_refused_fence)),
-    Rule::new("ReportFailedRequests", Look(report_failed_requests)),
-    Rule::new("ReportInvalidWindows", Look(report_invalid_windows)),
-    // Nothing can be done but wait.
-    Rule::new("ReportUnknownCluster", Look(report_unknown_cluster)),
-    Rule::new("AwaitQuorum", Look(await_quorum)),
-    Rule::new("AwaitUpdate", Look(await_update)),
-    Rule::new("AwaitMembers", Look(await_members)),
+    Rule::new("AwaitAlarms", WithStatus(clear_alarms)),
+    Rule::new("DefragmentMembers", WithStatus(defragment)),
+    // Requests of the spec or an annotation that cannot be fulfilled.
+    Rule::new("ReportStaleRecovery", ReadOnly(report_stale_recovery)),
+    Rule::new("ReportRefusedFence", ReadOnly(report_refused_fence)),
+    Rule::new("ReportFailedRequests", ReadOnly(report_failed_requests)),
+    Rule::new("ReportInvalidWindows", ReadOnly(report_invalid_windows)),
+    // The operator can only wait.
+    Rule::new("ReportUnknownCluster", ReadOnly(report_unknown_cluster)),
+    Rule::new("AwaitQuorum", ReadOnly(await_quorum)),
+    Rule::new("AwaitUpdate", ReadOnly(await_update)),
+    Rule::new("AwaitMembers", ReadOnly(await_members)),
 ];
 
-/// The name when no rule decides: the cluster is as it should be.
+/// The rule name when no rule decides: the cluster is in the desired state.
 pub const AT_REST: &str = "AtRest";
 
-/// Plans.
+/// Computes the next step and the status from the observed state.
 pub fn plan(seen: &Observed) -> Plan {
     let facts = Facts::of(seen);
     let mut status = seen.status.clone();
-    latch(&facts, &mut status);
+    record_known_state(&facts, &mut status);
     let (rule, mut verdict) = decide(&facts, &mut status);
     if verdict.stalled.is_none() {
         let refusal = later::refusal(&facts, &verdict.step);
-        // Whatever waits for a new pod or disk waits for this.
-        let waits = refusal.or_else(|| cramped(&facts));
-        let waits = waits.or_else(|| later::uncertified(&facts));
-        let waits = waits.or_else(|| later::unkept(&facts).or_else(|| wrong_flags(&facts)));
-        let waits = waits.or_else(|| undrained(&facts).or_else(|| unscheduled(&facts)));
-        let waits = waits.or_else(|| podless(&facts));
-        let waits = waits.or_else(|| unstarted(&facts).or_else(|| unreached(&facts)));
-        let waits = waits.or_else(|| nameless(&facts));
-        let waits = waits.or_else(|| ungrown(&facts).or_else(|| misnamed(&facts)));
-        verdict.stalled = waits.or_else(|| snapshot_does_not_fit(&facts));
+        // Problems that need a user, whichever rule decided. They block any step that waits for a new pod or volume.
+        verdict.stalled = refusal
+            .or_else(|| sizes_too_small(&facts))
+            .or_else(|| later::certificate_refusal(&facts))
+            .or_else(|| later::retention_refusal(&facts))
+            .or_else(|| invalid_flags(&facts))
+            .or_else(|| blocked_drain(&facts))
+            .or_else(|| unschedulable_pod(&facts))
+            .or_else(|| missing_pod(&facts))
+            .or_else(|| pod_not_running(&facts))
+            .or_else(|| unresponsive_member(&facts))
+            .or_else(|| authentication_lockout(&facts))
+            .or_else(|| stalled_resize(&facts))
+            .or_else(|| unknown_name_in_annotation(&facts))
+            .or_else(|| snapshot_does_not_fit(&facts));
     }
     if let Some(operation) = &mut status.operation {
         operation.step = verdict.step.name().to_owned();
@@ -266,14 +280,14 @@ pub fn plan(seen: &Observed) -> Plan {
     }
 }
 
-/// What is decided, and why.
+/// The decision of a rule, with its reasons.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// The step.
+    /// The step to execute.
     pub step: Step,
-    /// Why somebody has to act.
+    /// Why a user has to act.
     pub stalled: Option<Because>,
-    /// What is under way.
+    /// What is in progress.
     pub working: Option<Because>,
 }
 
@@ -286,7 +300,7 @@ impl Verdict {
         }
     }
 
-    /// Nothing is under way.
+    /// A step that reports no reason.
     fn waiting(step: Step) -> Self {
         Self {
             step,
@@ -295,7 +309,7 @@ impl Verdict {
         }
     }
 
-    /// Whether it changes anything.
+    /// Whether the step changes anything.
     pub(crate) fn acts(&self) -> bool {
         !matches!(self.step, Step::Wait | Step::Rest)
     }
@@ -309,24 +323,28 @@ impl Verdict {
     }
 }
 
-/// What never changes once it is known.
-fn latch(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
+/// Stores in the status what must be remembered once it is known.
+fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let seen = facts.seen;
-    status.version = Some(version(facts));
+    status.version = Some(target_version(facts));
     status.cluster_id.clone_from(&facts.cluster_id);
-    if status.tls.is_some() || is_known(facts) {
+    if status.tls.is_some() || is_tls_mode_known(facts) {
         status.tls = Some(certificates::status(facts));
     }
-    remember(facts, status);
-    note_halted(facts, status);
-    let there = seen.members.keys().chain(seen.retired.keys());
-    let there = there.chain(seen.backups.staged.as_ref().map(|staged| &staged.member));
-    let highest = there.copied().chain(facts.enlisted()).max();
+    record_recovery_state(facts, status);
+    record_halt(facts, status);
+    let existing = seen
+        .members
+        .keys()
+        .chain(seen.retired.keys())
+        .chain(seen.backups.staged.as_ref().map(|staged| &staged.member));
+    let highest = existing.copied().chain(facts.listed_numbers()).max();
     let next = highest.map_or(0, |highest| highest.saturating_add(1));
     status.next_member = status.next_member.max(next);
 }
 
-/// The name of the first rule that decides, and its decision. What a yielding rule has reported before it goes first.
+/// Returns the name and verdict of the first rule that decides. A stall that an earlier yielding rule reported takes
+/// precedence over that rule's own.
 fn decide(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> (&'static str, Verdict) {
     let mut reported = None;
     for rule in RULES {
@@ -349,19 +367,20 @@ fn await_deletion(facts: &Facts<'_>) -> Option<Verdict> {
     deleting.then(|| Verdict::working(Step::Rest, "Deleting", message))
 }
 
-/// A cluster that is paused. What only people can put right is reported all the same.
+/// Suspends reconciliation of a paused cluster. Problems that only a user can fix are still reported.
 fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
     if !facts.seen.spec.paused {
         return None;
     }
     let stalled = |verdict: Option<Verdict>| verdict.and_then(|verdict| verdict.stalled);
-    let wrong = stalled(resolve_conflicts(facts)).or_else(|| mismatch(facts));
-    let wrong = wrong.or_else(|| stalled(refuse_recovery(facts)));
-    // Stopped members are no quorum, as somebody asked.
-    let stands = |seen: &Seen| seen.set.as_ref().is_some_and(|set| set.stopped);
-    let asleep = facts.seen.members.values().all(stands);
-    let wrong = wrong.or_else(|| stalled(report_lost_quorum(facts).filter(|_| !asleep)));
-    let told = wrong.map(|Because { reason, message }| {
+    let problem = stalled(resolve_conflicts(facts))
+        .or_else(|| cluster_id_mismatch(facts))
+        .or_else(|| stalled(refuse_recovery(facts)));
+    // If all members were stopped on purpose, the missing quorum is no problem.
+    let is_stopped = |seen: &MemberSeen| seen.set.as_ref().is_some_and(|set| set.stopped);
+    let all_stopped = facts.seen.members.values().all(is_stopped);
+    let problem = problem.or_else(|| stalled(report_lost_quorum(facts).filter(|_| !all_stopped)));
+    let with_hint = problem.map(|Because { reason, message }| {
         let message = format!(
             "{message}. spec.paused is true: the operator repairs nothing and follows no annotation until you set it \
              to false"
@@ -369,22 +388,23 @@ fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
         Because::new(reason, message)
     });
     let suspended = Verdict::waiting(Step::Rest);
-    Some(renewing(
+    Some(with_renewal(
         facts,
         Verdict {
-            stalled: told,
+            stalled: with_hint,
             ..suspended
         },
     ))
 }
 
 fn resolve_name_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
-    resolve_conflicts(facts).map(|verdict| renewing(facts, verdict))
+    resolve_conflicts(facts).map(|verdict| with_renewal(facts, verdict))
 }
 
-/// Renews certificates first where a cluster runs on while nothing else of it is changed.
-fn renewing(facts: &Facts<'_>, verdict: Verdict) -> Verdict {
-    let renewed = renew(facts).filter(|_| is_known(facts));
+/// Replaces the verdict's step with a certificate renewal, if one is due. For clusters that keep running while nothing
+/// else is changed.
+fn with_renewal(facts: &Facts<'_>, verdict: Verdict) -> Verdict {
+    let renewed = renew_certificates(facts).filter(|_| is_tls_mode_known(facts));
     Verdict {
         step: renewed.map_or(verdict.step, Step::Certificates),
         ..verdict
@@ -392,8 +412,8 @@ fn renewing(facts: &Facts<'_>, verdict: Verdict) -> Verdict {
 }
 
 fn maintain_certificates(facts: &Facts<'_>) -> Option<Verdict> {
-    let step = Step::Certificates(certificates(facts)?);
-    let message = "certificates are being brought up to date";
+    let step = Step::Certificates(next_certificate_step(facts)?);
+    let message = "updating certificates";
     Some(Verdict::working(step, "Certifying", message))
 }
 
@@ -402,28 +422,29 @@ fn refuse_first_version(facts: &Facts<'_>) -> Option<Verdict> {
 }
 
 fn continue_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    settle(facts, status);
-    let verdict = operate(facts, status);
+    select_operation(facts, status);
+    let verdict = run_operation(facts, status);
     if verdict.is_none() {
         status.operation = None;
     }
     verdict
 }
 
-/// Space that the databases do not use is reclaimed meanwhile: then they may fit.
+/// Refuses a volume size or quota that is too small. Defragmentation still runs, because the databases may fit
+/// afterwards.
 fn refuse_small_sizes(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    let told = cramped(facts)?;
-    let told = Verdict::stalled(told.reason, told.message);
+    let refusal = sizes_too_small(facts)?;
+    let refusal = Verdict::stalled(refusal.reason, refusal.message);
     Some(match defragment(facts, status) {
-        Some(given) => Verdict {
-            stalled: told.stalled,
-            ..given
+        Some(defragmenting) => Verdict {
+            stalled: refusal.stalled,
+            ..defragmenting
         },
-        None => told,
+        None => refusal,
     })
 }
 
-/// Windows that never open, since they cannot be read.
+/// Reports maintenance windows that cannot be parsed, and so never open.
 fn report_invalid_windows(facts: &Facts<'_>) -> Option<Verdict> {
     let wrong = facts.seen.maintenance.wrong.as_ref()?;
     let message = format!("{wrong}. Correct spec.maintenanceWindows");
@@ -442,14 +463,14 @@ fn await_quorum(facts: &Facts<'_>) -> Option<Verdict> {
     lost.then(|| Verdict::working(Step::Wait, "NoQuorum", report::no_quorum(facts)))
 }
 
-/// An update that is halted, or that waits though all members are ready.
+/// Reports a rolling update that is halted, or that waits although all members are ready.
 fn await_update(facts: &Facts<'_>) -> Option<Verdict> {
-    match outlook(facts) {
-        Outlook::Halted(because) => {
-            let because = wrong_flags(facts).unwrap_or(because);
+    match update_state(facts) {
+        UpdateState::Halted(because) => {
+            let because = invalid_flags(facts).unwrap_or(because);
             Some(Verdict::stalled(because.reason, because.message))
         }
-        Outlook::Waits(because) if report::all_ready(facts) => Some(Verdict::working(
+        UpdateState::Waits(because) if report::all_ready(facts) => Some(Verdict::working(
             Step::Wait,
             because.reason,
             because.message,
@@ -463,5 +484,5 @@ fn await_members(facts: &Facts<'_>) -> Option<Verdict> {
         let message = "waiting for members to become ready";
         return Some(Verdict::working(Step::Wait, "MembersNotReady", message));
     }
-    is_pending(facts).then(|| Verdict::waiting(Step::Wait))
+    is_reload_pending(facts).then(|| Verdict::waiting(Step::Wait))
 }

@@ -1,4 +1,4 @@
-//! `cairn-operator probe`: shows that a cluster stores and returns what it is given.
+//! `cairn-operator probe`: checks that a cluster can write, read and delete a key.
 
 use std::{
     fs,
@@ -13,31 +13,31 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::pki::reach::secured;
 
-/// Between two tries of an endpoint that does not answer yet.
-const AGAIN: Duration = Duration::from_millis(500);
-/// Port of a URL without one.
+/// Interval between attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The default port.
 const CLIENT_PORT: u16 = 2379;
-/// How long one request may take.
-const CALL: Duration = Duration::from_secs(5);
+/// Timeout of one request.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Files of who asks a cluster that speaks TLS.
+/// The client's files for a cluster with TLS.
 #[derive(Clone, Debug)]
 pub struct Certificates {
-    /// Whom to believe.
+    /// The CA bundle.
     pub trusted: PathBuf,
-    /// What is shown.
+    /// The client certificate.
     pub certificate: PathBuf,
-    /// The key that belongs to it.
+    /// Its private key.
     pub key: PathBuf,
 }
 
-/// Where the probe goes, and with which certificates.
-struct Way {
+/// The endpoint to probe, and the certificates for it.
+struct Destination {
     endpoint: Endpoint,
     secure: Option<(Uri, Certificates)>,
 }
 
-impl Way {
+impl Destination {
     fn to(endpoint: &str, certificates: Option<&Certificates>) -> Result<Self, String> {
         let refused = |what: &str| Err(format!("--endpoint {endpoint}: {what}"));
         let uri: Result<Uri, _> = endpoint.parse();
@@ -53,7 +53,7 @@ impl Way {
                     "give --cacert, --cert and --key: the Secret NAME-client-tls has them",
                 );
             }
-            _ => return refused("certificates are for a URL that begins with https://"),
+            _ => return refused("certificates require an https:// URL"),
         };
         let plain = match &secure {
             Some(_) => endpoint.replacen("https", "http", 1),
@@ -62,7 +62,7 @@ impl Way {
         let endpoint = Endpoint::from_shared(plain);
         let endpoint = endpoint.map_err(|error| error.to_string())?;
         Ok(Self {
-            endpoint: endpoint.connect_timeout(CALL).timeout(CALL),
+            endpoint: endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT),
             secure,
         })
     }
@@ -72,7 +72,7 @@ impl Way {
             let connected = self.endpoint.connect().await;
             return connected.map_err(|error| format!("cannot connect: {error}"));
         };
-        // Read anew each time: they may come into being while we wait.
+        // Read at each attempt, because the files may appear while the probe waits.
         let read = |path: &Path| {
             let text = fs::read_to_string(path);
             text.map_err(|error| format!("cannot read {}: {error}", path.display()))
@@ -91,37 +91,37 @@ impl Way {
     }
 }
 
-/// Puts, reads back and deletes one key of its own. Says what it did.
+/// Puts, reads back and deletes one key of its own. Returns a summary.
 ///
 /// # Errors
-/// What failed last, when nothing succeeded in time.
+/// The last error, if no attempt succeeded in time.
 pub async fn probe(
     endpoint: &str,
     certificates: Option<&Certificates>,
     limit: Duration,
 ) -> Result<String, String> {
-    let way = Way::to(endpoint, certificates)?;
+    let destination = Destination::to(endpoint, certificates)?;
     let mut failed = "nothing was tried".to_owned();
     let tries = async {
         loop {
-            match once(&way).await {
-                Ok(said) => return said,
+            match once(&destination).await {
+                Ok(summary) => return summary,
                 Err(error) => failed = error,
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
     match tokio::time::timeout(limit, tries).await {
-        Ok(said) => Ok(format!("{endpoint}: {said}")),
+        Ok(summary) => Ok(format!("{endpoint}: {summary}")),
         Err(_) => Err(format!(
             "{endpoint}: no success within {limit:?}; the last try: {failed}"
         )),
     }
 }
 
-async fn once(way: &Way) -> Result<String, String> {
-    let mut kv: KvClient<Channel> = KvClient::new(way.connect().await?);
-    // Nobody else's: two probes at once do not meet.
+async fn once(destination: &Destination) -> Result<String, String> {
+    let mut kv: KvClient<Channel> = KvClient::new(destination.connect().await?);
+    // A random key, so that concurrent probes do not interfere.
     let key = format!("cairn.dev/probe/{:016x}", rand::random::<u64>()).into_bytes();
     let value = rand::random::<u64>().to_string().into_bytes();
     let refused =
@@ -151,6 +151,6 @@ async fn once(way: &Way) -> Result<String, String> {
             Ok("put a key, read it back and deleted it".to_owned())
         }
         Some(_) => Err("the key read back has another value or was not deleted".to_owned()),
-        None => Err("the key that was put is not there".to_owned()),
+        None => Err("the key is missing after the put".to_owned()),
     }
 }

@@ -1,8 +1,7 @@
-//! One object, again and again: look, plan, do one thing.
+//! The reconciliation loop of one cluster: observe, plan, execute one step.
 //!
-//! A pass either writes the status, when it is to say something else, or does the plan's step. So
-//! what stands in the status was written before its first effect, and each pass has one effect at
-//! most. Passes follow each other until there is something to wait for.
+//! A pass either writes a changed status or executes the plan's step. So an operation is in the status before its first
+//! effect, and each pass has at most one effect. Passes repeat until there is something to wait for.
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,35 +24,35 @@ use tracing::{Instrument, Span, debug, error_span, field::Empty, info, warn};
 
 use crate::{
     Error, Settings,
-    act::{Hands, Outcome},
-    desired::Made,
-    doubled,
+    act::{Executor, Outcome},
+    backoff,
+    desired::TemplateId,
     etcd::{Alarm, Etcd, Hash},
-    events::{Events, Kind, News},
+    events::{EventContent, Events, Kind},
     lease::Fence,
     names::Names,
-    observe::{Failure, OUT_OF_MEMORY, Observed, PutOff, observe},
+    observe::{DeferredStep, Failure, OUT_OF_MEMORY, Observed, observe},
     pki::mint::{Mint, mint},
-    plan::{Plan, Step, plan, recovered},
+    plan::{Plan, Step, plan, recovery_message},
     telemetry::Telemetry,
 };
 
-/// Passes that one reconciliation makes at most before others get their turn.
+/// Maximum number of passes in one reconciliation, so that other clusters get their turn.
 const MAX_PASSES: usize = 40;
-/// When something is under way that no watch tells of: etcd's members.
-const SOON: Duration = Duration::from_secs(2);
-/// Drift that no watch told of is found after this time.
+/// Requeue interval while an operation waits for etcd's members, whose changes no watch reports.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Requeue interval of an idle cluster. It detects drift that no watch reported.
 pub const REST: Duration = Duration::from_secs(30);
-/// Longest time between tries of what fails.
+/// Maximum backoff after failed reconciliations.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// How long a step that nothing else rests on is put off when it has failed. It doubles with each time.
-const PUT_OFF: Duration = Duration::from_secs(10);
-/// Longest such time.
-const MAX_PUT_OFF: Duration = Duration::from_secs(300);
-/// How long an event may take: work waits meanwhile.
-const EVENT: Duration = Duration::from_secs(3);
+/// Initial backoff of a failed step that no other step depends on. It doubles with each failure.
+const STEP_BACKOFF: Duration = Duration::from_secs(10);
+/// Maximum backoff of such a step.
+const MAX_STEP_BACKOFF: Duration = Duration::from_secs(300);
+/// Timeout for publishing an event. The reconciliation waits meanwhile.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What reconciliations share.
+/// The state that all reconciliations share.
 pub struct Context<E> {
     client: Client,
     etcd: E,
@@ -61,8 +60,8 @@ pub struct Context<E> {
     fence: Fence,
     events: Events,
     telemetry: Telemetry,
-    /// What went wrong last with each cluster. It is told, and says how long to wait: without it all is
-    /// tried at once.
+    /// In-memory state for each cluster, such as the last failure. It is reported, and sets the backoff. If it is lost,
+    /// everything is retried at once.
     memory: Mutex<BTreeMap<(String, String), Memory>>,
     planner: fn(&Observed) -> Plan,
     clock: Clock,
@@ -71,85 +70,85 @@ pub struct Context<E> {
     ending: CancellationToken,
 }
 
-/// What time it is.
+/// Returns the current time.
 pub type Clock = Box<dyn Fn() -> Timestamp + Send + Sync>;
 
 #[derive(Clone, Debug, Default)]
 struct Memory {
     failure: Option<Failure>,
-    /// Steps that failed and that nothing else rests on, for this generation of the spec.
-    put_off: BTreeMap<Cow<'static, str>, PutOff>,
+    /// Failed steps that no other step depends on, for this generation of the spec.
+    deferred: BTreeMap<Cow<'static, str>, DeferredStep>,
     generation: Option<i64>,
-    /// Sums of members' keys, as long as they are of interest.
+    /// Hashes of members' keys, while they are needed.
     hashes: BTreeMap<i64, Hash>,
-    /// The alarms that they are about.
-    suspicions: Vec<Alarm>,
-    /// The last entry of the log that a member had while there was a quorum.
+    /// The CORRUPT alarms that these hashes were requested for.
+    corrupt_alarms: Vec<Alarm>,
+    /// The last log entry that a member had while there was a quorum.
     last_seen: Option<LogEntry>,
-    /// Members that lack a pod: what it is to be made from, and since when.
-    podless: BTreeMap<i64, (Made, Timestamp)>,
+    /// Members with a missing pod: its template, and since when it is missing.
+    pod_missing_since: BTreeMap<i64, (TemplateId, Timestamp)>,
     /// The rule of the planner that decided last.
     rule: &'static str,
     errors: u32,
 }
 
 impl Memory {
-    /// Takes in what was seen, and adds what was seen before.
+    /// Updates this state from an observation, and adds what earlier passes saw to the observation.
     fn complete(&mut self, seen: &mut Observed) {
         if seen.list.is_some() {
-            self.last_seen = seen.furthest();
+            self.last_seen = seen.newest_entry();
         }
         seen.last_seen.clone_from(&self.last_seen);
         if self.generation != seen.generation {
             self.generation = seen.generation;
-            // The new spec may be what was waited for.
-            self.put_off.clear();
+            // The new spec may fix the cause, so retry at once.
+            self.deferred.clear();
         }
-        seen.put_off.clone_from(&self.put_off);
-        // Known sums hold until the next ones are there: what follows from them takes more than a pass. Of a member
-        // that was named since they say nothing.
+        seen.deferred.clone_from(&self.deferred);
+        // Known hashes stay valid until new ones arrive, because acting on them takes several passes. They are not
+        // valid for a newer alarm.
         let same = seen
-            .suspicions()
-            .all(|alarm| self.suspicions.contains(&alarm));
+            .corrupt_alarms()
+            .all(|alarm| self.corrupt_alarms.contains(&alarm));
         if seen.hashing && same && !self.hashes.is_empty() {
             (seen.hashes, seen.hashing) = (self.hashes.clone(), false);
         }
-        self.suspicions = seen.suspicions().collect();
+        self.corrupt_alarms = seen.corrupt_alarms().collect();
         self.hashes.clone_from(&seen.hashes);
-        self.count_podless(seen);
+        self.track_missing_pods(seen);
     }
 
-    /// Kubernetes says nowhere since when a StatefulSet has no pod. Should it be forgotten here it is waited
-    /// for anew.
-    fn count_podless(&mut self, seen: &mut Observed) {
-        let before = std::mem::take(&mut self.podless);
+    /// Tracks since when each StatefulSet has had no pod, which Kubernetes does not record. If this state is lost, the
+    /// wait starts again.
+    fn track_missing_pods(&mut self, seen: &mut Observed) {
+        let before = std::mem::take(&mut self.pod_missing_since);
         for (number, member) in &mut seen.members {
-            let Some(made) = member.lacks().cloned() else {
+            let Some(made) = member.missing_pod_template().cloned() else {
                 continue;
             };
             let same = before.get(number).filter(|(before, _)| *before == made);
             let since = same.map_or(seen.now, |(_, since)| *since);
-            member.podless = Some(since);
-            self.podless.insert(*number, (made, since));
+            member.pod_missing_since = Some(since);
+            self.pod_missing_since.insert(*number, (made, since));
         }
     }
 
     fn done(&mut self, step: &Step) {
         self.failure = None;
-        self.put_off.remove(step.key().as_ref());
+        self.deferred.remove(step.key().as_ref());
     }
 
-    /// It was not to be had now, which is no failure.
+    /// Records a step that was not possible yet. That is not a failure.
     fn postponed(&mut self, step: &Step, now: Timestamp) {
         self.failure = None;
         if matches!(step, Step::MoveLeader { .. }) {
-            self.put_off(step.key(), (String::new(), None), now);
+            self.defer(step.key(), (String::new(), None), now);
         }
     }
 
     fn failed(&mut self, step: &Step, error: &Error, now: Timestamp) {
         if step.can_wait() {
-            self.put_off(step.key(), (error.to_string(), error.refusal()), now);
+            self.defer(step.key(), (error.to_string(), error.refusal()), now);
         }
         let before = self.failure.take();
         let before = before.filter(|failure| failure.step == step.name());
@@ -161,43 +160,43 @@ impl Memory {
         });
     }
 
-    fn put_off(
+    fn defer(
         &mut self,
         step: Cow<'static, str>,
         (message, refused): (String, Option<&'static str>),
         now: Timestamp,
     ) {
-        let before = self.put_off.get(&step).map_or(0, |before| before.attempts);
-        let pause = doubled(PUT_OFF, before, MAX_PUT_OFF);
-        let put_off = PutOff {
+        let before = self.deferred.get(&step).map_or(0, |before| before.attempts);
+        let pause = backoff(STEP_BACKOFF, before, MAX_STEP_BACKOFF);
+        let deferred = DeferredStep {
             attempts: before.saturating_add(1),
             until: now.checked_add(pause).unwrap_or(now),
             message,
             refused,
         };
-        self.put_off.insert(step, put_off);
+        self.deferred.insert(step, deferred);
     }
 }
 
-/// What an operator remembers of clusters, by namespace and name. A new one remembers nothing.
+/// An operator's in-memory state of clusters, by namespace and name. It is empty in a new process.
 #[derive(Clone, Debug, Default)]
 pub struct Memories(BTreeMap<(String, String), Memory>);
 
-/// What a pass came to.
+/// The result of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Passed {
+pub enum PassOutcome {
     /// The object is gone.
     Gone,
-    /// Something changed: look again.
+    /// Something changed. Run another pass.
     Again,
-    /// Something is under way.
+    /// An operation is in progress.
     Waiting,
     /// Nothing to do.
     Resting,
 }
 
 impl<E: Etcd> Context<E> {
-    /// What reconciliations need. `identity` names this process in events.
+    /// Creates the context. `identity` names this process in events.
     pub fn new(
         client: Client,
         etcd: E,
@@ -222,46 +221,46 @@ impl<E: Etcd> Context<E> {
         }
     }
 
-    /// Tells of each reconciliation in a trace.
+    /// Records a trace of each reconciliation.
     pub fn with_traces(mut self, traces: Option<Work>) -> Self {
         self.traces = traces;
         self
     }
 
-    /// With another clock: tests wait for nothing.
+    /// Replaces the clock, so that tests need not wait.
     pub fn with_clock(mut self, clock: Clock) -> Self {
         self.clock = clock;
         self
     }
 
-    /// With another way to make certificates: tests get the same ones again, which are random otherwise.
+    /// Replaces the certificate generator, so that tests get reproducible certificates.
     pub fn with_mint(mut self, mint: Mint) -> Self {
         self.mint = mint;
         self
     }
 
-    /// What another operator is to remember that goes on in the place of this one, as tests have it.
+    /// Copies the in-memory state, so that a test can continue with it in another context.
     pub fn memories(&self) -> Memories {
         Memories(self.memory.lock().clone())
     }
 
-    /// With what another operator remembers.
+    /// Starts with the in-memory state of another context.
     pub fn with_memories(mut self, memories: Memories) -> Self {
         self.memory = Mutex::new(memories.0);
         self
     }
 
-    /// With another planner: tests show with a broken one that they would notice.
+    /// Replaces the planner, so that tests can show that they detect a broken one.
     pub fn with_planner(mut self, planner: fn(&Observed) -> Plan) -> Self {
         self.planner = planner;
         self
     }
 
-    /// Looks, plans and does one thing.
+    /// Observes, plans and executes at most one step.
     ///
     /// # Errors
-    /// Something did not answer or was refused; what was done is seen in the next pass.
-    pub async fn pass(&self, namespace: &str, name: &str) -> Result<Passed, Error> {
+    /// A request failed or timed out. The next pass observes whether it took effect.
+    pub async fn pass(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
         let key = (namespace.to_owned(), name.to_owned());
         let failure = self
             .memory
@@ -276,16 +275,16 @@ impl<E: Etcd> Context<E> {
             (namespace, name),
             failure,
         );
-        // Only a change that is under way is waited for at the end: others want to go on soon, and members that
-        // do not answer may be waited for in each of many passes.
+        // Shutdown waits only for a change in progress, and cancels an observation. The next operator should take over
+        // soon, and unresponsive members can delay each of many passes.
         let looked = tokio::select! {
             biased;
-            () = self.ending.cancelled() => return Ok(Passed::Waiting),
+            () = self.ending.cancelled() => return Ok(PassOutcome::Waiting),
             looked = part("observe", || []).run(looked) => looked?,
         };
         let Some(mut seen) = looked else {
             self.forget(namespace, name);
-            return Ok(Passed::Gone);
+            return Ok(PassOutcome::Gone);
         };
         let known = key.clone();
         self.memory
@@ -295,25 +294,25 @@ impl<E: Etcd> Context<E> {
             .complete(&mut seen);
         let operation = seen.status.operation.as_ref();
         let operation = operation.map_or("", |operation| operation.id.as_str());
-        // So that every line of the log about it has it.
+        // Adds the operation's ID to each log line about it.
         Span::current().record("operation", operation);
         let plan = (self.planner)(&seen);
         self.telemetry.cluster(namespace, name, &plan.status);
         self.note_rule(key.clone(), plan.rule);
         let etcd = self.etcd.reaching(&seen.reach());
-        let hands = Hands {
+        let executor = Executor {
             client: &self.client,
             etcd: &etcd,
             fence: &self.fence,
             mint: &self.mint,
         };
         if plan.status != seen.status {
-            hands.tell(&seen, &plan.status).await?;
+            executor.update_status(&seen, &plan.status).await?;
             self.announce_status(&seen, &plan.status).await;
-            return Ok(Passed::Again);
+            return Ok(PassOutcome::Again);
         }
         match plan.step {
-            Step::Wait => return Ok(Passed::Waiting),
+            Step::Wait => return Ok(PassOutcome::Waiting),
             Step::Rest => return Ok(self.rest(key)),
             _ => {}
         }
@@ -323,7 +322,7 @@ impl<E: Etcd> Context<E> {
         let traced = part(step, || {
             [attribute("cairn.operation", operation.to_owned())]
         });
-        match traced.clone().run(hands.act(&seen, &plan.step)).await {
+        match traced.clone().run(executor.act(&seen, &plan.step)).await {
             Ok(outcome) => {
                 traced.note(|| attribute("cairn.outcome", format!("{outcome:?}")));
                 info!(step, ?outcome, "done");
@@ -332,12 +331,12 @@ impl<E: Etcd> Context<E> {
                     let memory = memory.entry(key).or_default();
                     if outcome == Outcome::NotYet {
                         memory.postponed(&plan.step, seen.now);
-                        return Ok(Passed::Waiting);
+                        return Ok(PassOutcome::Waiting);
                     }
                     memory.done(&plan.step);
                 }
                 self.announce_step(&seen, &plan.step).await;
-                Ok(Passed::Again)
+                Ok(PassOutcome::Again)
             }
             Err(error) => {
                 traced.fail(&error);
@@ -351,45 +350,45 @@ impl<E: Etcd> Context<E> {
         }
     }
 
-    /// Logs which rule decides when that changes: passes follow each other all the time.
+    /// Logs the deciding rule only when it changes, because passes run constantly.
     fn note_rule(&self, key: (String, String), rule: &'static str) {
         self.telemetry.rule(rule);
         let mut memory = self.memory.lock();
         let last = &mut memory.entry(key).or_default().rule;
         if std::mem::replace(last, rule) != rule {
-            info!(rule, "another rule of the planner decides");
+            info!(rule, "the deciding planner rule changed");
         }
     }
 
-    /// Nothing is left to do, so what failed last is no longer wanted. Whoever was told of it is told that as
-    /// well, by another pass.
-    fn rest(&self, key: (String, String)) -> Passed {
+    /// Clears the last failure, because nothing is left to do. If there was one, another pass removes it from the
+    /// status.
+    fn rest(&self, key: (String, String)) -> PassOutcome {
         let failed = self.memory.lock().entry(key).or_default().failure.take();
-        failed.map_or(Passed::Resting, |_| Passed::Again)
+        failed.map_or(PassOutcome::Resting, |_| PassOutcome::Again)
     }
 
-    /// The lease's fence.
+    /// The Lease's fence.
     pub fn fence(&self) -> Fence {
         self.fence.clone()
     }
 
-    /// From now on nothing new is begun.
+    /// Begins the shutdown: no new step is started.
     pub fn end(&self) {
         self.ending.cancel();
     }
 
-    /// Drops what is known and shown of a cluster that is gone.
+    /// Drops the in-memory state and the metrics of a deleted cluster.
     pub fn forget(&self, namespace: &str, name: &str) {
         let key = (namespace.to_owned(), name.to_owned());
         self.memory.lock().remove(&key);
         self.telemetry.forget(namespace, name);
     }
 
-    /// Passes until there is something to wait for.
+    /// Runs passes until there is something to wait for.
     ///
     /// # Errors
     /// The last pass failed.
-    pub async fn reconcile(&self, namespace: &str, name: &str) -> Result<Passed, Error> {
+    pub async fn reconcile(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
         let traced = self.traces.as_ref().map(|traces| {
             let cluster = attribute("cairn.cluster", name.to_owned());
             let namespace = attribute("k8s.namespace.name", namespace.to_owned());
@@ -403,15 +402,15 @@ impl<E: Etcd> Context<E> {
         result
     }
 
-    async fn passes(&self, namespace: &str, name: &str) -> Result<Passed, Error> {
+    async fn passes(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
         let began = Instant::now();
-        let mut result = Ok(Passed::Again);
+        let mut result = Ok(PassOutcome::Again);
         for _ in 0..MAX_PASSES {
             result = self.pass(namespace, name).await;
             match &result {
-                Ok(Passed::Again) => {}
-                // Somebody wrote in between: look again.
-                Err(error) if error.is_conflict() => debug!(%error, "looking again"),
+                Ok(PassOutcome::Again) => {}
+                // The object changed since it was observed.
+                Err(error) if error.is_conflict() => debug!(%error, "the object changed; retrying"),
                 _ => break,
             }
         }
@@ -423,7 +422,7 @@ impl<E: Etcd> Context<E> {
         result
     }
 
-    /// How many reconciliations of an object have failed in a row.
+    /// Updates and returns the number of consecutive failed reconciliations of a cluster.
     fn count_errors(&self, key: (String, String), failed: bool) -> u32 {
         let mut memory = self.memory.lock();
         if !failed {
@@ -459,10 +458,14 @@ impl<E: Etcd> Context<E> {
             && seen.status.operation.as_ref().map(|before| &before.id) != Some(&operation.id)
         {
             let member = seen.names.member(operation.member);
-            let mut before = seen.status.members.iter();
-            let told = before.find(|told| told.name == member);
-            let why = told.and_then(|told| told.message.clone());
-            let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+            let why = seen
+                .status
+                .members
+                .iter()
+                .find(|before| before.name == member)
+                .and_then(|before| before.message.as_ref())
+                .map(|why| format!(": {why}"))
+                .unwrap_or_default();
             let note = format!("member {member} is replaced{why}");
             let reason = "ReplacingMember";
             self.event(seen, Kind::Warning, reason, "Repair", &note)
@@ -484,7 +487,7 @@ impl<E: Etcd> Context<E> {
             && operation.r#type == OperationType::Recover
             && seen.status.operation.as_ref().map(|before| &before.id) != Some(&operation.id)
         {
-            let note = recovered(status).unwrap_or_default();
+            let note = recovery_message(status).unwrap_or_default();
             let reason = "RecoveringQuorum";
             self.event(seen, Kind::Warning, reason, "Recover", &note)
                 .await;
@@ -509,9 +512,10 @@ impl<E: Etcd> Context<E> {
                 self.event(seen, Kind::Normal, "Ready", "Observe", &ready.message)
                     .await;
             } else if was_ready && !is_ready {
-                // Which member it is, and what is wrong with it.
-                let members = status.condition(condition::ALL_MEMBERS_READY);
-                let members = members.filter(|told| told.status == "False");
+                // This condition names the member and its problem.
+                let members = status
+                    .condition(condition::ALL_MEMBERS_READY)
+                    .filter(|members| members.status == "False");
                 let note = &members.unwrap_or(ready).message;
                 self.event(seen, Kind::Warning, "NotReady", "Observe", note)
                     .await;
@@ -519,7 +523,7 @@ impl<E: Etcd> Context<E> {
         }
     }
 
-    /// A server that takes too much memory may be back before anybody looks.
+    /// Publishes an event for a server that ran out of memory. It may be ready again before a user reads the status.
     async fn announce_memory(&self, seen: &Observed, status: &EtcdClusterStatus) {
         let before = &seen.status.members;
         for member in &status.members {
@@ -575,7 +579,7 @@ impl<E: Etcd> Context<E> {
 
     async fn announce_step(&self, seen: &Observed, step: &Step) {
         if let Step::Certificates(step) = step {
-            if let Some((is_bad, reason, note)) = step.news() {
+            if let Some((is_bad, reason, note)) = step.event() {
                 let kind = if is_bad { Kind::Warning } else { Kind::Normal };
                 self.event(seen, kind, reason, "Certify", &note).await;
             }
@@ -589,7 +593,9 @@ impl<E: Etcd> Context<E> {
         let (reason, action, number, words) = match step {
             Step::CreateSet(number) => ("MemberCreated", "Create", *number, "creating its pod"),
             Step::AddLearner(number) => ("MemberAdded", "Grow", *number, "it joins as a learner"),
-            Step::Promote { member, .. } => ("MemberPromoted", "Grow", *member, "it votes now"),
+            Step::Promote { member, .. } => {
+                ("MemberPromoted", "Grow", *member, "promoted to a voter")
+            }
             Step::RemoveMember { member, .. } => (
                 "MemberRemoved",
                 "Remove",
@@ -615,7 +621,7 @@ impl<E: Etcd> Context<E> {
     }
 
     async fn event(&self, seen: &Observed, kind: Kind, reason: &str, action: &str, note: &str) {
-        let news = News {
+        let content = EventContent {
             kind,
             reason,
             action,
@@ -625,9 +631,9 @@ impl<E: Etcd> Context<E> {
             return;
         };
         let reference = reference(&seen.names);
-        let limit = left.min(EVENT);
-        let published = tokio::time::timeout(limit, self.events.publish(&reference, news)).await;
-        // An event is for people: nothing rests on it.
+        let limit = left.min(EVENT_TIMEOUT);
+        let published = tokio::time::timeout(limit, self.events.publish(&reference, content)).await;
+        // Events are informational, so a failure is ignored.
         if !matches!(published, Ok(Ok(()))) {
             debug!(reason, "failed to publish an event");
         }
@@ -645,12 +651,12 @@ fn reference(names: &Names) -> ObjectReference {
     }
 }
 
-/// Some time around this one, so that many objects do not come at once.
-fn around(time: Duration) -> Duration {
+/// Adds jitter, so that many clusters are not requeued at once.
+fn jittered(time: Duration) -> Duration {
     time.mul_f64(rand::random_range(0.8..1.2))
 }
 
-/// The controller's entry: reconciles one object.
+/// The controller's entry point: reconciles one cluster.
 ///
 /// # Errors
 /// See [`Error`].
@@ -662,7 +668,8 @@ pub async fn run<E: Etcd>(
     let namespace = metadata.namespace.clone().unwrap_or_default();
     let name = metadata.name.clone().unwrap_or_default();
     if let Err(invalid) = &cluster.0 {
-        // Written under another schema. Its members go on; it is looked at again when it changes.
+        // The object was written under another schema. Its members keep running, and it is reconciled again when it
+        // changes.
         warn!(
             namespace,
             cluster = name,
@@ -674,7 +681,7 @@ pub async fn run<E: Etcd>(
             .reconciled("InvalidObject", Duration::ZERO);
         return Ok(Action::await_change());
     }
-    // Of the highest level: whatever is logged, it is said of which cluster.
+    // A span of the level `error` is always enabled, so each log line names its cluster.
     let span = error_span!("reconcile", namespace, cluster = name, operation = Empty);
     let passed = async {
         let passed = context.reconcile(&namespace, &name).await;
@@ -685,14 +692,14 @@ pub async fn run<E: Etcd>(
         passed
     };
     Ok(match passed.instrument(span).await? {
-        Passed::Gone => Action::await_change(),
-        Passed::Again => Action::requeue(Duration::from_millis(10)),
-        Passed::Waiting => Action::requeue(around(SOON)),
-        Passed::Resting => Action::requeue(around(REST)),
+        PassOutcome::Gone => Action::await_change(),
+        PassOutcome::Again => Action::requeue(Duration::from_millis(10)),
+        PassOutcome::Waiting => Action::requeue(jittered(POLL_INTERVAL)),
+        PassOutcome::Resting => Action::requeue(jittered(REST)),
     })
 }
 
-/// What the controller does after an error: tries again, later each time, object by object.
+/// The controller's error policy: retries with an exponential backoff for each cluster.
 pub fn on_error<E: Etcd>(
     cluster: Arc<DeserializeGuard<EtcdCluster>>,
     _: &Error,
@@ -701,6 +708,6 @@ pub fn on_error<E: Etcd>(
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
     let memory = context.memory.lock();
     let errors = memory.get(&key).map_or(0, |memory| memory.errors);
-    let backoff = doubled(Duration::from_millis(500), errors, MAX_BACKOFF);
-    Action::requeue(around(backoff))
+    let delay = backoff(Duration::from_millis(500), errors, MAX_BACKOFF);
+    Action::requeue(jittered(delay))
 }

@@ -1,4 +1,4 @@
-//! What is told: the status, from the picture and the verdict.
+//! Builds the status from the observed state and the planner's verdict.
 
 use std::collections::BTreeSet;
 
@@ -11,23 +11,24 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use crate::{
     clause,
     etcd::AlarmKind,
-    observe::Seen,
+    observe::MemberSeen,
     plan::{
-        Because, Facts, Outlook, Verdict, backup_condition, backup_status, certificates_condition,
-        is_asleep, is_restoring, keeps, leaving, nameless, outlook, quorum, unmade,
+        Because, Facts, UpdateState, Verdict, are_volumes_retained, authentication_lockout,
+        backup_condition, backup_status, certificates_condition, is_hibernated, is_restoring,
+        leaving_member, pod_creation_failure, quorum, update_state,
     },
 };
 
-/// What is told of a cluster that stands still.
+/// The condition message of a hibernated cluster.
 const HIBERNATED: &str = "spec.hibernated is true: no member runs, and their volumes are kept";
-/// What is said while no quorum is left.
+/// The reasons of `Stalled` that mean a lost quorum.
 const LOST: [&str; 3] = ["QuorumLost", "RecoveryRefused", "RecoveryFailed"];
-/// Longest message of a condition, in bytes; Kubernetes takes 32 KiB.
+/// Maximum length of a condition message, in bytes. Kubernetes accepts 32 KiB.
 const MAX_MESSAGE_BYTES: usize = 2048;
 
-/// What members and claims say that cannot be true of one cluster, a phrase each.
-pub fn odd_members(facts: &Facts<'_>) -> Vec<String> {
-    let mut said: Vec<(String, String)> = Vec::new();
+/// Describes each member and PVC whose cluster ID differs from the cluster's.
+pub fn cluster_id_mismatches(facts: &Facts<'_>) -> Vec<String> {
+    let mut claimed: Vec<(String, String)> = Vec::new();
     let backups = &facts.seen.backups;
     for (number, seen) in &facts.seen.members {
         // The new member of a restore has another ID until the cut-over, and the old members from then on.
@@ -39,47 +40,47 @@ pub fn odd_members(facts: &Facts<'_>) -> Vec<String> {
             && answer.cluster_id != 0
         {
             let id = format!("{:x}", answer.cluster_id);
-            said.push((format!("member {member} belongs to cluster {id}"), id));
+            claimed.push((format!("member {member} belongs to cluster {id}"), id));
         }
         let noted = seen
             .volume
             .as_ref()
             .and_then(|volume| volume.cluster_id.clone());
         if let Some(id) = noted {
-            said.push((format!("the PVC {member} holds data of cluster {id}"), id));
+            claimed.push((format!("the PVC {member} holds data of cluster {id}"), id));
         }
     }
     let agreed = match &facts.cluster_id {
         Some(id) => Some(id.clone()),
-        // Nothing is latched: two that differ are both odd.
-        None => said
+        // No cluster ID is recorded, so if any two differ, all are reported.
+        None => claimed
             .first()
             .map(|(_, id)| id.clone())
-            .filter(|first| said.iter().all(|(_, id)| id == first)),
+            .filter(|first| claimed.iter().all(|(_, id)| id == first)),
     };
-    said.into_iter()
+    claimed
+        .into_iter()
         .filter(|(_, id)| Some(id) != agreed.as_ref())
         .map(|(text, _)| text)
         .collect()
 }
 
-/// Whether a member is healthy and Kubernetes calls its pod ready.
-fn ready(facts: &Facts<'_>, number: i64) -> bool {
+/// Whether a member is healthy and its pod is ready.
+fn is_ready(facts: &Facts<'_>, number: i64) -> bool {
     let pod = facts
         .seen
         .members
         .get(&number)
         .and_then(|seen| seen.pod.as_ref());
-    facts.healthy(number) && pod.is_some_and(|pod| pod.ready && !pod.deleting)
+    facts.is_healthy(number) && pod.is_some_and(|pod| pod.ready && !pod.deleting)
 }
 
 fn ready_voters(facts: &Facts<'_>) -> usize {
-    let voters = facts.voting();
-    voters.filter(|number| ready(facts, *number)).count()
+    let voters = facts.voter_numbers();
+    voters.filter(|number| is_ready(facts, *number)).count()
 }
 
-/// Whether there are as many voters as asked for, all of them ready and without an alarm, and nobody
-/// else.
+/// Whether the cluster has the desired number of voters, all of them ready, and no learner or alarm.
 pub fn all_ready(facts: &Facts<'_>) -> bool {
     let target = usize::try_from(facts.seen.spec.replicas).unwrap_or_default();
     facts.voters.len() == target
@@ -88,14 +89,15 @@ pub fn all_ready(facts: &Facts<'_>) -> bool {
         && ready_voters(facts) == facts.voters.len()
 }
 
-/// Fills in all that is told.
+/// Fills in the reported fields of the status.
 pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatus) {
     let seen = facts.seen;
-    // Who reads that the spec was seen may delete the cluster: what it keeps is safe before.
-    if keeps(facts) {
+    // A user may delete the cluster as soon as the generation is observed, so what the spec retains must be protected
+    // first.
+    if are_volumes_retained(facts) {
         status.observed_generation = seen.generation;
     }
-    // Without the list it is not known how many vote; what was true last stays.
+    // Without the member list the number of voters is unknown, so the last value stays.
     if seen.list.is_some() {
         status.replicas = i32::try_from(facts.voters.len()).unwrap_or(i32::MAX);
     }
@@ -108,9 +110,9 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
         .collect();
     status.selector = Some(selector.join(","));
     let there = seen.members.keys().copied();
-    let numbers: BTreeSet<i64> = there.chain(facts.enlisted()).collect();
-    let nothing = Seen::default();
-    let leaving = leaving(status);
+    let numbers: BTreeSet<i64> = there.chain(facts.listed_numbers()).collect();
+    let nothing = MemberSeen::default();
+    let leaving = leaving_member(status);
     status.members = numbers
         .into_iter()
         .map(|number| {
@@ -136,14 +138,15 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
     status.phase = Some(phase(facts, verdict, status));
 }
 
-/// What the archiver reports can differ in each pass, and a pass that writes the status does nothing else. So it is taken
-/// over only when no step is due.
+/// The archiver's report can differ in each pass, and a pass that writes the status does nothing else. So the report is
+/// copied only when no step is due.
 fn write_backups(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatus) {
     let name = condition::BACKUP_HEALTHY;
     let before = facts.seen.status.condition(name);
     let healthy = before.filter(|_| verdict.acts()).cloned().or_else(|| {
         status.backup = backup_status(facts);
-        backup_condition(facts).map(|healthy| one(facts, name, healthy, status.observed_generation))
+        backup_condition(facts)
+            .map(|healthy| build_condition(facts, name, healthy, status.observed_generation))
     });
     status.conditions.extend(healthy);
 }
@@ -157,19 +160,19 @@ fn endpoints(facts: &Facts<'_>) -> Vec<String> {
         return seen.status.endpoints.clone();
     }
     let names = &seen.names;
-    let mut members: Vec<i64> = facts.voting().collect();
+    let mut members: Vec<i64> = facts.voter_numbers().collect();
     members.sort_unstable();
     let service = (names.service_host(), members.as_slice());
     let single = members.iter().map(std::slice::from_ref);
     let single = single.map(|number| (names.host(number[0]), number));
     let all = std::iter::once(service).chain(single);
-    all.map(|(host, members)| names.endpoint(&good_host(facts, host, members)))
+    all.map(|(host, members)| names.endpoint(&endpoint_host(facts, host, members)))
         .collect()
 }
 
-/// A host with the domain, so that it is also read outside of pods. Certificates from elsewhere may be good for it
-/// without the domain only.
-fn good_host(facts: &Facts<'_>, host: String, members: &[i64]) -> String {
+/// Appends the cluster domain to a host, so that it also resolves outside of pods. The domain is omitted if external
+/// certificates are valid only for the short name.
+fn endpoint_host(facts: &Facts<'_>, host: String, members: &[i64]) -> String {
     let seen = facts.seen;
     let long = format!("{host}.{}", seen.settings.cluster_domain);
     let is_good = |host: &str| {
@@ -186,31 +189,33 @@ fn good_host(facts: &Facts<'_>, host: String, members: &[i64]) -> String {
     }
 }
 
-fn member(facts: &Facts<'_>, number: i64, seen: &Seen, leaving: bool) -> MemberStatus {
+fn member(facts: &Facts<'_>, number: i64, seen: &MemberSeen, leaving: bool) -> MemberStatus {
     let names = &facts.seen.names;
     let listed = facts.listed(number);
     let answer = seen.answer.as_ref().and_then(|answer| answer.as_ref().ok());
-    let before = facts.told(number);
+    let before = facts.last_status(number);
     let role = match (listed, answer) {
         (Some(listed), _) if listed.learner => Role::Learner,
         (Some(listed), Some(answer)) if answer.leader == listed.id => Role::Leader,
         (Some(_), _) => Role::Voter,
-        // Without a quorum nobody leads, and who votes is what it was.
+        // Without a quorum there is no leader, and the other roles stay as they were.
         (None, _) if facts.seen.list.is_none() => match before.map(|before| before.role) {
             Some(Role::Leader) => Role::Voter,
             before => before.unwrap_or(Role::None),
         },
         (None, _) => Role::None,
     };
-    let ready = ready(facts, number);
+    let ready = is_ready(facts, number);
     let phase = match role {
         _ if seen.set.as_ref().is_some_and(|set| set.stopped) => MemberPhase::Stopped,
-        _ if leaving || facts.removed(number) => MemberPhase::Leaving,
-        Role::None if !facts.traces(number) => MemberPhase::Leaving,
-        Role::Learner if facts.started(number) && facts.healthy(number) => MemberPhase::Learner,
+        _ if leaving || facts.is_removed(number) => MemberPhase::Leaving,
+        Role::None if !facts.has_objects(number) => MemberPhase::Leaving,
+        Role::Learner if facts.has_started(number) && facts.is_healthy(number) => {
+            MemberPhase::Learner
+        }
         Role::Leader | Role::Voter if ready => MemberPhase::Ready,
         Role::Learner | Role::None
-            if seen.answer.as_ref().is_none_or(Result::is_err) && !refused(seen) =>
+            if seen.answer.as_ref().is_none_or(Result::is_err) && !has_refused(seen) =>
         {
             MemberPhase::Provisioning
         }
@@ -230,27 +235,32 @@ fn member(facts: &Facts<'_>, number: i64, seen: &Seen, leaving: bool) -> MemberS
             .filter(|version| !version.is_empty()),
         db_size: answer.map(|answer| quantity::rounded(answer.db_size)),
         node: node.or_else(|| before.and_then(|before| before.node.clone())),
-        // Who stands still as somebody asked is not missed.
+        // A member that a user stopped does not count as down.
         down_since: (!ready && role != Role::Learner && phase != MemberPhase::Stopped)
             .then(|| down_since.unwrap_or(Time(facts.seen.now))),
         message: message(facts, number, seen, phase),
     }
 }
 
-fn refused(seen: &Seen) -> bool {
+fn has_refused(seen: &MemberSeen) -> bool {
     seen.pod.as_ref().is_some_and(|pod| pod.refused.is_some())
 }
 
-/// What is wrong with a member. No error texts of connections: they differ from try to try, and a
-/// status that changes all the time is written all the time.
-fn message(facts: &Facts<'_>, number: i64, seen: &Seen, phase: MemberPhase) -> Option<String> {
+/// Describes a member's problem. Connection errors are omitted: they vary between attempts, which would cause constant
+/// status updates.
+fn message(
+    facts: &Facts<'_>,
+    number: i64,
+    seen: &MemberSeen,
+    phase: MemberPhase,
+) -> Option<String> {
     if phase == MemberPhase::Ready {
         return None;
     }
     let text = match (&seen.pod, &seen.answer) {
         (None, _) if phase == MemberPhase::Stopped => return None,
         (None, _) if seen.set.is_some() => {
-            let unmade = unmade(facts, number, seen);
+            let unmade = pod_creation_failure(facts, number, seen);
             unmade.unwrap_or_else(|| "it has no pod yet".to_owned())
         }
         (None, _) if facts.listed(number).is_some() => "all of its objects are missing".to_owned(),
@@ -261,7 +271,7 @@ fn message(facts: &Facts<'_>, number: i64, seen: &Seen, phase: MemberPhase) -> O
             format!("{}: {}", refused.reason, refused.message)
         }
         (Some(pod), _) if pod.trouble.is_some() => pod.trouble.clone()?,
-        (Some(pod), _) if !pod.running => "its pod starts".to_owned(),
+        (Some(pod), _) if !pod.running => "its pod is starting".to_owned(),
         (Some(pod), _) if !pod.ready && pod.last_end.is_some() => {
             let last = pod.last_end.as_ref()?;
             format!("its server restarts after it ended with {last}")
@@ -292,20 +302,20 @@ fn shortened(mut text: String) -> String {
     text
 }
 
-fn available(facts: &Facts<'_>) -> bool {
+fn is_available(facts: &Facts<'_>) -> bool {
     if facts.seen.list.is_none() {
         return serves_others(facts);
     }
     !facts.voters.is_empty() && facts.healthy_voters() >= quorum(facts.voters.len())
 }
 
-/// Whether a quorum of members is ready, and refuses nobody but the operator, which cannot say who it is.
+/// Whether a quorum of members is ready and rejects only the operator, which cannot authenticate.
 fn serves_others(facts: &Facts<'_>) -> bool {
-    let settled = facts.settled();
+    let settled = facts.established_members();
     let serves = settled.iter().filter(|number| {
         let seen = facts.seen.members.get(number);
         let pod = seen.and_then(|seen| seen.pod.as_ref());
-        facts.refuses(**number) && pod.is_some_and(|pod| pod.ready && !pod.deleting)
+        facts.refuses_operator(**number) && pod.is_some_and(|pod| pod.ready && !pod.deleting)
     });
     serves.count() >= quorum(settled.len())
 }
@@ -316,15 +326,15 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
     let operation = status.operation.as_ref();
     let growing = operation.is_some_and(|operation| operation.r#type == OperationType::Grow);
     let replacing = operation.is_some_and(|operation| operation.r#type == OperationType::Replace);
-    let removing = leaving(status).is_some();
+    let removing = leaving_member(status).is_some();
     let rolls = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
-    let outlook = outlook(facts);
-    let updates = matches!(outlook, Outlook::Next(_) | Outlook::Waits(_));
+    let outlook = update_state(facts);
+    let updates = matches!(outlook, UpdateState::Next(_) | UpdateState::Waits(_));
     let updating = rolls || (updates && all_ready(facts));
-    let many = seen.list.is_some() && facts.voters.len() > facts.target();
+    let many = seen.list.is_some() && facts.voters.len() > facts.desired_voters();
     let recovering = operation.is_some_and(|operation| operation.r#type == OperationType::Recover);
-    let told = verdict.stalled.as_ref().map(|because| because.reason);
-    let lost = told.is_some_and(|told| LOST.contains(&told)) && seen.list.is_none();
+    let reason = verdict.stalled.as_ref().map(|because| because.reason);
+    let lost = reason.is_some_and(|reason| LOST.contains(&reason)) && seen.list.is_none();
     if seen.deleting {
         Phase::Deleting
     } else if recovering || lost {
@@ -333,13 +343,13 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
         Phase::Paused
     } else if verdict.stalled.is_some() {
         Phase::Stalled
-    } else if is_asleep(facts) {
+    } else if is_hibernated(facts) {
         Phase::Hibernated
     } else if is_restoring(facts) {
         Phase::Restoring
     } else if facts.cluster_id.is_none() {
         Phase::Creating
-    } else if !available(facts) {
+    } else if !is_available(facts) {
         match status.operation.as_ref().map(|operation| operation.r#type) {
             Some(OperationType::Bootstrap) => Phase::Creating,
             _ => Phase::Unavailable,
@@ -362,11 +372,11 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
 fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Vec<Condition> {
     let seen = facts.seen;
     let paused = seen.spec.paused;
-    let available = available(facts);
+    let available = is_available(facts);
     let whole = all_ready(facts);
-    let outlook = outlook(facts);
-    // What the spec itself holds back is as the spec asks.
-    let held = matches!(outlook, Outlook::Held(_));
+    let outlook = update_state(facts);
+    // An update that the spec holds back counts as settled.
+    let held = matches!(outlook, UpdateState::Held(_));
     let updated = updated(facts, outlook);
     // Members serve while they are defragmented.
     let changing = status.operation.as_ref();
@@ -412,7 +422,7 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
         )
     });
     let working = failed.or(overdue).or_else(|| verdict.working.clone());
-    let odd = odd_members(facts);
+    let mismatches = cluster_id_mismatches(facts);
     let fact = |holds: bool, yes: (&'static str, &str), no: (&'static str, String)| {
         if holds {
             (true, Because::new(yes.0, yes.1))
@@ -425,10 +435,10 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
         || count.clone(),
         |because| format!("{count}; {}", because.message),
     );
-    let asleep = is_asleep(facts) && verdict.stalled.is_none();
-    let told = [
+    let asleep = is_hibernated(facts) && verdict.stalled.is_none();
+    let states = [
         if asleep {
-            // It is what the spec asks for, and tools that wait for that must not wait for ever.
+            // This is the desired state, and tools that wait for `Ready` must not wait forever.
             (true, Because::new("Hibernated", HIBERNATED))
         } else {
             fact(
@@ -467,26 +477,33 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
             ("AllMembersReady", &count),
             ("MembersNotReady", unready(status, &count)),
         ),
-        match odd.is_empty() {
-            true if facts.cluster_id.is_some() => (
+        if !mismatches.is_empty() {
+            (
+                false,
+                Because::new("ClusterIDMismatch", mismatches.join("; ")),
+            )
+        } else if facts.cluster_id.is_some() {
+            (
                 true,
                 Because::new("OneCluster", "all members report the same cluster ID"),
-            ),
-            true => (
+            )
+        } else {
+            (
                 false,
                 Because::new("NotFounded", "the cluster is not created yet"),
-            ),
-            false => (false, Because::new("ClusterIDMismatch", odd.join("; "))),
+            )
         },
         alarms(facts),
         updated,
         certificates_condition(facts),
     ];
-    let named = condition::ALL.iter().zip(told);
-    let mut all: Vec<Condition> = named
-        .map(|(name, told)| one(facts, name, told, status.observed_generation))
+
+    let mut all: Vec<Condition> = condition::ALL
+        .iter()
+        .zip(states)
+        .map(|(name, state)| build_condition(facts, name, state, status.observed_generation))
         .collect();
-    // Those that others added stay.
+    // Keep the conditions that others added.
     let others = seen
         .status
         .conditions
@@ -496,11 +513,11 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
     all
 }
 
-/// Whether no alarm stands, and which does.
+/// The condition about alarms: true if none is active.
 fn alarms(facts: &Facts<'_>) -> (bool, Because) {
     if facts.seen.list.is_none() {
         let unknown = || Because::new("NoQuorum", unavailable(facts));
-        return (false, nameless(facts).unwrap_or_else(unknown));
+        return (false, authentication_lockout(facts).unwrap_or_else(unknown));
     }
     let member = |id: u64| {
         let mut all = facts.voters.iter().chain(&facts.learners);
@@ -511,36 +528,36 @@ fn alarms(facts: &Facts<'_>) -> (bool, Because) {
             |number| facts.seen.names.member(number),
         )
     };
-    let told = facts.seen.alarms.iter().map(|alarm| match alarm.kind {
-        AlarmKind::NoSpace => format!("{} has no space", member(alarm.member)),
+    let messages = facts.seen.alarms.iter().map(|alarm| match alarm.kind {
+        AlarmKind::NoSpace => format!("{} has the NOSPACE alarm", member(alarm.member)),
         AlarmKind::Corrupt => format!("{} has the CORRUPT alarm", member(alarm.member)),
     });
-    let told: Vec<String> = told.collect();
+    let message = messages.collect::<Vec<String>>().join("; ");
     match facts.seen.alarms.first().map(|alarm| alarm.kind) {
         None => (true, Because::new("NoAlarms", "no alarm is active")),
-        Some(AlarmKind::NoSpace) => (false, Because::new("NoSpace", told.join("; "))),
-        Some(AlarmKind::Corrupt) => (false, Because::new("Corrupt", told.join("; "))),
+        Some(AlarmKind::NoSpace) => (false, Because::new("NoSpace", message)),
+        Some(AlarmKind::Corrupt) => (false, Because::new("Corrupt", message)),
     }
 }
 
-/// Whether members run with what the spec says of their pods.
-fn updated(facts: &Facts<'_>, outlook: Outlook) -> (bool, Because) {
+/// The condition about updates: true if all members run with the pod settings of the spec.
+fn updated(facts: &Facts<'_>, outlook: UpdateState) -> (bool, Because) {
     let all = "all members run with the current spec";
     match outlook {
-        Outlook::Current => (true, Because::new("AllMembersUpdated", all)),
-        Outlook::Pending => {
+        UpdateState::Current => (true, Because::new("AllMembersUpdated", all)),
+        UpdateState::Pending => {
             let when = match facts.seen.maintenance.open {
-                Some(_) => facts.seen.maintenance.told(),
+                Some(_) => facts.seen.maintenance.describe_next(),
                 None => "the next rolling update".to_owned(),
             };
             let message =
                 format!("{all}. Pod settings of this operator version take effect with {when}");
             (true, Because::new("RestartPending", message))
         }
-        Outlook::Held(because) | Outlook::Halted(because) | Outlook::Waits(because) => {
+        UpdateState::Held(because) | UpdateState::Halted(because) | UpdateState::Waits(because) => {
             (false, because)
         }
-        Outlook::Next(number) => {
+        UpdateState::Next(number) => {
             let member = facts.seen.names.member(number);
             let message = format!("member {member} is updated next");
             (false, Because::new("Updating", message))
@@ -564,10 +581,12 @@ fn unavailable(facts: &Facts<'_>) -> String {
     }
 }
 
-/// That nobody can be asked, and who is missing.
+/// The message for a cluster without a quorum. It names the missing members.
 pub fn no_quorum(facts: &Facts<'_>) -> String {
-    let settled = facts.settled().into_iter();
-    let away: Vec<String> = settled.filter_map(|number| facts.away(number)).collect();
+    let settled = facts.established_members().into_iter();
+    let away: Vec<String> = settled
+        .filter_map(|number| facts.unreachable_reason(number))
+        .collect();
     if away.is_empty() {
         "no quorum of members is healthy".to_owned()
     } else {
@@ -587,7 +606,7 @@ fn unready(status: &EtcdClusterStatus, count: &str) -> String {
     parts.join("; ")
 }
 
-fn one(
+fn build_condition(
     facts: &Facts<'_>,
     name: &str,
     (holds, because): (bool, Because),

@@ -1,5 +1,4 @@
-//! Calls that take longer than a pass may. They go on beside it, and whoever asks again meets the one
-//! that is under way.
+//! Calls that take longer than a pass. They continue in the background, and a repeated request joins the running call.
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
@@ -10,36 +9,35 @@ use futures::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long one who asks waits.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// After this time without anybody who asks a call is of no use any more: what it ends with is old, and who
-/// comes then means another one.
-const FORGOTTEN: Duration = Duration::from_secs(60);
+/// How long one request waits for the call.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A call that no request has waited for during this time is dropped. Its result would be stale, so a later request
+/// starts a new call.
+const STALE_AFTER: Duration = Duration::from_secs(60);
 
 struct Call<T> {
     ending: Shared<BoxFuture<'static, Result<T, String>>>,
-    /// When somebody asked last.
+    /// The time of the last request.
     asked: Instant,
 }
 
-/// Calls under way, by name. Clones share them. They are no memory that anything rests on: with the
-/// process they are gone, and what they were for is asked for again.
+/// Running calls, by name. Clones share them. Nothing depends on this state: a new process starts the calls again.
 #[derive(Clone, Default)]
-pub struct Slow<T>(Arc<Mutex<HashMap<String, Call<T>>>>);
+pub struct SlowCalls<T>(Arc<Mutex<HashMap<String, Call<T>>>>);
 
-impl<T: Clone + Send + Sync + 'static> Slow<T> {
-    /// Makes a call, unless one of this name is under way that somebody asked for within the last minute,
-    /// and waits for it a while. `None`: it goes on.
+impl<T: Clone + Send + Sync + 'static> SlowCalls<T> {
+    /// Starts a call, or joins one with this name that was requested within the last minute, and waits for a few
+    /// seconds. Returns `None` if it is still running.
     ///
     /// # Errors
-    /// What the call ended with.
+    /// The error of the call.
     pub async fn ask<F>(&self, name: &str, call: impl FnOnce() -> F) -> Result<Option<T>, String>
     where
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
         let running = {
             let (mut calls, now) = (self.0.lock(), Instant::now());
-            calls.retain(|_, call| now - call.asked < FORGOTTEN);
+            calls.retain(|_, call| now - call.asked < STALE_AFTER);
             let start = || {
                 let task = tokio::spawn(call());
                 let task = task.map(|ended| match ended {
@@ -55,7 +53,7 @@ impl<T: Clone + Send + Sync + 'static> Slow<T> {
             call.asked = now;
             call.ending.clone()
         };
-        match tokio::time::timeout(PATIENCE, running).await {
+        match tokio::time::timeout(WAIT_TIMEOUT, running).await {
             Ok(result) => {
                 self.0.lock().remove(name);
                 result.map(Some)
@@ -72,8 +70,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_again_meets_the_call_under_way() {
-        let (slow, begun) = (Slow::default(), Arc::new(AtomicU32::new(0)));
+    async fn a_repeated_request_joins_the_running_call() {
+        let (slow, begun) = (SlowCalls::default(), Arc::new(AtomicU32::new(0)));
         let ask = |seconds: u64, result: Result<u32, String>| {
             let begun = begun.clone();
             slow.ask("db-0", move || async move {
@@ -83,7 +81,7 @@ mod tests {
             })
         };
         assert_eq!(ask(12, Ok(1)).await, Ok(None));
-        // Somebody who gives up does not end it.
+        // A cancelled request does not end the call.
         let impatient = tokio::time::timeout(Duration::from_secs(1), ask(12, Ok(2)));
         assert!(impatient.await.is_err());
         assert_eq!(ask(12, Ok(3)).await, Ok(None));
@@ -95,21 +93,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_asked_for_any_more_is_no_answer_to_who_comes_later() {
-        let slow = Slow::default();
+    async fn a_stale_call_does_not_answer_a_later_request() {
+        let slow = SlowCalls::default();
         let ask = |name: &'static str, seconds: u64, result: u32| {
             slow.ask(name, move || async move {
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 Ok(result)
             })
         };
-        // One ends soon, the other one is still under way.
+        // One call ends soon, the other one is still running.
         for seconds in [6, 1800] {
             assert_eq!(ask("db-0", seconds, 1).await, Ok(None));
             tokio::time::sleep(Duration::from_secs(600)).await;
             assert_eq!(ask("db-0", 1, 2).await, Ok(Some(2)));
         }
-        // Nor is it kept until somebody asks for the same again.
+        // A request with another name also drops a stale call.
         assert_eq!(ask("db-1", 6, 1).await, Ok(None));
         tokio::time::sleep(Duration::from_secs(600)).await;
         assert_eq!(ask("db-0", 1, 2).await, Ok(Some(2)));

@@ -1,4 +1,4 @@
-//! What the operator shows of itself: metrics, liveness, readiness.
+//! The operator's metrics, and its liveness and readiness endpoints.
 
 use std::{
     collections::HashMap,
@@ -86,7 +86,8 @@ struct ClusterLabel {
 }
 
 impl ClusterLabel {
-    /// With one of our own conditions; those that others add could be any number.
+    /// The labels for one of our own conditions. Conditions that others add are omitted, because their number is
+    /// unbounded.
     fn of(&self, condition: &str) -> Option<ConditionLabel> {
         condition::ALL.contains(&condition).then(|| ConditionLabel {
             namespace: self.namespace.clone(),
@@ -110,7 +111,7 @@ impl Default for Telemetry {
 }
 
 impl Telemetry {
-    /// Metrics at zero.
+    /// Registers all metrics.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("cairn_operator");
         let leader = Gauge::default();
@@ -128,15 +129,15 @@ impl Telemetry {
         let durations = Histogram::new(exponential_buckets(0.005, 2.0, 14));
         registry.register(
             "reconcile_duration_seconds",
-            "Time of a reconciliation",
+            "Duration of a reconciliation",
             durations.clone(),
         );
         let steps = Family::default();
-        registry.register("steps", "Steps that were begun", steps.clone());
+        registry.register("steps", "Steps that were started", steps.clone());
         let rules = Family::default();
         registry.register(
             "rules",
-            "Passes by the rule of the planner that decided",
+            "Reconciliation passes by the deciding planner rule",
             rules.clone(),
         );
         let requests = Family::default();
@@ -156,7 +157,7 @@ impl Telemetry {
         let ready_members = Family::default();
         registry.register(
             "cluster_ready_members",
-            "Those of them that are ready",
+            "Voting members of a cluster that are ready",
             ready_members.clone(),
         );
         let conditions = Family::default();
@@ -174,7 +175,7 @@ impl Telemetry {
         let memory = Gauge::default();
         registry.register(
             "resident_memory_bytes",
-            "Memory that the operator takes",
+            "Resident memory of the operator",
             memory.clone(),
         );
         let inner = Inner {
@@ -221,7 +222,7 @@ impl Telemetry {
         self.0.rules.get_or_create(&RuleLabel { rule }).inc();
     }
 
-    /// Notes how a cluster is.
+    /// Updates the metrics of a cluster from its status.
     pub fn cluster(&self, namespace: &str, name: &str, status: &EtcdClusterStatus) {
         let label = ClusterLabel {
             namespace: namespace.to_owned(),
@@ -235,9 +236,9 @@ impl Telemetry {
             .ready_members
             .get_or_create(&label)
             .set(status.ready_replicas.into());
-        for told in &status.conditions {
-            if let Some(label) = label.of(&told.type_) {
-                let holds = told.status == "True";
+        for reported in &status.conditions {
+            if let Some(label) = label.of(&reported.type_) {
+                let holds = reported.status == "True";
                 self.0.conditions.get_or_create(&label).set(holds.into());
             }
         }
@@ -256,7 +257,7 @@ impl Telemetry {
         }
     }
 
-    /// Drops what is shown of a cluster that is gone.
+    /// Drops the metrics of a deleted cluster.
     pub fn forget(&self, namespace: &str, name: &str) {
         let label = ClusterLabel {
             namespace: namespace.to_owned(),
@@ -284,17 +285,17 @@ impl Telemetry {
         }
     }
 
-    /// From now on the lease is ours: until the process ends.
+    /// Records that this process holds the Lease, which it does until it exits.
     pub fn lead(&self) {
         self.0.leader.set(1);
     }
 
-    /// From now on the operator says that it is ready.
+    /// Makes `/readyz` report success.
     pub fn serve(&self) {
         self.0.serving.store(true, Ordering::Relaxed);
     }
 
-    /// The text of all metrics.
+    /// Encodes all metrics as OpenMetrics text.
     pub fn text(&self) -> String {
         if let Some(bytes) = resident_memory() {
             self.0.memory.set(bytes);
@@ -331,7 +332,7 @@ impl Telemetry {
     }
 }
 
-/// What the kernel says that this process takes.
+/// The resident memory of this process, in bytes.
 fn resident_memory() -> Option<i64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status
@@ -382,7 +383,7 @@ where
         let requests = self.telemetry.0.requests.clone();
         let answer = self.inner.call(request);
         async move {
-            // Only here it runs in the task of who asks, and so in the trace.
+            // Only this future runs in the caller's task, and so in its trace.
             let part = spans::request(|| {
                 let path = attribute("url.path", uri.path().to_owned());
                 let asked = attribute("http.request.method", method.clone());
@@ -428,7 +429,7 @@ mod tests {
         assert!(telemetry.text().contains(&format!("{running}0")));
     }
 
-    /// A row for each family: its name as it is asked for, its labels, what it says.
+    /// The page has a row for each metric family: its name in queries, its labels and its help text.
     #[test]
     fn the_page_has_every_metric() {
         let telemetry = Telemetry::new();
@@ -471,13 +472,13 @@ mod tests {
             ));
         }
         let page = include_str!("../../docs/metrics.md");
-        let told: Vec<&str> = page
+        let documented: Vec<&str> = page
             .lines()
             // The server's tests check the archiver's metrics.
             .filter(|line| line.starts_with("| `") && !line.starts_with("| `cairn_backup_"))
             .collect();
         assert_eq!(
-            told,
+            documented,
             rows,
             "docs/metrics.md wants these rows:\n{}",
             rows.join("\n")

@@ -1,10 +1,10 @@
-//! Versions of the server: which release of etcd each stands for, and the ways between them.
+//! Server versions: the etcd release that each matches, and the allowed upgrades and downgrades.
 
 use std::cmp::Ordering;
 
 use semver::Version;
 
-/// Major and minor number: a release without its fixes.
+/// The major and minor number of a release.
 pub type Number = (u64, u64);
 
 /// A release of Cairn.
@@ -12,7 +12,7 @@ pub type Number = (u64, u64);
 pub struct Release {
     /// Its own number.
     pub cairn: Number,
-    /// The release of etcd that its servers stand for.
+    /// The etcd release that it matches.
     pub etcd: Number,
 }
 
@@ -22,20 +22,21 @@ pub const RELEASES: &[Release] = &[Release {
     etcd: (3, 7),
 }];
 
-/// The release of a version, as far as its numbers go.
+/// Parses the major and minor number of a version.
 pub fn number(version: &str) -> Option<Number> {
     let version = Version::parse(version).ok()?;
     Some((version.major, version.minor))
 }
 
-/// A release as people write it.
+/// Formats a release as `major.minor`.
 pub fn text((major, minor): Number) -> String {
     format!("{major}.{minor}")
 }
 
-/// Where a version stands among the releases.
+/// The index of a version in `releases`.
 fn place(releases: &[Release], version: &str) -> Result<usize, String> {
-    let number = number(version).ok_or_else(|| format!("{version} is no version such as 0.1.0"))?;
+    let number =
+        number(version).ok_or_else(|| format!("{version} is not a version such as 0.1.0"))?;
     let place = releases.iter().position(|release| release.cairn == number);
     place.ok_or_else(|| match releases.last() {
         // Cairn's own numbers are far below etcd's.
@@ -50,24 +51,23 @@ fn place(releases: &[Release], version: &str) -> Result<usize, String> {
             )
         }
         Some(last) if last.cairn < number => format!(
-            "this operator knows releases up to {}, and not version {version}: upgrade the operator first",
+            "this operator supports releases up to {}, not version {version}: upgrade the operator first",
             text(last.cairn)
         ),
-        _ => format!("this operator runs no servers of version {version}"),
+        _ => format!("this operator does not support version {version}"),
     })
 }
 
-/// The release of etcd that a version stands for, if it is known.
+/// The etcd release that a version matches, if it is known.
 pub fn etcd(releases: &[Release], version: &str) -> Option<Number> {
     Some(releases[place(releases, version).ok()?].etcd)
 }
 
-/// Whether a cluster whose members run these versions can go to another one: to the release next to
-/// its own, up or down, and by one release of etcd at most when that is down. With no members every release
-/// that is known will do.
+/// Checks that a cluster whose members run the versions `from` can change to `to`. It can move by one Cairn release, up
+/// or down, and down by at most one etcd release. Without members, every known release is allowed.
 ///
 /// # Errors
-/// Why not, and what to do.
+/// Why it cannot, and what to do.
 pub fn check(releases: &[Release], from: &[&str], to: &str) -> Result<(), String> {
     let there = place(releases, to)?;
     let mut oldest: Option<Number> = None;
@@ -87,7 +87,7 @@ pub fn check(releases: &[Release], from: &[&str], to: &str) -> Result<(), String
         let etcd = releases[here].etcd;
         oldest = Some(oldest.map_or(etcd, |oldest| oldest.min(etcd)));
     }
-    // The cluster's own version is that of its oldest member, and goes down one by one.
+    // The cluster version is that of its oldest member, and is downgraded by one release at a time.
     let etcd = releases[there].etcd;
     match oldest {
         Some(oldest) if etcd < oldest && oldest != (etcd.0, etcd.1 + 1) => Err(format!(
@@ -142,32 +142,36 @@ mod tests {
         for (from, to, refused) in [
             (&[][..], "0.2.0", ""),
             (&[], "1.2.0", "upgrade the operator"),
-            (&[], "0.3.0", "runs no servers"),
-            (&[], "0.0.9", "runs no servers"),
-            (&[], "0.1", "is no version"),
+            (&[], "0.3.0", "does not support version"),
+            (&[], "0.0.9", "does not support version"),
+            (&[], "0.1", "is not a version"),
             (&["0.1.0"], "0.1.7", ""),
             (&["0.1.7"], "0.1.0-rc.1", ""),
             (&["0.1.0"], "0.2.3", ""),
             (&["0.2.3"], "1.0.0", ""),
             (&["1.0.0"], "0.2.0", ""),
             (&["1.1.0"], "1.0.0", "matches etcd 3.8"),
-            // One of them shows that it does not run, and the change is undone.
+            // The new version fails on one member, and the change is reverted.
             (&["1.0.0", "0.2.0"], "0.2.0", ""),
             (&["0.1.0"], "1.0.0", "go to 0.2 first"),
             (&["1.0.0"], "0.1.0", "go to 0.2 first"),
-            // Half of them are there already.
+            // Half of the members already run the target version.
             (&["0.2.0", "0.1.0"], "0.1.0", ""),
             (&["0.2.0", "0.1.0"], "1.0.0", "members run version 0.1.0"),
-            (&["0.9.0"], "0.9.1", "runs no servers"),
-            // People write etcd's.
+            (&["0.9.0"], "0.9.1", "does not support version"),
+            // Users enter an etcd version by mistake.
             (&[], "3.7.3", "write 0.2.0, which matches etcd 3.7"),
             (&["0.1.0"], "3.8.0", "write 1.0.0, which matches etcd 3.8"),
             (&["0.1.0"], "3.6.4", "write 1.1.0, which matches etcd 3.10"),
             (&[], "2.0.0", "upgrade the operator"),
         ] {
-            let said = check(SOME, from, to).err().unwrap_or_default();
-            assert_eq!(said.is_empty(), refused.is_empty(), "{from:?} {to}: {said}");
-            assert!(said.contains(refused), "{from:?} {to}: {said}");
+            let error = check(SOME, from, to).err().unwrap_or_default();
+            assert_eq!(
+                error.is_empty(),
+                refused.is_empty(),
+                "{from:?} {to}: {error}"
+            );
+            assert!(error.contains(refused), "{from:?} {to}: {error}");
         }
         assert_eq!(
             highest(["0.9.0", "x", "0.10.0"].into_iter()),

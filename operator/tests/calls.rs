@@ -1,18 +1,18 @@
-//! What the operator asks of members, at real ones.
+//! Tests the operator's etcd calls against real members.
 
 use std::time::{Duration, Instant};
 
 use e2e::{Kind, Server};
 use operator::{
-    etcd::{Answer, Changed, Entry, Etcd, Grpc},
+    etcd::{Changed, Entry, Etcd, Grpc, StatusReport},
     pki::reach::Ports,
 };
 
-/// How long a member may take for an answer, and a cluster to change its version.
+/// Timeout for a response, and for a cluster to change its version.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Asks until an answer is as it should be.
-async fn wait_for(etcd: &Grpc, address: &str, is_so: impl Fn(&Answer) -> bool) {
+/// Polls a member's status until `is_so` holds.
+async fn wait_for(etcd: &Grpc, address: &str, is_so: impl Fn(&StatusReport) -> bool) {
     let began = Instant::now();
     loop {
         let answer = etcd.status(address, LIMIT).await.unwrap();
@@ -24,7 +24,7 @@ async fn wait_for(etcd: &Grpc, address: &str, is_so: impl Fn(&Answer) -> bool) {
     }
 }
 
-/// The operator's way to a server that is alone on this machine.
+/// The operator's client for a single local server.
 fn reach(server: &Server) -> Grpc {
     let (_, port) = server.url().rsplit_once(':').unwrap();
     Grpc::on(Ports {
@@ -33,7 +33,7 @@ fn reach(server: &Server) -> Grpc {
     })
 }
 
-/// Of an etcd nobody knows more than what it knows to be committed.
+/// etcd reports only its commit index, not its last log entry.
 #[tokio::test]
 async fn a_cairn_says_where_its_log_ends() {
     for kind in [Kind::Etcd, Kind::Cairn] {
@@ -52,24 +52,27 @@ async fn a_cairn_says_where_its_log_ends() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_told_to_go_down_and_no_longer() {
+async fn a_downgrade_is_enabled_and_cancelled() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[]);
         let etcd = reach(&server);
         let all = ["127.0.0.1".to_owned()];
         let is_at = |release| {
-            move |answer: &Answer| answer.storage == Some(release) && answer.descends_to.is_none()
+            move |answer: &StatusReport| {
+                answer.storage == Some(release) && answer.downgrade_target.is_none()
+            }
         };
         wait_for(&etcd, &all[0], is_at((3, 7))).await;
         assert!(etcd.downgrade(&all, Some("3.5")).await.is_err());
-        // Whoever has not heard the answer says it again.
+        // The call is idempotent, because it is retried after a lost response.
         for _ in 0..2 {
-            let told = etcd.downgrade(&all, Some("3.6")).await;
-            assert_eq!(told, Ok(Changed::Done));
+            let result = etcd.downgrade(&all, Some("3.6")).await;
+            assert_eq!(result, Ok(Changed::Done));
         }
-        let goes =
-            |answer: &Answer| answer.storage == Some((3, 6)) && answer.descends_to == Some((3, 6));
+        let goes = |answer: &StatusReport| {
+            answer.storage == Some((3, 6)) && answer.downgrade_target == Some((3, 6))
+        };
         wait_for(&etcd, &all[0], goes).await;
         for _ in 0..2 {
             assert_eq!(etcd.downgrade(&all, None).await, Ok(Changed::Done));

@@ -1,4 +1,4 @@
-//! The program as a person meets it: what it says to wrong input, and what `probe` does.
+//! Tests the command line: the errors for invalid input, and `probe`.
 
 use std::process::{Command, Output};
 
@@ -23,7 +23,7 @@ fn it_says_its_version() {
 }
 
 #[test]
-fn wrong_input_is_told_with_what_to_do() {
+fn invalid_input_is_reported_with_advice() {
     let cases: &[(&[&str], &str)] = &[
         (&["--frobnicate"], "unexpected argument '--frobnicate'"),
         (&["run", "--concurrency=0"], "0 is not in 1..=256"),

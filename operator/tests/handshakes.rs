@@ -1,5 +1,4 @@
-//! Certificates as the operator makes them, in real handshakes: with the TLS of the server itself on
-//! one side and the operator's calls on the other.
+//! Tests the operator's certificates in real handshakes, between the server's TLS code and the operator's client.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use operator::{
     names::Names,
     pki::{
-        Authority, Certificate, Issuer, Leaves, Pki, Shown, Side, Trust, hosts,
+        Authority, Certificate, Issuer, MemberCertificates, Pki, Shown, Side, Trust, hosts,
         mint::{self, LEAF_LIFE, Use},
         reach::{Dialer, Ports, Reach},
     },
@@ -39,7 +38,7 @@ fn issuer(side: Side) -> Issuer {
     Issuer::read(&minted.certificate, &minted.key).unwrap()
 }
 
-/// What a cluster's objects say, as far as one member needs it.
+/// The PKI state of a cluster, as far as one member needs it.
 fn pki(client: Authority, peer: Authority) -> Pki {
     let trust = Trust {
         client: client.bundle(),
@@ -62,7 +61,7 @@ fn of(issuer: &Issuer) -> Authority {
 }
 
 const ADDRESS: &str = "127.0.0.1";
-/// How long a member has to answer on a busy machine.
+/// Timeout for a response on a busy machine.
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// A member's folder of certificates.
@@ -71,16 +70,16 @@ struct Member {
 }
 
 impl Member {
-    /// Writes what a member's pod would have mounted, with certificates that were made at a time.
+    /// Writes the files that a member's pod would mount, with certificates issued at `now`.
     fn write(&self, pki: &mut Pki, now: Timestamp) {
-        let mut leaves = Leaves::default();
+        let mut leaves = MemberCertificates::default();
         for side in Side::ALL {
             let issuer = pki.authority(side).unwrap().current.clone().unwrap();
             let hosts = hosts(&names(), 0, side, "cluster.local", &["db.example".into()]);
             let minted = issuer
                 .sign("db-0", &hosts, Use::Member, now, LEAF_LIFE)
                 .unwrap();
-            assert!(mint::belongs(
+            assert!(mint::is_key_of(
                 &Certificate::read(&minted.certificate)[0],
                 &minted.key
             ));
@@ -105,7 +104,7 @@ impl Member {
         pki.members.insert(0, leaves);
     }
 
-    /// Listens like a member: metrics in the clear, clients and peers with the server's own TLS.
+    /// Listens like a member: metrics in plain text, clients and peers with the server's own TLS.
     async fn serve(&self) -> Ports {
         let load = |side: Side| {
             let file = |name: &str| self.folder.path().join(name);
@@ -153,7 +152,7 @@ impl Member {
     }
 }
 
-/// As the server writes them.
+/// Formats the TLS metrics as the server does.
 fn metrics(all: &[Arc<Tls>]) -> String {
     let lines = all.iter().map(|tls| {
         let standing = tls.standing();
@@ -186,15 +185,15 @@ fn dialer(ports: Ports, host: String, pki: &Pki) -> Dialer {
     Dialer::on(ports).reaching(&Reach::new(hosts, pki))
 }
 
-/// Until a member shows something; files come into use within seconds.
+/// Waits until a member presents these certificates. It reloads changed files within seconds.
 async fn wait(dialer: &Dialer, wanted: &Shown) {
     let look = async {
-        while dialer.shows(ADDRESS, LIMIT).await.as_ref() != Ok(wanted) {
+        while dialer.fetch_certificates(ADDRESS, LIMIT).await.as_ref() != Ok(wanted) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
     let waited = tokio::time::timeout(Duration::from_secs(120), look).await;
-    let shows = dialer.shows(ADDRESS, LIMIT).await;
+    let shows = dialer.fetch_certificates(ADDRESS, LIMIT).await;
     waited.unwrap_or_else(|_| panic!("{shows:?}, not {wanted:?}"));
 }
 
@@ -224,13 +223,13 @@ async fn a_member_takes_what_the_operator_makes_and_shows_it_without_a_restart()
     let own = dialer(ports, names().host(0), &first);
     wait(&own, &first.expected(0).unwrap()).await;
 
-    // Under another name, or with certificates of strangers, nothing is taken from either side.
+    // With the wrong host name or unrelated CAs, the handshake fails on both ports.
     let strangers = pki(of(&issuer(Side::Client)), of(&issuer(Side::Peer)));
     for other in [
         dialer(ports, names().host(1), &first),
         dialer(ports, names().host(0), &strangers),
     ] {
-        let shown = other.shows(ADDRESS, LIMIT).await.unwrap();
+        let shown = other.fetch_certificates(ADDRESS, LIMIT).await.unwrap();
         let certificates = [&shown.client.certificate, &shown.peer.certificate];
         assert_eq!(certificates, ["", ""]);
         assert_eq!(
@@ -239,13 +238,18 @@ async fn a_member_takes_what_the_operator_makes_and_shows_it_without_a_restart()
         );
     }
 
-    // New CAs: before the member knows them it does not take them, and the old ones go on.
+    // The member rejects new CAs until they are in its bundle. The old ones keep working.
     let (client, next_client) = rotated(Side::Client, &issuers[0]);
     let (peer, next_peer) = rotated(Side::Peer, &issuers[1]);
     let mut announced = pki(client, peer);
     let early = dialer(ports, names().host(0), &announced);
     assert_eq!(
-        early.shows(ADDRESS, LIMIT).await.unwrap().peer.certificate,
+        early
+            .fetch_certificates(ADDRESS, LIMIT)
+            .await
+            .unwrap()
+            .peer
+            .certificate,
         ""
     );
     member.write(&mut announced, Timestamp::now());
@@ -254,8 +258,8 @@ async fn a_member_takes_what_the_operator_makes_and_shows_it_without_a_restart()
     member.write(&mut switched, Timestamp::now());
     let late = dialer(ports, names().host(0), &switched);
     wait(&late, &switched.expected(0).unwrap()).await;
-    // Who was there before still believes them, since it learnt of them.
-    let shown = early.shows(ADDRESS, LIMIT).await.unwrap();
+    // The earlier client still trusts the member, because its bundle has the new CAs.
+    let shown = early.fetch_certificates(ADDRESS, LIMIT).await.unwrap();
     assert_eq!(Some(&shown), switched.expected(0).as_ref());
 }
 
@@ -269,7 +273,7 @@ async fn an_expired_certificate_is_noticed_and_a_new_one_heals_it() {
     member.write(&mut pki, long_ago);
     let ports = member.serve().await;
     let dialer = dialer(ports, names().host(0), &pki);
-    let shown = dialer.shows(ADDRESS, LIMIT).await.unwrap();
+    let shown = dialer.fetch_certificates(ADDRESS, LIMIT).await.unwrap();
     assert_eq!(shown.client.certificate, "");
     assert!(!shown.client.bundle.is_empty());
     member.write(&mut pki, Timestamp::now());
@@ -290,7 +294,7 @@ fn keys_and_certificates_that_do_not_belong_together_are_no_ca() {
     assert!(refused.is_err());
 }
 
-/// RFC 5280 has 99991231235959Z for "no end". That is later than the operator's own clock can show.
+/// RFC 5280 uses 99991231235959Z for "no expiry". That is beyond the range of the operator's timestamps.
 #[test]
 fn a_ca_without_an_end_date_is_one() {
     let key = rcgen::KeyPair::generate().unwrap();
@@ -304,7 +308,7 @@ fn a_ca_without_an_end_date_is_one() {
     let now = Timestamp::now();
     assert!(read[0].until > now && read[0].renewal() > now && !read[0].is_early(now));
     assert_eq!(read[0].pem().lines().count(), endless.lines().count());
-    // It signs, and what it signs ends.
+    // It can sign, and its certificates expire normally.
     let issuer = Issuer::read(&endless, &key.serialize_pem()).unwrap();
     let hosts = BTreeSet::from(["db.example".to_owned()]);
     let minted = issuer.sign("db", &hosts, Use::Member, now, LEAF_LIFE);

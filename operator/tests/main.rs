@@ -1,5 +1,5 @@
-//! All tests of the operator that need more than one of its parts, in one program: it is linked once.
-//! `cargo test -p operator -- model::` runs a part of it.
+//! The operator's integration tests, in one program so that it is linked once. `cargo test -p operator -- model::` runs
+//! a part of it.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 

@@ -1,5 +1,4 @@
-//! The process at an API server that has another CRD than it needs: it says so, ends, and asks for
-//! nothing else.
+//! Tests the start of the process. With an older CRD it reports that, exits, and makes no other request.
 
 use std::{
     fs,
@@ -21,14 +20,14 @@ use crds::manifests::{SCHEMA, SCHEMA_ANNOTATION};
 use operator::kind::CRD;
 use serde_json::{Value, json};
 
-/// How long the process may take on a busy machine.
+/// Timeout for the process on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 
 /// An API server that has a CRD and a lease.
 struct Server {
     crd: Value,
-    /// The CRD that takes its place when the lease is taken.
+    /// The CRD that replaces it when the Lease is acquired.
     later: Option<Value>,
     lease: Option<Value>,
     asked: Vec<String>,
@@ -78,7 +77,7 @@ async fn answer(State(shared): State<Shared>, method: Method, uri: Uri, body: By
     found.map_or_else(missing, |found| found.to_string().into_response())
 }
 
-/// Ends with the test, also when that fails.
+/// Kills the process when the test ends or fails.
 struct Running(Child);
 
 impl Drop for Running {
@@ -88,13 +87,13 @@ impl Drop for Running {
     }
 }
 
-/// Starts a server and the operator at it; gives what it said when it ended, or nothing when
-/// `until` holds before.
+/// Runs the operator against a fake API server. Returns its success and log when it exits, or `None` if `until` holds
+/// first.
 fn run(server: Server, until: impl Fn(&Server) -> bool) -> (Shared, Option<(bool, String)>) {
     run_at("127.0.0.1:0", server, until)
 }
 
-/// The same with an address for metrics and health.
+/// Like [`run`], with an address for metrics and health checks.
 fn run_at(
     metrics: &str,
     server: Server,
@@ -154,7 +153,7 @@ fn server(crd: Value) -> Server {
     }
 }
 
-/// Whether it looks for clusters to work on.
+/// Whether the operator has listed EtcdClusters.
 fn works(server: &Server) -> bool {
     let clusters = |asked: &String| asked.ends_with("/apis/cairn.dev/v1alpha1/etcdclusters");
     server.asked.iter().any(clusters)
@@ -203,13 +202,13 @@ fn a_crd_that_became_older_while_the_lease_was_waited_for_is_refused() {
     let (success, said) = ended.expect("it works under an older CRD");
     assert!(!success);
     assert!(said.contains("Upgrade the CRD first"), "{said}");
-    // Given back: another operator need not wait for it to run out.
+    // The Lease is released, so another operator need not wait for it to expire.
     let lease = shared.lock().unwrap().lease.clone().unwrap();
     assert_eq!(lease["spec"]["holderIdentity"], "", "{lease}");
     assert!(!works(&shared.lock().unwrap()));
 }
 
-/// As the kubelet asks for its health where pods have addresses of IPv6 first.
+/// The kubelet probes over IPv6 if that is the pod's primary address family.
 #[test]
 fn all_addresses_are_those_of_ipv6_too() {
     let Ok(free) = TcpListener::bind("[::1]:0") else {

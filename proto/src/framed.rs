@@ -1,6 +1,6 @@
-//! Answers of a server whose repeated part is encoded already: the store keeps KeyValues as they
-//! stand on the wire, so a list or an event is copied into its answer and never taken apart. What
-//! a client receives are the bytes of `etcdserverpb`'s messages of the same names.
+//! Server responses whose repeated field is already encoded. The store keeps KeyValues in their wire format, so a list
+//! or an event is copied into its response without decoding. Clients receive the same bytes as for the `etcdserverpb`
+//! messages of the same names.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::{
@@ -27,15 +27,14 @@ pub type KeyValues = Framed<KVS>;
 /// The events of a [`WatchResponse`].
 pub type Events = Framed<EVENTS>;
 
-/// The encoded messages of the repeated field `FIELD`, each behind its tag and its length. Clones
-/// share the bytes.
+/// The encoded messages of the repeated field `FIELD`, each preceded by its tag and length. Clones share the bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Framed<const FIELD: u32> {
     bytes: Bytes,
     count: usize,
 }
 
-/// Bytes that keep something.
+/// Bytes that keep another value alive.
 struct Keeping<T> {
     bytes: Bytes,
     _kept: T,
@@ -62,9 +61,9 @@ pub struct Gather<const FIELD: u32> {
 /// `etcdserverpb.RangeResponse`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RangeResponse {
-    /// Who answers, and at which revision.
+    /// The responding member and its revision.
     pub header: Option<ResponseHeader>,
-    /// What was found, in the order asked for.
+    /// The matching keys, in the requested order.
     pub kvs: KeyValues,
     /// Whether there are more keys than the request's limit.
     pub more: bool,
@@ -75,21 +74,21 @@ pub struct RangeResponse {
 /// `etcdserverpb.WatchResponse`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WatchResponse {
-    /// Who answers, and the revision up to which the watcher has everything.
+    /// The responding member, and the revision up to which the watcher has all events.
     pub header: Option<ResponseHeader>,
-    /// Which watcher; -1 for none or all of the stream.
+    /// The watcher. -1 means no watcher, or all watchers of the stream.
     pub watch_id: i64,
-    /// Whether this answers a request to watch.
+    /// Whether this is the response to a create request.
     pub created: bool,
-    /// Whether the watcher is gone.
+    /// Whether the watcher was canceled.
     pub canceled: bool,
     /// The oldest revision that can still be watched, when the watcher asked for an older one.
     pub compact_revision: i64,
-    /// Why it is gone.
+    /// Why it was canceled.
     pub cancel_reason: String,
-    /// Whether more of the same revisions follow.
+    /// Whether more fragments of this response follow.
     pub fragment: bool,
-    /// What happened.
+    /// The events.
     pub events: Events,
 }
 
@@ -109,7 +108,7 @@ impl<const FIELD: u32> Framed<FIELD> {
         self.count == 0
     }
 
-    /// The same messages, which keep something until the last clone of them is dropped.
+    /// Returns the same messages, which keep `kept` alive until their last clone is dropped.
     #[must_use]
     pub fn keeping(self, kept: impl Send + 'static) -> Self {
         let bytes = Keeping {
@@ -146,17 +145,17 @@ impl<const FIELD: u32> Framed<FIELD> {
 }
 
 impl<const FIELD: u32> Gather<FIELD> {
-    /// Makes room for so many bytes at once.
+    /// Reserves capacity for `bytes` more bytes.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);
     }
 
-    /// How many messages there are yet.
+    /// The number of messages so far.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// The bytes of all of them yet.
+    /// Their size so far, in bytes.
     pub fn byte_len(&self) -> usize {
         self.bytes.len()
     }
@@ -167,7 +166,7 @@ impl<const FIELD: u32> Gather<FIELD> {
         self.bytes.put_slice(encoded);
     }
 
-    /// What was gathered.
+    /// Returns the gathered messages.
     pub fn done(self) -> Framed<FIELD> {
         Framed {
             bytes: self.bytes.freeze(),
@@ -203,7 +202,7 @@ impl GatherEvents {
     }
 }
 
-/// What [`GatherEvents::push_event`] adds.
+/// The number of bytes that [`GatherEvents::push_event`] adds.
 pub fn event_bytes(kind: EventType, kv: &[u8], prev_kv: Option<&[u8]>) -> usize {
     field_bytes(EVENTS, event_len(kind, kv, prev_kv))
 }
@@ -218,7 +217,7 @@ fn event_len(kind: EventType, kv: &[u8], prev_kv: Option<&[u8]>) -> usize {
     length
 }
 
-/// What a field of so many bytes takes.
+/// The encoded size of a field with `length` bytes of content.
 fn field_bytes(field: u32, length: usize) -> usize {
     encoding::key_len(field) + encoding::encoded_len_varint(length as u64) + length
 }

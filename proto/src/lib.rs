@@ -1,18 +1,18 @@
-//! etcd's messages: the client API, raft, the write-ahead log, membership, and what a raft entry
-//! holds. The `.proto` files are ours; packages, names, types and field numbers are etcd's.
+//! etcd's messages: the client API, raft, the write-ahead log, membership, and the content of raft entries. The
+//! `.proto` files are ours; packages, names, types and field numbers are etcd's.
 //!
-//! Owns: the wire form of everything that crosses a process boundary or lies in the log.
+//! Owns: the wire format of everything that crosses a process boundary or is stored in the log.
 //!
-//! Must never know: what any message means. It has no logic, and no tonic unless the feature
-//! `grpc` asks for clients and servers.
+//! Must never know: what any message means. It has no logic, and no tonic unless the feature `grpc` enables clients and
+//! servers.
 //!
-//! Start reading in `proto/etcdserverpb/rpc.proto`, then `raft_internal.proto`. `framed.rs` has the
-//! two answers that servers send without taking them apart, `text.rs` what logs say of requests.
+//! Start reading in `proto/etcdserverpb/rpc.proto`, then `raft_internal.proto`. `framed.rs` has the two responses that
+//! servers send without decoding them. `text.rs` formats requests for logs.
 
 pub mod framed;
 pub mod text;
 
-// Generated items carry no text of ours; the .proto files hold what there is to say.
+// Generated items have no documentation of their own: see the .proto files.
 macro_rules! package {
     ($name:ident, $doc:literal) => {
         #[doc = $doc]

@@ -1,5 +1,5 @@
-//! Requests as text for logs, in the form of Go's messages. Values and passwords stay out of it: of
-//! a value only its size is said.
+//! Formats requests for logs, in the text format of Go's messages. Values and passwords are never logged; for a value
+//! only its size is.
 
 use std::fmt::{self, Display, Formatter, Write};
 
@@ -11,10 +11,10 @@ use crate::etcdserverpb::{
 /// A request that logs may show.
 pub struct Text<'a, T>(pub &'a T);
 
-/// A transaction may have thousands of operations: behind so many bytes no more of them are told.
+/// The length in bytes after which further operations of a transaction are omitted. A transaction may have thousands.
 pub const MAX_TEXT: usize = 4 << 10;
 
-/// Bytes in quotes, with escapes where they are no readable text.
+/// Bytes in quotes, with unprintable ones escaped.
 struct Quoted<'a>(&'a [u8]);
 
 impl Display for Quoted<'_> {
@@ -39,7 +39,7 @@ impl Display for Quoted<'_> {
     }
 }
 
-/// The same in the older form, which etcd still has where it leaves values out.
+/// The same with octal escapes, the older format that etcd still uses where it omits values.
 struct Octal<'a>(&'a [u8]);
 
 impl Display for Octal<'_> {
@@ -259,13 +259,13 @@ impl Display for Text<'_, RequestHeader> {
     }
 }
 
-/// Of entries beside those of keys, leases and compactions only the kind is told.
+/// Shows only the kind of an entry, unless it is about keys, leases or compaction.
 impl Display for Text<'_, InternalRaftRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let r = self.0;
         let header = r.header.as_ref().map(|header| Text(header).to_string());
         let header = header.unwrap_or_default();
-        // Where etcd leaves something out it writes the brackets itself, and others elsewhere.
+        // etcd formats the requests that it shortens by hand, with angle brackets. The others have braces.
         if let Some(r) = &r.put {
             write!(f, "header:<{header}> put:<{}>", Text(r))
         } else if let Some(r) = &r.txn {
@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_told_without_their_values() {
+    fn requests_are_logged_without_their_values() {
         let check = |text: String, expected: &str| assert_eq!(text, expected);
         let range = RangeRequest {
             key: "a\"\n\x01\u{e9}".into(),

@@ -1,4 +1,4 @@
-//! Addresses that flags leave to the machine, as etcd finds them.
+//! Detects the addresses that the flags do not set, the same way as etcd.
 
 use std::{
     collections::BTreeSet,
@@ -9,24 +9,24 @@ use std::{
 use config::{Config, Url};
 use tracing::{info, warn};
 
-/// What others are told when no flag says it.
+/// The default advertised URLs.
 const PEER: &str = "http://localhost:2380";
 const CLIENT: &str = "http://localhost:2379";
-/// Listening there means every address of the machine.
+/// The listen address that means all addresses of the machine.
 const ALL: &str = "0.0.0.0";
-/// Addresses that belong to nobody, and the ones to leave from: the way there is the default route.
-const FAR: [(&str, &str); 2] = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
+/// Pairs of a local address and an unassigned remote one. The route between them is the default route.
+const DEFAULT_ROUTE_PROBES: [(&str, &str); 2] =
+    [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
 
-/// Where this member listens on all addresses and would tell others to find it at `localhost`, it tells
-/// them the address by which the machine reaches the world.
-pub(crate) fn advertise(config: &mut Config) {
+/// Advertises the address of the default route instead of `localhost`, if the member listens on all addresses.
+pub(crate) fn advertise_default_host(config: &mut Config) {
     let found = |listen: &[Url], advertised: &[String], default: &str| {
         let url = listen.iter().min_by_key(|url| url.as_str())?;
         let port = url.port_or_known_default()?;
         (advertised == [default] && url.host_str() == Some(ALL)).then_some(port)
     };
     let client = found(&config.listen_client, &config.advertise_client, CLIENT);
-    // Only where nothing else says what this member's URLs are: they have to be those that found it.
+    // Only if no other flag sets this member's peer URLs: they must match its entry in the initial cluster.
     let alone = BTreeSet::from([PEER.to_owned()]);
     let own = config.initial_cluster.get(&config.name);
     let peer = found(&config.listen_peer, &config.advertise_peer, PEER)
@@ -52,19 +52,20 @@ pub(crate) fn advertise(config: &mut Config) {
     }
 }
 
-/// The address that a packet to the world would leave from. None is sent.
+/// The source address of the default route. No packet is sent.
 fn default_host() -> io::Result<IpAddr> {
     let leave = |(from, to): (&str, &str)| {
         let socket = UdpSocket::bind(from)?;
         socket.connect(to)?;
         Ok(socket.local_addr()?.ip())
     };
-    leave(FAR[0]).or_else(|error| leave(FAR[1]).map_err(|_| error))
+    leave(DEFAULT_ROUTE_PROBES[0])
+        .or_else(|error| leave(DEFAULT_ROUTE_PROBES[1]).map_err(|_| error))
 }
 
-/// From where other members are called, if the gate `SetMemberLocalAddr` asks for one: the first
-/// address that they are told.
-pub(crate) fn local(config: &Config) -> Option<IpAddr> {
+/// The source address for calls to peers, with the feature gate `SetMemberLocalAddr`: the first suitable advertised
+/// peer address.
+pub(crate) fn local_address(config: &Config) -> Option<IpAddr> {
     if !config.set_member_local_addr {
         return None;
     }
@@ -124,7 +125,7 @@ mod tests {
         for (endpoint, listener) in [
             ("127.0.0.1:6", "0.0.0.0:5"),
             ("127.0.0.2:5", "127.0.0.1:5"),
-            // Documentation's, which no machine has.
+            // Addresses reserved for documentation, which no machine has.
             ("192.0.2.1:5", "0.0.0.0:5"),
             ("[2001:db8::1]:5", "[::]:5"),
         ] {

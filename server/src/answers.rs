@@ -1,4 +1,4 @@
-//! Answers on their way to the client: what is long counts as long as it waits for it.
+//! Response bodies that count against the memory budget until the client has read them.
 
 use std::{
     pin::Pin,
@@ -9,30 +9,30 @@ use axum::body::Body;
 use bytes::{Buf, Bytes};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-use crate::room::{Answer, Call, room_of};
+use crate::room::{Call, UnreadResponse, budget_for};
 
-/// The body of an answer. Its call is over when this is dropped.
+/// A response body. Dropping it ends the call.
 #[derive(Debug)]
-pub(crate) struct Answered {
+pub(crate) struct CountedBody {
     pub body: Body,
     pub call: Call,
-    /// Whether it is counted.
+    /// Whether the body counts against the memory budget.
     pub counted: bool,
 }
 
-impl HttpBody for Answered {
-    type Data = Piece;
+impl HttpBody for CountedBody {
+    type Data = Chunk;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Piece>, axum::Error>>> {
+    ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let piece = |bytes: Bytes| {
-            let room = room_of(bytes.len()).filter(|_| self.counted);
-            let answer = room.map(|room| Box::new(self.call.answer(room, bytes.len())));
-            Piece { bytes, answer }
+            let budget = budget_for(bytes.len()).filter(|_| self.counted);
+            let answer = budget.map(|budget| Box::new(self.call.answer(budget, bytes.len())));
+            Chunk { bytes, answer }
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(piece))))
     }
@@ -46,15 +46,15 @@ impl HttpBody for Answered {
     }
 }
 
-/// Bytes that the connection takes from as the client does.
+/// A chunk of a body. The connection consumes it as fast as the client reads.
 #[derive(Debug)]
-pub(crate) struct Piece {
+pub(crate) struct Chunk {
     bytes: Bytes,
-    /// In a box since few have one, and all are moved from queue to queue.
-    answer: Option<Box<Answer>>,
+    /// Boxed because few chunks are counted, and all are moved from queue to queue.
+    answer: Option<Box<UnreadResponse>>,
 }
 
-impl Buf for Piece {
+impl Buf for Chunk {
     fn remaining(&self) -> usize {
         self.bytes.remaining()
     }

@@ -1,8 +1,8 @@
-//! `cairn check`: all data of a member that does not run, read once and held against each other.
-//! Nothing is opened for writing, and no server can start on the data meanwhile.
+//! `cairn check`: reads all data of a stopped member once and cross-checks it. Nothing is opened for writing, and no
+//! server can start on the data meanwhile.
 //!
-//! Read are the log, the engine with every row, a database that an etcd left, and what came from
-//! other members and is not in use yet.
+//! It reads the WAL, every row of the engine, a database left by etcd, and received snapshots that are not installed
+//! yet.
 
 use std::{
     fs,
@@ -20,14 +20,14 @@ use wal::{OsVfs, Verified, Wal};
 
 use crate::{database, engine_files, failure, node};
 
-/// What was found.
+/// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
-    /// All is as it was written.
+    /// The data is intact.
     Whole,
-    /// Something is not.
+    /// The data is damaged.
     Damaged,
-    /// It could not be read: a server runs on it, or there is nothing.
+    /// The data could not be read: a server uses it, or it does not exist.
     Unchecked,
 }
 
@@ -36,33 +36,33 @@ struct Part {
     name: &'static str,
     path: PathBuf,
     verdict: Verdict,
-    /// What it holds.
+    /// Statistics about its contents.
     facts: Map<String, Value>,
-    /// Why it is not whole.
+    /// Why it is not intact.
     problem: Option<String>,
 }
 
-/// What a part's check has found: facts by name, or what is wrong.
+/// Statistics about a part, by name.
 type Facts = Map<String, Value>;
 
-/// All parts, and what lies beside them.
+/// The results of all parts, and notes about unused files.
 pub(crate) struct Report {
     parts: Vec<Part>,
     notes: Vec<String>,
 }
 
 impl Report {
-    /// The worst of all parts.
+    /// The worst verdict of all parts.
     pub fn verdict(&self) -> Verdict {
         let verdicts = self.parts.iter().map(|part| part.verdict);
-        // What could not be read may be damaged, too; what was read and is damaged is for certain.
+        // Certain damage outranks an unreadable part, which only may be damaged.
         let damaged = verdicts
             .clone()
             .find(|verdict| *verdict == Verdict::Damaged);
         damaged.or(verdicts.max()).unwrap_or(Verdict::Unchecked)
     }
 
-    /// In lines for people.
+    /// Formats the report as text.
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         for part in &self.parts {
@@ -89,7 +89,7 @@ impl Report {
         text
     }
 
-    /// The same for programs.
+    /// Formats the report as JSON.
     pub fn to_json(&self) -> String {
         let parts: Vec<Value> = self
             .parts
@@ -98,18 +98,18 @@ impl Report {
                 json!({
                     "name": part.name,
                     "path": part.path,
-                    "verdict": word(part.verdict),
+                    "verdict": verdict_name(part.verdict),
                     "facts": part.facts,
                     "problem": part.problem,
                 })
             })
             .collect();
-        let verdict = word(self.verdict());
+        let verdict = verdict_name(self.verdict());
         json!({ "verdict": verdict, "parts": parts, "notes": self.notes }).to_string() + "\n"
     }
 }
 
-fn word(verdict: Verdict) -> &'static str {
+fn verdict_name(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::Whole => "whole",
         Verdict::Damaged => "damaged",
@@ -133,7 +133,7 @@ pub(crate) fn run(config: &Config) -> Report {
     }
     let left = places.database();
     if left.exists() {
-        report.add_left(&left, places.engines().exists());
+        report.add_etcd_database(&left, places.engines().exists());
     }
     match node::received(&places.snapshots()) {
         Ok(received) => {
@@ -170,7 +170,7 @@ impl Report {
         let (verdict, facts, problem) = match found {
             Ok(facts) => (Verdict::Whole, facts, None),
             Err(error) => {
-                let problem = failure::told(&error);
+                let problem = failure::describe(&error);
                 (verdict_of(&error), Map::new(), Some(problem))
             }
         };
@@ -184,36 +184,36 @@ impl Report {
     }
 
     /// Checks the database that an etcd left, unless a start would ignore it.
-    fn add_left(&mut self, file: &Path, has_engine: bool) {
-        let why = match database::left(file) {
-            Ok(database::Left::Nothing(why)) => why.to_owned(),
-            Ok(database::Left::Damaged(error)) if has_engine => failure::told(&error),
+    fn add_etcd_database(&mut self, file: &Path, has_engine: bool) {
+        let why = match database::inspect_etcd(file) {
+            Ok(database::EtcdDatabase::Nothing(why)) => why.to_owned(),
+            Ok(database::EtcdDatabase::Damaged(error)) if has_engine => failure::describe(&error),
             Ok(_) | Err(_) => return self.add("etcd's database", file, check_database(file)),
         };
         self.notes.push(format!(
-            "not looked at: {}, which an etcd left and no start needs: {why}",
+            "not checked: {}, which an etcd left and no start needs: {why}",
             file.display()
         ));
     }
 
-    /// Names what a start would not look at.
+    /// Lists the files that a start ignores.
     fn note_leftovers(&mut self, folder: &Path) {
-        // Why it cannot be read was said of what is in it.
+        // If the folder is unreadable, the checks of its contents have reported that.
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             let path = entry.path();
             let why = match path.extension().and_then(|extension| extension.to_str()) {
                 Some("broken") => "a copy of a segment whose end a power cut had torn",
-                Some("superseded") => "older data that was put aside when newer was taken over",
-                Some("part") => "a snapshot that broke off while it came",
+                Some("superseded") => "older data that was renamed when newer data was imported",
+                Some("part") => "an incompletely received snapshot",
                 _ => continue,
             };
             self.notes
-                .push(format!("not looked at: {}, {why}", path.display()));
+                .push(format!("not checked: {}, {why}", path.display()));
         }
     }
 }
 
-/// Whether an error says that something is damaged, or that it could not be read.
+/// Classifies an error as damage or as a failure to read.
 fn verdict_of(error: &anyhow::Error) -> Verdict {
     let unread = |cause: &(dyn std::error::Error + 'static)| {
         let refused = cause.downcast_ref::<io::Error>().is_some_and(|cause| {
@@ -256,16 +256,16 @@ fn log_facts(log: &Verified) -> Facts {
         "last entry": log.last,
     }));
     if let Some((segment, offset)) = &log.torn {
-        let told = format!(
+        let message = format!(
             "{} at byte {offset}: the next start cuts off what a power cut tore there",
             segment.display()
         );
-        found.insert("torn".to_owned(), told.into());
+        found.insert("torn".to_owned(), message.into());
     }
     found
 }
 
-/// Reads the engine, and holds it against the log when that is whole.
+/// Reads the engine, and compares it with the WAL if that is intact.
 fn check_engine(places: &node::Places, log: Option<Verified>) -> anyhow::Result<Facts> {
     let folder = places.engine();
     let engine = RocksEngine::open_to_read(&folder, &engine::Options::default())?;
@@ -286,7 +286,7 @@ fn check_engine(places: &node::Places, log: Option<Verified>) -> anyhow::Result<
         "the state has no members"
     );
     if let Some(log) = log {
-        fits(places, &log, applied)?;
+        check_log_continues(places, &log, applied)?;
     }
     Ok(facts(json!({
         "rows": rows,
@@ -302,8 +302,8 @@ fn check_engine(places: &node::Places, log: Option<Verified>) -> anyhow::Result<
     })))
 }
 
-/// Whether a start could go on from the engine by the log.
-fn fits(places: &node::Places, log: &Verified, applied: u64) -> anyhow::Result<()> {
+/// Checks that the WAL continues the engine, as a start requires.
+fn check_log_continues(places: &node::Places, log: &Verified, applied: u64) -> anyhow::Result<()> {
     let folder = places.engine();
     let owner = engine::owner(&folder)?.unwrap_or_default();
     let wanted = node::owner(&log.metadata);
@@ -313,7 +313,7 @@ fn fits(places: &node::Places, log: &Verified, applied: u64) -> anyhow::Result<(
         folder.display()
     );
     if applied < log.start.index {
-        // Unless the state of the record is still to be installed the log must reach further back.
+        // The WAL must reach further back, unless the snapshot of its record is waiting to be installed.
         let received = node::received(&places.snapshots())?;
         if !received.iter().any(|(index, _)| *index == log.start.index) {
             Wal::verify(&OsVfs::new(), &places.log, applied)?;
@@ -338,16 +338,17 @@ fn check_files(folder: &Path) -> anyhow::Result<Facts> {
     })))
 }
 
-/// Reads a database of etcd's form.
+/// Reads a database in etcd's format.
 fn check_database(file: &Path) -> anyhow::Result<Facts> {
     let checked = database::check(file)?;
     Ok(facts(json!({
         "applied": checked.applied,
         "buckets": checked.buckets,
         "rows": checked.rows,
-        "checksum": match checked.summed {
-            true => "fits",
-            false => "none: pages are checked, and a value that changed is not seen",
+        "checksum": if checked.summed {
+            "fits"
+        } else {
+            "none: pages are checked, and a value that changed is not seen"
         },
     })))
 }

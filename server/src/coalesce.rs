@@ -1,9 +1,8 @@
-//! One write for all that a connection has to send at a time.
+//! Coalesces the pending output of a connection into one write.
 //!
-//! HTTP/2 cuts an answer into frames of 16 KiB, since most clients take no larger ones, and h2
-//! writes and flushes each by itself. Over loopback that costs three times the CPU of the same
-//! bytes in one write, and the client twice as much. So frames are gathered while the connection
-//! is polled, and written when it has nothing more to do.
+//! HTTP/2 splits a response into frames of 16 KiB, because most clients accept no larger ones. h2 writes and flushes
+//! each frame separately. Over loopback that costs three times the CPU of a single write, and twice the CPU in the
+//! client. So frames are buffered while the connection is polled, and written when it has no more work.
 
 use std::{
     io::{self, IoSlice},
@@ -16,46 +15,46 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{pings::Pings, room::Line};
+use crate::{pings::Pings, room::ConnectionTracker};
 
-/// Bytes that are gathered before they are written in any case.
+/// Maximum size of the buffer. A full buffer is written at once.
 const GATHER_BYTES: usize = 128 << 10;
-/// What is gathered into at first. A connection keeps no larger buffer while it is idle.
+/// Initial size of the buffer. An idle connection keeps no larger one.
 const IDLE_BYTES: usize = 4 << 10;
 
-/// The connection's end of a stream whose writes are gathered.
+/// The buffering stream that the connection uses.
 pub(crate) struct Gathered<S>(Arc<Mutex<Inner<S>>>);
 
-/// Writes what a connection gathered.
+/// Writes the buffer of a connection to the socket.
 pub(crate) struct Writer<S>(Arc<Mutex<Inner<S>>>);
 
 struct Inner<S> {
     stream: S,
-    /// What was read before the connection began.
+    /// Bytes that were read before the HTTP connection began.
     opening: Bytes,
-    line: Arc<Line>,
-    /// The rule for its pings, if there is one.
+    tracker: Arc<ConnectionTracker>,
+    /// Enforces the ping policy, if there is one.
     pings: Option<Pings>,
     gathered: Vec<u8>,
-    /// How much of it is written already.
+    /// How many bytes of the buffer are written already.
     written: usize,
-    /// Whether a [`Writer`] comes behind the connection's writes. Otherwise a flush writes: for who
-    /// uses the stream after the connection was upgraded.
+    /// Whether a [`Writer`] writes the buffer after each poll. Otherwise a flush writes it, which an upgraded
+    /// connection needs.
     deferred: bool,
 }
 
-/// Parts a stream into what a connection uses, and who writes for it. `opening` was read from it
-/// already; `line` is told of all that comes. Whoever breaks the rule for `pings` is told so and left.
+/// Splits a stream into the half that the connection uses and its writer. `opening` was already read from the stream.
+/// `tracker` is notified of all input. A client that violates the policy in `pings` gets a GOAWAY and is disconnected.
 pub(crate) fn gather<S>(
     stream: S,
     opening: Bytes,
-    line: Arc<Line>,
+    tracker: Arc<ConnectionTracker>,
     pings: Option<Pings>,
 ) -> (Gathered<S>, Writer<S>) {
     let inner = Arc::new(Mutex::new(Inner {
         stream,
         opening,
-        line,
+        tracker,
         pings,
         gathered: Vec::new(),
         written: 0,
@@ -65,10 +64,10 @@ pub(crate) fn gather<S>(
 }
 
 impl<S: AsyncWrite + Unpin> Writer<S> {
-    /// Polls a connection to its end and writes what it gathers.
+    /// Polls a connection to completion and writes its buffer.
     ///
     /// # Errors
-    /// The connection's, or that the peer takes nothing any more.
+    /// The connection fails, or the peer accepts no more data.
     pub async fn serve<E: From<io::Error>>(
         self,
         connection: impl Future<Output = Result<(), E>>,
@@ -83,14 +82,14 @@ impl<S: AsyncWrite + Unpin> Writer<S> {
                 connection.as_mut().poll(cx)
             };
             let mut inner = self.0.lock();
-            ended = polled.is_ready() || inner.say_farewell();
+            ended = polled.is_ready() || inner.queue_goaway();
             inner.deferred = !ended;
             let written = inner.poll_write_out(cx);
             if let Poll::Ready(Err(error)) = polled {
-                // What it said about the error is written, if the socket took it at once.
+                // The connection's error frames were written, if the socket accepted them without blocking.
                 return Poll::Ready(Err(error));
             }
-            // When the socket takes no more, this task is woken once it does.
+            // If the socket is full, this task is woken when it is writable again.
             ready!(written)?;
             if ended {
                 Poll::Ready(Ok(()))
@@ -113,7 +112,7 @@ impl<S: AsyncRead + Unpin> Inner<S> {
         }
         let received = &buf.filled()[before..];
         if !received.is_empty() {
-            self.line.hear();
+            self.tracker.record_input();
         }
         if let Some(pings) = &mut self.pings {
             pings.receive(received);
@@ -123,17 +122,17 @@ impl<S: AsyncRead + Unpin> Inner<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Inner<S> {
-    /// Ends a connection whose pings broke the rule, once a frame may follow. Whether it did.
-    fn say_farewell(&mut self) -> bool {
-        let farewell = self.pings.as_ref().and_then(Pings::farewell);
-        if let Some(farewell) = &farewell {
+    /// Queues a GOAWAY at the next frame boundary if the client violated the ping policy. Returns whether it did.
+    fn queue_goaway(&mut self) -> bool {
+        let goaway = self.pings.as_ref().and_then(Pings::goaway);
+        if let Some(goaway) = &goaway {
             self.pings = None;
-            self.gathered.extend_from_slice(farewell);
+            self.gathered.extend_from_slice(goaway);
         }
-        farewell.is_some()
+        goaway.is_some()
     }
 
-    /// Adds to what is gathered; not all, when there is no room. Waits when there is none at all.
+    /// Buffers as many bytes as fit. Waits if the buffer is full.
     fn poll_gather(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.gathered.len() >= GATHER_BYTES {
             ready!(self.poll_write_out(cx))?;
@@ -141,7 +140,7 @@ impl<S: AsyncWrite + Unpin> Inner<S> {
         let taken = bytes.len().min(GATHER_BYTES - self.gathered.len());
         let needed = self.gathered.len() + taken;
         if needed > self.gathered.capacity() {
-            // At once to its full size: growing would copy.
+            // Reserve the full size at once: growing in steps would copy.
             let size = if needed > IDLE_BYTES {
                 GATHER_BYTES
             } else {
@@ -156,7 +155,7 @@ impl<S: AsyncWrite + Unpin> Inner<S> {
         Poll::Ready(Ok(taken))
     }
 
-    /// Writes what is gathered.
+    /// Writes the buffer to the socket.
     fn poll_write_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.gathered.len() {
             let rest = &self.gathered[self.written..];
@@ -206,7 +205,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
                         break;
                     }
                 }
-                // What was taken must be said; the rest comes again.
+                // Report the accepted bytes. The caller retries the rest.
                 _ if taken > 0 => break,
                 failed => return failed,
             }
@@ -271,14 +270,14 @@ mod tests {
     #[tokio::test]
     async fn all_arrives_in_order_whatever_the_sizes() {
         let sizes = [1, 0, 4096, 9, 16 << 10, 300_000, 7, 128 << 10, 1, 128 << 10];
-        // The peer takes less at a time than is gathered.
-        for room in [100, 20_000, 1 << 20] {
-            let (ours, mut theirs) = duplex(room);
+        // The peer accepts less at a time than the buffer holds.
+        for capacity in [100, 20_000, 1 << 20] {
+            let (ours, mut theirs) = duplex(capacity);
             let (gathered, writer) = gather(ours, Bytes::new(), Arc::default(), None);
             let served = tokio::spawn(writer.serve(async move { pieces(gathered, &sizes).await }));
             let mut read = Vec::new();
             theirs.read_to_end(&mut read).await.unwrap();
-            assert!(read == expected(&sizes), "{room}");
+            assert!(read == expected(&sizes), "{capacity}");
             served.await.unwrap().unwrap();
         }
     }
@@ -303,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_takes_over_the_stream_writes_by_flushing() {
+    async fn an_upgraded_stream_writes_on_flush() {
         let (ours, mut theirs) = duplex(1 << 20);
         let (mut gathered, writer) = gather(ours, Bytes::new(), Arc::default(), None);
         writer.serve(async { io::Result::Ok(()) }).await.unwrap();
@@ -320,7 +319,7 @@ mod tests {
         drop(theirs);
         let (mut gathered, writer) = gather(ours, Bytes::new(), Arc::default(), None);
         let connection = async move {
-            gathered.write_all(b"to nobody").await?;
+            gathered.write_all(b"unread").await?;
             std::future::pending().await
         };
         let ended: io::Result<()> = writer.serve(connection).await;

@@ -1,4 +1,4 @@
-//! etcd's database file, made of a state and made into one.
+//! Converts between a state and etcd's database file.
 
 use std::{
     fs::File,
@@ -16,23 +16,23 @@ use state::{Applied, BucketRow, BucketSource};
 
 use crate::{engine_files, failure::Damaged, files};
 
-/// Lays a state out, by the lengths of its rows.
+/// Computes the page layout of a state from the lengths of its rows.
 ///
 /// # Errors
-/// The engine's.
+/// The engine fails.
 pub(crate) fn plan<S: Read>(rows: &S) -> io::Result<Plan> {
     restore::plan(&State(rows))
 }
 
-/// Writes the state as it was laid out.
+/// Writes the state in the planned layout.
 ///
 /// # Errors
-/// The engine's, and the sink's.
+/// The engine or the sink fails.
 pub(crate) fn write<S: Read>(rows: &S, plan: Plan, sink: impl Write) -> io::Result<()> {
     restore::write(&State(rows), plan, sink)
 }
 
-/// Where a member's engines are, and how they are opened.
+/// The folder and the options of a member's engines.
 #[derive(Clone, Debug)]
 pub(crate) struct Engines {
     folder: PathBuf,
@@ -50,30 +50,30 @@ impl Engines {
         }
     }
 
-    /// The same with a block cache of this size.
+    /// Sets the size of the block cache.
     pub fn with_cache(mut self, bytes: usize) -> Self {
         self.options.cache_bytes = bytes;
         self
     }
 
-    /// Whether there is one.
+    /// Whether an engine exists.
     pub fn exists(&self) -> bool {
         engine::exists(&self.folder)
     }
 
-    /// Opens the one in use; makes an empty one when there is none.
+    /// Opens the current engine, or creates an empty one.
     ///
     /// # Errors
-    /// Why it cannot be opened.
+    /// The engine cannot be opened.
     pub fn open(&self) -> anyhow::Result<RocksEngine> {
         RocksEngine::open(&self.folder, &self.options).context("could not open the engine")
     }
 
-    /// Makes an engine of a state from elsewhere and puts it in use. A crash before the end leaves the one that
-    /// was in use, which serves its readers on.
+    /// Builds an engine from an external state and makes it current. A crash before the end leaves the previous engine
+    /// current. Open readers keep using the previous one.
     ///
     /// # Errors
-    /// A database that is not etcd's, and what the disk refuses.
+    /// The database is not etcd's, or the disk fails.
     pub fn import(&self, source: &Source) -> anyhow::Result<RocksEngine> {
         let (index, options) = (source.applied.index, &self.options);
         let engine = match &source.content {
@@ -92,34 +92,33 @@ impl Engines {
         Ok(engine)
     }
 
-    /// Does the same where no start goes on from the one in use any more, which must be closed: it goes
-    /// first, so that its room is there.
+    /// Deletes the current engine to free its space, then imports. The current engine must be closed, and of no use to
+    /// any later start.
     ///
     /// # Errors
-    /// As [`Engines::import`]'s.
+    /// See [`Engines::import`].
     pub fn import_alone(&self, source: &Source) -> anyhow::Result<RocksEngine> {
-        engine::clear(&self.folder).context("could not make room for another engine")?;
+        engine::clear(&self.folder).context("could not delete the old engine")?;
         self.import(source)
     }
 
-    /// Bytes that engines take which are not in use: one that is being made, or was replaced and is still
-    /// read.
+    /// Disk usage of engines that are not current: one being built, or a replaced one that is still read.
     ///
     /// # Errors
-    /// The disk's.
+    /// The disk fails.
     pub fn spare_bytes(&self) -> io::Result<u64> {
         engine::spare_bytes(&self.folder).map_err(io::Error::other)
     }
 }
 
-/// Resets the free space in `dbSize`, which is the only thing in an engine that depends on the member, as an import does.
+/// Resets the free space in `dbSize`, as an import does. It is the only value in an engine that depends on the member.
 fn without_free_space(engine: RocksEngine) -> anyhow::Result<RocksEngine> {
     let engine = Arc::new(engine);
     Store::open(Arc::clone(&engine))?.defragmented()?;
     Arc::into_inner(engine).context("the new engine is in use already")
 }
 
-/// A state from elsewhere that an engine can be made of.
+/// An external state from which an engine can be built.
 pub(crate) struct Source {
     content: Content,
     path: PathBuf,
@@ -127,17 +126,17 @@ pub(crate) struct Source {
 }
 
 enum Content {
-    /// A database of etcd's form.
+    /// A database in etcd's format.
     Database(Database<File>),
     /// A folder with the files of another engine.
     Files,
 }
 
 impl Source {
-    /// Reads all of a database, as [`verify`] does, or of a folder with engine files.
+    /// Opens and verifies a database (see [`verify`]) or a folder with engine files.
     ///
     /// # Errors
-    /// What is damaged, and a file that is not etcd's.
+    /// The data is damaged, or the file is not etcd's.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let (content, applied) = if path.is_dir() {
             let applied = engine_files::verify(path).with_context(|| damaged(path))?;
@@ -155,21 +154,21 @@ impl Source {
         })
     }
 
-    /// Refuses a state that does not stand for entry `index`, as somebody else says that it does.
+    /// Checks that the state ends with entry `index`, as its sender or manifest claims.
     ///
     /// # Errors
-    /// What it stands for.
-    pub fn stands_for(&self, index: u64) -> anyhow::Result<()> {
+    /// It ends with another entry.
+    pub fn check_index(&self, index: u64) -> anyhow::Result<()> {
         ends_at(self.applied, index).with_context(|| self.path.display().to_string())
     }
 }
 
-/// Looks whether the database that another member has sent, as `file`, can take the place of the state: its
-/// pages fit each other, and it ends with entry `index`. Memory is bounded by two bits for each page, and
-/// the longest one. A checksum that was made here says nothing of what was sent.
+/// Checks that the database received in `file` can replace the state: its pages are consistent, and it ends with entry
+/// `index`. Its checksum was computed here, so it proves nothing about the sender. Memory use is two bits for each
+/// page, plus the largest page.
 ///
 /// # Errors
-/// Why it cannot.
+/// The database fails either check.
 pub(crate) fn check_sent(file: &Path, index: u64) -> anyhow::Result<()> {
     let database = open(file)?;
     database.check()?;
@@ -180,7 +179,7 @@ fn ends_at(applied: Applied, index: u64) -> anyhow::Result<()> {
     let found = applied.index;
     ensure!(
         found == index,
-        "the database ends with entry {found}, and is said to end with {index}"
+        "the database ends with entry {found}, but should end with {index}"
     );
     Ok(())
 }
@@ -204,7 +203,7 @@ impl BucketSource for Tables<'_> {
 }
 
 /// What an etcd's `member/snap/db` holds.
-pub(crate) enum Left {
+pub(crate) enum EtcdDatabase {
     /// A state.
     State(Applied),
     /// No state: the etcd ended before it applied an entry. The text says how this was recognized.
@@ -216,50 +215,50 @@ pub(crate) enum Left {
 /// Reads the applied index of etcd's database `file`, and no other rows.
 ///
 /// # Errors
-/// When another process has it open, or the disk refuses.
-pub(crate) fn left(file: &Path) -> anyhow::Result<Left> {
+/// Another process has the file open, or the disk fails.
+pub(crate) fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
     let opened = lock(file)?;
     if opened.metadata()?.len() == 0 {
-        return Ok(Left::Nothing("it is empty"));
+        return Ok(EtcdDatabase::Nothing("it is empty"));
     }
-    let look = || -> anyhow::Result<Left> {
+    let inspect = || -> anyhow::Result<EtcdDatabase> {
         let database = Database::open(opened)?;
         let applied = meta_of(&database)?;
         if let Some(applied) = applied.filter(|applied| applied.index > 0) {
-            return Ok(Left::State(applied));
+            return Ok(EtcdDatabase::State(applied));
         }
         match database.rows(b"key")?.next().transpose()? {
-            None => Ok(Left::Nothing("no entry was applied to it")),
-            Some(_) => applied_in(&database).map(Left::State),
+            None => Ok(EtcdDatabase::Nothing("no entry was applied to it")),
+            Some(_) => applied_in(&database).map(EtcdDatabase::State),
         }
     };
-    look().or_else(|error| {
+    inspect().or_else(|error| {
         let cause = error
             .chain()
             .find_map(|cause| cause.downcast_ref::<io::Error>());
         // A truncated file is damaged. Any other I/O error is the disk's.
         if cause.is_none_or(|cause| cause.kind() == io::ErrorKind::UnexpectedEof) {
-            Ok(Left::Damaged(error))
+            Ok(EtcdDatabase::Damaged(error))
         } else {
-            Err(error).with_context(|| unread(file))
+            Err(error).with_context(|| read_error(file))
         }
     })
 }
 
-/// What is in a database that is whole.
+/// Statistics about an intact database.
 pub(crate) struct Checked {
-    /// The last entry.
+    /// The applied index.
     pub applied: u64,
     pub buckets: usize,
     pub rows: u64,
-    /// Whether it has a checksum, or only pages that fit each other.
+    /// Whether it has a checksum. Otherwise only the consistency of its pages was checked.
     pub summed: bool,
 }
 
 /// Reads all of etcd's database `file`, and changes nothing.
 ///
 /// # Errors
-/// What is damaged, or that it cannot be read.
+/// The file is damaged or unreadable.
 pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
     let database = open(file)?;
     let summed = verify(&database, file)?;
@@ -279,12 +278,11 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
     })
 }
 
-/// Reads all of the database that `file` holds and compares it with its checksum, when it has one
-/// as etcd's snapshots have: a SHA-256 behind the last page. Without one the pages are checked, and
-/// a value that has changed is not seen. Says whether there is one.
+/// Verifies a database, and returns whether it has a checksum. etcd's snapshots have a SHA-256 after the last page.
+/// Without one only the pages are checked, so a changed value is not detected.
 ///
 /// # Errors
-/// What does not fit, and what to do.
+/// The file is damaged. The error says what to do.
 pub(crate) fn verify(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
     let summed = File::open(path).and_then(|file| has_intact_sum(&file));
     let summed = summed.with_context(|| damaged(path))?;
@@ -303,7 +301,7 @@ fn damaged(path: &Path) -> Damaged {
 }
 
 fn applied_in(database: &Database<File>) -> anyhow::Result<Applied> {
-    meta_of(database)?.context("it says nothing of the entries in it; is it etcd's?")
+    meta_of(database)?.context("it has no applied index; is it an etcd database?")
 }
 
 fn meta_of(database: &Database<File>) -> anyhow::Result<Option<Applied>> {
@@ -312,7 +310,7 @@ fn meta_of(database: &Database<File>) -> anyhow::Result<Option<Applied>> {
 }
 
 fn open(path: &Path) -> anyhow::Result<Database<File>> {
-    Database::open(lock(path)?).with_context(|| unread(path))
+    Database::open(lock(path)?).with_context(|| read_error(path))
 }
 
 /// Opens a database for reading and locks it. A running etcd holds an exclusive lock, so a shared one detects it. NFS
@@ -324,9 +322,9 @@ fn lock(path: &Path) -> anyhow::Result<File> {
             .context("another process has it open; end that etcd first")?;
         Ok(file)
     };
-    open().with_context(|| unread(path))
+    open().with_context(|| read_error(path))
 }
 
-fn unread(path: &Path) -> String {
+fn read_error(path: &Path) -> String {
     format!("could not read etcd's database {}", path.display())
 }

@@ -1,4 +1,4 @@
-//! What a client port says of the process behind it, below `/debug`, as etcd does.
+//! etcd's `/debug` endpoints on the client port.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::node::Node;
 
-/// The endpoints below `/debug` that a configuration asks for.
+/// The routes below `/debug`.
 pub(crate) fn router(node: &Node) -> Router {
     let raft = node.raft_status();
     let raft: Arc<dyn Fn() -> Value + Send + Sync> = Arc::new(raft);
@@ -22,8 +22,8 @@ pub(crate) fn router(node: &Node) -> Router {
     Router::new().route("/debug/vars", api::get(vars))
 }
 
-/// The variables of Go's expvar, in its form: one in each line, in the order of their names. What
-/// Go's runtime alone could say is left out.
+/// The variables of Go's expvar, in its format: one on each line, sorted by name. Variables specific to the Go runtime
+/// are omitted.
 fn vars(raft: &Value) -> Response {
     let arguments: Vec<String> = std::env::args_os()
         .map(|argument| argument.to_string_lossy().into_owned())
@@ -44,7 +44,7 @@ fn vars(raft: &Value) -> Response {
     ([(header::CONTENT_TYPE, kind)], text).into_response()
 }
 
-/// Bytes that the system has given to the process, under Go's name for it.
+/// The resident memory of the process, under Go's name for it.
 fn memory() -> Value {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let resident = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok());

@@ -1,4 +1,4 @@
-//! Founding members that the flags do not list: from SRV records, or from keys in another cluster.
+//! Discovers the initial cluster from SRV records, or from keys in another cluster (v3 discovery).
 
 use address::resolve;
 use anyhow::{Context, ensure};
@@ -11,12 +11,12 @@ use tracing::{info, warn};
 
 use crate::node::has_data;
 
-/// How long names of members may be unknown, as when those are started together with their records.
-const NAMES: Duration = Duration::from_secs(30);
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// How long to retry member names that do not resolve. DNS records may be created together with the members.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Finds out who founds the cluster, when records say it and this member has no data yet. Returns
-/// which name the certificates of other members must be good for.
+/// Runs SRV discovery if it is configured and this member has no data yet. Returns the name that peer certificates must
+/// be valid for.
 pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<Called> {
     let Some(Discovery::Srv(srv)) = config.discovery.clone() else {
         return Ok(Called::Host);
@@ -28,15 +28,15 @@ pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<Called> {
     };
     let trusts_system = config.peer_tls.trusted_ca.is_none();
     if has_data(config)? {
-        // Who is in the cluster is known by now. etcd takes the names by which members are called
-        // then, which leaves out those whose certificates were made for the first start.
+        // The membership is already known. On a restart etcd accepts only the host names of the peer URLs, which
+        // rejects certificates that were issued for the first start. Accept both.
         return Ok(if trusts_system {
             Called::Either(domain()?)
         } else {
             Called::Host
         });
     }
-    let secure = records(config, &srv).await?;
+    let secure = discover_by_srv(config, &srv).await?;
     Ok(if secure && trusts_system {
         Called::Only(domain()?)
     } else {
@@ -44,8 +44,8 @@ pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<Called> {
     })
 }
 
-/// Takes the founding members from records; returns whether some of them speak TLS.
-pub(crate) async fn records(config: &mut Config, srv: &Srv) -> anyhow::Result<bool> {
+/// Reads the initial cluster from SRV records. Returns whether any member uses TLS.
+pub(crate) async fn discover_by_srv(config: &mut Config, srv: &Srv) -> anyhow::Result<bool> {
     let resolver = Resolver::system()?;
     let found = resolver.servers(
         &srv.domain,
@@ -71,9 +71,9 @@ pub(crate) async fn records(config: &mut Config, srv: &Srv) -> anyhow::Result<bo
     Ok(found.secure)
 }
 
-/// Takes the founding members from keys in another cluster, after this one, under its ID, was added
-/// there and enough others are.
-pub(crate) async fn registry(
+/// Registers this member's ID in the discovery cluster, waits until enough members have registered, and reads the
+/// initial cluster from there.
+pub(crate) async fn discover_by_registry(
     config: &mut Config,
     registry: &Registry,
     member_id: u64,
@@ -141,18 +141,17 @@ fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
     })
 }
 
-/// Checks that this member is one of those that `--initial-cluster` lists; when they found the cluster
-/// also that it tells others the URLs that stand there. As in etcd URLs that lead to one place count as
-/// one.
+/// Checks that `--initial-cluster` lists this member. For a new cluster, also checks that the member advertises the
+/// listed URLs. As in etcd, URLs that resolve to the same address are equal.
 pub(crate) async fn check_founding(config: &Config) -> anyhow::Result<()> {
     let own = config.listed()?;
     if !config.join
         && let Err(error) = config.check_founding()
     {
-        let until = Instant::now() + NAMES;
+        let until = Instant::now() + RESOLVE_TIMEOUT;
         loop {
-            let listed = places(own.iter()).await;
-            let advertised = places(config.advertise_peer.iter()).await;
+            let listed = resolve_urls(own.iter()).await;
+            let advertised = resolve_urls(config.advertise_peer.iter()).await;
             match (listed, advertised) {
                 (Some(listed), Some(advertised)) if listed == advertised => break,
                 (Some(_), Some(_)) => return Err(error.into()),
@@ -163,7 +162,7 @@ pub(crate) async fn check_founding(config: &Config) -> anyhow::Result<()> {
                     "failed to resolve URL Host; trying again"
                 ),
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
     ensure!(
@@ -174,9 +173,11 @@ pub(crate) async fn check_founding(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Scheme and place of each URL, in order; `None` when a name is not known. A place is an address with its port, or
-/// the path of a unix socket.
-pub(crate) async fn places(urls: impl Iterator<Item = &String>) -> Option<Vec<(String, String)>> {
+/// Resolves URLs to sorted pairs of scheme and address. An address is an IP with its port, or the path of a unix
+/// socket. Returns `None` if a name does not resolve.
+pub(crate) async fn resolve_urls(
+    urls: impl Iterator<Item = &String>,
+) -> Option<Vec<(String, String)>> {
     let mut found = Vec::new();
     for url in urls {
         let url = config::Url::parse(url).ok()?;

@@ -1,7 +1,7 @@
-//! The state as files of an engine, on its way between two Cairns.
+//! Sends and receives a snapshot as engine files, between two Cairn members.
 //!
-//! The receiver keeps them in a folder beside the databases that come from etcds, with a list of their checksums: they may
-//! lie there for a while, and what RocksDB checks of a file it checks only when it reads it.
+//! The receiver stores the files in a folder next to the databases from etcd members, with a list of checksums. The
+//! files may wait there for some time, and RocksDB verifies a block only when it reads it.
 
 use std::{
     fs::{self, File},
@@ -17,13 +17,13 @@ use engine::{Checkpoint, RocksEngine};
 use peer::ListedFile;
 use state::{Applied, Machine, Published};
 
-use crate::node::{Saved, Snapshot, Unsaved};
+use crate::node::{SaveError, Saved, Snapshot};
 
 /// The list of checksums, in the format of the list that comes before the files.
 const SUMS: &str = "CAIRN_SUMS";
 /// Cache of an engine whose rows are read once.
 const CACHE_BYTES: usize = 8 << 20;
-/// Settings of a state that applies nothing.
+/// Options for a state machine that applies no entries.
 const READ_ONLY: state::Options = state::Options {
     member_id: 0,
     quota_bytes: -1,
@@ -31,7 +31,7 @@ const READ_ONLY: state::Options = state::Options {
     min_lease_ttl: 1,
 };
 /// Maximum time that the sender waits after one chunk.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Opens a folder with an engine's files. Nothing in it is changed.
 fn open(folder: &Path) -> anyhow::Result<RocksEngine> {
@@ -42,21 +42,21 @@ fn open(folder: &Path) -> anyhow::Result<RocksEngine> {
     Ok(RocksEngine::open_files(folder, &options)?)
 }
 
-/// The state in a checkpoint, which may be later than the one it was made for.
+/// The state in a checkpoint. It may be newer than the state that the checkpoint was requested for.
 ///
 /// # Errors
-/// The engine's.
+/// The engine fails.
 pub(crate) fn published(checkpoint: &Checkpoint) -> anyhow::Result<Arc<Published<Snapshot>>> {
     let engine = Arc::new(open(checkpoint.folder())?);
     Ok(Machine::open(engine, READ_ONLY)?.published())
 }
 
-/// Writes the files of a checkpoint as [`peer::read_list`] describes them.
+/// Writes the files of a checkpoint in the format of [`peer::read_list`].
 ///
-/// The disk rests as long as it worked, so that half of it stays for the requests of this member.
+/// After each read it pauses as long as the read took. That leaves half of the disk's time for this member's requests.
 ///
 /// # Errors
-/// The disk's, and the sink's.
+/// The disk or the sink fails.
 pub(crate) fn send(checkpoint: &Checkpoint, mut sink: impl Write) -> io::Result<()> {
     let files = checkpoint.files()?.into_iter();
     let files: Vec<_> = files
@@ -66,44 +66,44 @@ pub(crate) fn send(checkpoint: &Checkpoint, mut sink: impl Write) -> io::Result<
     for file in &files {
         let mut source = File::open(checkpoint.folder().join(&file.name))?;
         peer::write_content(&mut source, file.bytes, &mut sink, |took| {
-            thread::sleep(took.min(LONGEST_PAUSE));
+            thread::sleep(took.min(MAX_PAUSE));
         })?;
     }
     sink.flush()
 }
 
-/// Writes the files that `source` brings to `folder`, which is new, and makes them durable. `has_room` is asked now and
-/// then whether so many more bytes fit.
+/// Writes the files from `source` to the new `folder`, and syncs them. Calls `check_space` periodically with the number
+/// of remaining bytes.
 ///
 /// # Errors
-/// Anything but the whole files of one engine.
+/// The stream is not exactly the complete files of one engine.
 pub(crate) fn receive(
     source: &mut impl Read,
     folder: &Path,
-    has_room: impl Fn(u64) -> anyhow::Result<()>,
-) -> Result<Saved, Unsaved> {
-    /// Bytes that come between two looks at the disk.
-    const LOOK_EVERY: u64 = 16 << 20;
+    check_space: impl Fn(u64) -> anyhow::Result<()>,
+) -> Result<Saved, SaveError> {
+    /// Bytes received between two checks of the free space.
+    const SPACE_CHECK_BYTES: u64 = 16 << 20;
     let files = peer::read_list(source)?;
     let unknown = files.iter().find(|file| !engine::is_file_name(&file.name));
     if let Some(unknown) = unknown {
         return Err(anyhow::anyhow!("{} is no file of an engine", unknown.name).into());
     }
     let bytes = files.iter().map(|file| file.bytes).sum();
-    let (mut left, mut looked, mut sync) = (bytes, u64::MAX, Duration::ZERO);
+    let (mut left, mut checked_at, mut sync) = (bytes, u64::MAX, Duration::ZERO);
     let mut sums = Vec::new();
     for file in &files {
         let mut target = File::create_new(folder.join(&file.name))?;
         let sum = peer::read_content(source, file.bytes, |chunk| {
-            if looked - left >= LOOK_EVERY {
-                looked = left;
-                has_room(left).map_err(io::Error::other)?;
+            if checked_at - left >= SPACE_CHECK_BYTES {
+                checked_at = left;
+                check_space(left).map_err(io::Error::other)?;
             }
             left -= chunk.len() as u64;
             target.write_all(chunk)
         })?;
         let began = Instant::now();
-        target.sync_all().map_err(Unsaved::of_sync)?;
+        target.sync_all().map_err(SaveError::of_sync)?;
         sync += began.elapsed();
         sums.push((file, sum));
     }
@@ -115,37 +115,37 @@ pub(crate) fn receive(
     failpoint::SNAP_BEFORE_BODY_SYNC.hit();
     let mut list = File::create_new(folder.join(SUMS))?;
     list.write_all(text.as_bytes())?;
-    list.sync_all().map_err(Unsaved::of_sync)?;
+    list.sync_all().map_err(SaveError::of_sync)?;
     engine::complete(folder).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => error.into(),
-        _ => Unsaved::of_sync(error),
+        _ => SaveError::of_sync(error),
     })?;
     Ok(Saved { bytes, sync })
 }
 
-/// A body that breaks off is an error of its own; more bytes than were announced are one, too.
+/// Refuses data after the announced files. A truncated body fails in the read itself.
 fn ensure_end(source: &mut impl Read) -> io::Result<()> {
     match source.read(&mut [0])? {
         0 => Ok(()),
         _ => Err(io::Error::new(
             ErrorKind::InvalidData,
-            "more than its files came",
+            "more than its files were received",
         )),
     }
 }
 
-/// What is in files that are whole.
+/// Statistics about intact engine files.
 pub(crate) struct Checked {
-    /// The last entry.
+    /// The last applied entry.
     pub applied: Applied,
     pub rows: u64,
 }
 
-/// Reads every row of the files in `folder`, whose checksums RocksDB compares: the sender's disk may have damaged them
-/// before they were sent.
+/// Reads every row of the files in `folder`, so that RocksDB verifies its checksums. The sender's disk may have damaged
+/// them before they were sent.
 ///
 /// # Errors
-/// What is damaged, or that it is no state.
+/// The files are damaged, or hold no state.
 pub(crate) fn check(folder: &Path) -> anyhow::Result<Checked> {
     let engine = open(folder)?;
     let rows = engine.verify()?;
@@ -156,10 +156,10 @@ pub(crate) fn check(folder: &Path) -> anyhow::Result<Checked> {
     })
 }
 
-/// Compares the files in `folder` with the checksums that they came with. Returns the last entry in them.
+/// Compares the files in `folder` with the checksums that they arrived with. Returns their last applied entry.
 ///
 /// # Errors
-/// What differs.
+/// A file is missing or differs.
 pub(crate) fn verify(folder: &Path) -> anyhow::Result<Applied> {
     let sums = fs::read_to_string(folder.join(SUMS)).context("could not read its checksums")?;
     ensure!(!sums.is_empty(), "its list of checksums is empty");
@@ -225,12 +225,12 @@ mod tests {
         sent
     }
 
-    fn received(root: &Path, mut sent: &[u8], room: u64) -> Result<Saved, Unsaved> {
+    fn received(root: &Path, mut sent: &[u8], free: u64) -> Result<Saved, SaveError> {
         let folder = root.join("received");
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir(&folder).unwrap();
         receive(&mut sent, &folder, |left| {
-            ensure!(left <= room, "no room for {left} bytes");
+            ensure!(left <= free, "no room for {left} bytes");
             Ok(())
         })
     }
@@ -245,15 +245,15 @@ mod tests {
         let mut foreign = Vec::new();
         let name = "CURRENT".to_owned();
         peer::write_list(&[ListedFile { name, bytes: 0 }], &mut foreign).unwrap();
-        for (sent, room, says) in [
+        for (sent, free, expected) in [
             (&sent[..sent.len() - 1], u64::MAX, "fill whole buffer"),
             (&[&sent[..], b"x"].concat(), u64::MAX, "more than its files"),
             (&damaged, u64::MAX, "differs from its checksum"),
             (&foreign, u64::MAX, "is no file of an engine"),
             (&sent, 10, "no room for"),
         ] {
-            let error = received(root, sent, room).err().unwrap().to_string();
-            assert!(error.contains(says), "{error}");
+            let error = received(root, sent, free).err().unwrap().to_string();
+            assert!(error.contains(expected), "{error}");
         }
         received(root, &sent, u64::MAX).unwrap();
         let folder = root.join("received");

@@ -1,8 +1,7 @@
-//! `cairn export`: the data of a member that does not run, as a data directory on which an etcd is
-//! that same member.
+//! `cairn export`: converts the data of a stopped member to an etcd data directory for the same member.
 //!
-//! The log is etcd's already and is copied whole, so whatever was written and not applied yet goes
-//! along; the state becomes etcd's database, and a `.snap` file says where the two meet.
+//! The WAL is in etcd's format already. It is copied completely, including entries that are not applied yet. The state
+//! becomes etcd's database, and a `.snap` file records the index where the two meet.
 
 use std::{
     fs::{self, File},
@@ -19,15 +18,15 @@ use wal::{OsVfs, SnapshotMark, Wal};
 
 use crate::{database, files, node};
 
-/// Bytes that go to the database file together.
+/// Size of the write buffer for the database file.
 const BUFFER_BYTES: usize = 1 << 20;
-/// The end of a directory's name until it is whole. Nobody else gives it.
+/// Suffix of the directory while it is incomplete. Only the export uses it.
 const DRAFT: &str = ".cairn-export";
 
-/// Makes the data directory `output` of the one that `config` names.
+/// Exports the data directory in `config` to `output`.
 ///
 /// # Errors
-/// Why it cannot be made; `output` is not there then.
+/// The export failed. `output` does not exist then.
 pub(crate) fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
     files::keep_private();
     let places = node::Places::of(config);
@@ -41,7 +40,7 @@ pub(crate) fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
         "there is no data of a cairn in {}",
         config.data_dir.display()
     );
-    // Made under another name first: a directory of this one is whole.
+    // Build under a temporary name, so that a directory with the final name is always complete.
     let draft = draft_of(output)?;
     clear(&draft)?;
     let made = make(&places, &draft, config.wal_segment_bytes)
@@ -50,13 +49,13 @@ pub(crate) fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
         .inspect(|()| failpoint::EXPORT_BEFORE_DIR_SYNC.hit())
         .and_then(|()| sync_folder(folder_of(&draft)));
     if made.is_err() {
-        // What is left of it is of no use.
+        // Remove the partial output.
         let _ = fs::remove_dir_all(&draft);
     }
     made.with_context(|| format!("could not export to {}", output.display()))
 }
 
-/// Removes what an export that broke off has left, and nothing else: not even in a folder of that name.
+/// Removes the leftovers of an interrupted export. Refuses a folder of that name that holds anything else.
 fn clear(draft: &Path) -> anyhow::Result<()> {
     let names = match fs::read_dir(draft) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -82,7 +81,7 @@ fn draft_of(output: &Path) -> anyhow::Result<PathBuf> {
     Ok(output.with_file_name(draft))
 }
 
-/// The folder that a path is in; a name alone is in the working directory.
+/// The parent folder of a path. For a bare name it is the working directory.
 pub(crate) fn folder_of(path: &Path) -> &Path {
     let folder = path
         .parent()
@@ -91,7 +90,7 @@ pub(crate) fn folder_of(path: &Path) -> &Path {
 }
 
 fn make(places: &node::Places, draft: &Path, segment_bytes: u64) -> anyhow::Result<()> {
-    // RocksDB lets nobody else have it open.
+    // RocksDB's lock keeps other processes out.
     let engine = Arc::new(places.engines().open()?);
     let persisted = state::persisted(&*engine)?.context("nothing is in it yet")?;
     let options = state::Options {
@@ -118,7 +117,7 @@ fn make(places: &node::Places, draft: &Path, segment_bytes: u64) -> anyhow::Resu
         index: persisted.applied.index,
         term: persisted.applied.term,
     };
-    // The file before the record: etcd looks for a file for each record, not the other way round.
+    // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
     write_snap(&published, &snap)?;
     failpoint::EXPORT_AFTER_SNAP.hit();
     let options = wal::Options {

@@ -1,5 +1,5 @@
-//! Why a member cannot start or go on, and what is at fault, which decides what follows: data that are
-//! damaged are told to an operator, a full disk to who runs the server.
+//! Classifies why a member cannot start or continue. The fault decides what happens next: damaged data is reported to
+//! the operator, a full disk to the administrator.
 
 use std::{error::Error, io};
 
@@ -8,17 +8,17 @@ use mvcc::{EngineError, Fault};
 use snafu::CleanedErrorText;
 use state::CopyError;
 
-/// Why a member ends.
+/// Why a member exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
-    /// In words for people.
+    /// The message for users.
     pub why: String,
     /// What is at fault.
     pub fault: Fault,
 }
 
 impl Failure {
-    /// The failure that an error is, which says all by itself.
+    /// Converts an error whose own message is complete.
     pub fn of(error: &(dyn Error + 'static)) -> Self {
         Self {
             why: error.to_string(),
@@ -28,7 +28,7 @@ impl Failure {
 }
 
 impl From<&anyhow::Error> for Failure {
-    /// With all that was said of the error on its way here.
+    /// Includes all context that was added to the error.
     fn from(error: &anyhow::Error) -> Self {
         let fault = if error.is::<Damaged>() {
             Fault::Data
@@ -36,20 +36,20 @@ impl From<&anyhow::Error> for Failure {
             first_fault(error.chain())
         };
         Self {
-            why: told(error),
+            why: describe(error),
             fault,
         }
     }
 }
 
-/// An error and all that led to it, each said once: many hold the words of their cause.
-pub(crate) fn told(error: &anyhow::Error) -> String {
+/// Formats an error and its causes. Many errors include the text of their cause, so repetitions are removed.
+pub(crate) fn describe(error: &anyhow::Error) -> String {
     let texts = CleanedErrorText::new(error.as_ref()).map(|(_, text, _)| text);
     let texts: Vec<String> = texts.filter(|text| !text.is_empty()).collect();
     texts.join(": ")
 }
 
-/// Says which of a member's data are damaged or missing, and what to do.
+/// Says which data of a member is damaged or missing, and what to do.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Damaged(pub String);
@@ -60,13 +60,13 @@ fn first_fault<'a>(errors: impl Iterator<Item = &'a (dyn Error + 'static)>) -> F
     first.unwrap_or(Fault::Other)
 }
 
-/// What is at fault by this error alone. Of members that differ nobody knows which one is wrong. A row
-/// that is whole and makes no sense is more likely our mistake than the disk's, and then others have it
-/// too.
+/// Classifies one error, without its causes. Two cases do not count as damaged data. If members differ, it is unknown
+/// which one is wrong. An intact but invalid row is more likely a bug than a disk fault, and then the other members
+/// have it too.
 fn fault_of(error: &(dyn Error + 'static)) -> Fault {
     if let Some(error) = error.downcast_ref::<io::Error>() {
         return match error.get_ref() {
-            // Chains leave out what is held here, and go on with its source.
+            // An error chain skips the error inside an `io::Error`, and continues with its source.
             Some(held) => fault_of(held),
             None => engine::fault_of(error),
         };
@@ -85,7 +85,7 @@ fn fault_of(error: &(dyn Error + 'static)) -> Fault {
     }
 }
 
-/// The engine's error that this one is.
+/// The engine error inside this error, if any.
 fn of_engine<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a EngineError> {
     let of_store = |error: &'a mvcc::Error| match error {
         mvcc::Error::Engine(error) => Some(error),
@@ -128,18 +128,18 @@ mod tests {
         };
         let error = anyhow::Error::from(missing).context("could not start");
         assert_eq!(
-            told(&error),
+            describe(&error),
             "could not start: wal: cannot open /log: entity not found"
         );
         let error = anyhow::Error::from(OpenError::Engine(engine(Fault::Data)));
         assert_eq!(
-            told(&error.context("could not open the engine")),
+            describe(&error.context("could not open the engine")),
             "could not open the engine: engine: could not read a row: it is bad"
         );
     }
 
     #[test]
-    fn what_is_at_fault_is_known_however_it_is_told() {
+    fn the_fault_is_found_in_any_wrapper() {
         let copied = CopyError::<bolt::Error>::Store(engine(Fault::Data).into());
         for error in [
             anyhow::Error::new(engine(Fault::Data)),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told_from_others() {
+    fn a_full_disk_is_distinguished_from_other_faults() {
         for (refused, expected) in [
             (Errno::NOSPC, Fault::FullDisk),
             (Errno::IO, Fault::FailedDisk),

@@ -1,4 +1,4 @@
-//! The limit of open files and the part of it that is for connections; the permissions of files and folders.
+//! The limit of open files and its share for connections. Also the permissions of files and folders.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::LazyLock};
 
@@ -9,22 +9,22 @@ use rustix::{
 };
 use tracing::warn;
 
-/// A server does not start with so few, as etcd does not.
+/// As in etcd, the server does not start with this limit or a lower one.
 const TOO_FEW: u64 = 150;
-/// What connections leave to the log, the engine and the rest, which cannot go on without: half of all
-/// when there are not many.
-const KEPT_BACK: u64 = 1024;
+/// File descriptors reserved for the WAL, the engine and other essential files. With a low limit, half of it is
+/// reserved.
+const RESERVED: u64 = 1024;
 
-/// With this limit and more the engine keeps all of its files open.
+/// With at least this limit, the engine keeps all of its files open.
 const PLENTY: u64 = 10_000;
 
 /// The mode that etcd recommends for a data directory.
 const PRIVATE: u32 = 0o700;
-/// The letters by which Go prints permission bits, and those of the special bits in front of them.
+/// The letters that Go prints for permission bits, and for the special bits before them.
 const ACCESS: &str = "rwxrwxrwx";
 const SPECIAL: [(u32, char); 3] = [(0o4000, 'u'), (0o2000, 'g'), (0o1000, 't')];
 
-/// The limit of the process, after it was raised as far as it may be, as Go's programs do.
+/// The limit of open files. The soft limit is raised to the hard limit first, as in Go programs.
 static LIMIT: LazyLock<u64> = LazyLock::new(|| {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -38,28 +38,28 @@ static LIMIT: LazyLock<u64> = LazyLock::new(|| {
     limit.unwrap_or(u64::MAX)
 });
 
-/// Takes all the files that there may be.
+/// Raises the limit of open files as far as allowed.
 ///
 /// # Errors
-/// When those are too few for a server.
-pub(crate) fn take() -> anyhow::Result<()> {
+/// The limit is still too low for a server.
+pub(crate) fn raise_limit() -> anyhow::Result<()> {
     ensure!(
         *LIMIT > TOO_FEW,
-        "file descriptor limit of etcd process is too low; please set higher: it is {}, and {KEPT_BACK} \
+        "file descriptor limit of etcd process is too low; please set higher: it is {}, and {RESERVED} \
          and one for each client are good",
         *LIMIT
     );
     Ok(())
 }
 
-/// How many files connections may have.
+/// The number of file descriptors for connections.
 pub(crate) fn for_connections() -> usize {
     let free = share(*LIMIT);
     usize::try_from(free).unwrap_or(usize::MAX)
 }
 
-/// How many files the engine may keep open, if the limit is low: half of what connections leave. Its small files can be
-/// hundreds while a log is long, and a write that finds no file ends the member.
+/// Maximum number of open engine files under a low limit: half of the reserved descriptors. The engine can have
+/// hundreds of small files while the WAL is long, and a write that cannot open a file is fatal.
 pub(crate) fn for_engine() -> Option<i32> {
     let left = (*LIMIT - share(*LIMIT)) / 2;
     (*LIMIT < PLENTY).then(|| i32::try_from(left).unwrap_or(i32::MAX))
@@ -105,7 +105,7 @@ fn go_mode(mode: u32, kind: &str) -> String {
 }
 
 fn share(limit: u64) -> u64 {
-    limit.saturating_sub(KEPT_BACK).max(limit / 2)
+    limit.saturating_sub(RESERVED).max(limit / 2)
 }
 
 #[cfg(test)]
@@ -126,6 +126,6 @@ mod tests {
     #[test]
     fn connections_leave_files_to_the_rest() {
         let shares = [0, 1024, 2048, 4096, u64::MAX].map(share);
-        assert_eq!(shares, [0, 512, 1024, 3072, u64::MAX - KEPT_BACK]);
+        assert_eq!(shares, [0, 512, 1024, 3072, u64::MAX - RESERVED]);
     }
 }

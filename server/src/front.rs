@@ -1,7 +1,7 @@
-//! What the metrics port serves before there is a node to ask, and afterwards.
+//! Serves the metrics port before the node has started, and forwards to the node afterwards.
 //!
-//! A member that waits for its record, or replays its log, is alive and not ready; a probe that
-//! got no answer would have it killed.
+//! A member that waits for its bootstrap record, or replays its WAL, is alive but not ready. Without a response to its
+//! liveness probe it would be killed.
 
 use std::sync::Arc;
 
@@ -15,31 +15,31 @@ use axum::{
 use serde_json::json;
 use tower::ServiceExt;
 
-/// What Prometheus' text format calls itself.
+/// The content type of the Prometheus text format.
 pub(crate) const METRICS_TYPE: &str = "text/plain; version=0.0.4";
 
-/// The router of the metrics port, which changes when the node is there. Clones are one.
+/// The router of the metrics port. It switches to the node's router after the start. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Front {
     node: Arc<ArcSwapOption<Router>>,
-    waits: Arc<ArcSwap<String>>,
+    wait_reason: Arc<ArcSwap<String>>,
 }
 
 impl Front {
-    /// A front of a server that starts.
+    /// Creates the router in the starting state.
     pub fn new() -> Self {
         Self {
             node: Arc::default(),
-            waits: Arc::new(ArcSwap::from_pointee("the server is starting".to_owned())),
+            wait_reason: Arc::new(ArcSwap::from_pointee("the server is starting".to_owned())),
         }
     }
 
-    /// Says why the member is not ready yet.
-    pub fn waits(&self, why: &str) {
-        self.waits.store(Arc::new(why.to_owned()));
+    /// Sets the reason why the member is not ready yet.
+    pub fn set_wait_reason(&self, why: &str) {
+        self.wait_reason.store(Arc::new(why.to_owned()));
     }
 
-    /// From now on this is served.
+    /// Serves `router` from now on.
     pub fn open(&self, router: Router) {
         self.node.store(Some(Arc::new(router)));
     }
@@ -60,13 +60,13 @@ impl Front {
     }
 
     fn waiting(&self, path: &str) -> Response {
-        let why = self.waits.load();
+        let why = self.wait_reason.load();
         let body = match path {
             "/livez" => return "ok\n".into_response(),
-            // An empty page: who waits is no member that is down.
+            // An empty page, so that a waiting member is not reported as down.
             "/metrics" => return ([(header::CONTENT_TYPE, METRICS_TYPE)], "").into_response(),
             "/health" => format!("{{\"health\":\"false\",\"reason\":{}}}\n", json!(**why)),
-            // The form of etcd's checks.
+            // The format of etcd's health checks.
             "/readyz" => format!("[-]started failed: {why}\n\n"),
             _ => format!("{why}\n"),
         };

@@ -1,5 +1,4 @@
-//! `cairn grpc-proxy start`: from its flags, and from DNS, to a proxy for gRPC with its endpoints over
-//! HTTP.
+//! `cairn grpc-proxy start`: builds the gRPC proxy and its HTTP endpoints from flags and DNS records.
 
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
@@ -25,7 +24,7 @@ use tracing::{info, warn};
 use crate::{
     addresses::leads_to,
     front::METRICS_TYPE,
-    listen::{self, Bound, Cover},
+    listen::{self, Bound, TlsMode},
     node::process_metrics,
     pings::Rule,
     profile,
@@ -35,17 +34,16 @@ use crate::{
     systemd,
 };
 
-/// Time between two questions whether a client lives, and for its answer, where flags say 0; as in Go's
-/// gRPC.
+/// Keepalive interval and timeout when the flags are 0. They are the defaults of gRPC in Go.
 const KEEPALIVE: Duration = Duration::from_secs(2 * 60 * 60);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs a proxy; it ends by a signal only.
+/// Runs the proxy until a signal stops it.
 pub(crate) fn start(proxy: &GrpcProxy) -> ExitCode {
     run_command(proxy.debug, || run(proxy))
 }
 
-/// Ends with an error only.
+/// Returns only on an error.
 async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
     let mut tasks = JoinSet::new();
     let tls = match &proxy.listen_tls {
@@ -60,7 +58,7 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
         names_local: false,
         write_timeout: None,
         pings: Rule::of(Serves::Grpc, proxy.keepalive_min_time),
-        // The proxy itself bounds what its clients make it hold.
+        // The proxy limits the memory for its clients itself.
         counted: false,
     };
     let bound = bind(&proxy.listen_addr, options)?;
@@ -92,11 +90,11 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
     let _own = grpc.start((!sync.is_zero()).then_some(sync));
     let meter = Arc::new(Meter::default());
     let pages = pages(&grpc, &meter);
-    // It is told to end by nobody: a signal ends the process.
+    // Nothing sends a stop: a signal ends the process.
     let (_stop, stopped) = watch::channel(false);
-    let cover = || match &tls {
-        Some(tls) => Cover::Tls(Acceptor::new(Arc::clone(tls), false)),
-        None => Cover::Plain,
+    let tls_mode = || match &tls {
+        Some(tls) => TlsMode::Tls(Acceptor::new(Arc::clone(tls), false)),
+        None => TlsMode::Plain,
     };
     if !proxy.metrics_addr.is_empty() {
         let bound = bind_metrics(&proxy.metrics_addr, options)?;
@@ -104,13 +102,13 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
             address = proxy.metrics_addr,
             "gRPC proxy listening for metrics"
         );
-        let cover = if proxy.metrics_addr.starts_with("https") {
-            cover()
+        let tls_mode = if proxy.metrics_addr.starts_with("https") {
+            tls_mode()
         } else {
-            Cover::Plain
+            TlsMode::Plain
         };
         let stopped = stopped.clone();
-        let serving = listen::serve(bound, "metrics", cover, pages.clone(), options, stopped);
+        let serving = listen::serve(bound, "metrics", tls_mode, pages.clone(), options, stopped);
         tasks.spawn(serving);
         info!("gRPC proxy server metrics URL serving");
     }
@@ -125,15 +123,15 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
     };
     let mut router = grpc.router(|calls| counted(calls, meter, never, None), other);
     if proxy.log_requests {
-        router = router.layer(from_fn(tell));
+        router = router.layer(from_fn(log_request));
     }
     info!(
         address = proxy.listen_addr,
         ?endpoints,
         "started gRPC proxy"
     );
-    systemd::ready();
-    listen::serve(bound, "client", cover(), router, options, stopped).await;
+    systemd::notify_ready();
+    listen::serve(bound, "client", tls_mode(), router, options, stopped).await;
     Ok(())
 }
 
@@ -141,7 +139,7 @@ fn or(time: Duration, default: Duration) -> Duration {
     if time.is_zero() { default } else { time }
 }
 
-/// Refuses endpoints that lead to this proxy: each call would cause another one, without end.
+/// Refuses endpoints that resolve to this proxy. Each call would loop forever.
 async fn check_endpoints(
     endpoints: &[String],
     bound: &Bound,
@@ -174,12 +172,12 @@ async fn check_endpoints(
     Ok(())
 }
 
-/// Binds what a flag names as `host:port`; without a host all addresses of the machine.
+/// Binds `host:port`. An empty host means all addresses of the machine.
 fn bind(address: &str, options: listen::Options) -> anyhow::Result<Bound> {
     let missing = || anyhow!("listen tcp: address {address}: missing port in address");
     let (host, port) = address.rsplit_once(':').ok_or_else(missing)?;
     let listen = |host: &str| {
-        // As a URL has it behind the address of an interface.
+        // In a URL, the `%` before an IPv6 zone is escaped.
         let host = host.replace('%', "%25");
         let url = Url::parse(&format!("http://{host}:{port}"));
         let url = url.with_context(|| format!("listen tcp: lookup tcp/{port}: unknown port"))?;
@@ -205,7 +203,7 @@ fn pair(pair: &KeyPair) -> Pair {
     }
 }
 
-/// What clients' connections are secured with.
+/// The TLS settings for client connections.
 fn listen_tls(proxy: &GrpcProxy, tls: &ListenTls) -> anyhow::Result<Arc<Tls>> {
     let certificate = match &tls.certificate {
         Some(certificate) => pair(certificate),
@@ -230,7 +228,7 @@ fn listen_tls(proxy: &GrpcProxy, tls: &ListenTls) -> anyhow::Result<Arc<Tls>> {
     Ok(Tls::load("proxy", options)?)
 }
 
-/// Who is called, and how.
+/// The endpoints of the members, and the settings for calling them.
 async fn calls(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
     let calls = &proxy.calls;
     let mut endpoints = proxy.endpoints.clone();
@@ -253,7 +251,7 @@ async fn calls(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
         client_certificate: calls.certificate.as_ref().map(pair),
         nameless_calls: true,
         trusted_ca: calls.ca.clone(),
-        // Lists of another CA than the members' say nothing of them.
+        // A revocation list from another CA does not affect the members' certificates.
         revoked: proxy.listen_tls.as_ref().and_then(|tls| tls.crl.clone()),
         self_made: calls.insecure_skip_verify,
         ..tls::Options::default()
@@ -280,17 +278,17 @@ async fn calls(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
     })
 }
 
-/// What is served over HTTP: health and metrics, of the members and of the proxy.
+/// The HTTP endpoints: health and metrics, of the members and of the proxy.
 fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
     let members = grpc.clone();
     let health = move || {
         let grpc = members.clone();
-        async move { well(grpc.health().await) }
+        async move { health_response(grpc.health().await) }
     };
     let itself = grpc.clone();
     let proxy_health = move || {
         let grpc = itself.clone();
-        async move { well(grpc.proxy_health().await) }
+        async move { health_response(grpc.proxy_health().await) }
     };
     let members = grpc.clone();
     let metrics = move |headers: HeaderMap| {
@@ -299,7 +297,7 @@ fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
             match grpc.member_metrics(&headers).await {
                 Ok(metrics) => ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics).into_response(),
                 Err(error) => {
-                    warn!(%error, "no member shows its metrics");
+                    warn!(%error, "could not get metrics from any member");
                     let text = "Internal server error".to_owned();
                     failed(StatusCode::INTERNAL_SERVER_ERROR, text)
                 }
@@ -321,8 +319,8 @@ fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
         .fallback(|| async { failed(StatusCode::NOT_FOUND, "404 page not found".to_owned()) })
 }
 
-/// An answer of a probe in etcd's form.
-fn well(health: Result<(), String>) -> Response {
+/// A health response in etcd's format.
+fn health_response(health: Result<(), String>) -> Response {
     let reason = json!(health.as_ref().err().cloned().unwrap_or_default());
     let body = format!("{{\"health\":\"{}\",\"reason\":{reason}}}", health.is_ok());
     if health.is_ok() {
@@ -332,8 +330,8 @@ fn well(health: Result<(), String>) -> Response {
     failed(StatusCode::SERVICE_UNAVAILABLE, body)
 }
 
-/// Tells of each call in the log. What is in it is not told: it may be a password.
-async fn tell(request: Request, next: Next) -> Response {
+/// Logs each call. The request body is not logged, because it may contain a password.
+async fn log_request(request: Request, next: Next) -> Response {
     let path = request.uri().path().trim_start_matches('/');
     let (service, method) = path.split_once('/').unwrap_or((path, ""));
     let remote = request.extensions().get::<Remote>();

@@ -1,16 +1,15 @@
-//! The bootstrap guard at work: reads the record and the disk, waits, and keeps the identity.
+//! The bootstrap guard: reads the bootstrap record and the disk, waits if needed, and maintains the identity file.
 //!
-//! The table is in the crate `record`. In order, so that each crash leaves something safe:
-//! 1. the identity is synced, with how the data begin;
-//! 2. the data are made and synced, by the node;
-//! 3. the record is marked as used, and the mark synced; only then are clients and peers served.
+//! The decision table is in the crate `record`. The order of steps makes every crash safe:
+//! 1. The identity is synced, with the bootstrap settings.
+//! 2. The node creates and syncs the data.
+//! 3. The record is marked as used, and the mark is synced. Only then are clients and peers served.
 //!
-//! A member that goes on alone (`force-new`) notes that first, syncs it, changes its log, and notes that
-//! it is done before it serves anybody: done twice it would lose what was written in between.
+//! After a crash before step 2 the member starts over, with nothing lost. After a crash between 2 and 3 it finds its
+//! data, which needs no record, even if the WAL is empty. If the disk is lost after 3, the member finds a used record.
 //!
-//! A crash before 2 begins again: nothing was there to lose. One between 2 and 3 finds the data,
-//! which need no record, also when they are a log without a single entry. A disk that is lost after
-//! 3 meets a used record.
+//! For `force-new`, the member first syncs its intent to the identity, then changes its WAL. It records completion
+//! before it serves any request. Forcing twice would lose the writes in between.
 
 use std::{
     fs::{self, File},
@@ -31,17 +30,17 @@ use crate::{
     security::Secured,
 };
 
-/// How often a waiting member looks at its record again.
+/// How often a waiting member reads its record.
 const POLL: Duration = Duration::from_millis(250);
-/// How long a joining member rests when nobody of the cluster answers.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// The longest record or identity that is read.
+/// Delay before a joining member retries when no member of the cluster responds.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum size of a record or an identity file.
 const MAX_RECORD_BYTES: u64 = 64 << 10;
 
 /// Starts the node once the member may start.
 ///
 /// # Errors
-/// A [`Refusal`], or why the node cannot start.
+/// A [`Refusal`], or the node fails to start.
 pub(crate) async fn start(
     config: &mut Config,
     guard: &Guard,
@@ -53,25 +52,28 @@ pub(crate) async fn start(
         match Node::start(config, true, secured).await {
             Ok(node) => {
                 failpoint::GUARD_BEFORE_MARK.hit();
-                guarded.started(node.cluster_id())?;
+                guarded.mark_started(node.cluster_id())?;
                 return Ok(node);
             }
-            // Names of pods and the other members may be on their way; the record may change.
+            // Pod names may not resolve yet, other members may still be starting, and the record may change.
             Err(error) if error.is::<node::NoAnswer>() => {
-                let why = failure::told(&error);
-                warn!(error = why, "nobody to join yet; asking again");
-                front.waits(&why);
-                tokio::time::sleep(ASK_AGAIN).await;
+                let why = failure::describe(&error);
+                warn!(
+                    error = why,
+                    "no member of the cluster to join responds yet; retrying"
+                );
+                front.set_wait_reason(&why);
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            Err(error) => return Err(guarded.refused(error)),
+            Err(error) => return Err(guarded.handle_failed_start(error)),
         }
     }
 }
 
-/// Leaves the reason where the operator reads it, when there is such a place.
-pub(crate) fn leave_word(guard: &Guard, refusal: &Refusal) {
+/// Writes the refusal as the pod's termination message, for the operator.
+pub(crate) fn write_termination_message(guard: &Guard, refusal: &Refusal) {
     let path = &guard.termination_log;
-    // The kubelet makes the file; elsewhere nobody would read it.
+    // The kubelet creates the file. Outside a pod nothing would read it.
     if !path.exists() {
         return;
     }
@@ -81,39 +83,39 @@ pub(crate) fn leave_word(guard: &Guard, refusal: &Refusal) {
     }
 }
 
-/// Waits until the member may start, and says how in `config`.
+/// Waits until the member may start, and sets the bootstrap flags in `config`.
 async fn wait(config: &mut Config, guard: &Guard, front: &Front) -> anyhow::Result<Guarded> {
     let pod = Pod {
         uid: guard.pod_uid.clone(),
         cluster_uid: guard.cluster_uid.clone(),
         member: config.name.clone(),
     };
-    let mut told = String::new();
+    let mut logged_reason = String::new();
     loop {
-        match look(config, guard, &pod)? {
-            Look::Start(guarded) => return Ok(*guarded),
-            Look::Wait(why) if why != told => {
+        match evaluate(config, guard, &pod)? {
+            Evaluation::Start(guarded) => return Ok(*guarded),
+            Evaluation::Wait(why) if why != logged_reason => {
                 info!(
                     why,
                     record = %guard.record.display(),
                     "waiting for the bootstrap record"
                 );
-                front.waits(&why);
-                told = why;
+                front.set_wait_reason(&why);
+                logged_reason = why;
             }
-            Look::Wait(_) => {}
+            Evaluation::Wait(_) => {}
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
-enum Look {
+enum Evaluation {
     Start(Box<Guarded>),
     Wait(String),
 }
 
-/// Decides once. Only when the member begins is anything written.
-fn look(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Look> {
+/// Evaluates the disk and the record once. Writes only if the member bootstraps or is forced.
+fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Evaluation> {
     let disk = Disk {
         data: node::has_data(config)?,
         identity: read_identity(&config.data_dir)?,
@@ -122,7 +124,7 @@ fn look(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Look> {
         Ok(record) => (record, None),
         Err(problem) => (None, Some(format!("the record cannot be read: {problem}"))),
     };
-    // Data need neither record nor marks, so neither may stop them.
+    // Existing data needs neither record nor marks, so errors in those must not block it.
     let used = match &record {
         Some(record) if !disk.data => is_marked(&guard.marks, record)?,
         _ => false,
@@ -132,7 +134,7 @@ fn look(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Look> {
             if let Some(problem) = problem {
                 warn!(
                     problem,
-                    "going on without the bootstrap record, on the data"
+                    "starting on the existing data without the bootstrap record"
                 );
             }
             let own = |record: &Record| record.member_pod_uid.as_ref() == Some(&pod.uid);
@@ -140,22 +142,22 @@ fn look(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Look> {
                 .filter(own)
                 .filter(|record| record.begins().is_some());
             let guarded = Guarded::new(config, guard, disk, record, pod);
-            guarded.go_on(config);
-            Ok(Look::Start(guarded))
+            guarded.restore_bootstrap_flags(config);
+            Ok(Evaluation::Start(guarded))
         }
         Decision::Begin => {
             let mut guarded = Guarded::new(config, guard, disk, record, pod);
             match guarded.begin(config)? {
-                Some(problem) => Ok(Look::Wait(problem)),
-                None => Ok(Look::Start(guarded)),
+                Some(problem) => Ok(Evaluation::Wait(problem)),
+                None => Ok(Evaluation::Start(guarded)),
             }
         }
         Decision::Force(record) => {
             let mut guarded = Guarded::new(config, guard, disk, None, pod);
             guarded.force(config, record)?;
-            Ok(Look::Start(guarded))
+            Ok(Evaluation::Start(guarded))
         }
-        Decision::Wait(why) => Ok(Look::Wait(problem.unwrap_or(why))),
+        Decision::Wait(why) => Ok(Evaluation::Wait(problem.unwrap_or(why))),
         Decision::Refuse(refusal) => Err(refusal.into()),
     }
 }
@@ -167,7 +169,7 @@ struct Guarded {
     identity: Identity,
     /// The record to mark as used.
     record: Option<Record>,
-    /// Whether there were no data before.
+    /// Whether the disk had no data before.
     fresh: bool,
 }
 
@@ -196,17 +198,16 @@ impl Guarded {
         })
     }
 
-    /// Sets the flags by which the data began: a log without an entry is founded by them.
-    fn go_on(&self, config: &mut Config) {
+    /// Sets the flags of the original bootstrap. An empty WAL is bootstrapped with them.
+    fn restore_bootstrap_flags(&self, config: &mut Config) {
         if let Some(begun) = &self.identity.begun {
-            // Later flags may contradict a beginning that is long over, which does not matter then:
-            // the log says who is in the cluster.
+            // Newer flags may contradict a bootstrap that finished long ago. That is harmless, because the WAL has the
+            // membership.
             let _ = config.begin(begun.join, &begun.initial_cluster, &begun.token);
         }
     }
 
-    /// Writes whose disk this is and sets the flags that the record stands for. Returns what is
-    /// wrong with a record that cannot be acted on.
+    /// Writes the identity and sets the flags from the record. Returns the problem if the record is unusable.
     fn begin(&mut self, config: &mut Config) -> anyhow::Result<Option<String>> {
         let Some((record, begun)) = self.record.as_ref().and_then(|r| Some((r, r.begins()?)))
         else {
@@ -215,13 +216,13 @@ impl Guarded {
         if let Err(error) = config.begin(begun.join, &begun.initial_cluster, &begun.token) {
             return Ok(Some(format!("the record cannot be acted on: {error}")));
         }
-        // Without a place for the mark a lost disk could begin twice, so this is found out first.
+        // Check first that the mark can be written. Without it, a member that lost its disk could bootstrap twice.
         write_synced(&self.marks, ".writable", b"").context("nothing was touched")?;
-        info!(action = ?record.action, record = record.record_id, "beginning as the record says");
+        info!(action = ?record.action, record = record.record_id, "bootstrapping as the bootstrap record says");
         self.identity.last_record_id = Some(record.record_id.clone());
         self.identity.begun = Some(begun);
         node::make_private(&self.data_dir)?;
-        // The folder's own name; a mounted one has no parent on its disk, and needs none.
+        // Sync the folder's directory entry. A mount point has none on its own disk, and needs none.
         if let Some(parent) = self.data_dir.parent() {
             let _ = node::sync_folder(parent);
         }
@@ -229,19 +230,18 @@ impl Guarded {
         Ok(None)
     }
 
-    /// Notes that the member goes on alone, and sets the flag that does it.
+    /// Records the intent to force a new cluster, and sets `--force-new-cluster`.
     fn force(&mut self, config: &mut Config, record: String) -> anyhow::Result<()> {
-        self.go_on(config);
-        info!(record, "going on alone as the record says");
+        self.restore_bootstrap_flags(config);
+        info!(record, "forcing a new cluster as the bootstrap record says");
         self.identity.forcing = Some(record);
         self.write_identity()?;
         config.force_new_cluster = true;
         Ok(())
     }
 
-    /// Why the node did not start. A log that cannot be a cluster was left as it was, so the member
-    /// is again what it was before.
-    fn refused(mut self, error: anyhow::Error) -> anyhow::Error {
+    /// Handles a failed start. If the member cannot be forced, its WAL is unchanged, so the intent is cleared again.
+    fn handle_failed_start(mut self, error: anyhow::Error) -> anyhow::Error {
         match error.downcast::<node::Unfit>() {
             Ok(unfit) => {
                 self.identity.forcing = None;
@@ -254,9 +254,9 @@ impl Guarded {
         }
     }
 
-    /// The data are there and durable: notes the cluster and marks the record, so that it cannot be
-    /// acted on again in this pod, whatever happens to the disk.
-    fn started(mut self, cluster_id: u64) -> anyhow::Result<()> {
+    /// Runs once the data is durable. Stores the cluster ID and marks the record as used, so this pod cannot act on it
+    /// again, even after losing its disk.
+    fn mark_started(mut self, cluster_id: u64) -> anyhow::Result<()> {
         let cluster_id = Some(format!("{cluster_id:x}"));
         if let Some(record) = self.identity.forcing.take() {
             self.identity.last_record_id = Some(record);
@@ -265,11 +265,11 @@ impl Guarded {
         }
         if self.identity.cluster_id != cluster_id {
             self.identity.cluster_id = cluster_id;
-            // For people to read; the data say it themselves.
+            // Only informational: the data has the ID too.
             if let Err(error) = self.write_identity() {
                 warn!(
-                    error = failure::told(&error),
-                    "could not note the cluster's ID"
+                    error = failure::describe(&error),
+                    "could not store the cluster ID in the identity file"
                 );
             }
         }
@@ -279,10 +279,9 @@ impl Guarded {
         match write_synced(&self.marks, &record.record_id, b"") {
             Err(error) if self.fresh => Err(error),
             Err(error) => {
-                // Data are not stopped by this; until the record says `run` a disk that is lost
-                // now would not be noticed.
+                // Existing data still runs. But until the record says `run`, a disk lost now would go unnoticed.
                 warn!(
-                    error = failure::told(&error),
+                    error = failure::describe(&error),
                     "could not mark the record as used"
                 );
                 Ok(())
@@ -297,18 +296,18 @@ impl Guarded {
     }
 }
 
-/// Whether a record was acted on. A place that cannot be read must not count as no.
+/// Whether a record was already used. An unreadable folder must not count as "no".
 fn is_marked(marks: &Path, record: &Record) -> anyhow::Result<bool> {
     let mark = marks.join(&record.record_id);
     mark.try_exists()
-        .with_context(|| format!("could not look for {}", mark.display()))
+        .with_context(|| format!("could not check whether {} exists", mark.display()))
 }
 
 fn read_record(path: &Path) -> Result<Option<Record>, String> {
     match read(path) {
         Ok(Some(text)) => Record::parse(&text).map(Some),
         Ok(None) => Ok(None),
-        Err(error) => Err(failure::told(&error)),
+        Err(error) => Err(failure::describe(&error)),
     }
 }
 
@@ -340,7 +339,8 @@ fn read(path: &Path) -> anyhow::Result<Option<String>> {
     fs::read_to_string(path).map(Some).with_context(context)
 }
 
-/// Written beside and renamed, and synced with its folder: after a crash it is whole, old or new.
+/// Writes a file atomically: temporary file, sync, rename, sync of the folder. A crash leaves the old or the new
+/// content.
 pub(crate) fn write_synced(folder: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
     let path = folder.join(name);
     let beside = folder.join(format!("{name}.tmp"));

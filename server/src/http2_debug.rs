@@ -1,18 +1,17 @@
-//! What `GODEBUG=http2debug=2` shows of etcd's requests: each header as it was received, in the lines
-//! of Go's HTTP/2 library. Off unless the variable asks for it; then for whoever looks for what a
-//! client sends, as which host it takes this server for.
+//! Supports `GODEBUG=http2debug=2`: prints each received header in the format of Go's HTTP/2 library, as etcd does. It
+//! shows what a client sends, for example the `:authority`.
 
 use std::io::Write;
 
 use axum::{Router, extract::Request, http::Version, middleware::Next, response::Response};
 
-/// The variable in which Go's runtime finds its settings, and the one that counts here.
+/// The Go runtime's environment variable, and the one setting that Cairn supports.
 const VARIABLE: &str = "GODEBUG";
 const SETTING: &str = "http2debug=2";
-/// Headers that let whoever knows them in.
+/// Headers with credentials. Their values are not printed.
 const SECRET: [&str; 2] = ["token", "authorization"];
 
-/// Has a router show what it is asked, if the environment says so.
+/// Makes a router print request headers, if the environment enables it.
 pub(crate) fn wrap(router: Router) -> Router {
     let settings = std::env::var(VARIABLE).unwrap_or_default();
     if settings.split(',').any(|setting| setting == SETTING) {
@@ -26,7 +25,7 @@ async fn show(request: Request, next: Next) -> Response {
     if request.version() == Version::HTTP_2 {
         let now = jiff::Zoned::now();
         let text = lines(&request, &now.strftime("%Y/%m/%d %H:%M:%S").to_string());
-        // Nothing depends on who reads it.
+        // A failed debug write is harmless.
         let _ = std::io::stderr().write_all(text.as_bytes());
     }
     next.run(request).await

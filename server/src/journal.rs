@@ -1,4 +1,4 @@
-//! Log lines in systemd's journal, with the fields that etcd gives them.
+//! Writes log lines to the systemd journal, with the same fields as etcd.
 
 use std::{
     io::{self, Write},
@@ -9,32 +9,32 @@ use std::{
 use anyhow::Context;
 use serde_json::Value;
 
-/// Where the journal takes entries.
+/// The socket of the journal.
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// The name by which the journal's readers find a program, when the process has none.
+/// The `SYSLOG_IDENTIFIER` if the process has no name.
 const PROGRAM: &str = "cairn";
-/// syslog's numbers of levels.
+/// syslog priorities.
 const DEBUG: u8 = 7;
 const INFO: u8 = 6;
 const WARNING: u8 = 4;
 const ERROR: u8 = 3;
 
-/// Writes each line as an entry; what the journal does not take goes to standard error.
+/// Writes each line as a journal entry. Falls back to standard error if the journal refuses it.
 pub(crate) struct Journal {
     socket: UnixDatagram,
     program: String,
 }
 
 impl Journal {
-    /// Finds the journal.
+    /// Connects to the journal.
     ///
     /// # Errors
-    /// When there is none.
+    /// The machine has no journal.
     pub fn open() -> anyhow::Result<Self> {
         let connect = || {
             let socket = UnixDatagram::unbound()?;
             socket.connect(SOCKET)?;
-            // A journal that hangs holds nobody up: the line goes elsewhere.
+            // A stalled journal must not block the server. The line goes to standard error instead.
             socket.set_nonblocking(true)?;
             io::Result::Ok(socket)
         };
@@ -77,7 +77,7 @@ impl Journal {
     }
 }
 
-/// A field in the journal's form: with its length where it holds an end of line.
+/// Encodes a field in the journal's format. A value with a newline needs a length prefix.
 fn field(entry: &mut Vec<u8>, name: &str, value: &[u8]) {
     entry.extend(name.as_bytes());
     if value.contains(&b'\n') {
@@ -123,7 +123,7 @@ mod tests {
             "PRIORITY=4\nMESSAGE={\"level\":\"warn\",\"caller\":\"node/raft.rs:1\",\"msg\":\"m\"}\n\
              PACKAGE=node\nSYSLOG_IDENTIFIER=x\n"
         );
-        // No JSON, in two lines.
+        // Two lines that are not JSON.
         let entry = journal.entry(b"a\nb\n");
         assert!(entry.starts_with(b"PRIORITY=6\nMESSAGE\n\x03\0\0\0\0\0\0\0a\nb\nPACKAGE=\n"));
     }

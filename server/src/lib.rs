@@ -1,9 +1,9 @@
-//! `cairn`: a server that etcd's clients and tools cannot tell from etcd.
+//! `cairn`: an etcd-compatible server.
 //!
-//! Owns: the process: flags, logging, signals, the exit code, and the wiring of all other crates:
-//! `node` runs the member, `listen` its sockets, `security` their TLS.
+//! Owns: the process (flags, logging, signals, the exit code) and the wiring of all other crates. `node` runs the
+//! member, `listen` its sockets, `security` their TLS.
 //!
-//! Must never know: that its failpoints can be switched on; only `bin/cairn-failpoints` does that.
+//! Must never know: that its failpoints can be enabled. Only `bin/cairn-failpoints` does that.
 //!
 //! Start reading in `run`, then `node/mod.rs`.
 
@@ -66,18 +66,18 @@ use tracing::{Level, enabled, error, info, warn};
 #[global_allocator]
 static ALLOCATOR: profile::Allocator = profile::Allocator;
 
-/// The exit code of a command line that is not understood, as Go's flag package has it.
+/// The exit code for an invalid command line, as in Go's flag package.
 const USAGE: u8 = 2;
-/// The exit code of a server that cannot start or go on.
+/// The exit code of a server that cannot start or continue.
 const FAILED: u8 = 1;
-/// How long the end waits for the tasks of calls that were cut off, if their spans are sent.
-const LAST_CALLS: Duration = Duration::from_millis(200);
-/// How much of an error an operator is told, in characters: a kubelet reads 4 KiB.
-const MAX_TOLD: usize = 1500;
+/// With tracing enabled, how long shutdown waits for the tasks of interrupted calls.
+const SPAN_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum number of characters of an error in the termination message. The kubelet reads 4 KiB.
+const MAX_TERMINATION_CHARS: usize = 1500;
 
-/// Runs the server as its command line says, and says how it ended.
+/// Runs the command line, and returns the exit code.
 pub fn main() -> ExitCode {
-    // Variables that are no text cannot be any of ours.
+    // Variables that are not UTF-8 cannot be ours.
     let env = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let args = std::env::args_os().skip(1);
@@ -102,45 +102,45 @@ pub fn main() -> ExitCode {
             print!("{text}");
             ExitCode::SUCCESS
         }
-        Err(config::Error::Command(said)) => {
-            eprintln!("{said}");
+        Err(config::Error::Command(message)) => {
+            eprintln!("{message}");
             ExitCode::from(FAILED)
         }
         Err(config::Error::Usage(problem)) => {
             eprintln!("{problem}\nSee 'cairn --help' for all flags.");
             ExitCode::from(USAGE)
         }
-        Err(config::Error::Logged(problem, log)) => unverified(&problem, Some(&log)),
-        Err(config::Error::Invalid(problem)) => unverified(&problem, None),
+        Err(config::Error::Logged(problem, log)) => report_invalid_flags(&problem, Some(&log)),
+        Err(config::Error::Invalid(problem)) => report_invalid_flags(&problem, None),
     }
 }
 
-/// Ends a start whose flags are no configuration. It is told as etcd tells it: in the `log` that they
-/// ask for, or in the one without flags.
-fn unverified(problem: &str, log: Option<&Log>) -> ExitCode {
+/// Reports invalid flags as etcd does, and returns the exit code. The error goes to the configured `log`, or to the
+/// default one.
+fn report_invalid_flags(problem: &str, log: Option<&Log>) -> ExitCode {
     let begun = match log {
         Some(log) => logging::init(log),
         None => logging::init_default(false),
     };
     match (begun, log) {
         (Ok(()), _) if enabled!(Level::WARN) => warn!(error = problem, "failed to verify flags"),
-        // Where etcd ends without a word.
+        // At this log level etcd exits silently.
         (Ok(()), _) => error!(error = problem, "failed to verify flags"),
-        // Nobody hears what is wrong before there is a log.
-        (Err(error), Some(_)) => return unverified(&failure::told(&error), None),
-        (Err(error), None) => eprintln!("{problem}\n{}", failure::told(&error)),
+        // The configured log is unusable, so report that in the default one.
+        (Err(error), Some(_)) => return report_invalid_flags(&failure::describe(&error), None),
+        (Err(error), None) => eprintln!("{problem}\n{}", failure::describe(&error)),
     }
     ExitCode::from(FAILED)
 }
 
-/// Runs what one of etcd's sub-commands starts. It ends by a signal, or by an error, which is said as
-/// etcd says it. The log has all `details`, if it is to.
+/// Runs one of etcd's sub-commands until a signal or an error. Errors are printed as etcd prints them. `details`
+/// enables debug logging.
 fn run_command<F>(details: bool, serve: impl FnOnce() -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
 {
     if let Err(error) = logging::init_default(details) {
-        eprintln!("cairn cannot start: {}", failure::told(&error));
+        eprintln!("cairn cannot start: {}", failure::describe(&error));
         return ExitCode::from(FAILED);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -149,12 +149,12 @@ where
         .context("could not start the runtime");
     let ended = runtime.and_then(|runtime| runtime.block_on(async { serve().await }));
     if let Err(error) = ended {
-        eprintln!("{}", failure::told(&error));
+        eprintln!("{}", failure::describe(&error));
     }
     ExitCode::from(FAILED)
 }
 
-/// What `--version` prints: etcd's lines, which launchers parse, and Cairn's own behind them.
+/// The output of `--version`: etcd's lines, which launchers parse, then Cairn's own.
 fn version() -> String {
     let os = std::env::consts::OS;
     let arch = match std::env::consts::ARCH {
@@ -181,14 +181,13 @@ fn export(config: &Config, output: &Path) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("cairn cannot export: {}", failure::told(&error));
+            eprintln!("cairn cannot export: {}", failure::describe(&error));
             ExitCode::from(FAILED)
         }
     }
 }
 
-/// Ends with 0 when all is whole, with 1 when something is damaged, and with 2 when it could not be
-/// looked at.
+/// Exits with 0 if the data is intact, 1 if it is damaged, and 2 if it could not be read.
 fn check(config: &Config, json: bool) -> ExitCode {
     let report = check::run(config);
     if json {
@@ -205,15 +204,15 @@ fn check(config: &Config, json: bool) -> ExitCode {
 
 fn start(mut config: Config) -> ExitCode {
     if let Err(error) = logging::init(&config.log) {
-        return unverified(&failure::told(&error), None);
+        return report_invalid_flags(&failure::describe(&error), None);
     }
     if has_profiles(&config) {
-        profile::begin();
+        profile::start_sampling();
     }
-    // Before there is another thread, which then holds them back too.
-    let held = words_to_end()
+    // Block them before any other thread exists, so that all threads inherit the mask.
+    let held = shutdown_signals()
         .thread_block()
-        .context("could not hold back signals");
+        .context("could not block signals");
     let runtime = held.and_then(|()| {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime
@@ -227,11 +226,11 @@ fn start(mut config: Config) -> ExitCode {
         let ended = runtime.block_on(run(&mut config, tracer));
         match (collector, &ended) {
             (Some(collector), Ok(Ended::Asked | Ended::Removed)) => {
-                // Calls that were cut off end with their tasks, and their spans with them.
-                runtime.shutdown_timeout(LAST_CALLS);
+                // Interrupted calls end with their tasks, and so do their spans.
+                runtime.shutdown_timeout(SPAN_DRAIN_TIMEOUT);
                 collector.end();
             }
-            // Nothing is waited for: a thread may hang in the very call that failed.
+            // Do not wait: a thread may hang in the call that failed.
             (collector, _) => {
                 runtime.shutdown_background();
                 if let Some(collector) = collector {
@@ -246,39 +245,40 @@ fn start(mut config: Config) -> ExitCode {
         Ok(Ended::Removed) => {
             error!("the member has been permanently removed from the cluster");
             match &config.guard {
-                // An operator would start it again; etcd's own launchers expect success.
-                Some(guard) => refused(guard, &Refusal::Removed),
+                // Under the operator, a plain exit would restart the member. etcd's launchers expect success.
+                Some(guard) => report_refusal(guard, &Refusal::Removed),
                 None => ExitCode::SUCCESS,
             }
         }
         Ok(Ended::Fatal(failure)) => {
             error!(error = failure.why, "cairn cannot go on");
-            failed(&config, failure)
+            report_failure(&config, failure)
         }
         Err(error) => {
             let failure = Failure::from(&error);
             error!(error = failure.why, "cairn cannot start");
             match (&config.guard, error.downcast_ref::<Refusal>()) {
-                (Some(guard), Some(refusal)) => refused(guard, refusal),
-                _ => failed(&config, failure),
+                (Some(guard), Some(refusal)) => report_refusal(guard, refusal),
+                _ => report_failure(&config, failure),
             }
         }
     }
 }
 
-/// Whether profiles can be taken over HTTP. As in etcd a log of all details brings them too.
+/// Whether the pprof endpoints are served. As in etcd, the debug log level enables them too.
 fn has_profiles(config: &Config) -> bool {
     config.enable_pprof || config.log.level == "debug"
 }
 
-/// The signals that tell a server to end. They are held back until somebody listens: one that came
-/// when its handler is there and the listener is not yet would be lost, and nobody says it twice.
-fn words_to_end() -> SigSet {
+/// The shutdown signals. They are blocked until a task listens for them. A signal that arrived after the handler is
+/// installed but before the listener exists would be lost, and it is sent only once.
+fn shutdown_signals() -> SigSet {
     SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM])
 }
 
-/// Ends a member that cannot start or go on. An operator is told when no further start helps.
-fn failed(config: &Config, Failure { why, fault }: Failure) -> ExitCode {
+/// Returns the exit code of a member that cannot start or continue. If a restart cannot help, the operator gets a
+/// termination message.
+fn report_failure(config: &Config, Failure { why, fault }: Failure) -> ExitCode {
     if fault == Fault::FullDisk {
         error!(
             "the disk is full: free space on it or enlarge it, and start again; nothing that was \
@@ -287,25 +287,25 @@ fn failed(config: &Config, Failure { why, fault }: Failure) -> ExitCode {
     }
     if fault == Fault::FailedDisk {
         error!(
-            "the disk fails: look at its device and its mount. Nothing that was acknowledged is lost as long \
-             as most members have theirs"
+            "the disk fails: check its device and its mount. No acknowledged write is lost as long as a quorum of \
+             members has its data"
         );
     }
-    let told = || why.chars().take(MAX_TOLD).collect();
+    let message = || why.chars().take(MAX_TERMINATION_CHARS).collect();
     match (&config.guard, fault) {
-        (Some(guard), Fault::Data) => refused(guard, &Refusal::Damaged(told())),
-        (Some(guard), Fault::FailedDisk) => refused(guard, &Refusal::DiskFailed(told())),
+        (Some(guard), Fault::Data) => report_refusal(guard, &Refusal::Damaged(message())),
+        (Some(guard), Fault::FailedDisk) => report_refusal(guard, &Refusal::DiskFailed(message())),
         _ => ExitCode::from(FAILED),
     }
 }
 
-/// Ends a member that the bootstrap guard does not let start.
-fn refused(guard: &Guard, refusal: &Refusal) -> ExitCode {
-    guard::leave_word(guard, refusal);
+/// Writes the termination message of a refusal, and returns its exit code.
+fn report_refusal(guard: &Guard, refusal: &Refusal) -> ExitCode {
+    guard::write_termination_message(guard, refusal);
     ExitCode::from(refusal.exit_code())
 }
 
-/// Runs a server until it is told to end or cannot go on.
+/// Runs the server until a signal or a fatal error.
 async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ended> {
     if let Some(path) = &config.file {
         info!(
@@ -324,28 +324,28 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
     for warning in &config.warnings {
         warn!("{warning}");
     }
-    logging::tell_arguments();
-    files::take()?;
-    addresses::advertise(config);
+    logging::log_arguments();
+    files::raise_limit()?;
+    addresses::advertise_default_host(config);
     if config.memory_mlock {
         lock_memory()?;
     }
     let mut interrupt = signal(SignalKind::interrupt()).context("could not watch for signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("could not watch for signals")?;
-    // This is the process's first thread; all others leave them to it.
-    let listening = words_to_end().thread_unblock();
-    listening.context("could not let signals through")?;
+    // This is the main thread. All others keep the signals blocked.
+    let listening = shutdown_signals().thread_unblock();
+    listening.context("could not unblock signals")?;
     if config.client_memory_bytes == 0 {
         config.client_memory_bytes = memory::for_clients();
     }
-    room::furnish(&memory::Shares::of(config.client_memory_bytes));
+    room::set_budgets(&memory::Shares::of(config.client_memory_bytes));
     let options = listen::Options::of(config);
     let peer_options = listen::Options {
         write_timeout: Some(config.raft_write_timeout),
         counted: false,
         ..options
     };
-    // Sockets first: a port that is taken should not touch the data.
+    // Bind sockets first, so that a port in use fails the start before the data is touched.
     let bind = |urls: &[Url]| -> anyhow::Result<Vec<(Url, listen::Bound)>> {
         let bound = urls
             .iter()
@@ -371,19 +371,19 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
         _ = interrupt.recv() => return Ok(Ended::Asked),
         _ = terminate.recv() => return Ok(Ended::Asked),
     };
-    let told = settings::told(config, node::has_data(config)?);
-    info!(settings = %json!(told), "starting an etcd server");
+    let effective = settings::effective(config, node::has_data(config)?);
+    info!(settings = %json!(effective), "starting an etcd server");
     let secured = Secured::load(config, called)?;
     let (stop, stopped) = watch::channel(false);
     let mut servers = JoinSet::new();
-    // Probes are answered from the start: a member that waits or replays its log is alive.
+    // Serve probes from the start: a member that waits, or replays its WAL, is alive.
     let front = Front::new();
     for (url, bound) in metrics {
         info!(address = %url, "serving metrics");
-        let cover = secured.metrics_cover(&url);
+        let tls_mode = secured.metrics_tls_mode(&url);
         let (router, stop) = (front.router(), stopped.clone());
         servers.spawn(listen::serve(
-            bound, "metrics", cover, router, options, stop,
+            bound, "metrics", tls_mode, router, options, stop,
         ));
     }
     let start = async {
@@ -404,21 +404,21 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
         secure,
     } in peers
     {
-        let cover = secured.peer_cover(plain.is_some(), secure.is_some());
+        let tls_mode = secured.peer_tls_mode(plain.is_some(), secure.is_some());
         for url in plain.iter().chain(&secure) {
-            info!(address = place(url), "serving peer traffic");
+            info!(address = display_address(url), "serving peer traffic");
         }
         let (router, stop) = (node.peer_router(), stopped.clone());
         servers.spawn(listen::serve(
             bound,
             listen::PEER,
-            cover,
+            tls_mode,
             router,
             peer_options,
             stop,
         ));
     }
-    let served = json!(settings::only(&told, &settings::SERVED));
+    let served = json!(settings::select(&effective, &settings::SERVED));
     let id = node.member_id();
     info!("local-member-id" = %format_args!("{id:x}"), settings = %served,
         "now serving peer/client/metrics");
@@ -444,7 +444,7 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
         node.ready().await;
         for (listener, serves) in clients {
             let (plain, secure) = (listener.plain, listener.secure);
-            let cover = secured.client_cover(plain.is_some(), secure.is_some());
+            let tls_mode = secured.client_tls_mode(plain.is_some(), secure.is_some());
             let router = routers.iter().find(|(of, _)| *of == serves);
             let router = router.map(|(_, router)| router.clone()).unwrap_or_default();
             let stop = stopped.clone();
@@ -455,7 +455,7 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
             servers.spawn(listen::serve(
                 listener.bound,
                 listen::CLIENT,
-                cover,
+                tls_mode,
                 router,
                 options,
                 stop,
@@ -469,20 +469,20 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
             if let Some(url) = plain {
                 info!(
                     traffic,
-                    address = place(&url),
+                    address = display_address(&url),
                     "serving client traffic insecurely; this is strongly discouraged!"
                 );
             }
             if let Some(url) = secure {
                 info!(
                     traffic,
-                    address = place(&url),
+                    address = display_address(&url),
                     "serving client traffic securely"
                 );
             }
         }
-        // A unit of type "notify" has begun only now.
-        systemd::ready();
+        // A systemd unit of type "notify" counts as started only now.
+        systemd::notify_ready();
         node.ended().await
     };
     let ended = tokio::select! {
@@ -492,21 +492,21 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
         _ = terminate.recv() => Ended::Asked,
     };
     if let Ended::Fatal(_) = ended {
-        // Nothing is waited for: a thread may hang in the very call that failed.
+        // Do not wait: a thread may hang in the call that failed.
         return Ok(ended);
     }
     if ended == Ended::Asked {
         info!("received signal; shutting down");
-        node.hand_over().await;
+        node.transfer_leadership().await;
     }
-    // Nobody is left to receive this when there are no listeners.
+    // Fails only if there are no listeners.
     let _ = stop.send(true);
     while servers.join_next().await.is_some() {}
     node.stop().await;
     Ok(ended)
 }
 
-/// The collector that spans of calls go to, if there are any.
+/// Starts the span exporter, if tracing is enabled.
 fn collector(config: &Config) -> anyhow::Result<Option<Collector>> {
     let Some(tracing) = &config.tracing else {
         return Ok(None);
@@ -521,10 +521,10 @@ fn collector(config: &Config) -> anyhow::Result<Option<Collector>> {
     Ok(Some(collector))
 }
 
-/// Keeps all memory of the process out of the swap space: what it has, and what it will come to
-/// have. As etcd does with its database; here that is not mapped, and lies in caches.
+/// Keeps all current and future memory of the process out of swap. etcd locks its mapped database. Cairn maps none, and
+/// holds its data in caches instead.
 fn lock_memory() -> anyhow::Result<()> {
-    // Pages count from their first use: stacks and arenas are far larger than what is used of them.
+    // Lock pages on first use: stacks and arenas are far larger than their used part.
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     mlockall(flags).context(
         "could not lock memory for --memory-mlock: raise the limit of locked memory (ulimit -l), \
@@ -532,21 +532,21 @@ fn lock_memory() -> anyhow::Result<()> {
     )
 }
 
-/// Where a URL leads, as etcd logs it: host and port, or the path of a unix socket.
-fn place(url: &Url) -> String {
+/// The address of a URL as etcd logs it: host and port, or the path of a unix socket.
+fn display_address(url: &Url) -> String {
     url.socket_path()
         .unwrap_or_else(|| url.authority().to_owned())
 }
 
-/// A socket, with the URL by which it is plain and the one by which it is secured.
+/// A socket, with its plain URL, its TLS URL, or both.
 struct Listener {
     bound: listen::Bound,
     plain: Option<Url>,
     secure: Option<Url>,
 }
 
-/// Binds sockets. An address may be named twice, plain and secured; then it takes both. As in etcd for
-/// clients; members change to TLS, or away from it, by it.
+/// Binds sockets. An address that is listed both plain and with TLS accepts both. etcd allows that for clients. Peers
+/// use it to migrate to or from TLS.
 fn listeners(urls: &[Url], options: listen::Options) -> anyhow::Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     let address = |url: &Url| {

@@ -39,53 +39,51 @@ use tower::ServiceExt;
 use tracing::{debug, warn};
 
 use crate::{
-    answers::Answered,
+    answers::CountedBody,
     coalesce, files,
     pings::{PREFACE, Pings, Rule},
-    room::{ANSWERS, LONG_ANSWERS, Line},
+    room::{ConnectionTracker, LARGE_RESPONSES, RESPONSES},
 };
 
-/// What the listeners for clients are called.
+/// The name of client listeners.
 pub(crate) const CLIENT: &str = "client";
-/// What those for other members are called.
+/// The name of peer listeners.
 pub(crate) const PEER: &str = "peer";
-/// Connections of one kind that are served at once; more wait to be accepted.
+/// Maximum number of connections of one kind. Further ones wait to be accepted.
 const MAX_CONNECTIONS: usize = 20_000;
 /// Streams that a client may reset before they are served. Go clients cancel often.
-const PENDING_RESETS: usize = 1024;
-/// Bytes that a client may send ahead on one stream: more than the largest request.
+const MAX_PENDING_RESETS: usize = 1024;
+/// Flow control window of one stream. It is larger than the largest request.
 const STREAM_WINDOW: u32 = 2 << 20;
-/// Bytes that it may send ahead on all streams of a connection.
+/// Flow control window of a connection.
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// The first byte of a TLS connection: the record type of a handshake. No HTTP begins so.
+/// The first byte of a TLS connection: the record type of a handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// How long the headers of an HTTP/1 request may take, or twice that, and the first byte where a port
-/// takes both plain connections and TLS. Idle connections stay, as in etcd: clients keep some for their
-/// next request.
+/// Timeout for the headers of an HTTP/1 request. It fires after one to two of these periods. It also limits the wait
+/// for the first byte on a port that accepts both plain and TLS connections. Idle connections stay open, as in etcd,
+/// because clients keep them for later requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// When the system asks whether the other side of an idle connection is still there, and how often, as
-/// in etcd.
+/// Idle time and interval of TCP keepalive probes, as in etcd.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
-/// After how long without a frame Go's gRPC server asks a client whether it lives, and how long that
-/// has to answer, when nothing else is said.
+/// The default keepalive interval and timeout of Go's gRPC server.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2 * 60 * 60), Duration::from_secs(20));
-/// How long open requests may go on after the server was told to stop.
-const DRAIN: Duration = Duration::from_millis(500);
-/// Pending connections that the system holds.
+/// How long open requests may continue during shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The listen backlog.
 const BACKLOG: i32 = 1024;
-/// After a failed accept, as for want of file descriptors, the loop rests so long.
-const ACCEPT_REST: Duration = Duration::from_millis(50);
+/// Delay after a failed accept, for example when file descriptors run out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Room for connections of clients, of other members, and of all who ask for metrics and health: each
-/// kind has files of its own, so that clients in any number keep out neither members nor probes.
-static ROOM: LazyLock<[Arc<Semaphore>; 3]> = LazyLock::new(|| {
+/// Connection limits for clients, for peers, and for metrics and health. Each kind has its own share of file
+/// descriptors, so clients cannot lock out peers or probes.
+static CONNECTION_LIMITS: LazyLock<[Arc<Semaphore>; 3]> = LazyLock::new(|| {
     let eighth = files::for_connections() / 8;
     [6 * eighth, eighth, eighth]
         .map(|files| Arc::new(Semaphore::new(files.clamp(1, MAX_CONNECTIONS))))
 });
 
-/// Connections that clients have open, without TLS and with it: who changes a cluster from one to the
-/// other wants to know who is left.
+/// Open client connections, without and with TLS. During a TLS migration, this shows whether clients still use the old
+/// mode.
 static CLIENTS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// How many connections clients have open, with TLS or without.
@@ -93,7 +91,7 @@ pub(crate) fn clients(secured: bool) -> u64 {
     CLIENTS[usize::from(secured)].load(Relaxed)
 }
 
-/// A connection of [`CLIENTS`], until it is dropped.
+/// Counts a connection in [`CLIENTS`] until it is dropped.
 struct Open(&'static AtomicU64);
 
 impl Open {
@@ -110,29 +108,29 @@ impl Drop for Open {
     }
 }
 
-/// How connections are kept.
+/// Settings for the connections of a listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
-    /// Streams of one connection, at most.
+    /// Maximum number of streams on one connection.
     pub max_concurrent_streams: u32,
-    /// After so long without a frame the client is asked whether it lives.
+    /// Idle time before the server sends a keepalive ping.
     pub keepalive_interval: Duration,
-    /// How long it has to answer.
+    /// Timeout for the response to a keepalive ping.
     pub keepalive_timeout: Duration,
     /// Whether other processes may listen on the port too.
     pub reuse_port: bool,
-    /// Whether requests say which address they came to: only spans want to know.
+    /// Whether requests carry the local address. Only spans need it.
     pub names_local: bool,
-    /// A connection whose other side takes nothing of what is sent for so long ends.
+    /// A connection is closed if the other side accepts no data for this long.
     pub write_timeout: Option<Duration>,
-    /// How often clients may ask whether the connection lives; `None` is as often as they like.
+    /// How often clients may send keepalive pings. `None` is no limit.
     pub pings: Option<Rule>,
-    /// Whether long answers take of the room that there is for them.
+    /// Whether large responses count against the memory budget.
     pub counted: bool,
 }
 
 impl Options {
-    /// Those of a port that serves only short pages.
+    /// Options for a port that serves only short pages.
     pub const PAGES: Self = Self {
         max_concurrent_streams: 16,
         keepalive_interval: KEEPALIVE.0,
@@ -144,9 +142,9 @@ impl Options {
         counted: false,
     };
 
-    /// Those of ports for clients and for metrics, but for the rule for pings.
+    /// Options for client and metrics ports, without the ping policy.
     pub fn of(config: &Config) -> Self {
-        // As in etcd either of the two turns the flags off, and Go's defaults hold.
+        // As in etcd, if either flag is zero, Go's defaults apply to both.
         let (interval, answer) = (config.keepalive_interval, config.keepalive_timeout);
         let (interval, answer) = if interval.is_zero() || answer.is_zero() {
             KEEPALIVE
@@ -172,21 +170,21 @@ pub(crate) enum Bound {
     Unix(UnixListener),
 }
 
-/// What a listener speaks below HTTP.
+/// Whether a listener uses TLS.
 #[derive(Clone, Debug)]
-pub(crate) enum Cover {
-    /// Nothing.
+pub(crate) enum TlsMode {
+    /// No TLS.
     Plain,
     /// TLS.
     Tls(Acceptor),
-    /// Both: the first byte of a connection tells.
+    /// Both. The first byte of a connection decides.
     Both(Acceptor),
 }
 
-/// Binds what a URL names.
+/// Binds the address of a URL.
 pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<Bound> {
     if let Some(path) = url.socket_path() {
-        // A socket left behind by a process that is gone.
+        // Remove a stale socket of an earlier process.
         let _ = std::fs::remove_file(&path);
         let listener =
             UnixListener::bind(path).with_context(|| format!("could not listen on {url}"))?;
@@ -198,7 +196,7 @@ pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<Bound> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let addresses = (host, port).to_socket_addrs();
     let addresses = addresses.with_context(|| format!("could not find the address of {url}"))?;
-    // One address, as Go's net.Listen takes it: the first of IPv4, if there is one.
+    // Use one address, as Go's net.Listen does: the first IPv4 address, if there is one.
     let address = addresses
         .min_by_key(SocketAddr::is_ipv6)
         .with_context(|| format!("{url} has no address"))?;
@@ -208,11 +206,11 @@ pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<Bound> {
     Ok(Bound::Tcp(listener))
 }
 
-/// Binds an address. All addresses of the machine are those of IPv6, too, whichever way they are
-/// written, as with Go's `net.Listen`; of IPv4 alone where the machine knows no other.
+/// Binds an address. As with Go's `net.Listen`, both `0.0.0.0` and `[::]` listen on IPv4 and IPv6. On a machine without
+/// IPv6, `0.0.0.0` listens on IPv4 only.
 pub(crate) fn bind_tcp(mut address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListener> {
     if let ip @ IpAddr::V4(_) = address.ip().to_canonical() {
-        // It may be written as one of IPv6.
+        // It may be an IPv4-mapped IPv6 address.
         address.set_ip(ip);
     }
     if address.ip().is_unspecified() {
@@ -243,7 +241,7 @@ fn bind_one(address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListene
     if reuse_port {
         socket.set_reuse_port(true)?;
     }
-    // Accepted connections have it from their listener.
+    // Accepted connections inherit this from the listener.
     let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE);
     socket.set_tcp_keepalive(&keepalive.with_interval(TCP_KEEPALIVE))?;
     socket.set_nonblocking(true)?;
@@ -252,19 +250,19 @@ fn bind_one(address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListene
     TcpListener::from_std(socket.into())
 }
 
-/// Serves a router on a bound socket until `stop` turns true; then open requests get a short while.
-/// `name` says whose socket it is.
+/// Serves a router on a bound socket until `stop` turns true, then drains open requests briefly. `name` is the kind of
+/// listener.
 pub(crate) async fn serve(
     bound: Bound,
     name: &'static str,
-    cover: Cover,
+    tls_mode: TlsMode,
     router: Router,
     options: Options,
     stop: watch::Receiver<bool>,
 ) {
     let connections = Connections {
         name,
-        cover,
+        tls_mode,
         http: Http {
             server: server(options),
             router,
@@ -275,10 +273,10 @@ pub(crate) async fn serve(
         names_local: options.names_local,
         write_timeout: options.write_timeout,
         graceful: GracefulShutdown::new(),
-        room: Arc::clone(match name {
-            CLIENT => &ROOM[0],
-            PEER => &ROOM[1],
-            _ => &ROOM[2],
+        connection_limit: Arc::clone(match name {
+            CLIENT => &CONNECTION_LIMITS[0],
+            PEER => &CONNECTION_LIMITS[1],
+            _ => &CONNECTION_LIMITS[2],
         }),
     };
     connections.accept(bound, stop).await;
@@ -289,13 +287,13 @@ fn server(options: Options) -> auto::Builder<TokioExecutor> {
     server
         .http1()
         .timer(TokioTimer::new())
-        // It would hold for idle connections too; `Line::stalled` does not.
+        // This timeout would also close idle connections. `ConnectionTracker::wait_stalled` does not.
         .header_read_timeout(None);
     server
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(options.max_concurrent_streams)
-        .max_pending_accept_reset_streams(PENDING_RESETS)
+        .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .keep_alive_interval(Some(options.keepalive_interval))
@@ -306,18 +304,18 @@ fn server(options: Options) -> auto::Builder<TokioExecutor> {
 /// The connections of one listener.
 struct Connections {
     name: &'static str,
-    cover: Cover,
+    tls_mode: TlsMode,
     http: Http,
     names_local: bool,
     write_timeout: Option<Duration>,
     graceful: GracefulShutdown,
-    room: Arc<Semaphore>,
+    connection_limit: Arc<Semaphore>,
 }
 
 impl Connections {
     async fn accept(self, listener: Bound, mut stop: watch::Receiver<bool>) {
         loop {
-            let Ok(permit) = Arc::clone(&self.room).acquire_owned().await else {
+            let Ok(permit) = Arc::clone(&self.connection_limit).acquire_owned().await else {
                 break;
             };
             tokio::select! {
@@ -326,38 +324,38 @@ impl Connections {
                     Ok((stream, remote)) => self.serve(stream, remote, permit),
                     Err(error) => {
                         warn!(%error, "could not accept a connection");
-                        tokio::time::sleep(ACCEPT_REST).await;
+                        tokio::time::sleep(ACCEPT_BACKOFF).await;
                     }
                 },
             }
         }
         drop(listener);
-        // Streams that never end, as watches, are cut off after this while.
-        let _ = timeout(DRAIN, self.graceful.shutdown()).await;
+        // Endless streams, such as watches, are cut off after this timeout.
+        let _ = timeout(DRAIN_TIMEOUT, self.graceful.shutdown()).await;
     }
 
     fn serve(&self, stream: Plain, remote: Option<SocketAddr>, permit: OwnedSemaphorePermit) {
         let local = self.names_local.then(|| local_of(&stream)).flatten();
         let peer = Peer::plain(remote, local);
-        let line = self.http.line();
+        let tracker = self.http.track_connection();
         let connection = Connection {
             http: self.http.clone(),
             watcher: self.graceful.watcher(),
             permit,
-            line: Arc::clone(&line),
+            tracker: Arc::clone(&tracker),
             is_client: self.name == CLIENT,
         };
-        let (acceptor, both) = match &self.cover {
-            Cover::Plain => {
+        let (acceptor, both) = match &self.tls_mode {
+            TlsMode::Plain => {
                 let served = connection.serve(Either::Left(stream), peer);
-                line.served_by(tokio::spawn(served).abort_handle());
+                tracker.set_task(tokio::spawn(served).abort_handle());
                 return;
             }
-            Cover::Tls(acceptor) => (acceptor.clone(), false),
-            Cover::Both(acceptor) => (acceptor.clone(), true),
+            TlsMode::Tls(acceptor) => (acceptor.clone(), false),
+            TlsMode::Both(acceptor) => (acceptor.clone(), true),
         };
         let name = self.name;
-        // The handshake is made here, so that nobody else waits for it.
+        // Do the handshake in the connection's task, so that it does not block the accept loop.
         let task = tokio::spawn(async move {
             if both && !begins_with_tls(&stream).await {
                 connection.serve(Either::Left(stream), peer).await;
@@ -381,7 +379,7 @@ impl Connections {
                 Err(rejected) => log_rejected(name, remote, &rejected),
             }
         });
-        line.served_by(task.abort_handle());
+        tracker.set_task(task.abort_handle());
     }
 }
 
@@ -396,14 +394,14 @@ struct Http {
 }
 
 impl Http {
-    /// A new connection, known to who waits for the room that its answers take.
-    fn line(&self) -> Arc<Line> {
-        let line = Arc::new(Line::default());
+    /// Creates the tracking state of a connection, and registers it with the memory budgets.
+    fn track_connection(&self) -> Arc<ConnectionTracker> {
+        let tracker = Arc::new(ConnectionTracker::default());
         if self.counted {
-            ANSWERS.open(&line);
-            LONG_ANSWERS.open(&line);
+            RESPONSES.open(&tracker);
+            LARGE_RESPONSES.open(&tracker);
         }
-        line
+        tracker
     }
 }
 
@@ -412,7 +410,7 @@ struct Connection {
     http: Http,
     watcher: Watcher,
     permit: OwnedSemaphorePermit,
-    line: Arc<Line>,
+    tracker: Arc<ConnectionTracker>,
     is_client: bool,
 }
 
@@ -420,13 +418,13 @@ impl Connection {
     async fn serve(mut self, mut stream: Stream, peer: Peer) {
         let opening = tokio::select! {
             biased;
-            opening = opening(&mut stream) => opening,
+            opening = read_opening(&mut stream) => opening,
             () = stopped(&mut self.http.stop) => return,
         };
         let opening = match opening {
             Ok(opening) => opening,
             Err(error) => {
-                debug!(%error, ?peer, "a connection ended before it said what it speaks");
+                debug!(%error, ?peer, "a connection closed before its HTTP version was known");
                 return;
             }
         };
@@ -436,19 +434,19 @@ impl Connection {
             let holds = rule.with_tls || !peer.secured;
             is_http2 && holds
         });
-        let line = Arc::clone(&self.line);
-        let pings = rule.map(|rule| Pings::new(rule.least, Arc::clone(&line)));
-        let (stream, writer) = coalesce::gather(stream, opening, Arc::clone(&line), pings);
+        let tracker = Arc::clone(&self.tracker);
+        let pings = rule.map(|rule| Pings::new(rule.min_interval, Arc::clone(&tracker)));
+        let (stream, writer) = coalesce::gather(stream, opening, Arc::clone(&tracker), pings);
         let Http {
             router, counted, ..
         } = self.http;
         let service = service_fn(move |mut request: Request<Incoming>| {
             peer.put_into(request.extensions_mut());
-            let call = self.line.call();
+            let call = self.tracker.call();
             let answer = router.clone().oneshot(request);
             async move {
                 let answer = answer.await?;
-                Ok::<_, Infallible>(answer.map(|body| Answered {
+                Ok::<_, Infallible>(answer.map(|body| CountedBody {
                     body,
                     call,
                     counted,
@@ -464,21 +462,21 @@ impl Connection {
             if is_http2 {
                 std::future::pending().await
             } else {
-                line.stalled(HEADER_TIMEOUT).await
+                tracker.wait_stalled(HEADER_TIMEOUT).await
             }
         };
         tokio::select! {
             ended = writer.serve(self.watcher.watch(connection)) => if let Err(error) = ended {
                 debug!(%error, "a connection ended");
             },
-            () = stalled => debug!("left a connection whose request does not go on"),
+            () = stalled => debug!("closed a connection with an incomplete request"),
         }
         drop(self.permit);
     }
 }
 
-/// Reads until it is clear whether a client speaks HTTP/2.
-async fn opening(stream: &mut Stream) -> std::io::Result<Bytes> {
+/// Reads until it is clear whether the client uses HTTP/2.
+async fn read_opening(stream: &mut Stream) -> std::io::Result<Bytes> {
     let mut read = [0; PREFACE.len()];
     let mut length = 0;
     while length < read.len() && read[..length] == PREFACE[..length] {
@@ -495,16 +493,16 @@ async fn opening(stream: &mut Stream) -> std::io::Result<Bytes> {
     Ok(Bytes::copy_from_slice(&read[..length]))
 }
 
-/// Who is at the other end of a connection.
+/// The other end of a connection.
 #[derive(Clone, Debug)]
 struct Peer {
-    /// `None` of a unix socket.
+    /// `None` for a unix socket.
     remote: Option<SocketAddr>,
-    /// Where it connected to, if anybody wants to know.
+    /// The local address, if spans need it.
     local: Option<Local>,
-    /// Whether it speaks TLS.
+    /// Whether the connection uses TLS.
     secured: bool,
-    /// Whom its certificate names, if certificates name users.
+    /// The user in the client certificate, if certificates authenticate users.
     user: Option<CommonName>,
 }
 
@@ -534,7 +532,7 @@ impl Peer {
     }
 }
 
-/// The address that a connection came to.
+/// The local address of a connection.
 fn local_of(stream: &Plain) -> Option<Local> {
     match stream {
         Either::Left(stream) => stream.local_addr().ok().map(Local::from),
@@ -545,12 +543,12 @@ fn local_of(stream: &Plain) -> Option<Local> {
     }
 }
 
-/// Waits until the server is told to stop, or its owner is gone.
+/// Waits until the server is stopped or the sender is dropped.
 async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Whether TLS begins, on a port that takes both. Unix sockets are never both.
+/// Whether a connection begins with a TLS handshake, on a port that accepts both. Unix sockets never accept both.
 async fn begins_with_tls(stream: &Plain) -> bool {
     let Either::Left(stream) = stream else {
         return true;
@@ -560,9 +558,9 @@ async fn begins_with_tls(stream: &Plain) -> bool {
     matches!(peeked, Ok(Ok(1..))) && first[0] == TLS_HANDSHAKE
 }
 
-/// Logs in etcd's words that a handshake failed.
+/// Logs a failed handshake with etcd's message.
 fn log_rejected(name: &str, remote: Option<SocketAddr>, rejected: &Rejected) {
-    // etcd has no words of its own for ports that show metrics.
+    // etcd has no separate message for metrics ports.
     let name = if name == PEER { PEER } else { CLIENT };
     let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
     let mut settings = json!({ "server-name": rejected.server_name });
@@ -570,7 +568,7 @@ fn log_rejected(name: &str, remote: Option<SocketAddr>, rejected: &Rejected) {
         settings["ip-addresses"] = json!(certificate.addresses());
         settings["dns-names"] = json!(certificate.hosts());
     }
-    // Probes that only connect are no news.
+    // Probes that only connect are not worth a warning.
     if rejected.reason == Reason::Left {
         debug!("remote-addr" = remote, %settings, error = %rejected, "rejected connection on {name} endpoint");
     } else {
@@ -578,9 +576,9 @@ fn log_rejected(name: &str, remote: Option<SocketAddr>, rejected: &Rejected) {
     }
 }
 
-/// What was accepted.
+/// An accepted socket.
 type Plain = Either<TcpStream, UnixStream>;
-/// What HTTP is spoken on. Boxed where it is large, so that plain connections stay small.
+/// The stream below HTTP. The TLS variant is boxed, so that plain connections stay small.
 type Stream = Either<Plain, Box<TlsStream<Plain>>>;
 
 async fn accept(
@@ -592,10 +590,10 @@ async fn accept(
             let (stream, remote) = listener.accept().await?;
             stream.set_nodelay(true)?;
             if write_timeout.is_some() {
-                // The system looks at it, also while the other side's window is closed.
+                // The kernel enforces it, even while the other side's receive window is closed.
                 socket2::SockRef::from(&stream).set_tcp_user_timeout(write_timeout)?;
             }
-            // Of a listener for both kinds of addresses one of IPv4 comes in the form of IPv6.
+            // A dual-stack listener reports IPv4 clients as IPv4-mapped IPv6 addresses.
             let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
             Ok((Either::Left(stream), Some(remote)))
         }
@@ -619,7 +617,7 @@ mod tests {
     const PIECE: usize = 1 << 20;
 
     #[tokio::test]
-    async fn who_takes_nothing_is_left_after_the_write_timeout() {
+    async fn a_client_that_does_not_read_is_disconnected_after_the_write_timeout() {
         let options = Options {
             max_concurrent_streams: 10,
             keepalive_interval: Duration::from_secs(7200),
@@ -635,7 +633,7 @@ mod tests {
             panic!("no port")
         };
         let address = listener.local_addr().unwrap();
-        // Ends with the body, whose connection drops it.
+        // The channel closes when the connection drops the body.
         let (alive, mut ended) = mpsc::channel::<()>(1);
         let endless = move || {
             let alive = alive.clone();
@@ -647,7 +645,7 @@ mod tests {
         };
         let router = Router::new().route("/", get(endless));
         let (stop, stopped) = watch::channel(false);
-        let server = serve(bound, "test", Cover::Plain, router, options, stopped);
+        let server = serve(bound, "test", TlsMode::Plain, router, options, stopped);
         let server = tokio::spawn(server);
         let mut client = TcpStream::connect(address).await.unwrap();
         client

@@ -1,4 +1,4 @@
-//! Log lines as etcd writes them: JSON with level, ts, caller and msg, or the same for people.
+//! Log lines in etcd's formats: JSON with level, ts, caller and msg, or the console format.
 
 use std::{fmt, fs::OpenOptions, io, path::Path, sync::Mutex};
 
@@ -23,13 +23,12 @@ use tracing_subscriber::{
 
 use crate::{journal::Journal, rotation::Rotating};
 
-/// The flag whose value is nobody's business.
+/// The flag whose value must not be logged.
 const PASSWORD: &str = "discovery-password";
-/// What stands in its place.
+/// Replaces the password in the log.
 const HIDDEN: &str = "***";
 
-/// Sends log lines where etcd's sub-commands do: in JSON to standard error, from info on, or with all
-/// details.
+/// Logs as etcd's sub-commands do: JSON to standard error, at level info, or debug with `details`.
 pub(crate) fn init_default(details: bool) -> anyhow::Result<()> {
     let level = if details {
         LevelFilter::DEBUG
@@ -40,19 +39,18 @@ pub(crate) fn init_default(details: bool) -> anyhow::Result<()> {
     tracing_subscriber::registry()
         .with(layer.event_format(Form::new(true)).with_filter(level))
         .try_init()
-        .context("could not begin the log")?;
-    tell_panics();
+        .context("could not set up logging")?;
+    log_panics();
     Ok(())
 }
 
-/// Has panics told where everything else is. What panicked ends; the process goes on, unless it was one
-/// of the threads that it cannot do without.
-fn tell_panics() {
+/// Sends panic messages to the log. A panic ends only its task or thread, unless that thread is essential.
+fn log_panics() {
     std::panic::set_hook(Box::new(|panic| error!("{panic}")));
 }
 
-/// Tells how this process was started, without its password.
-pub(crate) fn tell_arguments() {
+/// Logs the command line, without the password.
+pub(crate) fn log_arguments() {
     let args = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
     let args = without_password(args.collect());
     info!(settings = %json!({ "args": args }), "Running: ");
@@ -70,7 +68,7 @@ fn without_password(mut args: Vec<String>) -> Vec<String> {
     args
 }
 
-/// Sends log lines where the configuration says.
+/// Sets up the configured log outputs.
 pub(crate) fn init(log: &Log) -> anyhow::Result<()> {
     let level = match log.level.as_str() {
         "debug" => LevelFilter::DEBUG,
@@ -88,7 +86,7 @@ pub(crate) fn init(log: &Log) -> anyhow::Result<()> {
     tracing_subscriber::registry()
         .with(layers.with_filter(level))
         .init();
-    tell_panics();
+    log_panics();
     Ok(())
 }
 
@@ -109,10 +107,10 @@ fn writer(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMak
     })
 }
 
-/// The form of a line: etcd's JSON, or what it writes for people.
+/// The format of a line: etcd's JSON or its console format.
 struct Form {
     json: bool,
-    /// The machine's, or that of `TZ`. As in etcd it is looked for once.
+    /// The machine's time zone, or the one in `TZ`. As in etcd, it is read once.
     zone: TimeZone,
 }
 
@@ -168,9 +166,9 @@ where
     }
 }
 
-/// A field whose value is a JSON object; its members stand in the line as if they were fields. An event
-/// has room for 32, and etcd's first line for twice as many.
-const MANY: &str = "settings";
+/// A field whose value is a JSON object. Its members are logged as separate fields. A tracing event holds at most 32
+/// fields, and etcd's first line has twice as many.
+const FLATTENED_FIELD: &str = "settings";
 
 #[derive(Default)]
 struct Fields {
@@ -190,13 +188,13 @@ impl Visit for Fields {
         let value = format!("{value:?}");
         match field.name() {
             "message" => self.message = value,
-            MANY => {
+            FLATTENED_FIELD => {
                 let many: Map<String, Value> = serde_json::from_str(&value).unwrap_or_default();
                 let many = many.into_iter();
                 self.rest
                     .extend(many.map(|(name, value)| (name, value.to_string())));
             }
-            // Lists of texts are lists, as in etcd's lines.
+            // Lists of strings are JSON arrays, as in etcd's log.
             _ if serde_json::from_str::<Vec<String>>(&value).is_ok() => self.add(field, value),
             _ => self.add(field, quoted(&value)),
         }
@@ -229,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_are_not_told() {
+    fn passwords_are_not_logged() {
         let args = [
             "cairn",
             "-discovery-password",
@@ -237,7 +235,7 @@ mod tests {
             "--discovery-password=b",
             "--name=c",
         ];
-        let told = without_password(args.map(str::to_owned).to_vec());
+        let logged = without_password(args.map(str::to_owned).to_vec());
         let expected = [
             "cairn",
             "-discovery-password",
@@ -245,6 +243,6 @@ mod tests {
             "--discovery-password=***",
             "--name=c",
         ];
-        assert_eq!(told, expected);
+        assert_eq!(logged, expected);
     }
 }

@@ -1,47 +1,46 @@
-//! How much memory clients may make this process hold, and what of it is for what. What the store and
-//! its caches take comes on top.
+//! The memory budget for clients, and its shares. The store and its caches use memory in addition.
 
 use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 use tracing::warn;
 
-/// What clients may hold of the memory that the process may use, when no flag says it.
-const PART: u64 = 4;
-/// The same at least: who serves large requests needs some.
-const LEAST: u64 = 256 << 20;
+/// The default budget is the available memory divided by this.
+const DEFAULT_DIVISOR: u64 = 4;
+/// The minimum default budget, so that large requests can be served.
+const MIN_DEFAULT_BYTES: u64 = 256 << 20;
 
-/// What clients hold, in bytes.
+/// The shares of the budget, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Shares {
-    /// Long answers that wait for their clients (`room.rs`).
-    pub long_answers: usize,
-    /// Others.
-    pub answers: usize,
-    /// Requests that are coming in, or are not carried out.
+    /// Large responses that clients have not read yet (`room.rs`).
+    pub large_responses: usize,
+    /// Other responses.
+    pub responses: usize,
+    /// Requests that are being received or waiting to be executed.
     pub requests: usize,
-    /// Events that wait in streams of watches.
+    /// Events queued in watch streams.
     pub events: usize,
 }
 
 impl Shares {
-    /// The shares of so many bytes.
+    /// Divides a budget of `bytes`.
     pub fn of(bytes: u64) -> Self {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX / 8);
         Self {
-            long_answers: 2 * eighth,
-            answers: 2 * eighth,
+            large_responses: 2 * eighth,
+            responses: 2 * eighth,
             requests: 3 * eighth,
             events: eighth,
         }
     }
 }
 
-/// What clients may hold when no flag says it: a part of what the machine or a control group gives.
+/// The default budget: a part of the machine's memory or of the cgroup limit.
 pub(crate) fn for_clients() -> u64 {
     let usable = usable().unwrap_or_else(|error| {
-        warn!(%error, "could not find out how much memory there is; clients get little of it");
+        warn!(%error, "could not determine the available memory; using the minimum memory budget for clients");
         0
     });
-    (usable / PART).max(LEAST)
+    (usable / DEFAULT_DIVISOR).max(MIN_DEFAULT_BYTES)
 }
 
 fn usable() -> Result<u64, sysinfo::Error> {
@@ -65,13 +64,13 @@ mod tests {
     fn shares_are_all_there_is() {
         let shares = Shares::of(800);
         let Shares {
-            long_answers,
-            answers,
+            large_responses,
+            responses,
             requests,
             events,
         } = shares;
-        assert_eq!(long_answers + answers + requests + events, 800);
-        assert!(for_clients() >= LEAST);
-        assert!(usable().unwrap() > LEAST);
+        assert_eq!(large_responses + responses + requests + events, 800);
+        assert!(for_clients() >= MIN_DEFAULT_BYTES);
+        assert!(usable().unwrap() > MIN_DEFAULT_BYTES);
     }
 }

@@ -1,8 +1,8 @@
-//! How often clients may ask whether the connection lives, by the rules of Go's gRPC server, which
-//! etcd sets with `--grpc-keepalive-min-time`: who asks too often is told `too_many_pings` and left.
+//! Limits how often clients send keepalive pings, by the rules of Go's gRPC server. etcd sets the limit with
+//! `--grpc-keepalive-min-time`. A client that pings too often gets `too_many_pings` and is disconnected.
 //!
-//! The HTTP/2 library answers pings and says nothing of them, so the frames are looked at here as
-//! they pass: only their heads, and only where the rule holds.
+//! The HTTP/2 library answers pings without reporting them. So this module inspects the frame headers as they pass, on
+//! the connections where the policy applies.
 
 use std::{
     sync::Arc,
@@ -11,18 +11,18 @@ use std::{
 
 use api::Serves;
 
-use crate::room::Line;
+use crate::room::ConnectionTracker;
 
-/// What an HTTP/2 client begins with.
+/// The connection preface of an HTTP/2 client.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Pings that come too soon, one after the other, and are let pass.
-const STRIKES: u8 = 2;
-/// The least time between two pings that Go's gRPC server has when the flag is 0.
-const DEFAULT_TIME: Duration = Duration::from_secs(5 * 60);
-/// The least time between two pings while there is no call.
-const IDLE_TIME: Duration = Duration::from_secs(2 * 60 * 60);
+/// The number of consecutive early pings that are tolerated.
+const MAX_STRIKES: u8 = 2;
+/// The minimum ping interval of Go's gRPC server when the flag is 0.
+const DEFAULT_MIN_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// The minimum ping interval without an active call.
+const IDLE_MIN_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// The length of a frame's head.
+/// The length of a frame header.
 const HEAD: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -35,19 +35,23 @@ const TOO_MANY: &[u8] = b"too_many_pings";
 /// How often clients may ping.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rule {
-    /// The least time between two pings while there is a call.
-    pub least: Duration,
-    /// Whether it holds for connections with TLS too. In etcd not where HTTP shares the port: then
-    /// Go's web server has the connection.
+    /// The minimum ping interval during a call.
+    pub min_interval: Duration,
+    /// Whether the policy also applies to TLS connections. In etcd it does not on a port that also serves HTTP, because
+    /// Go's web server handles those.
     pub with_tls: bool,
 }
 
 impl Rule {
-    /// The rule of a client port by `--grpc-keepalive-min-time`.
-    pub fn of(serves: Serves, least: Duration) -> Option<Self> {
-        let least = if least.is_zero() { DEFAULT_TIME } else { least };
+    /// The policy of a client port, from `--grpc-keepalive-min-time`.
+    pub fn of(serves: Serves, min_interval: Duration) -> Option<Self> {
+        let min_interval = if min_interval.is_zero() {
+            DEFAULT_MIN_INTERVAL
+        } else {
+            min_interval
+        };
         (serves != Serves::Http).then_some(Self {
-            least,
+            min_interval,
             with_tls: serves == Serves::Grpc,
         })
     }
@@ -56,25 +60,24 @@ impl Rule {
 /// The pings of one connection.
 #[derive(Debug)]
 pub(crate) struct Pings {
-    least: Duration,
-    line: Arc<Line>,
+    min_interval: Duration,
+    tracker: Arc<ConnectionTracker>,
     received: Frames,
     sent: Frames,
     last: Option<Instant>,
     strikes: u8,
-    /// Whether something was sent for a call since the last ping: then the next one is let pass.
+    /// Whether the server sent data or headers since the last ping. The next ping is then always accepted.
     answered: bool,
     /// The client's last stream.
     last_stream: u32,
 }
 
 impl Pings {
-    /// Rules for a connection whose first byte is yet to be seen; `least` is the time between two
-    /// pings while there is a call.
-    pub fn new(least: Duration, line: Arc<Line>) -> Self {
+    /// Tracks a connection from its first byte. `min_interval` applies during a call.
+    pub fn new(min_interval: Duration, tracker: Arc<ConnectionTracker>) -> Self {
         Self {
-            least,
-            line,
+            min_interval,
+            tracker,
             received: Frames {
                 left: PREFACE.len(),
                 ..Frames::default()
@@ -87,7 +90,7 @@ impl Pings {
         }
     }
 
-    /// Sees what the client sent.
+    /// Inspects bytes from the client.
     pub fn receive(&mut self, bytes: &[u8]) {
         let (mut pings, mut last_stream) = (0, self.last_stream);
         self.received.pass(bytes, |head| match head.kind {
@@ -97,11 +100,11 @@ impl Pings {
         });
         self.last_stream = last_stream;
         for _ in 0..pings {
-            self.pinged(Instant::now());
+            self.record_ping(Instant::now());
         }
     }
 
-    /// Sees what the server sends.
+    /// Inspects bytes to the client.
     pub fn send(&mut self, bytes: &[u8]) {
         let mut answered = false;
         self.sent.pass(bytes, |head| {
@@ -110,26 +113,26 @@ impl Pings {
         self.answered |= answered;
     }
 
-    fn pinged(&mut self, now: Instant) {
+    fn record_ping(&mut self, now: Instant) {
         let last = self.last.replace(now);
         if std::mem::take(&mut self.answered) {
             self.strikes = 0;
             return;
         }
-        let least = if self.line.is_idle() {
-            IDLE_TIME
+        let min_interval = if self.tracker.is_idle() {
+            IDLE_MIN_INTERVAL
         } else {
-            self.least
+            self.min_interval
         };
-        if last.is_some_and(|last| now.duration_since(last) < least) {
+        if last.is_some_and(|last| now.duration_since(last) < min_interval) {
             self.strikes = self.strikes.saturating_add(1);
         }
     }
 
-    /// The last frame for a client that asked too often, once one can be sent.
-    pub fn farewell(&self) -> Option<Vec<u8>> {
+    /// The GOAWAY frame for a client that pinged too often. `None` while another frame is partly sent.
+    pub fn goaway(&self) -> Option<Vec<u8>> {
         let between_frames = self.sent.left == 0 && self.sent.filled == 0;
-        (self.strikes > STRIKES && between_frames).then(|| {
+        (self.strikes > MAX_STRIKES && between_frames).then(|| {
             let length = (2 * size_of::<u32>() + TOO_MANY.len()) as u32;
             let mut frame = length.to_be_bytes()[1..].to_vec();
             frame.extend([GOAWAY, 0, 0, 0, 0, 0]);
@@ -141,12 +144,12 @@ impl Pings {
     }
 }
 
-/// Finds frames in bytes that come in any pieces.
+/// Finds frames in a byte stream that is split at arbitrary points.
 #[derive(Debug, Default)]
 struct Frames {
     head: [u8; HEAD],
     filled: usize,
-    /// What is left of the frame under way.
+    /// The remaining bytes of the current frame.
     left: usize,
 }
 
@@ -157,7 +160,7 @@ struct Head {
 }
 
 impl Frames {
-    /// Shows the heads that end in a piece.
+    /// Calls `see` for each frame header that ends in `piece`.
     fn pass(&mut self, mut piece: &[u8], mut see: impl FnMut(Head)) {
         while !piece.is_empty() {
             if self.left > 0 {
@@ -174,7 +177,7 @@ impl Frames {
                 let [a, b, c, kind, flags, stream @ ..] = self.head;
                 self.left = u32::from_be_bytes([0, a, b, c]) as usize;
                 self.filled = 0;
-                // The first bit means nothing.
+                // The first bit is reserved.
                 let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
                 see(Head {
                     kind,
@@ -190,7 +193,7 @@ impl Frames {
 mod tests {
     use super::*;
 
-    const LEAST: Duration = Duration::from_secs(5);
+    const MIN_INTERVAL: Duration = Duration::from_secs(5);
 
     fn frame(kind: u8, flags: u8, stream: u8, length: u8) -> Vec<u8> {
         let mut frame = vec![0, 0, length, kind, flags, 0, 0, 0, stream];
@@ -199,7 +202,7 @@ mod tests {
     }
 
     fn pings() -> Pings {
-        Pings::new(LEAST, Arc::default())
+        Pings::new(MIN_INTERVAL, Arc::default())
     }
 
     #[test]
@@ -219,45 +222,45 @@ mod tests {
         }
     }
 
-    /// Pings after these seconds, each behind an answer or not; returns whether the last is one too many.
-    fn is_left(idle: bool, times: &[(u64, bool)]) -> bool {
+    /// Sends pings at these seconds, each after a response or not. Returns whether the client is disconnected.
+    fn is_disconnected(idle: bool, times: &[(u64, bool)]) -> bool {
         let mut pings = pings();
-        let call = (!idle).then(|| pings.line.call());
+        let call = (!idle).then(|| pings.tracker.call());
         let began = Instant::now();
         for (after, answered) in times {
             if *answered {
                 pings.send(&frame(DATA, 0, 1, 5));
             }
-            pings.pinged(began + Duration::from_secs(*after));
+            pings.record_ping(began + Duration::from_secs(*after));
         }
         drop(call);
-        pings.farewell().is_some()
+        pings.goaway().is_some()
     }
 
     #[test]
-    fn who_pings_too_often_is_left() {
+    fn a_client_that_pings_too_often_is_disconnected() {
         let quick = [(0, false), (1, false), (2, false), (3, false)];
-        assert!(is_left(false, &quick));
-        assert!(!is_left(false, &quick[..3]));
+        assert!(is_disconnected(false, &quick));
+        assert!(!is_disconnected(false, &quick[..3]));
         let slow = [0, 5, 10, 15, 20].map(|after| (after, false));
-        assert!(!is_left(false, &slow));
-        // Without a call there is nothing to ask for.
-        assert!(is_left(true, &slow));
-        // Who is answered in between may ask.
+        assert!(!is_disconnected(false, &slow));
+        // Without a call, the much longer idle interval applies.
+        assert!(is_disconnected(true, &slow));
+        // Responses in between reset the strikes.
         let answered = [0, 1, 2, 3, 4].map(|after| (after, after % 2 == 0));
-        assert!(!is_left(true, &answered));
+        assert!(!is_disconnected(true, &answered));
     }
 
     #[test]
-    fn the_last_word_waits_for_the_end_of_a_frame() {
+    fn goaway_waits_for_the_end_of_a_frame() {
         let mut pings = pings();
-        pings.strikes = STRIKES + 1;
+        pings.strikes = MAX_STRIKES + 1;
         let data = frame(DATA, 0, 1, 100);
         pings.send(&data[..50]);
-        assert_eq!(pings.farewell(), None);
+        assert_eq!(pings.goaway(), None);
         pings.send(&data[50..]);
         let mut expected = vec![0, 0, 22, GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 11];
         expected.extend(TOO_MANY);
-        assert_eq!(pings.farewell(), Some(expected));
+        assert_eq!(pings.goaway(), Some(expected));
     }
 }

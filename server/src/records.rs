@@ -1,4 +1,4 @@
-//! Members that records of DNS name, for gateways and proxies, which clients reach first.
+//! Finds members by DNS SRV records, for the gateway and the gRPC proxy.
 
 use std::{path::Path, time::Duration};
 
@@ -8,24 +8,24 @@ use tls::Tls;
 use tokio::{net::TcpStream, time::timeout};
 use tracing::{info, warn};
 
-/// How long an endpoint that a record names has to take a connection, as in etcd.
-const VALIDATE: Duration = Duration::from_secs(5);
+/// Connect timeout for validating a discovered endpoint, as in etcd.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Which records are asked for, and what is taken of them.
+/// The SRV records to look up, and how to validate them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Records<'a> {
     /// The domain.
     pub domain: &'a str,
-    /// What stands behind the name of the service.
+    /// The suffix of the service name.
     pub service_name: &'a str,
-    /// Whether members are taken that do not speak TLS, and without trying whether they are there.
+    /// Whether to accept members without TLS, and skip the connection test.
     pub insecure: bool,
     /// The CAs of members.
     pub trusted_ca: Option<&'a Path>,
 }
 
 impl Records<'_> {
-    /// What the records of the domain name, and, unless anything is taken, speaks TLS and is there.
+    /// Looks up the members. Unless `insecure` is set, keeps only those that use TLS and are reachable.
     pub async fn members(&self) -> anyhow::Result<Clients> {
         let domain = self.domain;
         let resolver = Resolver::system()?;
@@ -64,8 +64,8 @@ impl Records<'_> {
     }
 }
 
-/// Those that can be reached by TLS. As in etcd it is seen whether somebody listens there, not what
-/// certificate they have: that is for clients to check, whose connections go through untouched.
+/// Keeps the reachable `https` endpoints. As in etcd, it tests only the TCP connection. Clients verify the certificate
+/// themselves, because their connections are passed through.
 async fn validate(found: Clients, trusted_ca: Option<&Path>) -> (Clients, Vec<String>) {
     if let Some(ca) = trusted_ca {
         let options = tls::Options {
@@ -86,7 +86,7 @@ async fn validate(found: Clients, trusted_ca: Option<&Path>) -> (Clients, Vec<St
             let addresses = resolve(&record.target, record.port).await?;
             TcpStream::connect(addresses.as_slice()).await
         };
-        match timeout(VALIDATE, dial).await {
+        match timeout(CONNECT_TIMEOUT, dial).await {
             Ok(Ok(_)) => valid.0.push((record, scheme)),
             Ok(Err(error)) => problems.push(format!("{url:?} failed to dial ({error})")),
             Err(_) => problems.push(format!("{url:?} failed to dial (i/o timeout)")),

@@ -1,8 +1,8 @@
-//! How much memory answers may hold until their clients have taken them.
+//! The memory budget for responses that clients have not read yet.
 //!
-//! Who is about to make an answer while there is no room waits, in the order of arrival; an answer
-//! counts until its last byte has left or its call is over. While somebody waits, connections that
-//! take next to nothing of what is there for them end: nobody should wait for who does not read.
+//! While a budget is full, new responses wait in order of arrival. A response counts until its last byte is sent or its
+//! call ends. While responses wait, slow clients that read almost nothing are disconnected, so that they do not block
+//! others.
 
 use std::{
     sync::{
@@ -22,204 +22,205 @@ use tracing::info;
 
 use crate::memory::Shares;
 
-/// The room of this process for answers, and pieces of answers, of [`LONG_ANSWER`] bytes and more. What
-/// is being read comes on top (`node/reads.rs`).
-pub(crate) static LONG_ANSWERS: Room = Room::new();
-/// The room for others, so that nobody waits for a page of a list because others do not read whole ones.
-pub(crate) static ANSWERS: Room = Room::new();
-/// See [`LONG_ANSWERS`].
-pub(crate) const LONG_ANSWER: usize = 4 << 20;
-/// What is shorter is not counted.
-const COUNTED_ANSWER: usize = 16 << 10;
-/// How long a connection may take less than [`LEAST_BYTES`] while others wait.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// What a client on a slow line takes in that time.
-const LEAST_BYTES: usize = 256 << 10;
+/// The budget for responses and chunks of [`LARGE_RESPONSE_BYTES`] bytes or more. Reads in progress use memory in addition
+/// (`node/reads.rs`).
+pub(crate) static LARGE_RESPONSES: Budget = Budget::new();
+/// The budget for smaller responses. It is separate, so that unread full lists do not block paginated ones.
+pub(crate) static RESPONSES: Budget = Budget::new();
+/// See [`LARGE_RESPONSES`].
+pub(crate) const LARGE_RESPONSE_BYTES: usize = 4 << 20;
+/// Smaller responses are not counted.
+const MIN_COUNTED_BYTES: usize = 16 << 10;
+/// While others wait, a client is disconnected if it reads less than [`MIN_READ_BYTES`] in this time.
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// What a client on a slow network still reads in that time.
+const MIN_READ_BYTES: usize = 256 << 10;
 
-/// Says how much room there is. Until then there is no end of it.
-pub(crate) fn furnish(shares: &Shares) {
-    LONG_ANSWERS.bytes.store(shares.long_answers, Relaxed);
-    ANSWERS.bytes.store(shares.answers, Relaxed);
+/// Sets the size of both budgets. Until then they are unlimited.
+pub(crate) fn set_budgets(shares: &Shares) {
+    LARGE_RESPONSES.bytes.store(shares.large_responses, Relaxed);
+    RESPONSES.bytes.store(shares.responses, Relaxed);
 }
 
-/// The room that an answer of so many bytes takes, if it is counted.
-pub(crate) fn room_of(bytes: usize) -> Option<&'static Room> {
+/// The budget for a response of this size, if it is counted.
+pub(crate) fn budget_for(bytes: usize) -> Option<&'static Budget> {
     match bytes {
-        ..COUNTED_ANSWER => None,
-        COUNTED_ANSWER..LONG_ANSWER => Some(&ANSWERS),
-        _ => Some(&LONG_ANSWERS),
+        ..MIN_COUNTED_BYTES => None,
+        MIN_COUNTED_BYTES..LARGE_RESPONSE_BYTES => Some(&RESPONSES),
+        _ => Some(&LARGE_RESPONSES),
     }
 }
 
-/// Room for bytes, and who waits for some.
+/// A memory budget with a queue of waiters.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct Budget {
     bytes: AtomicUsize,
     held: AtomicUsize,
-    /// Held by who is next; with it goes what was last seen of the connections.
-    next: tokio::sync::Mutex<Option<Look>>,
+    /// Locked by the first waiter. It holds the current check for slow clients, which the next waiter continues.
+    next: tokio::sync::Mutex<Option<SlowClientCheck>>,
     freed: Notify,
-    lines: Mutex<Vec<Weak<Line>>>,
+    trackers: Mutex<Vec<Weak<ConnectionTracker>>>,
 }
 
-impl Room {
+impl Budget {
     const fn new() -> Self {
         Self {
             bytes: AtomicUsize::new(usize::MAX),
             held: AtomicUsize::new(0),
             next: tokio::sync::Mutex::const_new(None),
             freed: Notify::const_new(),
-            lines: Mutex::new(Vec::new()),
+            trackers: Mutex::new(Vec::new()),
         }
     }
 
-    /// Knows a connection from now on.
-    pub fn open(&self, line: &Arc<Line>) {
-        let mut lines = self.lines.lock();
-        if lines.len() == lines.capacity() {
-            lines.retain(|line| line.strong_count() > 0);
+    /// Registers a connection for the slow client check.
+    pub fn open(&self, tracker: &Arc<ConnectionTracker>) {
+        let mut trackers = self.trackers.lock();
+        if trackers.len() == trackers.capacity() {
+            trackers.retain(|tracker| tracker.strong_count() > 0);
         }
-        lines.push(Arc::downgrade(line));
+        trackers.push(Arc::downgrade(tracker));
     }
 
-    /// Whether an answer has to wait.
+    /// Whether a new response has to wait.
     pub fn is_full(&self) -> bool {
         self.held.load(Relaxed) >= self.bytes.load(Relaxed)
     }
 
-    /// Waits until there is room, behind those who came before, and takes so many bytes of it.
-    pub async fn take(&'static self, bytes: usize) -> Held {
-        let mut look = self.next.lock().await;
+    /// Waits in FIFO order until the budget is not full, then reserves `bytes`.
+    pub async fn take(&'static self, bytes: usize) -> Reservation {
+        let mut check = self.next.lock().await;
         while self.is_full() {
-            let until = look.get_or_insert_with(|| self.look()).until;
-            // What was freed since it was full is heard.
+            let until = check.get_or_insert_with(|| self.begin_check()).until;
+            // `Notify` stores a permit, so a release since the check above is not missed.
             if timeout_at(until, self.freed.notified()).await.is_err()
-                && let Some(look) = look.take()
+                && let Some(check) = check.take()
             {
-                look.end();
+                check.finish();
             }
         }
         self.hold(bytes)
     }
 
-    /// Ends the connections that hardly take anything from now on, for a reason other than that answers
-    /// wait.
-    pub async fn leave_idle(&self) {
-        let look = self.look();
-        sleep_until(look.until).await;
-        look.end();
+    /// Runs one check for slow clients and disconnects them, even if no response waits.
+    pub async fn disconnect_slow_clients(&self) {
+        let check = self.begin_check();
+        sleep_until(check.until).await;
+        check.finish();
     }
 
-    /// Looks at the connections that answers wait for.
-    fn look(&self) -> Look {
-        let lines = self.lines.lock();
-        let lines = lines.iter().filter_map(Weak::upgrade);
-        let waiting = lines.filter(|line| line.waiting.load(Relaxed) > 0);
-        let seen = waiting.map(|line| Seen {
-            taken: line.taken.load(Relaxed),
-            emptied: line.emptied.load(Relaxed),
-            line,
+    /// Starts a check: records the progress of all connections with unread responses.
+    fn begin_check(&self) -> SlowClientCheck {
+        let trackers = self.trackers.lock();
+        let trackers = trackers.iter().filter_map(Weak::upgrade);
+        let waiting = trackers.filter(|tracker| tracker.waiting.load(Relaxed) > 0);
+        let seen = waiting.map(|tracker| Progress {
+            taken: tracker.taken.load(Relaxed),
+            emptied: tracker.emptied.load(Relaxed),
+            tracker,
         });
-        Look {
-            until: Instant::now() + PATIENCE,
+        SlowClientCheck {
+            until: Instant::now() + SLOW_CLIENT_TIMEOUT,
             seen: seen.collect(),
         }
     }
 
-    /// Counts bytes until what it returns is dropped, also where there is no room: they are there
-    /// already.
-    pub fn hold(&'static self, bytes: usize) -> Held {
+    /// Counts `bytes` until the guard is dropped, even if the budget is full. The memory is already allocated.
+    pub fn hold(&'static self, bytes: usize) -> Reservation {
         self.held.fetch_add(bytes, Relaxed);
-        Held { room: self, bytes }
-    }
-}
-
-/// Bytes that are in use until this is dropped.
-#[derive(Debug)]
-pub(crate) struct Held {
-    room: &'static Room,
-    bytes: usize,
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        let before = self.room.held.fetch_sub(self.bytes, Relaxed);
-        if before >= self.room.bytes.load(Relaxed) && !self.room.is_full() {
-            self.room.freed.notify_one();
+        Reservation {
+            budget: self,
+            bytes,
         }
     }
 }
 
-/// What a connection has to do with the room.
+/// Bytes that count against a budget until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    budget: &'static Budget,
+    bytes: usize,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let before = self.budget.held.fetch_sub(self.bytes, Relaxed);
+        if before >= self.budget.bytes.load(Relaxed) && !self.budget.is_full() {
+            self.budget.freed.notify_one();
+        }
+    }
+}
+
+/// Tracks the calls and the unread responses of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Line {
-    /// Bytes of answers that wait for the client.
+pub(crate) struct ConnectionTracker {
+    /// Bytes of responses that the client has not read yet.
     waiting: AtomicUsize,
-    /// How often there were none left.
+    /// How often `waiting` dropped to zero.
     emptied: AtomicUsize,
-    /// Those that it has taken.
+    /// Bytes that the client has read.
     taken: AtomicUsize,
     calls: AtomicUsize,
-    /// What came since there was a call: one of the three below.
-    heard: AtomicU8,
+    /// The input since the last call began: one of the three constants below.
+    input: AtomicU8,
     task: OnceLock<AbortHandle>,
 }
 
 const NOTHING: u8 = 0;
 const BEGINNING: u8 = 1;
-/// The beginning of a request, a while ago.
+/// The beginning of a request that was already there at the previous check.
 const OLD_BEGINNING: u8 = 2;
 
-impl Line {
-    /// A call begins; it ends when what this returns is dropped.
+impl ConnectionTracker {
+    /// Counts a call until the guard is dropped.
     pub fn call(self: &Arc<Self>) -> Call {
         self.calls.fetch_add(1, Relaxed);
-        self.heard.store(NOTHING, Relaxed);
+        self.input.store(NOTHING, Relaxed);
         Call(Arc::clone(self))
     }
 
-    /// Something came from the client.
-    pub fn hear(&self) {
-        if self.is_idle() && self.heard.load(Relaxed) == NOTHING {
-            self.heard.store(BEGINNING, Relaxed);
+    /// Records input from the client.
+    pub fn record_input(&self) {
+        if self.is_idle() && self.input.load(Relaxed) == NOTHING {
+            self.input.store(BEGINNING, Relaxed);
         }
     }
 
-    /// Waits until a request has begun to come and is no call after `patience`, or twice that.
-    pub async fn stalled(&self, patience: Duration) {
+    /// Returns when a partial request has not become a call within one to two times `patience`.
+    pub async fn wait_stalled(&self, patience: Duration) {
         loop {
             sleep(patience).await;
-            match self.heard.load(Relaxed) {
+            match self.input.load(Relaxed) {
                 OLD_BEGINNING => return,
-                BEGINNING => self.heard.store(OLD_BEGINNING, Relaxed),
+                BEGINNING => self.input.store(OLD_BEGINNING, Relaxed),
                 _ => {}
             }
         }
     }
 
-    /// Whether there is no call.
+    /// Whether the connection has no active call.
     pub fn is_idle(&self) -> bool {
         self.calls.load(Relaxed) == 0
     }
 
-    /// Says which task serves the connection: it is ended when nobody takes its answers.
-    pub fn served_by(&self, task: AbortHandle) {
-        // Said once.
+    /// Sets the task that serves the connection. It is aborted if the client is too slow.
+    pub fn set_task(&self, task: AbortHandle) {
+        // Called only once.
         let _ = self.task.set(task);
     }
 }
 
-/// A call that is under way.
+/// An active call.
 #[derive(Debug)]
-pub(crate) struct Call(Arc<Line>);
+pub(crate) struct Call(Arc<ConnectionTracker>);
 
 impl Call {
-    /// An answer, or a piece of one, waits for the client.
-    pub fn answer(&self, room: &'static Room, bytes: usize) -> Answer {
+    /// Counts a response, or a chunk of one, until the client has read it.
+    pub fn answer(&self, budget: &'static Budget, bytes: usize) -> UnreadResponse {
         self.0.waiting.fetch_add(bytes, Relaxed);
-        Answer {
-            line: Arc::clone(&self.0),
-            held: room.hold(bytes),
+        UnreadResponse {
+            tracker: Arc::clone(&self.0),
+            held: budget.hold(bytes),
         }
     }
 }
@@ -230,65 +231,65 @@ impl Drop for Call {
     }
 }
 
-/// An answer that waits for its client.
+/// A response that its client has not read yet.
 #[derive(Debug)]
-pub(crate) struct Answer {
-    line: Arc<Line>,
-    held: Held,
+pub(crate) struct UnreadResponse {
+    tracker: Arc<ConnectionTracker>,
+    held: Reservation,
 }
 
-impl Answer {
-    /// The client has taken so much more of it.
+impl UnreadResponse {
+    /// Records that the client has read `bytes` more.
     pub fn take(&self, bytes: usize) {
-        self.line.taken.fetch_add(bytes, Relaxed);
+        self.tracker.taken.fetch_add(bytes, Relaxed);
     }
 }
 
-impl Drop for Answer {
+impl Drop for UnreadResponse {
     fn drop(&mut self) {
-        let before = self.line.waiting.fetch_sub(self.held.bytes, Relaxed);
+        let before = self.tracker.waiting.fetch_sub(self.held.bytes, Relaxed);
         if before == self.held.bytes {
-            self.line.emptied.fetch_add(1, Relaxed);
+            self.tracker.emptied.fetch_add(1, Relaxed);
         }
     }
 }
 
-/// What was seen of the connections, and when the next look is due.
+/// A check for slow clients: their progress at its start, and its deadline.
 #[derive(Debug)]
-struct Look {
+struct SlowClientCheck {
     until: Instant,
-    seen: Vec<Seen>,
+    seen: Vec<Progress>,
 }
 
-/// A connection as it was found.
+/// The progress of one connection at the start of a check.
 #[derive(Debug)]
-struct Seen {
-    line: Arc<Line>,
+struct Progress {
+    tracker: Arc<ConnectionTracker>,
     taken: usize,
     emptied: usize,
 }
 
-impl Look {
-    /// Ends the connections that have hardly taken anything since.
-    fn end(self) {
+impl SlowClientCheck {
+    /// Disconnects the clients that have read too little since the start of the check.
+    fn finish(self) {
         for seen in self.seen {
-            seen.end_if_idle();
+            seen.disconnect_if_slow();
         }
     }
 }
 
-impl Seen {
-    fn end_if_idle(&self) {
-        let taken = self.line.taken.load(Relaxed).wrapping_sub(self.taken);
-        let waited = self.line.emptied.load(Relaxed) == self.emptied;
+impl Progress {
+    fn disconnect_if_slow(&self) {
+        let taken = self.tracker.taken.load(Relaxed).wrapping_sub(self.taken);
+        let waited = self.tracker.emptied.load(Relaxed) == self.emptied;
         if waited
-            && taken < LEAST_BYTES
-            && let Some(task) = self.line.task.get()
+            && taken < MIN_READ_BYTES
+            && let Some(task) = self.tracker.task.get()
         {
             info!(
-                "waiting-bytes" = self.line.waiting.load(Relaxed),
+                "waiting-bytes" = self.tracker.waiting.load(Relaxed),
                 "taken-bytes" = taken,
-                "ended a connection whose client does not take its answers, for which others wait"
+                "disconnected a slow client: it does not read its responses, and other clients wait for memory"
             );
             task.abort();
         }
@@ -302,16 +303,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_gets_room_in_order() {
-        static ROOM: Room = Room::new();
-        ROOM.bytes.store(100, Relaxed);
-        let first = ROOM.take(60).await;
-        let second = ROOM.take(60).await;
-        assert!(ROOM.is_full());
+    async fn waiters_get_budget_in_order() {
+        static BUDGET: Budget = Budget::new();
+        BUDGET.bytes.store(100, Relaxed);
+        let first = BUDGET.take(60).await;
+        let second = BUDGET.take(60).await;
+        assert!(BUDGET.is_full());
         let (done, mut order) = tokio::sync::mpsc::unbounded_channel();
         for n in 0..3 {
             let done = done.clone();
-            tokio::spawn(async move { done.send((n, ROOM.take(100).await)) });
+            tokio::spawn(async move { done.send((n, BUDGET.take(100).await)) });
             tokio::task::yield_now().await;
         }
         assert!(order.try_recv().is_err());
@@ -319,40 +320,43 @@ mod tests {
         for expected in 0..3 {
             let (n, held) = order.recv().await.unwrap();
             assert_eq!(n, expected);
-            tokio::time::sleep(PATIENCE * 3).await;
+            tokio::time::sleep(SLOW_CLIENT_TIMEOUT * 3).await;
             assert!(order.try_recv().is_err(), "{n} holds it all");
             drop(held);
         }
-        assert_eq!(ROOM.held.load(Relaxed), 0);
+        assert_eq!(BUDGET.held.load(Relaxed), 0);
     }
 
-    /// A connection that takes `bytes` each second.
-    fn connection(room: &'static Room, bytes: usize) -> (tokio::task::JoinHandle<()>, Arc<Line>) {
-        let line = Arc::new(Line::default());
-        room.open(&line);
-        let answer = line.call().answer(room, 100);
+    /// A connection that reads `bytes` each second.
+    fn connection(
+        budget: &'static Budget,
+        bytes: usize,
+    ) -> (tokio::task::JoinHandle<()>, Arc<ConnectionTracker>) {
+        let tracker = Arc::new(ConnectionTracker::default());
+        budget.open(&tracker);
+        let answer = tracker.call().answer(budget, 100);
         let task = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 answer.take(bytes);
             }
         });
-        line.served_by(task.abort_handle());
-        (task, line)
+        tracker.set_task(task.abort_handle());
+        (task, tracker)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_read_is_left_when_others_wait() {
-        static ROOM: Room = Room::new();
-        ROOM.bytes.store(150, Relaxed);
-        let (reads, line) = connection(&ROOM, LEAST_BYTES / 5);
-        let (sleeps, _) = connection(&ROOM, 1);
-        tokio::time::sleep(PATIENCE * 10).await;
-        assert!(!sleeps.is_finished(), "nobody waits");
-        drop(ROOM.take(1).await);
+    async fn a_slow_client_is_disconnected_when_others_wait() {
+        static BUDGET: Budget = Budget::new();
+        BUDGET.bytes.store(150, Relaxed);
+        let (reads, tracker) = connection(&BUDGET, MIN_READ_BYTES / 5);
+        let (sleeps, _) = connection(&BUDGET, 1);
+        tokio::time::sleep(SLOW_CLIENT_TIMEOUT * 10).await;
+        assert!(!sleeps.is_finished(), "no response waits");
+        drop(BUDGET.take(1).await);
         assert!(sleeps.await.unwrap_err().is_cancelled());
         assert!(!reads.is_finished());
-        assert_eq!(line.waiting.load(Relaxed), 100);
+        assert_eq!(tracker.waiting.load(Relaxed), 100);
         reads.abort();
     }
 }

@@ -1,5 +1,9 @@
-//! A file of log lines that is put aside when it is full, by the rules and under the names of
-//! lumberjack, the library that etcd rotates its logs with.
+//! Rotates a log file by size, with the rules and file names of lumberjack, the library that etcd uses.
+//!
+//! With tracing-appender, logroller or flexi_logger, users would lose lumberjack's names (`etcd-<time>.log`), so etcd's
+//! old backups would never be deleted, and could not combine `maxage` with `maxbackups`. file-rotate allows both
+//! through a custom scheme. But it compresses inside the logging call, which would stall the raft thread, and it
+//! silently drops lines when it cannot open the file.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
@@ -17,35 +21,35 @@ use flate2::{Compression, write::GzEncoder};
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 use tracing::warn;
 
-/// Bytes of what the configuration calls a megabyte.
+/// Bytes in a megabyte of the configuration.
 const MEGABYTE: u64 = 1 << 20;
-/// Rights of a new file.
+/// Permissions of a new file.
 const FILE_MODE: u32 = 0o600;
-/// Rights of folders above it.
+/// Permissions of new parent folders.
 const FOLDER_MODE: u32 = 0o755;
-/// The time in the name of a file that was put aside; milliseconds follow.
+/// The time format in the name of a rotated file, with milliseconds.
 const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
-/// The same as it is read.
+/// The same format, for parsing.
 const READ_TIME: &str = "%Y-%m-%dT%H-%M-%S%.f";
-/// The end of the name of a compressed one.
+/// Suffix of a compressed file.
 const COMPRESSED: &str = ".gz";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The file. Each write is one line, and a line stays in one piece.
+/// A rotating log file. Each write is one line, and no line is split between files.
 pub(crate) struct Rotating {
     path: PathBuf,
     rotation: LogRotation,
     file: File,
     bytes: u64,
-    /// Asks the thread that clears up to look again.
+    /// Wakes the cleanup thread.
     full: SyncSender<()>,
 }
 
 impl Rotating {
-    /// Goes on in the file `path`, or makes it.
+    /// Opens `path` for appending, or creates it.
     ///
     /// # Errors
-    /// When it cannot be opened, nor a thread started.
+    /// The file cannot be opened, or the cleanup thread cannot be started.
     pub fn open(path: &Path, rotation: &LogRotation) -> anyhow::Result<Self> {
         if let Some(folder) = path.parent().filter(|of| !of.as_os_str().is_empty()) {
             let made = DirBuilder::new()
@@ -57,16 +61,16 @@ impl Rotating {
         let file = append_to(path)
             .with_context(|| format!("could not open the log output {}", path.display()))?;
         let bytes = file.metadata().context("a log output")?.len();
-        // One request that waits stands for all that come until it is taken up.
+        // One queued request covers all that arrive before the thread takes it.
         let (full, inbox) = sync_channel(1);
-        let aside = Aside {
+        let aside = Cleanup {
             path: path.to_owned(),
             rotation: rotation.clone(),
         };
         thread::Builder::new()
             .name("log-rotation".to_owned())
             .spawn(move || aside.run(&inbox))
-            .context("could not start the thread that clears up logs")?;
+            .context("could not start the log cleanup thread")?;
         let rotating = Self {
             path: path.to_owned(),
             rotation: rotation.clone(),
@@ -74,20 +78,20 @@ impl Rotating {
             bytes,
             full,
         };
-        // What an earlier process left.
-        rotating.clear_up();
+        // Clean up the files of an earlier process.
+        rotating.clean_up();
         Ok(rotating)
     }
 
-    fn clear_up(&self) {
-        // It is full when the thread has been asked already.
+    fn clean_up(&self) {
+        // A full channel means that a request is already queued.
         let _ = self.full.try_send(());
     }
 
-    /// Puts the file aside and begins a new one.
+    /// Renames the current file and creates a new one.
     fn rotate(&mut self) -> io::Result<()> {
         let old = self.file.metadata()?;
-        let aside = aside_name(&self.path, self.rotation.local_time, Timestamp::now());
+        let aside = rotated_name(&self.path, self.rotation.local_time, Timestamp::now());
         fs::rename(&self.path, aside)?;
         let new = OpenOptions::new()
             .create(true)
@@ -95,13 +99,13 @@ impl Rotating {
             .truncate(true)
             .mode(old.mode())
             .open(&self.path)?;
-        // As the old one was, whatever the process would give a new one.
+        // Keep the permissions of the old file, regardless of the umask.
         new.set_permissions(fs::Permissions::from_mode(old.mode()))?;
-        // Only root may, and a file of its own needs none.
+        // Only root may change the owner. For the process's own file no change is needed.
         let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
         self.file = new;
         self.bytes = 0;
-        self.clear_up();
+        self.clean_up();
         Ok(())
     }
 }
@@ -116,11 +120,11 @@ fn append_to(path: &Path) -> io::Result<File> {
 
 impl Write for Rotating {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let most = self.rotation.megabytes.saturating_mul(MEGABYTE);
-        let is_full = self.bytes.saturating_add(line.len() as u64) > most;
-        // A line that is longer than a file may be has one of its own.
+        let max = self.rotation.megabytes.saturating_mul(MEGABYTE);
+        let is_full = self.bytes.saturating_add(line.len() as u64) > max;
+        // A line above the size limit gets a file of its own.
         if is_full && self.bytes > 0 {
-            // When it cannot be put aside it grows: the next line tries again.
+            // If rotation fails, the file grows and the next line retries.
             if let Err(error) = self.rotate() {
                 eprintln!("could not rotate {}: {error}", self.path.display());
             }
@@ -135,18 +139,18 @@ impl Write for Rotating {
     }
 }
 
-/// The parts of a log's name between which the time stands.
+/// The parts of a rotated file's name before and after the time.
 fn parts(path: &Path) -> (String, String) {
     let text = |of: Option<&std::ffi::OsStr>| of.unwrap_or_default().to_string_lossy().into_owned();
     let name = text(path.file_name());
-    // As Go has it, also a name that begins with its only dot is all extension.
+    // As in Go, a name that begins with its only dot is all extension.
     match name.rfind('.') {
         Some(dot) => (format!("{}-", &name[..dot]), name[dot..].to_owned()),
         None => (format!("{name}-"), String::new()),
     }
 }
 
-fn aside_name(path: &Path, local: bool, now: Timestamp) -> PathBuf {
+fn rotated_name(path: &Path, local: bool, now: Timestamp) -> PathBuf {
     let zone = if local {
         TimeZone::system()
     } else {
@@ -157,42 +161,42 @@ fn aside_name(path: &Path, local: bool, now: Timestamp) -> PathBuf {
     path.with_file_name(format!("{before}{time}{after}"))
 }
 
-/// A file that was put aside.
-struct Old {
+/// A rotated file.
+struct RotatedFile {
     path: PathBuf,
     time: DateTime,
     compressed: bool,
 }
 
-/// What clears up: removes old files, and compresses the others.
-struct Aside {
+/// Deletes old rotated files, and compresses the others.
+struct Cleanup {
     path: PathBuf,
     rotation: LogRotation,
 }
 
-impl Aside {
+impl Cleanup {
     fn run(&self, inbox: &Receiver<()>) {
         while inbox.recv().is_ok() {
-            if let Err(error) = self.clear_up() {
-                // Into the very file, which this thread does not hold.
-                warn!(%error, path = %self.path.display(), "could not clear up rotated logs");
+            if let Err(error) = self.clean_up() {
+                // This logs to the same file, which is safe because this thread does not hold its lock.
+                warn!(%error, path = %self.path.display(), "could not clean up rotated logs");
             }
         }
     }
 
-    fn clear_up(&self) -> io::Result<()> {
+    fn clean_up(&self) -> io::Result<()> {
         let rotation = &self.rotation;
         if rotation.backups.is_none() && rotation.days.is_none() && !rotation.compress {
             return Ok(());
         }
         let now = now(rotation.local_time);
         let mut kept: Vec<DateTime> = Vec::new();
-        for old in self.old()? {
-            // A crash can leave one both plain and compressed; that is one.
+        for old in self.list_rotated()? {
+            // A crash can leave a file both plain and compressed. The two count as one.
             if kept.last() != Some(&old.time) {
                 kept.push(old.time);
             }
-            let too_many = rotation.backups.is_some_and(|most| kept.len() > most);
+            let too_many = rotation.backups.is_some_and(|max| kept.len() > max);
             let too_old = rotation.days.is_some_and(|days| {
                 let age = now.duration_since(old.time).unsigned_abs();
                 old.time < now && age > DAY * days
@@ -206,8 +210,8 @@ impl Aside {
         Ok(())
     }
 
-    /// The files that were put aside, the newest first.
-    fn old(&self) -> io::Result<Vec<Old>> {
+    /// Lists the rotated files, newest first.
+    fn list_rotated(&self) -> io::Result<Vec<RotatedFile>> {
         let folder = match self.path.parent() {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
             _ => Path::new("."),
@@ -225,7 +229,7 @@ impl Aside {
             let time = time.and_then(|time| time.strip_suffix(&after));
             let time = time.and_then(|time| DateTime::strptime(READ_TIME, time).ok());
             if let Some(time) = time {
-                found.push(Old {
+                found.push(RotatedFile {
                     path: entry.path(),
                     time,
                     compressed,
@@ -246,8 +250,7 @@ fn now(local: bool) -> DateTime {
     Timestamp::now().to_zoned(zone).datetime()
 }
 
-/// Replaces a file by a compressed one, with the same rights. One that a crash left in the middle
-/// is written anew.
+/// Replaces a file with a compressed one that has the same permissions. A partial file from a crash is overwritten.
 fn compress(path: &Path) -> io::Result<()> {
     let mut from = File::open(path)?;
     let is = from.metadata()?;
@@ -259,14 +262,14 @@ fn compress(path: &Path) -> io::Result<()> {
         .truncate(true)
         .mode(is.mode())
         .open(&target)?;
-    // As above.
+    // Only root may change the owner.
     let _ = fchown(&to, Some(is.uid()), Some(is.gid()));
     let mut encoder = GzEncoder::new(to, Compression::default());
     let copied = io::copy(&mut from, &mut encoder).and_then(|_| encoder.finish());
     match copied {
         Ok(_) => fs::remove_file(path),
         Err(error) => {
-            // Half of it helps nobody.
+            // Remove the partial file.
             let _ = fs::remove_file(&target);
             Err(error)
         }
@@ -300,7 +303,10 @@ mod tests {
             ("/a/b.c/x.y.z", "/a/b.c/x.y-2023-11-14T22-13-20.012.z"),
             ("/a/.log", "/a/-2023-11-14T22-13-20.012.log"),
         ] {
-            assert_eq!(aside_name(Path::new(path), false, now), Path::new(expected));
+            assert_eq!(
+                rotated_name(Path::new(path), false, now),
+                Path::new(expected)
+            );
         }
     }
 
@@ -321,7 +327,7 @@ mod tests {
         assert_eq!(names(&below).len(), 2);
         assert_eq!(fs::metadata(&path).unwrap().len(), line.len() as u64);
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, FILE_MODE);
-        // One that is longer than a file may be is not lost.
+        // A line above the size limit is not lost.
         log.write_all(&vec![b'y'; 2 << 20]).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 2 << 20);
         drop(log);
@@ -336,7 +342,7 @@ mod tests {
     fn what_was_put_aside_is_compressed_and_goes_in_time() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("x.log");
-        let aside = |backups, days, compress| Aside {
+        let aside = |backups, days, compress| Cleanup {
             path: path.clone(),
             rotation: LogRotation {
                 megabytes: 1,
@@ -347,7 +353,7 @@ mod tests {
             },
         };
         let write = |name: &str| fs::write(folder.path().join(name), name).unwrap();
-        let recent = aside_name(&path, false, Timestamp::now());
+        let recent = rotated_name(&path, false, Timestamp::now());
         let recent = recent.file_name().unwrap().to_str().unwrap().to_owned();
         for name in [
             "x.log",
@@ -361,9 +367,9 @@ mod tests {
             write(name);
         }
         let all = names(folder.path());
-        aside(None, None, false).clear_up().unwrap();
+        aside(None, None, false).clean_up().unwrap();
         assert_eq!(names(folder.path()), all);
-        aside(Some(3), None, true).clear_up().unwrap();
+        aside(Some(3), None, true).clean_up().unwrap();
         let gz = format!("{recent}.gz");
         let mut expected = vec![
             "other.log",
@@ -381,7 +387,7 @@ mod tests {
             .read_to_string(&mut text)
             .unwrap();
         assert_eq!(text, recent);
-        aside(None, Some(1), false).clear_up().unwrap();
+        aside(None, Some(1), false).clean_up().unwrap();
         let mut expected = vec!["other.log", "x-1.log", &gz, "x.log"];
         expected.sort_unstable();
         assert_eq!(names(folder.path()), expected);

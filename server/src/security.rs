@@ -1,4 +1,4 @@
-//! From flags to TLS: what clients, peers and calls to peers are secured with.
+//! Builds the TLS settings for clients, peers and calls to peers from the flags.
 
 use std::{path::Path, sync::Arc};
 
@@ -8,28 +8,28 @@ use tls::{Acceptor, Allowed, Called, Options, Pair, Tls, Version};
 use tokio::task::JoinSet;
 use tracing::info;
 
-use crate::listen::Cover;
+use crate::listen::TlsMode;
 
-/// Below the data directory, as etcd has it: certificates that the member made for itself.
+/// The folder for self-signed certificates below the data directory, as in etcd.
 pub(crate) const SELF_MADE: &str = "fixtures";
 
-/// Both sides, and the tasks that follow their files.
+/// Client and peer TLS, and the tasks that reload their files.
 pub(crate) struct Secured {
-    /// `None` when no client's connection is secured.
+    /// `None` if no client or metrics listener uses TLS.
     client: Option<Arc<Tls>>,
     peer: Arc<Tls>,
     skip_peer_san_check: bool,
-    /// Whether a client's certificate says which user it is.
+    /// Whether a client certificate authenticates a user.
     names_users: bool,
     _following: JoinSet<()>,
 }
 
 impl Secured {
-    /// Reads all files that are used; makes certificates where the flags say so. `called` says which
-    /// name other members' certificates must be good for.
+    /// Reads all TLS files, and creates self-signed certificates if the flags ask for them. `called` is the name that
+    /// peer certificates must be valid for.
     ///
     /// # Errors
-    /// The first file or setting that cannot be used, with what to do.
+    /// A file or a setting is unusable. The error says what to do.
     pub fn load(config: &Config, called: Called) -> anyhow::Result<Self> {
         let clients = config.listen_client.iter();
         let clients: Vec<Url> = clients.chain(&config.listen_client_http).cloned().collect();
@@ -70,38 +70,38 @@ impl Secured {
         Arc::clone(&self.peer)
     }
 
-    /// All, for metrics.
+    /// Client and peer TLS, for metrics.
     pub fn all(&self) -> Vec<Arc<Tls>> {
         self.client.iter().chain([&self.peer]).cloned().collect()
     }
 
-    /// What a client's listener speaks: plain, with TLS, or both.
-    pub fn client_cover(&self, plain: bool, secure: bool) -> Cover {
+    /// The mode of a client listener: plain, TLS, or both.
+    pub fn client_tls_mode(&self, plain: bool, secure: bool) -> TlsMode {
         let acceptor =
             |tls: &Arc<Tls>| Acceptor::new(Arc::clone(tls), false).naming_users(self.names_users);
         match (&self.client, plain, secure) {
-            (Some(tls), false, true) => Cover::Tls(acceptor(tls)),
-            (Some(tls), true, true) => Cover::Both(acceptor(tls)),
-            _ => Cover::Plain,
+            (Some(tls), false, true) => TlsMode::Tls(acceptor(tls)),
+            (Some(tls), true, true) => TlsMode::Both(acceptor(tls)),
+            _ => TlsMode::Plain,
         }
     }
 
-    /// What a listener for metrics speaks. As in etcd it shows what clients see, but looks at the
-    /// addresses of those who connect.
-    pub fn metrics_cover(&self, url: &Url) -> Cover {
+    /// The mode of a metrics listener. As in etcd, it uses the client listener's certificate, but also checks the
+    /// client's address against the client's certificate.
+    pub fn metrics_tls_mode(&self, url: &Url) -> TlsMode {
         match (&self.client, is_secure(url)) {
-            (Some(tls), true) => Cover::Tls(Acceptor::new(Arc::clone(tls), true)),
-            _ => Cover::Plain,
+            (Some(tls), true) => TlsMode::Tls(Acceptor::new(Arc::clone(tls), true)),
+            _ => TlsMode::Plain,
         }
     }
 
-    /// What a listener for other members speaks: plain, with TLS, or both.
-    pub fn peer_cover(&self, plain: bool, secure: bool) -> Cover {
+    /// The mode of a peer listener: plain, TLS, or both.
+    pub fn peer_tls_mode(&self, plain: bool, secure: bool) -> TlsMode {
         let acceptor = || Acceptor::new(Arc::clone(&self.peer), !self.skip_peer_san_check);
         match (plain, secure) {
-            (false, true) => Cover::Tls(acceptor()),
-            (true, true) => Cover::Both(acceptor()),
-            _ => Cover::Plain,
+            (false, true) => TlsMode::Tls(acceptor()),
+            (true, true) => TlsMode::Both(acceptor()),
+            _ => TlsMode::Plain,
         }
     }
 }
@@ -152,7 +152,7 @@ fn side(
     Tls::load(name, options).with_context(|| format!("{name} TLS"))
 }
 
-/// Certificates for these listeners, made when they are not there or no longer good.
+/// Self-signed certificates for these listeners. They are created if they are missing or no longer valid.
 pub(crate) fn self_made(folder: &Path, listeners: &[Url], years: u32) -> anyhow::Result<Pair> {
     let hosts = listeners.iter().filter_map(Url::host_str);
     let hosts = hosts.map(|host| host.trim_matches(['[', ']']).to_owned());
@@ -160,7 +160,7 @@ pub(crate) fn self_made(folder: &Path, listeners: &[Url], years: u32) -> anyhow:
     tls::self_made(folder, &hosts, years).context("could not make certificates")
 }
 
-/// The settings in the form of etcd's log.
+/// Formats the settings as in etcd's log.
 pub(crate) fn described(options: &Options) -> String {
     let text = |path: Option<&Path>| path.unwrap_or(Path::new("")).display().to_string();
     let pair = |pair: &Option<Pair>| {

@@ -1,4 +1,4 @@
-//! What the log says of the configuration when a server starts: etcd's line, with what counts here.
+//! The configuration in the startup log: etcd's line, with the settings that apply to Cairn.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::addresses;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Those that are told again when all ports are served.
+/// The settings that are logged again when all ports are served.
 pub(crate) const SERVED: [&str; 5] = [
     "initial-advertise-peer-urls",
     "listen-peer-urls",
@@ -17,9 +17,9 @@ pub(crate) const SERVED: [&str; 5] = [
     "listen-metrics-urls",
 ];
 
-/// The settings in force, by etcd's names and in its forms. Of a member that has data already
-/// (`initialized`) the flags that found a cluster say nothing.
-pub(crate) fn told(config: &Config, initialized: bool) -> Map<String, Value> {
+/// The effective settings, with etcd's names and formats. The bootstrap flags are empty for a member that has data
+/// already (`initialized`).
+pub(crate) fn effective(config: &Config, initialized: bool) -> Map<String, Value> {
     let dir = |path: &Path| json!(path.display().to_string());
     let wal_dir = dir(config.wal_dir.as_deref().unwrap_or(Path::new("")));
     let cluster = config.initial_cluster.iter();
@@ -30,15 +30,15 @@ pub(crate) fn told(config: &Config, initialized: bool) -> Map<String, Value> {
     let (mode, retention) = match config.auto_compaction {
         None => ("periodic", Duration::ZERO),
         Some(AutoCompaction::Periodic(time)) => ("periodic", time),
-        // As in etcd, which keeps both in one place.
+        // etcd stores the count in the same field as the duration.
         Some(AutoCompaction::Revisions(count)) => {
             ("revision", Duration::from_nanos(count.unsigned_abs()))
         }
     };
     let election = config.heartbeat * u32::try_from(config.election_ticks).unwrap_or(u32::MAX);
     let quota = state::cost::quota(config.quota_bytes).unwrap_or(config.quota_bytes);
-    let local = addresses::local(config).map(|address| address.to_string());
-    let told = [
+    let local = addresses::local_address(config).map(|address| address.to_string());
+    let settings = [
         ("etcd-version", json!(state::version::SERVER.to_string())),
         ("cairn-version", json!(env!("CARGO_PKG_VERSION"))),
         ("max-cpu-set", json!(cores())),
@@ -93,26 +93,26 @@ pub(crate) fn told(config: &Config, initialized: bool) -> Map<String, Value> {
         ),
         ("max-learners", json!(config.max_learners)),
     ];
-    let mut told: Map<String, Value> = told
+    let mut settings: Map<String, Value> = settings
         .map(|(name, value)| (name.to_owned(), value))
         .into_iter()
         .collect();
     if let Some(every) = config.compact_hash_check_time {
-        told.insert("compact-check-time-interval".to_owned(), time(every));
+        settings.insert("compact-check-time-interval".to_owned(), time(every));
     }
     if let Some(Discovery::Registry(registry)) = &config.discovery {
         let endpoints = registry.endpoints.join(",");
-        told.insert("discovery-token".to_owned(), json!(registry.token));
-        told.insert("discovery-endpoints".to_owned(), json!(endpoints));
+        settings.insert("discovery-token".to_owned(), json!(registry.token));
+        settings.insert("discovery-endpoints".to_owned(), json!(endpoints));
     }
-    told
+    settings
 }
 
-/// Some of them, for another line.
-pub(crate) fn only(told: &Map<String, Value>, names: &[&str]) -> Map<String, Value> {
+/// Selects some settings for another log line.
+pub(crate) fn select(settings: &Map<String, Value>, names: &[&str]) -> Map<String, Value> {
     let names = names.iter().map(|&name| name.to_owned());
     names
-        .filter_map(|name| told.get(&name).cloned().map(|value| (name, value)))
+        .filter_map(|name| settings.get(&name).cloned().map(|value| (name, value)))
         .collect()
 }
 
@@ -124,10 +124,10 @@ fn urls(urls: &[Url]) -> Value {
     urls.iter().map(Url::as_str).collect()
 }
 
-/// The gates that are not as they are by themselves.
+/// The feature gates that differ from their defaults.
 fn gates(gates: &[(&str, &str, bool)]) -> String {
     let changed = gates.iter().filter(|(name, stage, open)| {
-        // Those that stand for many are never open by themselves.
+        // `AllAlpha` and `AllBeta` are off by default.
         let default = *stage == "BETA" && !name.starts_with("All");
         *open != default
     });
@@ -136,7 +136,7 @@ fn gates(gates: &[(&str, &str, bool)]) -> String {
     changed.collect::<Vec<_>>().join(",")
 }
 
-/// A time as Go writes it.
+/// Formats a duration as Go does.
 fn time(time: Duration) -> Value {
     if time.is_zero() {
         return json!("0s");
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn gates_are_told_that_were_set() {
+    fn only_changed_gates_are_logged() {
         let all = [
             ("AllBeta", "BETA", false),
             ("FastLeaseKeepAlive", "BETA", true),

@@ -1,4 +1,4 @@
-//! Tells systemd that the process serves.
+//! Notifies systemd that the process is ready.
 
 use std::{
     io,
@@ -13,11 +13,11 @@ use std::{
 
 use tracing::{error, info};
 
-/// Names the socket that systemd listens on; not there under other launchers.
+/// The variable with systemd's socket. Other launchers do not set it.
 const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// Says that the process serves now, in etcd's words in the log.
-pub(crate) fn ready() {
+/// Sends the readiness notification, and logs etcd's messages.
+pub(crate) fn notify_ready() {
     info!("notifying init daemon");
     match notify(b"READY=1") {
         Ok(()) => info!("successfully notified init daemon"),
@@ -29,7 +29,7 @@ fn notify(state: &[u8]) -> io::Result<()> {
     let Some(path) = std::env::var_os(SOCKET) else {
         return Ok(());
     };
-    // An @ stands for the zero byte that begins a name outside of the file system.
+    // A leading @ means a socket in the abstract namespace.
     let address = match path.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(path)?,

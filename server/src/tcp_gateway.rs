@@ -1,4 +1,4 @@
-//! `cairn gateway start`: from its flags, and from DNS, to a proxy for TCP connections.
+//! `cairn gateway start`: builds the TCP proxy from flags and DNS records.
 
 use std::{
     io::{self, Write},
@@ -17,22 +17,22 @@ use crate::{
     FAILED, addresses::leads_to, files, listen, logging, records::Records, run_command, systemd,
 };
 
-/// Clients that are served at once, at most.
+/// Maximum number of concurrent clients.
 const MAX_CONNECTIONS: usize = 20_000;
 /// Maximum number of connections to one endpoint that have had no byte from it.
 const MAX_UNANSWERED: usize = 256;
 /// How long such a connection may keep others waiting.
-const ANSWER: Duration = Duration::from_secs(10);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a gateway; it ends by a signal only.
+/// Runs the gateway until a signal stops it.
 pub(crate) fn start(gateway: &TcpGateway) -> ExitCode {
     run_command(false, || {
-        logging::tell_arguments();
+        logging::log_arguments();
         run(gateway)
     })
 }
 
-/// Ends with an error only. What is wrong with flags is said where etcd says it, on standard output.
+/// Returns only on an error. As in etcd, flag errors go to standard output.
 async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
     let found = match gateway.discovery_srv.as_str() {
         "" => Clients::default(),
@@ -70,31 +70,31 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
     };
     let listener = listen::bind_tcp(address, false);
     let listener = listener.with_context(|| format!("listen tcp {}", gateway.listen_addr))?;
-    // Each client takes two files.
+    // Each client needs two file descriptors.
     let max_connections = (files::for_connections() / 2).clamp(1, MAX_CONNECTIONS);
     let options = Options {
         retry_delay: gateway.retry_delay,
         max_connections,
         max_unanswered: MAX_UNANSWERED.min(max_connections.div_ceil(2)),
-        answer_timeout: ANSWER,
+        answer_timeout: FIRST_BYTE_TIMEOUT,
     };
-    systemd::ready();
+    systemd::notify_ready();
     Tcp::new(endpoints, options).serve(listener).await;
     Ok(())
 }
 
-/// Says what is wrong on standard output and ends the process.
+/// Prints a problem to standard output and exits.
 fn refuse(problem: &str) -> anyhow::Result<()> {
     let mut output = io::stdout();
-    // Nobody is left to be told when nobody reads.
+    // If standard output is closed, the problem cannot be reported.
     let _ = writeln!(output, "{problem}").and_then(|()| output.flush());
     std::process::exit(i32::from(FAILED))
 }
 
-/// The endpoints that flags list: with a scheme or without, of which nothing is used.
+/// Parses the endpoints in the flags. A scheme is optional and ignored.
 ///
 /// # Errors
-/// The first that names no host and port.
+/// Returns the first endpoint without a host and a port.
 fn listed(endpoints: &[String]) -> Result<Vec<Endpoint>, String> {
     let endpoint = |text: &String| {
         let url = Url::parse(text).ok();
@@ -108,11 +108,11 @@ fn listed(endpoints: &[String]) -> Result<Vec<Endpoint>, String> {
     endpoints.iter().map(endpoint).collect()
 }
 
-/// Where the gateway listens, if it can and leads to others than itself: one address, the IPv4 one if
-/// there is one, as Go listens.
+/// Resolves the listen address, and checks that no endpoint is the gateway itself. As in Go, it picks one address and
+/// prefers IPv4.
 ///
 /// # Errors
-/// What is wrong, in etcd's words.
+/// etcd's message for the problem.
 async fn check(listen_addr: &str, endpoints: &[Endpoint]) -> Result<SocketAddr, String> {
     let invalid = || format!("failed to validate listen address: {listen_addr}");
     let (listen_host, listen_port) = split_host_port(listen_addr).ok_or_else(invalid)?;
@@ -170,14 +170,14 @@ mod tests {
             assert_eq!(listed(text), Ok(endpoint), "{text}");
         }
         assert_eq!(listed("[::1]:5").unwrap().host, "::1");
-        for (text, said) in [
+        for (text, message) in [
             ("a", "a"),
             ("a:b", "a:b"),
             ("::1:5", "::1:5"),
             ("http://a", "a"),
             ("unix:///a", "unix:///a"),
         ] {
-            assert_eq!(listed(text), Err(said.to_owned()), "{text}");
+            assert_eq!(listed(text), Err(message.to_owned()), "{text}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The process as launchers see it: what it prints, how it ends, what it refuses.
+//! The process as launchers see it: its output, its exit codes, and what it rejects.
 
 #![allow(clippy::unwrap_used)]
 
@@ -60,7 +60,7 @@ fn what_cannot_start_says_why_and_leaves_nothing() {
         1,
         "should be at least as 5 times",
     );
-    check(&["--discovery-proxy=http://a:1"], 2, "took its place");
+    check(&["--discovery-proxy=http://a:1"], 2, "was removed with");
     check(
         &["--listen-peer-urls=https://127.0.0.1:1"],
         1,

@@ -1,4 +1,4 @@
-# The least: rights, CRDs and account come from elsewhere.
+# The minimum: RBAC, CRDs and the service account are managed outside of the chart.
 crds:
   enabled: false
 rbac:

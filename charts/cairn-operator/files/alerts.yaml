@@ -8,8 +8,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: No cairn-operator is at work.
-          description: Clusters go on as they are. Until one works again nothing is repaired, grown or defragmented, and no certificate is renewed. Clusters with TLS need one before their status.tls.notAfter, at least 30 days after the last one ended.
+          summary: No cairn-operator is active.
+          description: Clusters keep running. Until an operator is active again, nothing is repaired, scaled or defragmented, and no certificate is renewed. Clusters with TLS need one before their status.tls.notAfter, at least 30 days after the last one ended.
       - alert: CairnOperatorFailing
         expr: |
           sum(rate(cairn_operator_reconciles_total{result!~"success|Conflict"}[10m]))
@@ -18,7 +18,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: More than half of what cairn-operator tries fails.
+          summary: More than half of the reconciliations of cairn-operator fail.
           description: The operator's log and the condition Reconciling of the clusters say what is refused.
       - alert: EtcdClusterUnavailable
         expr: |
@@ -37,7 +37,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Etcd cluster {{ $labels.namespace }}/{{ $labels.name }} waits for somebody to act.
+          summary: Etcd cluster {{ $labels.namespace }}/{{ $labels.name }} is stalled and needs your action.
           description: The message of its condition Stalled says what to do.
       - alert: EtcdClusterNotReady
         expr: cairn_operator_cluster_condition{condition="Ready"} == 0
@@ -54,7 +54,7 @@ groups:
           severity: warning
         annotations:
           summary: An operation on etcd cluster {{ $labels.namespace }}/{{ $labels.name }} takes more than half an hour.
-          description: It goes on. The message of the condition Reconciling says what it waits for.
+          description: The operation continues. The message of the condition Reconciling says what it waits for.
   - name: cairn-members
     rules:
       - alert: EtcdMemberDown
@@ -64,14 +64,14 @@ groups:
           severity: warning
         annotations:
           summary: Etcd member {{ $labels.pod }} in {{ $labels.namespace }} does not answer.
-          description: Its pod runs, and its metrics port does not answer. One more, and a cluster of three has no quorum.
+          description: Its pod runs, and its metrics port does not answer. If another member fails, a cluster of three loses its quorum.
       - alert: EtcdNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: Etcd member {{ $labels.pod }} in {{ $labels.namespace }} knows no leader.
+          summary: Etcd member {{ $labels.pod }} in {{ $labels.namespace }} has no leader.
           description: It cannot reach a quorum. Writes and linearizable reads through it fail.
       - alert: EtcdLeaderChangesOften
         expr: max by (namespace, job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
@@ -79,8 +79,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The lead of {{ $labels.job }} changed four times within a quarter of an hour.
-          description: Heartbeats come late, because of disks, processors or the network between the members.
+          summary: The leader of {{ $labels.job }} changed four times within a quarter of an hour.
+          description: Heartbeats arrive late. Check disk latency, CPU throttling and the network between the members.
       - alert: EtcdDiskSlow
         expr: |
           histogram_quantile(0.99, sum by (namespace, job, pod, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
@@ -89,7 +89,7 @@ groups:
           severity: warning
         annotations:
           summary: The disk of etcd member {{ $labels.pod }} in {{ $labels.namespace }} is slow.
-          description: One in a hundred writes of the log takes more than 100 ms. Every write waits for a quorum of disks.
+          description: The 99th percentile of WAL syncs is above 100 ms. Every write waits for a quorum of disks.
       - alert: EtcdNetworkSlow
         expr: |
           histogram_quantile(0.99, sum by (namespace, job, pod, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
@@ -98,7 +98,7 @@ groups:
           severity: warning
         annotations:
           summary: The network between etcd member {{ $labels.pod }} in {{ $labels.namespace }} and the others is slow.
-          description: One in a hundred round trips takes more than 150 ms.
+          description: The 99th percentile of round trips is above 150 ms.
       - alert: EtcdQuotaNearlyUsed
         expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.85
         for: 10m
@@ -113,8 +113,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The volume of etcd member {{ $labels.pod }} in {{ $labels.namespace }} has no room for a snapshot.
-          description: After a long outage the member could not catch up.
+          summary: The volume of etcd member {{ $labels.pod }} in {{ $labels.namespace }} has too little free space for a snapshot.
+          description: After a long outage the member could not catch up. Raise spec.storage.size.
       - alert: EtcdAlarmRaised
         expr: max by (namespace, job, alarm_type) (etcd_debugging_server_alarms) == 1
         for: 1m
@@ -147,16 +147,16 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Etcd member {{ $labels.pod }} in {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of the files that it may open.
-          description: Connections are files. Without any left it takes no new ones.
+          summary: Etcd member {{ $labels.pod }} in {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of its limit of open files.
+          description: Each connection needs a file descriptor. At the limit the member accepts no new connections.
       - alert: EtcdCertificateExpires
         expr: cairn_tls_certificate_not_after_seconds - time() < 7 * 86400
         for: 1h
         labels:
           severity: warning
         annotations:
-          summary: A certificate of etcd member {{ $labels.pod }} in {{ $labels.namespace }} ends in {{ $value | humanizeDuration }}.
-          description: It should have been replaced long before. After its end nobody connects any more.
+          summary: A certificate of etcd member {{ $labels.pod }} in {{ $labels.namespace }} expires in {{ $value | humanizeDuration }}.
+          description: It should have been renewed long ago. Once it has expired, no client can connect.
   - name: cairn-backups
     rules:
       - alert: EtcdBackupUnhealthy

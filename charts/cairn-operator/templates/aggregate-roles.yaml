@@ -1,5 +1,5 @@
 {{- if and .Values.rbac.create .Values.rbac.aggregate (not .Values.watchNamespaces) }}
-# Who may view or edit a namespace may do the same to its EtcdClusters: Kubernetes adds these to its roles of the same names.
+# Users that may view or edit a namespace may do the same to its EtcdClusters: Kubernetes adds these to its roles of the same names.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

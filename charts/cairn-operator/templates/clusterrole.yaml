@@ -18,7 +18,7 @@
   - apiGroups: [cairn.dev]
     resources: [etcdclusters/finalizers]
     verbs: [update]
-  # A member that has left: its pod goes with its StatefulSet, its disk by the rules of the spec.
+  # A member that has left: its pod goes with its StatefulSet, its PVC by spec.storage.retain.
   - apiGroups: [apps]
     resources: [statefulsets]
     verbs: [get, list, watch, create, update, patch, delete]
@@ -39,7 +39,7 @@
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, list, create, patch, delete]
-  # A member that takes on a change is evicted; one that does not run is deleted. A backup or a restore is one pod.
+  # A rolling update evicts a member, and deletes one that does not run. A backup or a restore is one pod.
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, create, patch, delete]
@@ -50,7 +50,7 @@
   - apiGroups: [policy]
     resources: [poddisruptionbudgets]
     verbs: [get, list, watch, create, patch, delete]
-  # Who reaches the members.
+  # Network access to the members.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [get, list, watch, create, patch, delete]
@@ -61,11 +61,11 @@
 
 {{/* What is of no namespace: without it the operator does without, as the README says of watchNamespaces. */}}
 {{- define "cairn-operator.widerRights" }}
-  # Who leads, who leaves first and who is replaced depends on zones, and on nodes that are being emptied or have failed.
+  # Zones, and drained or failed nodes, decide about leadership, scale-in and replacements.
   - apiGroups: [""]
     resources: [nodes]
     verbs: [get, list, watch]
-  # Whether a disk can grow.
+  # Whether a volume can be expanded.
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses]
     verbs: [get]

@@ -8,8 +8,8 @@ metadata:
     {{- include "cairn-operator.labels" . | nindent 4 }}
 spec:
   replicas: {{ $replicas }}
-  # The only one goes when the next one is ready, which waits for its lease: one that does not start takes nobody's
-  # place. Of several, which may have a node each, one makes room first.
+  # A single pod is stopped only when its successor is ready, so a successor that fails replaces nothing. Of several pods,
+  # which may each need a node of their own, one is stopped first.
   strategy:
     type: RollingUpdate
     rollingUpdate:

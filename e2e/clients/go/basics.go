@@ -254,7 +254,7 @@ func leases(w *world) error {
 	_, gone := w.app.KeepAliveOnce(w.ctx, lease.ID)
 	_, unknown := w.app.Put(w.ctx, "app/l/none", "v", clientv3.WithLease(lease.ID))
 
-	// One that is kept outlives one that is not.
+	// A lease with keepalives outlives one without.
 	kept, err := w.app.Grant(w.ctx, 2)
 	if err != nil {
 		return err

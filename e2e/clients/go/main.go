@@ -2,8 +2,8 @@
 //
 //	go ENDPOINT CA_FILE NAME PASSWORD ROOT_PASSWORD FOLDER
 //
-// The user NAME may read and write what begins with `app/`. It says what it did, without anything
-// that differs between two servers that answer alike, and exits with 1 at the first wrong answer.
+// The user NAME may read and write what begins with `app/`. The program prints each result, without
+// values that differ between equivalent servers, and exits with 1 at the first wrong response.
 package main
 
 import (
@@ -19,19 +19,19 @@ import (
 	"go.uber.org/zap"
 )
 
-// How long all of it may take on a busy machine.
+// Timeout for the whole run on a busy machine.
 const limit = 3 * time.Minute
 
-// What every step has.
+// The state that all steps share.
 type world struct {
 	ctx    context.Context
 	config clientv3.Config
-	// The user that may do what `app/` needs.
+	// The user with access to `app/`.
 	app *clientv3.Client
-	// A second connection of the same user: another process, as it were.
+	// A second connection of the same user, which acts as another process.
 	other *clientv3.Client
 	root  *clientv3.Client
-	// For files.
+	// A folder for files.
 	folder string
 }
 
@@ -95,7 +95,7 @@ func run(args []string) error {
 	return nil
 }
 
-// Says what was found, and whether it is what it should be.
+// Prints a value and checks that it is the expected one.
 func want(what string, found, expected any) error {
 	fmt.Printf("%s: %v\n", what, found)
 	if got, want := fmt.Sprint(found), fmt.Sprint(expected); got != want {
@@ -104,7 +104,7 @@ func want(what string, found, expected any) error {
 	return nil
 }
 
-// Says which error came, and whether it is that one.
+// Prints an error and checks that it is the expected one.
 func refused(what string, err, expected error) error {
 	fmt.Printf("%s: %v\n", what, err)
 	if !errors.Is(err, expected) {
@@ -113,7 +113,7 @@ func refused(what string, err, expected error) error {
 	return nil
 }
 
-// What a range holds, in its order.
+// Formats the keys and values of a range, in order.
 func pairs(found *clientv3.GetResponse, err error) (string, error) {
 	if err != nil {
 		return "", err
@@ -125,7 +125,7 @@ func pairs(found *clientv3.GetResponse, err error) (string, error) {
 	return text, nil
 }
 
-// Says what a range holds, and whether it is that.
+// Prints the contents of a range and checks them.
 func holds(w *world, kv clientv3.KV, key, expected string, opts ...clientv3.OpOption) error {
 	found, err := pairs(kv.Get(w.ctx, key, opts...))
 	if err != nil {
@@ -134,7 +134,7 @@ func holds(w *world, kv clientv3.KV, key, expected string, opts ...clientv3.OpOp
 	return want(key, found, expected)
 }
 
-// The next of a channel, unless it is closed or the time is over.
+// Receives from a channel. Fails if it is closed or the run times out.
 func next[T any](w *world, from <-chan T) (T, error) {
 	select {
 	case item, ok := <-from:

@@ -93,7 +93,7 @@ func leasings(w *world) error {
 	if _, err := kv.Put(w.ctx, "app/held", "1"); err != nil {
 		return err
 	}
-	// The first read takes the key's lease, the second one asks nobody.
+	// The first read acquires the key's lease, and the second is served from the cache.
 	first, err := kv.Get(w.ctx, "app/held")
 	if err != nil {
 		return err
@@ -105,7 +105,7 @@ func leasings(w *world) error {
 	if err != nil {
 		return err
 	}
-	// Who writes past the lease's owner makes it give the lease up.
+	// A write by another client makes the owner release the lease.
 	if _, err := other.Put(w.ctx, "app/held", "2"); err != nil {
 		return err
 	}
@@ -126,7 +126,7 @@ func leasings(w *world) error {
 }
 
 func mirrors(w *world) error {
-	// More than the syncer asks for at once.
+	// More keys than the syncer reads in one batch.
 	for n := range 12 {
 		var puts []clientv3.Op
 		for m := range 100 {
@@ -202,7 +202,7 @@ func mutexes(w *world) error {
 	if err := <-got; err != nil {
 		return err
 	}
-	// Who ends gives its locks up.
+	// Closing a session releases its locks.
 	go func() { got <- lock.Lock(w.ctx) }()
 	if err := theirs.Close(); err != nil {
 		return err
@@ -214,7 +214,7 @@ func mutexes(w *world) error {
 		return err
 	}
 
-	// Many who add to one number.
+	// Many goroutines increment one counter.
 	if err := lock.Unlock(w.ctx); err != nil {
 		return err
 	}
@@ -264,13 +264,13 @@ func elections(w *world) error {
 	defer mine.Close()
 	defer theirs.Close()
 	first, second := concurrency.NewElection(mine, "app/e"), concurrency.NewElection(theirs, "app/e")
-	_, nobody := first.Leader(w.ctx)
+	_, noLeader := first.Leader(w.ctx)
 	if err := first.Campaign(w.ctx, "first"); err != nil {
 		return err
 	}
 	observed := concurrency.NewElection(theirs, "app/e").Observe(w.ctx)
 	elected := make(chan error, 1)
-	if err := refused("nobody", nobody, concurrency.ErrElectionNoLeader); err != nil {
+	if err := refused("no leader", noLeader, concurrency.ErrElectionNoLeader); err != nil {
 		return err
 	}
 	see := func(expected string) error {
@@ -321,7 +321,7 @@ func memories(w *world) error {
 		}
 	}
 	number := func(text string) (n int) {
-		// Not a number is nothing, which the sum shows.
+		// An invalid number counts as zero, which the sum would reveal.
 		_, _ = fmt.Sscan(text, &n)
 		return n
 	}

@@ -36,9 +36,9 @@ import java.util.concurrent.TimeUnit;
  *
  * <p>{@code Main ENDPOINT CA_FILE NAME PASSWORD ROOT_PASSWORD FOLDER}
  *
- * <p>The user NAME may read and write what begins with {@code app/}. It says what it did, without
- * anything that differs between two servers that answer alike, and exits with 1 at the first wrong
- * answer.
+ * <p>The user NAME may read and write what begins with {@code app/}. The program prints each result,
+ * without values that differ between equivalent servers, and exits with 1 at the first wrong
+ * response.
  */
 public final class Main {
     /** How long one call or wait may take on a busy machine, in seconds. */
@@ -66,7 +66,7 @@ public final class Main {
             error.printStackTrace();
             code = 1;
         }
-        // The client's threads need not end.
+        // The client's threads may still run.
         System.out.flush();
         System.exit(code);
     }
@@ -123,7 +123,7 @@ public final class Main {
         }
     }
 
-    /** Says how a call ended, which must be that error. */
+    /** Prints the error of a call and checks that it is the expected one. */
     private static void refused(String what, CompletableFuture<?> call, String expected)
             throws Exception {
         try {
@@ -133,14 +133,14 @@ public final class Main {
             while (cause.getCause() != null) {
                 cause = cause.getCause();
             }
-            String told = cause.getMessage();
-            want(what, told != null ? told : cause.getClass().getSimpleName(), expected);
+            String message = cause.getMessage();
+            want(what, message != null ? message : cause.getClass().getSimpleName(), expected);
             return;
         }
         throw new IllegalStateException(what + ": not refused");
     }
 
-    /** What is below a prefix, in its order. */
+    /** The keys and values under a prefix, in order. */
     private String below(String prefix) throws Exception {
         StringBuilder text = new StringBuilder();
         GetOption option = GetOption.builder().isPrefix(true).build();
@@ -309,7 +309,7 @@ public final class Main {
         return get(app.getLeaseClient().grant(600)).getID();
     }
 
-    /** The server keeps the queue of those who wait. */
+    /** The server keeps the queue of waiting clients. */
     private void locks() throws Exception {
         ByteSequence name = bytes("app/lock");
         long first = lease();
@@ -320,7 +320,7 @@ public final class Main {
         get(app.getLockClient().unlock(held));
         ByteSequence mine = get(second).getKey();
         want("other", mine.equals(held), false);
-        // A lease that ends gives its lock up.
+        // The end of a lease releases its lock.
         long last = lease();
         CompletableFuture<LockResponse> third = app.getLockClient().lock(name, last);
         get(app.getKVClient().delete(mine));
@@ -332,7 +332,7 @@ public final class Main {
     private void elections() throws Exception {
         Election election = app.getElectionClient();
         ByteSequence name = bytes("app/e");
-        refused("nobody", election.leader(name), "NoLeaderException");
+        refused("no leader", election.leader(name), "NoLeaderException");
         LeaderKey first = get(election.campaign(name, lease(), bytes("first"))).getLeader();
         BlockingQueue<String> seen = new LinkedBlockingQueue<>();
         election.observe(name, new Election.Listener() {
@@ -372,7 +372,7 @@ public final class Main {
         try (OutputStream output = new FileOutputStream(file)) {
             get(root.getMaintenanceClient().snapshot(output));
         }
-        // Pages, and the checksum behind them.
+        // Whole pages, followed by the checksum.
         want("snapshot", file.length() % 512, 32);
     }
 }

@@ -2,15 +2,15 @@
 //
 //   node main.js ENDPOINT CA_FILE NAME PASSWORD ROOT_PASSWORD FOLDER
 //
-// The user NAME may read and write what begins with `app/`. It says what it did, without anything that
-// differs between two servers that answer alike, and exits with 1 at the first wrong answer.
+// The user NAME may read and write what begins with `app/`. The program prints each result, without
+// values that differ between equivalent servers, and exits with 1 at the first wrong response.
 'use strict';
 
 const fs = require('fs');
 const { once } = require('events');
 const { Etcd3 } = require('etcd3');
 
-// How long all of it may take on a busy machine, in milliseconds.
+// Timeout for the whole run on a busy machine, in milliseconds.
 const LIMIT = 180_000;
 // The client names it only for TypeScript.
 const SERIALIZABLE_SNAPSHOT = 0;
@@ -21,7 +21,7 @@ function want(what, found, expected) {
   if (text !== right) throw new Error(`${what}: ${text}, not ${right}`);
 }
 
-/** Says how a call ended, which must be that error. */
+/** Prints the error of a call and checks that it is the expected one. */
 async function refused(what, call, name) {
   const error = await call().then(
     () => undefined,

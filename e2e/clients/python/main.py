@@ -2,8 +2,8 @@
 
     main.py HOST:PORT CA_FILE NAME PASSWORD ROOT_PASSWORD FOLDER
 
-The user NAME may read and write what begins with `app/`. It says what it did, without anything that
-differs between two servers that answer alike, and exits with 1 at the first wrong answer.
+The user NAME may read and write what begins with `app/`. The program prints each result, without
+values that differ between equivalent servers, and exits with 1 at the first wrong response.
 """
 
 import os
@@ -25,7 +25,7 @@ def want(what, found, expected):
 
 
 def refused(what, call, code, details):
-    """Says how a call ended, which must be that error."""
+    """Prints the error of a call and checks that it is the expected one."""
     try:
         call()
     except grpc.RpcError as error:
@@ -153,7 +153,7 @@ def locks(connect, client):
         own = connect()
         for _ in range(3):
             lock = own.lock("number", ttl=60)
-            # It may miss that the lock is free, and then waits as long as it is told.
+            # The client may miss the release of the lock, and then waits for the whole timeout.
             while not lock.acquire(timeout=1):
                 pass
             seen = number[0]
@@ -183,7 +183,7 @@ def maintenance(client, root, folder):
     path = os.path.join(folder, "python.db")
     with open(path, "wb") as file:
         root.snapshot(file)
-    # Pages, and the checksum behind them.
+    # Whole pages, followed by the checksum.
     want("snapshot", os.path.getsize(path) % 512, 32)
 
 
@@ -208,7 +208,7 @@ def main():
     ]:
         print("#", name, flush=True)
         step()
-    # Its watches' thread waits for the server for ever.
+    # The client's watch thread waits for the server forever.
     sys.stdout.flush()
     os._exit(0)
 

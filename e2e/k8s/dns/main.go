@@ -1,4 +1,4 @@
-// Command dns is CoreDNS with the plugins for the names of a Kubernetes, and for those that stand in an etcd.
+// Command dns is CoreDNS with the plugins for Kubernetes and etcd.
 package main
 
 import (

@@ -1,5 +1,5 @@
-// Command node is all of Kubernetes in one binary: the name it is called by, or else its first argument, says which part it
-// plays. One binary is linked once, and its parts share their pages in memory.
+// Command node is all of Kubernetes in one binary. The name that it is called by, or else its first argument, selects
+// the component. One binary is linked once, and its components share their memory pages.
 package main
 
 import (

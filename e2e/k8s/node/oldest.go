@@ -1,6 +1,6 @@
 //go:build oldest
 
-// What the oldest Kubernetes that tests run on calls otherwise.
+// The functions whose API differs in the oldest tested Kubernetes.
 
 package main
 
@@ -13,5 +13,5 @@ func newKubelet() *cobra.Command {
 	return kubelet.NewKubeletCommand()
 }
 
-// It reads the flag itself.
+// This version reads the flag itself.
 func setVerbosity([]string) {}

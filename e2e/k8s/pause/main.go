@@ -1,4 +1,4 @@
-// Command pause is what a pod's sandbox runs: it holds the namespaces until it is told to end.
+// Command pause runs in a pod's sandbox and holds the namespaces until it gets a signal.
 package main
 
 import (

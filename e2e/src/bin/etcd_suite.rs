@@ -1,5 +1,5 @@
-//! `make etcd-suite`: all of etcd's own client suite on Cairn, in all cluster shapes. It fails when a
-//! test fails that is not excused, or when one is excused that is well.
+//! `make etcd-suite`: runs etcd's own client suite on Cairn, in all cluster configurations. It fails if a test fails
+//! that is not excused, or if an excused test passes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -14,12 +14,12 @@ use e2e::{
 /// Runs etcd's own client suite.
 #[derive(Parser)]
 struct Arguments {
-    /// Tests to run; all without any.
+    /// The tests to run [default: all].
     tests: Vec<String>,
-    /// Run it on real etcd: to tell a test's fault from ours.
+    /// Run on real etcd, to find out whether a failure is the test's or Cairn's.
     #[arg(long)]
     etcd: bool,
-    /// Leave out the clusters with certificates of their own making.
+    /// Skip the clusters that generate their own certificates.
     #[arg(long)]
     minimal: bool,
 }
@@ -55,7 +55,9 @@ fn main() -> ExitCode {
             (Ended::Failed, Some((test, why))) => println!("excused: {test}: {why}"),
             (_, Some((test, _))) if kind == Kind::Cairn => {
                 bad += 1;
-                println!("excused and well, so take it off the list: {test}");
+                println!(
+                    "{test} is excused but does not fail: remove it from EXCUSED in e2e/src/suite.rs"
+                );
             }
             _ => {}
         }

@@ -1,6 +1,5 @@
-//! Clients, watchers and holders of leases at one address, until its input ends; then all that they were
-//! told is judged. Tests of the operator run it inside their Kubernetes, where it reaches a cluster by its
-//! Service, as applications do.
+//! Runs clients, watchers and lease holders against one address until standard input closes, then checks their history.
+//! The operator's tests run it inside Kubernetes, where it reaches a cluster through its Service, as applications do.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,20 +22,20 @@ use tokio::{
 };
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
-/// When it ends also if nobody says so.
+/// The maximum run time, in case standard input never closes.
 const LIMIT: Duration = Duration::from_secs(1800);
-/// How often it says how much it has done.
-const TOLD: Duration = Duration::from_millis(200);
+/// The interval at which the number of operations is printed.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Reads and writes until its input ends, and judges what it was told.
+/// Reads and writes until standard input closes, then checks all responses.
 #[derive(Parser)]
 struct Arguments {
-    /// Whom to ask: all members of one cluster, by one name.
+    /// One URL that reaches all members of the cluster.
     url: String,
-    /// The folder with ca.crt, tls.crt and tls.key, for a cluster that speaks TLS. They may change.
+    /// The folder with ca.crt, tls.crt and tls.key, for a cluster with TLS. Changed files are reloaded.
     #[arg(long)]
     certificates: Option<PathBuf>,
-    /// Where all choices come from.
+    /// The seed of all random choices.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -73,7 +72,7 @@ async fn main() {
         holders: 1,
         // A whole Kubernetes runs on the same cores.
         rest: Duration::from_millis(100),
-        // How clusters keep house is the operator's matter.
+        // Compaction and defragmentation are left to the operator.
         keeps_house: false,
         seed: arguments.seed,
         ..Options::default()
@@ -84,13 +83,13 @@ async fn main() {
         io::copy(&mut io::stdin(), &mut io::sink())
     });
     let load = Load::start(Arc::clone(&targets), options).await;
-    let told = async {
-        let mut ticks = interval(TOLD);
+    let report_progress = async {
+        let mut ticks = interval(REPORT_INTERVAL);
         loop {
             ticks.tick().await;
             println!("{}", load.operations());
             let now = folder.map(read);
-            // Those of a moment when not all files are new fit nobody.
+            // While the files are being replaced, certificate and key may not match.
             if now != files
                 && let Ok(endpoint) = secured(&arguments.url, now.as_ref())
             {
@@ -100,7 +99,7 @@ async fn main() {
         }
     };
     tokio::select! {
-        () = told => {}
+        () = report_progress => {}
         () = sleep(LIMIT) => {}
         _ = ended => {}
     }

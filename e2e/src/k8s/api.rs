@@ -1,5 +1,5 @@
-//! A kube-apiserver alone, on loopback: no nodes, no controllers, no namespaces of the kernel's. What
-//! a test looks at is how it gets along with its store.
+//! A standalone kube-apiserver on loopback, without nodes, controllers or Linux namespaces. Tests use it to check how
+//! it works with its store.
 
 use std::{
     fs,
@@ -28,15 +28,15 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Starts one in the new or used folder `folder`, with its objects in the store behind `stores`
-    /// (client URLs of its members), and does not wait. Builds it first.
+    /// Builds and starts kube-apiserver, and does not wait. `folder` may be new or used. `stores` are the client URLs
+    /// of the store's members.
     pub fn start(folder: &Path, stores: &[&str], flags: &[&str]) -> Result<Self> {
         binaries::kubernetes(Store::Cairn)?;
         let layout = Layout::new(folder)?;
         if !layout.program(PROGRAM).exists() {
             fs::create_dir_all(layout.path("bin"))?;
             fs::create_dir_all(layout.path("pki"))?;
-            // One binary is all of Kubernetes; its name says which part it shall be.
+            // One binary contains all of Kubernetes. Its name selects the component.
             symlink(binaries::node()?, layout.program(PROGRAM))?;
             certs::write(&layout, 0)?;
         }
@@ -45,7 +45,7 @@ impl ApiServer {
         let admin = config::kubeconfig(&layout, "admin", &server)?;
         fs::write(layout.kubeconfig(), admin)?;
         let mut arguments = config::apiserver(&layout, &stores.join(","), ("127.0.0.1", port));
-        // Nobody shall find it, and what it would write about itself is not the test's.
+        // No client needs to discover it, and its writes of its own endpoints would disturb the test.
         arguments.push("--endpoint-reconciler-type=none".to_owned());
         arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
         let command = Command::new(layout.program(PROGRAM));
@@ -56,7 +56,7 @@ impl ApiServer {
         })
     }
 
-    /// The administrator's.
+    /// The administrator's kubeconfig.
     pub fn kubeconfig(&self) -> PathBuf {
         self.layout.kubeconfig()
     }

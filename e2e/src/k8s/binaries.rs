@@ -1,5 +1,5 @@
-//! Kubernetes and its tools from the Go modules that `e2e/k8s/go.mod` pins, or `oldest.mod` beside it. Go's own
-//! cache makes a second build cheap; the first takes minutes.
+//! Builds Kubernetes and its tools from the Go modules that `e2e/k8s/go.mod` or `oldest.mod` pins. The first build
+//! takes minutes, and Go's cache makes later ones fast.
 
 use std::{
     fs,
@@ -15,11 +15,11 @@ use crate::{k8s::layout::Store, server::target_folder};
 const COMPILE: &str = "-gcflags=all=-dwarf=false -l";
 /// A version of Kubernetes that tests run on.
 struct Release {
-    /// Its number. It matters: without it nodes and API server disagree about what they speak.
+    /// The version number. Without it, nodes and API server disagree about the supported features.
     version: &'static str,
-    /// The file with its modules, beside `node`.
+    /// Its module file, beside `node`.
     modules: &'static str,
-    /// The name of what is built.
+    /// The name of the binary.
     program: &'static str,
 }
 
@@ -28,7 +28,7 @@ const NEWEST: Release = Release {
     modules: "go.mod",
     program: "node",
 };
-/// The oldest that the charts take.
+/// The oldest version that the charts support.
 const OLDEST: Release = Release {
     version: "1.33.13",
     modules: "oldest.mod",
@@ -36,7 +36,7 @@ const OLDEST: Release = Release {
 };
 
 impl Release {
-    /// What `CAIRN_KUBERNETES` says, `oldest` or `newest`; the newest without it.
+    /// The release that `CAIRN_KUBERNETES` selects: `oldest`, or `newest` (the default).
     fn wanted() -> Result<&'static Self> {
         match std::env::var("CAIRN_KUBERNETES").as_deref() {
             Ok("oldest") => Ok(&OLDEST),
@@ -68,15 +68,15 @@ pub fn folder() -> PathBuf {
     target_folder().join("tools")
 }
 
-/// The program that is all of Kubernetes.
+/// The binary that contains all of Kubernetes.
 ///
 /// # Errors
-/// When `CAIRN_KUBERNETES` names no version.
+/// If `CAIRN_KUBERNETES` is invalid.
 pub fn node() -> Result<PathBuf> {
     Ok(folder().join(Release::wanted()?.program))
 }
 
-/// Builds what an instance consists of, and etcdctl.
+/// Builds the programs of an instance, and etcdctl.
 pub fn kubernetes(store: Store) -> Result<()> {
     build(&["./dns", "./pause"])?;
     run(Release::wanted()?, &node()?, &["./node"])?;
@@ -87,7 +87,7 @@ pub fn kubernetes(store: Store) -> Result<()> {
     Ok(())
 }
 
-/// Builds helm, and says where it is.
+/// Builds helm and returns its path.
 pub fn helm() -> Result<PathBuf> {
     build(&[HELM])?;
     Ok(folder().join("helm"))
@@ -98,7 +98,7 @@ pub fn build(packages: &[&str]) -> Result<()> {
     let folder = folder();
     fs::create_dir_all(&folder)?;
     let mut target = folder.into_os_string();
-    // Go wants to see that it is a folder.
+    // The slash makes Go treat it as a folder.
     target.push("/");
     run(&NEWEST, Path::new(&target), packages)
 }

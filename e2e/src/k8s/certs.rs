@@ -1,4 +1,4 @@
-//! The instance's own authority and what it signs. Keys are thrown away with the instance.
+//! The instance's CA and certificates. Keys are deleted with the instance.
 
 use std::{fs, net::IpAddr};
 
@@ -10,7 +10,7 @@ use rcgen::{
 
 use crate::k8s::layout::{CONTROL, FIRST_SERVICE, Layout, node_address, node_name};
 
-/// Writes the authority, the certificates of all parts, and the key of service accounts.
+/// Writes the CA, the certificates of all components, and the service account key.
 pub fn write(layout: &Layout, nodes: usize) -> Result<()> {
     let key = KeyPair::generate()?;
     let mut authority = CertificateParams::default();
@@ -75,7 +75,7 @@ fn name(common: &str, group: Option<&str>) -> DistinguishedName {
     name
 }
 
-/// A certificate in `file` for a user and its group, and for a server under `names`.
+/// Writes a certificate to `file` for a user and its group, and for a server with `names`.
 fn sign(
     layout: &Layout,
     issuer: &Issuer<'_, KeyPair>,

@@ -10,9 +10,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::k8s::{layout::node_name, process};
 
-/// What kubelet wants to see in a node's group of the second version.
+/// The controllers that kubelet needs in a node's group with cgroup v2.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
-/// How long the groups of ended processes may take to become empty.
+/// Timeout for the groups of exited processes to become empty.
 const EMPTY: Duration = Duration::from_secs(20);
 
 /// A mounted hierarchy.
@@ -69,7 +69,7 @@ fn make(hierarchy: &Hierarchy, group: &Path) -> Result<()> {
         }
         _ => {}
     }
-    // In the first version a group without processors and memory nodes takes no process.
+    // With cgroup v1, a group without CPUs and memory nodes accepts no process.
     for file in ["cpuset.cpus", "cpuset.mems"] {
         if !hierarchy.unified && group.join(file).exists() {
             fs::write(group.join(file), fs::read(parent.join(file))?)?;
@@ -78,7 +78,7 @@ fn make(hierarchy: &Hierarchy, group: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Hands the controllers that a group of the second version has to those below it.
+/// Enables the controllers of a cgroup v2 group for its children.
 fn enable(group: &Path) -> Result<()> {
     let has = fs::read_to_string(group.join("cgroup.controllers"))?;
     for controller in CONTROLLERS {
@@ -102,7 +102,7 @@ pub fn remove(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// A group's files go with its folder.
+/// Removes only folders: the kernel removes a group's files with it.
 fn remove_tree(group: &Path) -> bool {
     for entry in fs::read_dir(group).into_iter().flatten().flatten() {
         if entry.path().is_dir() {
@@ -112,7 +112,7 @@ fn remove_tree(group: &Path) -> bool {
     fs::remove_dir(group).is_ok()
 }
 
-/// Removes what supervisors left that were killed and could not clean up.
+/// Removes the groups that killed supervisors left behind.
 pub fn sweep() -> Result<()> {
     for hierarchy in hierarchies()? {
         for entry in fs::read_dir(&hierarchy.path)?.flatten() {
@@ -121,8 +121,7 @@ pub fn sweep() -> Result<()> {
                 continue;
             };
             if process::start_time(pid) != Some(since) {
-                // Best effort: one that still holds processes is another machine's, which
-                // shares these groups.
+                // Best effort: a group that still has processes belongs to another machine that shares this hierarchy.
                 remove_tree(&entry.path());
             }
         }
@@ -130,7 +129,7 @@ pub fn sweep() -> Result<()> {
     Ok(())
 }
 
-/// The supervisor of which a group's name speaks.
+/// Parses the supervisor's PID and start time from a group's name.
 fn parse(name: &str) -> Option<(u32, u64)> {
     let (pid, since) = name.strip_prefix("cairn-")?.split_once('-')?;
     Some((pid.parse().ok()?, since.parse().ok()?))

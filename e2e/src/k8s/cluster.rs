@@ -1,4 +1,4 @@
-//! A running Kubernetes in the hands of a test.
+//! A test's handle to a running Kubernetes.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -24,12 +24,12 @@ use crate::{
     server::target_folder,
 };
 
-/// How long a node may take to end or to appear.
+/// Timeout for a node to stop or start.
 const NODE: Duration = Duration::from_secs(60);
-/// How long the supervisor may take to clean up.
+/// Timeout for the supervisor to clean up.
 const STOP: Duration = Duration::from_secs(90);
 
-/// What a program said.
+/// The result of a program.
 #[derive(Clone, Debug)]
 pub struct Output {
     /// Whether its exit code was zero.
@@ -40,8 +40,8 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// A Kubernetes. One that a test started ends with it, and leaves nothing; when the test fails,
-/// the logs are copied to `k8s-logs` beside the binaries.
+/// A Kubernetes instance. If a test started it, dropping it removes everything. If the test fails, the logs are copied
+/// to `k8s-logs` beside the binaries.
 pub struct Kubernetes {
     layout: Layout,
     first: u32,
@@ -49,8 +49,7 @@ pub struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Starts one of `nodes` nodes in a temporary folder, and waits until it is ready. Builds what
-    /// it needs first.
+    /// Builds what is needed, starts an instance with `nodes` nodes in a temporary folder, and waits until it is ready.
     pub fn start(nodes: usize, store: Store) -> Result<Self> {
         binaries::kubernetes(store)?;
         binaries::helm()?;
@@ -80,7 +79,7 @@ impl Kubernetes {
         })
     }
 
-    /// The one that `make k8s-up` started. It stays when this value goes.
+    /// Attaches to the instance that `make k8s-up` started. It keeps running when this value is dropped.
     pub fn attach() -> Result<Self> {
         let layout = supervise::own_layout()?;
         let running = layout.instance().is_ok_and(|instance| instance.alive());
@@ -105,7 +104,7 @@ impl Kubernetes {
         self.layout.root()
     }
 
-    /// A command that will run inside: with its network, names and files, in this folder.
+    /// Builds a command that runs inside the instance, with its network, DNS and files, in the current folder.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         let target = self.first.to_string();
@@ -130,7 +129,7 @@ impl Kubernetes {
         self.command(self.layout.program(name))
     }
 
-    /// Runs a program inside of it.
+    /// Runs a program inside the instance.
     pub fn exec<S: AsRef<OsStr>>(&self, words: &[S]) -> Result<Output> {
         let (program, arguments) = words.split_first().context("no command was given")?;
         let mut command = self.command(program);
@@ -138,7 +137,7 @@ impl Kubernetes {
         output(&mut command, "")
     }
 
-    /// Runs a script inside of it, whose shell finds kubectl, helm and etcdctl.
+    /// Runs a shell script inside the instance, with kubectl, helm and etcdctl on the path.
     pub fn script(&self, script: &str) -> Result<Output> {
         let mut path = self.layout.path("bin").into_os_string();
         if let Some(others) = std::env::var_os("PATH") {
@@ -149,17 +148,17 @@ impl Kubernetes {
         output(shell.args(["-c", script]).env("PATH", path), "")
     }
 
-    /// Replaces this process by a program inside of it; returns only when that fails.
+    /// Replaces this process with a program inside the instance. Returns only on failure.
     pub fn become_program(&self, mut command: Command) -> anyhow::Error {
         anyhow::Error::from(command.exec()).context("could not run nsenter")
     }
 
-    /// Runs kubectl; that it fails is an answer too.
+    /// Runs kubectl. A nonzero exit code is not an error.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<Output> {
         output(self.program("kubectl").args(arguments), "")
     }
 
-    /// Runs kubectl, which must succeed; gives what it printed.
+    /// Runs kubectl, which must succeed, and returns its output.
     pub fn must(&self, arguments: &[&str]) -> Result<String> {
         let output = self.kubectl(arguments)?;
         ensure!(output.ok, "kubectl {arguments:?}: {}", output.stderr.trim());
@@ -181,15 +180,14 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Runs helm, which must succeed; gives what it printed.
+    /// Runs helm, which must succeed, and returns its output.
     pub fn helm(&self, arguments: &[&str]) -> Result<String> {
         let output = output(self.program("helm").args(arguments), "")?;
         ensure!(output.ok, "helm {arguments:?}: {}", output.stderr.trim());
         Ok(output.stdout)
     }
 
-    /// Asks until there is an answer. An error of `attempt` ends it; an answer that is not there
-    /// yet is none.
+    /// Polls `attempt` until it returns a value. An error of `attempt` ends the wait, and `None` continues it.
     pub fn wait_for<T>(
         &self,
         what: &str,
@@ -218,7 +216,7 @@ impl Kubernetes {
         .with_context(|| self.describe(namespace, name))
     }
 
-    /// What kubectl has to say of a pod, for an error.
+    /// Describes a pod with kubectl, for an error message.
     fn describe(&self, namespace: &str, name: &str) -> String {
         let asked = ["describe", "pod", "--namespace", namespace, name];
         match self.kubectl(&asked) {
@@ -235,7 +233,7 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Makes an image and loads it into every node; gives its name.
+    /// Builds an image, loads it into every node, and returns its name.
     pub fn load_image(&self, image: &images::Image) -> Result<String> {
         let archive = self.layout.path("image.tar");
         image.write(&archive)?;
@@ -244,8 +242,7 @@ impl Kubernetes {
         Ok(image.reference())
     }
 
-    /// Ends node `number` as a power failure does: all its processes at once. The cluster finds
-    /// out by itself.
+    /// Kills all processes of node `number` at once, as a power failure does. Kubernetes has to detect it.
     pub fn crash_node(&self, number: usize) -> Result<()> {
         self.check_node(number)?;
         fs::write(self.layout.node_down(number), "")?;
@@ -255,8 +252,7 @@ impl Kubernetes {
         })
     }
 
-    /// Starts a node again that crashed, with what is on its disk. Does not wait until the
-    /// cluster calls it ready.
+    /// Restarts a crashed node with the contents of its disk. Does not wait until it is Ready.
     pub fn return_node(&self, number: usize) -> Result<()> {
         self.check_node(number)?;
         let down = self.layout.node_down(number);
@@ -267,12 +263,12 @@ impl Kubernetes {
         })
     }
 
-    /// Parts a node from all others and from the control plane, while what is on it goes on.
+    /// Partitions a node from the other nodes and the control plane. Its pods keep running.
     pub fn cut_node(&self, number: usize) -> Result<()> {
         self.set_link(number, "down")
     }
 
-    /// Ends what [`Kubernetes::cut_node`] did.
+    /// Heals the partition of [`Kubernetes::cut_node`].
     pub fn join_node(&self, number: usize) -> Result<()> {
         self.set_link(number, "up")
     }
@@ -294,14 +290,14 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Whether a node is ready in the eyes of the cluster.
+    /// Whether a node has the condition Ready.
     pub fn node_ready(&self, number: usize) -> Result<bool> {
         let path = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
         let state = self.must(&["get", "node", &node_name(number), "--output", path])?;
         Ok(state == "True")
     }
 
-    /// What must be gone when it is.
+    /// The paths that must be gone after the instance stops.
     pub fn traces(&self) -> Result<Vec<PathBuf>> {
         self.layout.traces()
     }
@@ -318,7 +314,7 @@ impl Drop for Kubernetes {
 /// Lets the supervisor clean up, and waits for it.
 fn end(supervisor: &mut Child, keep_logs: bool) {
     if keep_logs {
-        supervise::say(supervisor, KEEP_LOGS);
+        supervise::send_command(supervisor, KEEP_LOGS);
     }
     drop(supervisor.stdin.take());
     let ended = process::wait_for("the supervisor to end", STOP, || {
@@ -337,7 +333,7 @@ fn output(command: &mut Command, input: &str) -> Result<Output> {
         .spawn()
         .context("could not run nsenter")?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A program that does not read all of it says why itself.
+        // A program that does not read all its input reports the reason itself.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output()?;

@@ -12,7 +12,7 @@ use crate::k8s::{
     },
 };
 
-/// The parts of which the binary `node` consists.
+/// The components in the binary `node`.
 const PARTS: [&str; 6] = [
     "kube-apiserver",
     "kube-controller-manager",
@@ -23,7 +23,7 @@ const PARTS: [&str; 6] = [
 ];
 /// Debian's folder for CNI plugins.
 pub const CNI: &str = "/usr/lib/cni";
-/// What `statfs` says of an overlay, on which no other one can be laid.
+/// The `statfs` type of overlayfs, which cannot hold another overlay.
 const OVERLAY: u64 = 0x794c_7630;
 
 /// Writes all that the instance's processes read.
@@ -44,7 +44,7 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
     }
     fs::write(layout.path("dns/Corefile"), corefile(layout))?;
     fs::write(layout.path("resolv.conf"), RESOLV)?;
-    // Nodes ask their own DNS, which asks nobody: names of the world do not exist here.
+    // Nodes use the instance's DNS, which has no upstream: external names do not resolve.
     fs::write(layout.path("empty"), "")?;
     fs::write(layout.path("objects.yaml"), objects(layout, instance.nodes))?;
     images::pause(&binaries::folder().join("pause"))?.write(&layout.images().join("pause.tar"))?;
@@ -54,7 +54,7 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
     Ok(())
 }
 
-/// Name server and search path of whoever uses the instance from outside.
+/// The name server and search path for commands that enter the instance from outside.
 const RESOLV: &str = "nameserver 10.99.0.1\n\
     search default.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n";
 
@@ -76,7 +76,7 @@ fn programs(layout: &Layout, store: Store) -> Result<()> {
     }
 }
 
-/// What a user needs to talk to `server`. Certificates are inside, so that the file can be copied.
+/// Builds a kubeconfig for `user` and `server`. It embeds the certificates, so that the file can be copied.
 pub fn kubeconfig(layout: &Layout, user: &str, server: &str) -> Result<String> {
     use base64::{Engine, prelude::BASE64_STANDARD};
     let read = |name: &str, ending: &str| -> Result<String> {
@@ -103,7 +103,7 @@ users:
     ))
 }
 
-/// As kubeadm has it, without the world.
+/// The Corefile of kubeadm, without an upstream.
 fn corefile(layout: &Layout) -> String {
     let pki = |name: &str, ending: &str| layout.pki(name, ending).display().to_string();
     let (certificate, key, authority) = (
@@ -131,7 +131,7 @@ fn corefile(layout: &Layout) -> String {
     )
 }
 
-/// A StorageClass for claims that name none, its volumes, and what CoreDNS may read.
+/// The default StorageClass, its volumes, and the permissions of CoreDNS.
 fn objects(layout: &Layout, nodes: usize) -> String {
     let mut text = "apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -254,7 +254,7 @@ evictionHard: {{memory.available: 100Mi, nodefs.available: 1%, imagefs.available
     )
 }
 
-/// The sysctls of connection tracking belong to the machine; zeros leave them alone.
+/// The conntrack sysctls belong to the host. Zeros keep kube-proxy from changing them.
 fn proxy(layout: &Layout, number: usize) -> String {
     let name = node_name(number);
     let kubeconfig = layout.kubeconfig_of("kube-proxy");
@@ -273,8 +273,8 @@ conntrack: {{maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeo
     )
 }
 
-/// What runs lies in the node's own /run, which ends with it as on a machine that loses power.
-/// A root without CAP_SYS_RESOURCE may not lower a process's OOM score: that is not asked for.
+/// Runtime state is in the node's own /run, so a crash loses it as a power failure does. The configuration does not
+/// lower OOM scores, because root may not do that without CAP_SYS_RESOURCE.
 fn containerd(layout: &Layout, number: usize) -> Result<String> {
     let folder = layout.node(number);
     let show = |name: &str| folder.join(name).display().to_string();
@@ -320,7 +320,7 @@ conf_dir = \"{cni}\"
     ))
 }
 
-/// Which addresses were given lies in the node's /run as well.
+/// The allocated addresses are in the node's /run too.
 fn network(number: usize) -> String {
     let subnet = node_pods(number);
     format!(
@@ -343,8 +343,8 @@ fn network(number: usize) -> String {
     )
 }
 
-/// The arguments of kube-apiserver, which keeps its objects in `stores` (URLs, with commas between) and
-/// listens at `address`.
+/// The arguments of kube-apiserver, which keeps its objects in `stores` (comma-separated URLs) and listens at
+/// `address`.
 pub fn apiserver(layout: &Layout, stores: &str, address: (&str, u16)) -> Vec<String> {
     let (host, port) = address;
     let pki = |flag: &str, name: &str, ending: &str| {
@@ -372,13 +372,12 @@ pub fn apiserver(layout: &Layout, stores: &str, address: (&str, u16)) -> Vec<Str
         "--authorization-mode=Node,RBAC".to_owned(),
         "--enable-admission-plugins=NodeRestriction".to_owned(),
         "--allow-privileged=true".to_owned(),
-        // Webhooks are called at a pod's own address: no proxy runs beside this server.
+        // Webhooks are called at the pod's address, because no kube-proxy runs beside this server.
         "--enable-aggregator-routing=true".to_owned(),
     ]
 }
 
-/// The arguments of kube-controller-manager. A node is missed sooner than by default, so that
-/// tests of crashes take less time.
+/// The arguments of kube-controller-manager. It detects a failed node sooner than by default, to speed up crash tests.
 pub fn controller_manager(layout: &Layout) -> Vec<String> {
     let pki = |flag: &str, name: &str, ending: &str| {
         format!("--{flag}={}", layout.pki(name, ending).display())

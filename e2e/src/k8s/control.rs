@@ -1,5 +1,5 @@
-//! The control plane: the first process of the instance's namespaces, and parent of its nodes.
-//! When it ends, the kernel ends all of them with it.
+//! The control plane: PID 1 of the instance's namespaces, and the parent of its nodes. When it exits, the kernel kills
+//! them all.
 
 use std::{
     collections::BTreeMap,
@@ -24,25 +24,25 @@ use crate::k8s::{
     process::{self, Daemons, STEP, command, run},
 };
 
-/// How long one step of the start may take on a busy machine.
+/// Timeout for one startup step on a busy machine.
 const START: Duration = Duration::from_secs(240);
-/// How long the first process of a node may take to appear.
+/// Timeout for the init process of a node to appear.
 const NODE: Duration = Duration::from_secs(30);
-/// How long an answer of CoreDNS about itself may take.
+/// Timeout for the readiness check of CoreDNS.
 const ANSWER: Duration = Duration::from_secs(2);
-/// The hardware address of the bridge, which would otherwise change with its links.
+/// The MAC address of the bridge, which would otherwise change with its links.
 const LINK: &str = "02:00:0a:63:00:01";
 
 struct Control {
     layout: Layout,
     instance: Instance,
     daemons: Daemons,
-    /// Of each running node its first process.
+    /// The init process of each running node.
     nodes: BTreeMap<usize, u32>,
     began: Instant,
 }
 
-/// Runs the instance in `root` until a part of it ends that should not.
+/// Runs the instance in `root` until one of its components exits unexpectedly.
 pub fn control(root: &Path) -> Result<()> {
     let layout = Layout::new(root)?;
     let mut control = Control {
@@ -70,7 +70,7 @@ impl Control {
         let api = config::apiserver(&self.layout, "http://127.0.0.1:2379", everywhere);
         self.spawn("kube-apiserver", api)?;
         self.wait("kube-apiserver", |control| {
-            // Asking is dear: not before it listens.
+            // kubectl is expensive, so run it only once the port is open.
             Ok(listens("127.0.0.1:6443") && control.kubectl(&["get", "--raw=/readyz"]).is_ok())
         })?;
         fs::write(self.layout.api_ready(), "")?;
@@ -100,7 +100,7 @@ impl Control {
         Ok(())
     }
 
-    /// The bridge that joins the machines. It has no link to the world.
+    /// Creates the bridge between the nodes. It has no link to the host's network.
     fn connect(&self) -> Result<()> {
         run(
             "ip",
@@ -137,7 +137,7 @@ impl Control {
         )
     }
 
-    /// Waits for a step of the start, and says when it is done.
+    /// Waits for a startup step, and reports when it is done.
     fn wait(&mut self, what: &str, done: impl Fn(&Self) -> Result<bool>) -> Result<()> {
         process::wait_for(what, START, || {
             self.tick()?;
@@ -154,7 +154,7 @@ impl Control {
         Ok(ready.count() == self.instance.nodes)
     }
 
-    /// One look at everything: what ended, and which nodes shall come or go.
+    /// Checks which processes exited, and starts or stops nodes as requested.
     fn tick(&mut self) -> Result<()> {
         for ended in self.daemons.reap()? {
             let all = 1..=self.instance.nodes;
@@ -167,13 +167,13 @@ impl Control {
                     self.reroute()?;
                     fs::remove_file(self.layout.node_running(number))?;
                 }
-                _ => return Err(self.daemons.complaint(&ended)),
+                _ => return Err(self.daemons.exit_error(&ended)),
             }
         }
         for number in 1..=self.instance.nodes {
             let down = self.layout.node_down(number).exists();
             match (down, self.nodes.get(&number)) {
-                // All below it end with it, at once: what is left is what was on its disk.
+                // This kills all processes of the node at once. Only its disk remains.
                 (true, Some(&first)) => process::kill(first),
                 (false, None) => self.start_node(number)?,
                 _ => {}
@@ -199,7 +199,7 @@ impl Control {
     /// Gives a node its link to the bridge.
     fn link(&self, number: usize, first: u32) -> Result<()> {
         let (name, address, first) = (bridge_link(number), node_link(number), first.to_string());
-        // The kernel takes its time to remove that of a node that crashed.
+        // The kernel may not have removed the link of a crashed node yet.
         let _ = run("ip", &["link", "del", &name]);
         let pair = ["link", "add", &name, "type", "veth", "peer", "name", "eth0"];
         run(
@@ -210,8 +210,8 @@ impl Control {
         Ok(())
     }
 
-    /// Services are reached through a node that runs: kube-proxy there sends answers back the
-    /// same way, since this address is not a pod's.
+    /// Routes Services through a running node. Its kube-proxy sends responses back the same way, because this address
+    /// is not a pod's.
     fn reroute(&self) -> Result<()> {
         if let Some((&number, _)) = self.nodes.first_key_value() {
             let node = node_address(number);
@@ -221,15 +221,15 @@ impl Control {
     }
 }
 
-/// This program in namespaces of its own, whose processes end with their first one, and that with
-/// `unshare`.
+/// Builds a command that runs this program in new namespaces. Their processes die with their init process, which dies
+/// with `unshare`.
 pub fn namespaces() -> Result<Command> {
     let own = std::env::current_exe().context("where is this program?")?;
     if !own.exists() {
         bail!("{} was replaced while it ran; start again", own.display());
     }
     let mut unshare = command("setpriv");
-    // When its parent is killed, nobody else would end it.
+    // Otherwise it would keep running after its parent is killed.
     unshare.args(["--pdeathsig", "KILL", "unshare"]);
     unshare.args(["--net", "--mount", "--pid", "--ipc", "--uts", "--fork"]);
     unshare.args(["--mount-proc", "--kill-child=KILL", "--"]);

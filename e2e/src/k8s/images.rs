@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 
 use crate::k8s::process;
 
-/// The user who may do everything.
+/// The superuser.
 const ROOT: u32 = 0;
 /// A user without rights, as distroless images number it.
 const NONROOT: u32 = 65532;
@@ -46,7 +46,7 @@ pub enum Entry {
     Text(String),
     /// A symbolic link.
     Link(String),
-    /// A folder that anybody may write to.
+    /// A world-writable folder.
     Scratch,
 }
 
@@ -298,7 +298,7 @@ fn append<W: Write>(tar: &mut tar::Builder<W>, path: &str, content: &[u8]) -> Re
     Ok(())
 }
 
-/// Nothing in it depends on who makes the archive, or when.
+/// It has no owner and no time, so that archives are reproducible.
 fn header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
     let mut header = tar::Header::new_ustar();
     header.set_entry_type(kind);
@@ -414,7 +414,7 @@ mod tests {
         assert!(bytes != fs::read(&second).unwrap());
     }
 
-    /// Follows the digests from the index to the files, as who imports it does.
+    /// Follows the digests from the index to the files, as an import does.
     #[test]
     fn digests_lead_to_the_files() {
         let folder = tempfile::tempdir().unwrap();

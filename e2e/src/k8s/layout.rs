@@ -1,4 +1,4 @@
-//! What lies where in an instance's folder, and which addresses its parts have.
+//! The paths in an instance's folder, and the addresses of its components.
 
 use std::{
     fs,
@@ -10,44 +10,44 @@ use serde::{Deserialize, Serialize};
 
 use crate::k8s::{cgroups, process};
 
-/// Where the control plane is reached.
+/// The address of the control plane.
 pub const CONTROL: &str = "10.99.0.1";
-/// Nothing answers here: what a pod sends to the world ends here.
+/// An unused address: the default route, which drops external traffic.
 pub const NOWHERE: &str = "10.99.0.254";
-/// Where services have their addresses.
+/// The address range of Services.
 pub const SERVICES: &str = "10.96.0.0/16";
-/// The service `kubernetes` is the first of them.
+/// The address of the Service `kubernetes`.
 pub const FIRST_SERVICE: &str = "10.96.0.1";
-/// Where pods have their addresses.
+/// The address range of pods.
 pub const PODS: &str = "10.244.0.0/16";
 /// Where kube-apiserver listens.
 pub const API_PORT: u16 = 6443;
-/// Volumes of each node, and how much each says it holds. Nothing enforces the size.
+/// The number of volumes on each node.
 pub const VOLUMES: usize = 8;
-/// See [`VOLUMES`].
+/// The declared capacity of a volume. Nothing enforces it.
 pub const VOLUME_SIZE: &str = "10Gi";
 /// Size of the last volume of each node, for members that need a larger one.
 pub const LARGE_VOLUME_SIZE: &str = "20Gi";
-/// Most nodes of one instance.
+/// Maximum number of nodes in an instance.
 pub const MAX_NODES: usize = 3;
-/// A socket's path may not be longer, the zero behind it not counted.
-const LONGEST_SOCKET: usize = 107;
+/// Maximum length of a socket path, without the terminating zero.
+const MAX_SOCKET_PATH: usize = 107;
 
 /// What kube-apiserver keeps its objects in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Store {
-    /// Ours.
+    /// Cairn.
     Cairn,
-    /// The real one, for comparison.
+    /// Real etcd, for comparison.
     Etcd,
 }
 
 impl Store {
-    /// What `CAIRN_STORE` says, `cairn` or `etcd`; ours without it.
+    /// The store that `CAIRN_STORE` selects: `cairn` (the default) or `etcd`.
     ///
     /// # Errors
-    /// When it says anything else.
+    /// If it has any other value.
     pub fn wanted() -> Result<Self> {
         let wanted = std::env::var("CAIRN_STORE").unwrap_or_else(|_| "cairn".to_owned());
         <Self as clap::ValueEnum>::from_str(&wanted, false)
@@ -55,16 +55,16 @@ impl Store {
     }
 }
 
-/// What an instance is, kept in its folder.
+/// The description of an instance, stored in its folder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Instance {
     /// One or three.
     pub nodes: usize,
-    /// What the objects lie in.
+    /// The store of kube-apiserver.
     pub store: Store,
-    /// The process that holds it together.
+    /// The PID of the supervisor.
     pub supervisor: u32,
-    /// When that started, in clock ticks since the machine did: a process ID is used again.
+    /// The supervisor's start time, in clock ticks since boot. PIDs are reused, so the PID is not enough.
     pub since: u64,
 }
 
@@ -74,7 +74,7 @@ impl Instance {
         format!("cairn-{}-{}", self.supervisor, self.since)
     }
 
-    /// Whether its supervisor is there.
+    /// Whether its supervisor is running.
     pub fn alive(&self) -> bool {
         process::start_time(self.supervisor) == Some(self.since)
     }
@@ -87,14 +87,14 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Of the folder `root`, which need not be there yet.
+    /// The layout of the folder `root`, which need not exist yet.
     pub fn new(root: &Path) -> Result<Self> {
         let root = std::path::absolute(root)?;
         let layout = Self { root };
         let socket = layout.socket(MAX_NODES);
         ensure!(
-            socket.as_os_str().len() <= LONGEST_SOCKET,
-            "{} is longer than the {LONGEST_SOCKET} bytes of a socket's path; choose a shorter folder",
+            socket.as_os_str().len() <= MAX_SOCKET_PATH,
+            "{} is longer than the {MAX_SOCKET_PATH} bytes of a socket's path; choose a shorter folder",
             socket.display()
         );
         Ok(layout)
@@ -110,17 +110,17 @@ impl Layout {
         self.root.join(name)
     }
 
-    /// What all parts write.
+    /// The folder with the logs of all components.
     pub fn logs(&self) -> PathBuf {
         self.path("logs")
     }
 
-    /// A line for each step of the start that is done.
+    /// A file with one line for each completed startup step.
     pub fn progress(&self) -> PathBuf {
         self.logs().join("progress.log")
     }
 
-    /// Why the control plane ended.
+    /// The log that shows why the control plane exited.
     pub fn control_log(&self) -> PathBuf {
         self.logs().join("control.log")
     }
@@ -130,12 +130,12 @@ impl Layout {
         self.path("bin").join(name)
     }
 
-    /// The administrator's.
+    /// The administrator's kubeconfig.
     pub fn kubeconfig(&self) -> PathBuf {
         self.path("kubeconfig")
     }
 
-    /// Of one of the parts.
+    /// The kubeconfig of a component.
     pub fn kubeconfig_of(&self, part: &str) -> PathBuf {
         self.path("pki").join(format!("{part}.kubeconfig"))
     }
@@ -145,37 +145,37 @@ impl Layout {
         self.path("pki").join(format!("{name}.{ending}"))
     }
 
-    /// There once everything is up.
+    /// A file that exists once everything is up.
     pub fn ready(&self) -> PathBuf {
         self.path("ready")
     }
 
-    /// There once kube-apiserver answers: nodes wait for it.
+    /// A file that exists once kube-apiserver responds. Nodes wait for it.
     pub fn api_ready(&self) -> PathBuf {
         self.path("api-ready")
     }
 
-    /// What belongs to node `number`, which counts from one.
+    /// The folder of node `number`. Nodes are numbered from one.
     pub fn node(&self, number: usize) -> PathBuf {
         self.path("nodes").join(number.to_string())
     }
 
-    /// There while a node shall be down.
+    /// A file that requests that the node is down.
     pub fn node_down(&self, number: usize) -> PathBuf {
         self.node(number).join("down")
     }
 
-    /// There while a node's processes are.
+    /// A file that exists while the node's processes run.
     pub fn node_running(&self, number: usize) -> PathBuf {
         self.node(number).join("running")
     }
 
-    /// Where its containerd listens.
+    /// The socket of the node's containerd.
     pub fn socket(&self, number: usize) -> PathBuf {
         self.node(number).join("containerd.sock")
     }
 
-    /// One of its volumes, which count from one.
+    /// One of the node's volumes, which are numbered from one.
     pub fn volume(&self, node: usize, volume: usize) -> PathBuf {
         self.node(node).join("volumes").join(volume.to_string())
     }
@@ -185,32 +185,32 @@ impl Layout {
         self.path("images")
     }
 
-    /// The first process of the control plane, as the machine numbers it.
+    /// The PID of the control plane's init process, as the host sees it.
     pub fn init(&self) -> Result<u32> {
         let text = fs::read_to_string(self.path("init.pid")).context("it is not running")?;
         text.trim().parse().context("init.pid holds no process ID")
     }
 
-    /// Keeps the PID of [`Layout::init`].
+    /// Saves the PID for [`Layout::init`].
     pub fn save_init(&self, pid: u32) -> Result<()> {
         Ok(fs::write(self.path("init.pid"), pid.to_string())?)
     }
 
-    /// What must be gone when the instance is: its folder and its control groups.
+    /// The paths that must be gone after the instance stops: its folder and its control groups.
     pub fn traces(&self) -> Result<Vec<PathBuf>> {
         let mut traces = cgroups::groups(&self.instance()?.cgroup())?;
         traces.push(self.root.clone());
         Ok(traces)
     }
 
-    /// What the instance is.
+    /// Reads the description of the instance.
     pub fn instance(&self) -> Result<Instance> {
         let path = self.path("instance.json");
         let text = fs::read(&path).with_context(|| format!("no {}", path.display()))?;
         Ok(serde_json::from_slice(&text)?)
     }
 
-    /// Keeps it.
+    /// Saves the description of the instance.
     pub fn save_instance(&self, instance: &Instance) -> Result<()> {
         let path = self.path("instance.json");
         Ok(fs::write(path, serde_json::to_vec(instance)?)?)
@@ -232,21 +232,20 @@ pub fn node_pods(number: usize) -> String {
     format!("10.244.{number}.0/24")
 }
 
-/// The hardware address of its link. It stays the same over a crash, so that nobody has to learn
-/// it anew.
+/// The MAC address of the node's link. It survives a crash, so that the ARP tables of the others stay valid.
 pub fn node_link(number: usize) -> String {
     format!("02:00:0a:63:00:{:02x}", 10 + number)
 }
 
-/// The other end of its link, at the bridge that joins all.
+/// The name of the bridge's end of the node's link.
 pub fn bridge_link(number: usize) -> String {
     format!("n{number}")
 }
 
-/// One or three: two lose their quorum with either.
+/// Allows one or three nodes. With two, the loss of either loses the quorum.
 pub fn check_nodes(nodes: usize) -> Result<()> {
     match nodes {
         1 | 3 => Ok(()),
-        other => bail!("{other} nodes are not offered; say 1 or 3"),
+        other => bail!("{other} nodes are not supported; use 1 or 3"),
     }
 }

@@ -1,5 +1,5 @@
-//! What the control plane and each node do to look like a machine of their own. All of it happens
-//! in their own namespaces and goes with them.
+//! Makes the control plane and each node look like a separate machine. All changes are in their own namespaces and
+//! disappear with them.
 
 use std::{fs, path::Path};
 
@@ -7,30 +7,29 @@ use anyhow::{Context, Result};
 
 use crate::k8s::{layout::Layout, process::run};
 
-/// Folders in which the parts of Kubernetes write at fixed places. They get a layer above, so
-/// that nothing of it reaches the machine.
+/// Folders with fixed paths that Kubernetes writes to. They get an overlay, so that nothing reaches the host.
 const WRITTEN: [&str; 2] = ["/var", "/etc"];
-/// Keeps the instance's folder in sight while a layer is put above it.
+/// Keeps the instance's folder reachable while an overlay is mounted above it.
 const ASIDE: &str = "/run/instance";
 
-/// Gives this process a name, folders and a loopback of its own.
+/// Gives this process its own host name, folders and loopback interface.
 pub fn become_machine(layout: &Layout, name: &str) -> Result<()> {
     fs::write("/proc/sys/kernel/hostname", name).context("no name for the machine")?;
-    // Mounts that kubelet makes have to reach the containers' own view.
+    // Mounts of kubelet must propagate to the containers.
     run("mount", &["--make-rshared", "/"])?;
     run("mount", &["-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"])?;
     for folder in WRITTEN {
         cover(layout, folder)?;
     }
     let resolver = Path::new("/etc/resolv.conf");
-    // It may be a link into the machine's /run.
+    // It may be a link into the host's /run.
     let _ = fs::remove_file(resolver);
     fs::copy(layout.path("resolv.conf"), resolver)?;
     run("ip", &["link", "set", "lo", "up"])?;
     sysctl("net/ipv4/ip_forward")
 }
 
-/// Puts a layer in memory above `folder`.
+/// Mounts an in-memory overlay on `folder`.
 fn cover(layout: &Layout, folder: &str) -> Result<()> {
     let root = layout.root().display().to_string();
     let hidden = layout.root().starts_with(folder);
@@ -53,7 +52,7 @@ fn cover(layout: &Layout, folder: &str) -> Result<()> {
     Ok(())
 }
 
-/// Sets a switch of this network namespace.
+/// Enables a sysctl in this network namespace.
 pub fn sysctl(name: &str) -> Result<()> {
     let path = format!("/proc/sys/{name}");
     fs::write(&path, "1").with_context(|| {

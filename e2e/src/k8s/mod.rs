@@ -1,12 +1,12 @@
-//! A real Kubernetes on this machine, for tests and for people.
+//! A real Kubernetes on this machine, for tests and for development.
 //!
-//! `binaries` builds it from Go modules; `api` is a kube-apiserver alone; `cluster` is what tests hold; `supervise` is the one process
-//! outside: it makes the instance's folder and control groups, starts the rest in namespaces of
-//! their own and leaves nothing behind. In there `control` is the first process of the control
-//! plane and `node` that of each node. `config`, `certs` and `layout` say what lies where, and
-//! `images` makes what pods run. Start reading in `supervise`.
+//! `binaries` builds it from Go modules. `api` is a standalone kube-apiserver, and `cluster` is the handle for tests.
+//! `supervise` is the only process outside the namespaces: it creates the instance's folder and control groups, starts
+//! the rest and cleans up. Inside, `control` is the init process of the control plane and `node` that of each node.
+//! `config`, `certs` and `layout` define the files, and `images` builds the images for pods. Start reading in
+//! `supervise`.
 //!
-//! No packet of it leaves: the namespaces have no link to the machine's network.
+//! No packet leaves the instance: its namespaces have no link to the host's network.
 
 mod api;
 mod binaries;

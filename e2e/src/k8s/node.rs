@@ -1,4 +1,4 @@
-//! A node: its first process, with containerd, kubelet and kube-proxy below.
+//! The init process of a node, which runs containerd, kubelet and kube-proxy.
 
 use std::{
     fs,
@@ -17,14 +17,14 @@ use crate::k8s::{
     process::{self, Daemons, STEP, command, run},
 };
 
-/// How long its link may take to appear.
+/// Timeout for the node's link to appear.
 const LINK: Duration = Duration::from_secs(30);
-/// How long containerd may take on a busy machine.
+/// Timeout for containerd to start on a busy machine.
 const CONTAINERD: Duration = Duration::from_secs(60);
-/// How long kube-apiserver may take.
+/// Timeout for kube-apiserver to start.
 const API: Duration = Duration::from_secs(300);
 
-/// Runs node `number` of the instance in `root`, until something of it ends.
+/// Runs node `number` of the instance in `root`, until one of its components exits.
 pub fn node(root: &Path, number: usize) -> Result<()> {
     let layout = Layout::new(root)?;
     let nodes = layout.instance()?.nodes;
@@ -46,7 +46,7 @@ pub fn node(root: &Path, number: usize) -> Result<()> {
     }
 }
 
-/// kubelet writes here whatever its own folder is, and expects to find it after a restart.
+/// kubelet writes to these paths regardless of its root directory, and needs the files after a restart.
 fn own_mounts(layout: &Layout, number: usize) -> Result<()> {
     let lib = layout.node(number).join("kubelet-lib");
     fs::create_dir_all("/var/lib/kubelet")?;
@@ -58,7 +58,7 @@ fn own_mounts(layout: &Layout, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the link to the others, and takes its address and the ways to their pods.
+/// Waits for the node's link, then sets its address and the routes to the pods of other nodes.
 fn connect(number: usize, nodes: usize) -> Result<()> {
     process::wait_for("the link to the other nodes", LINK, || {
         let devices = fs::read_to_string("/proc/self/net/dev")?;
@@ -67,7 +67,7 @@ fn connect(number: usize, nodes: usize) -> Result<()> {
     let address = format!("{}/24", node_address(number));
     run("ip", &["addr", "add", &address, "dev", "eth0"])?;
     run("ip", &["link", "set", "eth0", "up"])?;
-    // Some parts insist on a default route.
+    // Some components require a default route.
     run("ip", &["route", "add", "default", "via", NOWHERE])?;
     for other in (1..=nodes).filter(|&other| other != number) {
         let way = [&node_pods(other), "via", &node_address(other)];
@@ -76,7 +76,7 @@ fn connect(number: usize, nodes: usize) -> Result<()> {
     Ok(())
 }
 
-/// Starts it and loads the images that every node has.
+/// Starts containerd and loads the images that every node has.
 fn start_containerd(layout: &Layout, number: usize, daemons: &mut Daemons) -> Result<()> {
     let name = format!("{}-containerd", node_name(number));
     let config = layout.node(number).join("containerd.toml");

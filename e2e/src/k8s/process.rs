@@ -1,4 +1,4 @@
-//! Running other programs: once, or for as long as the instance lives.
+//! Runs other programs, once or as daemons.
 
 use std::{
     ffi::OsStr,
@@ -12,14 +12,14 @@ use std::{
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, WaitOptions, WaitStatus};
 
-/// Where programs are looked for. A user's own may lack the folders of the administrator.
+/// The search path for programs. The user's own may lack the `sbin` folders.
 pub const SEARCH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// How often something is looked at while it is waited for.
+/// The polling interval of all waits.
 pub const STEP: Duration = Duration::from_millis(100);
 /// How much of a log's end an error shows, in bytes.
 const TAIL: usize = 3000;
 
-/// A program with a clean environment: nothing from outside may set a flag.
+/// Builds a command with an empty environment, so that no variable sets a flag.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command
@@ -30,7 +30,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Where a program of this machine lies.
+/// Finds a program on the host.
 pub fn find(program: &str) -> Option<PathBuf> {
     let mut places = SEARCH
         .split(':')
@@ -38,7 +38,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
     places.find(|path| path.exists())
 }
 
-/// Runs `program` to its end, and gives what it wrote. An error carries what it complained of.
+/// Runs `program` to completion and returns its output. An error includes its standard error.
 pub fn run<S: AsRef<OsStr>>(program: &str, arguments: &[S]) -> Result<String> {
     let mut command = command(program);
     command.args(arguments);
@@ -53,8 +53,7 @@ pub fn run<S: AsRef<OsStr>>(program: &str, arguments: &[S]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// When a process started, in clock ticks since the machine did. None when there is no such
-/// process.
+/// The start time of a process, in clock ticks since boot. `None` if there is no such process.
 pub fn start_time(pid: u32) -> Option<u64> {
     fields(pid)?.get(19)?.parse().ok()
 }
@@ -72,21 +71,21 @@ pub fn children(parent: u32) -> Vec<u32> {
         .collect()
 }
 
-/// What `/proc/PID/stat` says behind the name, which may itself hold spaces.
+/// The fields of `/proc/PID/stat` after the name, which may contain spaces.
 fn fields(pid: u32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, behind) = text.rsplit_once(") ")?;
     Some(behind.split(' ').map(str::to_owned).collect())
 }
 
-/// Ends a process without warning. One that is gone already is no error.
+/// Sends SIGKILL to a process. It is no error if the process has exited.
 pub fn kill(pid: u32) {
     if let Some(pid) = Pid::from_raw(pid as i32) {
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
     }
 }
 
-/// Looks at `attempt` until it gives something. After `limit` its last word is the error.
+/// Polls `attempt` until it returns a value. Fails after `limit`.
 pub fn wait_for<T>(
     what: &str,
     limit: Duration,
@@ -111,29 +110,28 @@ pub fn tail(path: &Path) -> String {
     String::from_utf8_lossy(&text[start..]).into_owned()
 }
 
-/// A process that is meant to stay.
+/// A process that should keep running.
 struct Daemon {
     name: String,
     pid: u32,
 }
 
-/// A process that was meant to stay and ended.
+/// A daemon that exited.
 pub struct Ended {
     /// Its name.
     pub name: String,
-    /// How, in words.
+    /// Its exit status, in words.
     pub how: String,
 }
 
-/// The processes of a first process, which is the parent of all whose parent ended: it has to
-/// wait for every one of them.
+/// The children of an init process. It also adopts orphans, and has to reap them all.
 pub struct Daemons {
     list: Vec<Daemon>,
     logs: PathBuf,
 }
 
 impl Daemons {
-    /// None yet; each writes a log below `logs`.
+    /// Creates an empty set. Each daemon writes a log in `logs`.
     pub fn new(logs: PathBuf) -> Self {
         Self {
             list: Vec::new(),
@@ -141,12 +139,12 @@ impl Daemons {
         }
     }
 
-    /// The log of one.
+    /// The log of a daemon.
     pub fn log(&self, name: &str) -> PathBuf {
         self.logs.join(format!("{name}.log"))
     }
 
-    /// Starts one.
+    /// Starts a daemon.
     pub fn spawn(&mut self, name: &str, mut command: Command) -> Result<u32> {
         let log = OpenOptions::new()
             .create(true)
@@ -165,7 +163,7 @@ impl Daemons {
         Ok(pid)
     }
 
-    /// Those that ended since the last call. Waits for orphans as well.
+    /// Returns the daemons that exited since the last call. Also reaps orphans.
     pub fn reap(&mut self) -> Result<Vec<Ended>> {
         let mut ended = Vec::new();
         while let Some((pid, status)) = wait_any()? {
@@ -173,23 +171,23 @@ impl Daemons {
             let found = self.list.iter().position(|daemon| daemon.pid == pid);
             if let Some(position) = found {
                 let name = self.list.swap_remove(position).name;
-                let how = words(status);
+                let how = describe_status(status);
                 ended.push(Ended { name, how });
             }
         }
         Ok(ended)
     }
 
-    /// An error for the first that ended, with the end of its log.
+    /// Fails for the first daemon that exited, with the end of its log.
     pub fn all_alive(&mut self) -> Result<()> {
         match self.reap()?.first() {
-            Some(ended) => Err(self.complaint(ended)),
+            Some(ended) => Err(self.exit_error(ended)),
             None => Ok(()),
         }
     }
 
-    /// What to say of one that ended.
-    pub fn complaint(&self, ended: &Ended) -> anyhow::Error {
+    /// Builds the error for a daemon that exited.
+    pub fn exit_error(&self, ended: &Ended) -> anyhow::Error {
         let log = self.log(&ended.name);
         let (name, how) = (&ended.name, &ended.how);
         anyhow::anyhow!("{name} ended {how}; its log ends:\n{}", tail(&log))
@@ -203,7 +201,7 @@ fn wait_any() -> Result<Option<(Pid, WaitStatus)>> {
     }
 }
 
-fn words(status: WaitStatus) -> String {
+fn describe_status(status: WaitStatus) -> String {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => format!("with exit code {code}"),
         (_, Some(signal)) => format!("by signal {signal}"),

@@ -1,4 +1,4 @@
-//! Empties volumes whose claim is gone and offers them again, as a provisioner would.
+//! Empties volumes whose PVC is deleted and makes them available again, as a provisioner would.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use crate::k8s::{
 
 /// Pause before watching again; kube-apiserver ends each watch after a while.
 const PAUSE: Duration = Duration::from_secs(1);
-/// What is printed of each volume: its name, phase, the claim that has it, and its path.
+/// The columns printed for each volume: name, phase, PVC and path.
 const COLUMNS: &str = concat!(
     r#"jsonpath={.metadata.name}{" "}{.status.phase}{" "}{.spec.claimRef.uid}{" "}"#,
     r#"{.spec.local.path}{"\n"}"#
@@ -27,7 +27,7 @@ const COLUMNS: &str = concat!(
 /// Makes a volume available again.
 const PATCH: &str = r#"[{"op": "remove", "path": "/spec/claimRef"}]"#;
 
-/// Works for the instance in `root` until it is ended.
+/// Recycles the volumes of the instance in `root` until the process is killed.
 pub fn recycle(root: &Path) -> Result<()> {
     let layout = Layout::new(root)?;
     let mut done = BTreeMap::new();
@@ -39,8 +39,8 @@ pub fn recycle(root: &Path) -> Result<()> {
     }
 }
 
-/// `done` holds the last claim of each volume. An event that is seen late or twice must not empty
-/// a volume that has its next claim already.
+/// `done` holds the last PVC of each volume. A late or repeated event must not empty a volume that is bound to its next
+/// PVC.
 fn watch(layout: &Layout, done: &mut BTreeMap<String, String>) -> Result<()> {
     let program = layout.program("kubectl").display().to_string();
     let kubeconfig = format!("--kubeconfig={}", layout.kubeconfig().display());
@@ -55,7 +55,7 @@ fn watch(layout: &Layout, done: &mut BTreeMap<String, String>) -> Result<()> {
         let [name, "Released", claim, path] = fields[..] else {
             continue;
         };
-        // Only what the launcher made: people may add volumes of their own.
+        // Only the launcher's volumes: users may add their own.
         let ours = Path::new(path).starts_with(layout.root());
         if !ours || done.get(name).is_some_and(|last| last == claim) {
             continue;

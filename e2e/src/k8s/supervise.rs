@@ -1,7 +1,6 @@
-//! The one process of an instance outside of its namespaces. It makes the instance's folder and
-//! control groups, starts the control plane, and removes all of it in the end: when it is told to,
-//! when the control plane ends, and when whoever started it ends. If it is killed itself, the
-//! kernel ends the rest, and the next one to start removes what was left.
+//! The only process of an instance outside its namespaces. It creates the instance's folder and control groups, and
+//! starts the control plane. It removes everything on request, when the control plane exits, or when its own parent
+//! exits. If it is killed, the kernel kills the rest, and the next supervisor removes the remains.
 
 use std::{
     env,
@@ -26,7 +25,7 @@ use crate::k8s::{
     process,
 };
 
-/// What the launcher needs of the machine, and the Debian package that has it.
+/// The programs that the launcher needs, with their Debian packages.
 const NEEDED: [(&str, &str); 9] = [
     ("unshare", "util-linux"),
     ("setpriv", "util-linux"),
@@ -38,17 +37,17 @@ const NEEDED: [(&str, &str); 9] = [
     ("runc", "runc"),
     ("busybox", "busybox-static"),
 ];
-/// How long a start may take, the building of programs left out.
+/// Timeout for a start, not counting the build.
 const START: Duration = Duration::from_secs(420);
-/// How long an instance may take to be gone.
+/// Timeout for an instance to stop.
 const STOP: Duration = Duration::from_secs(60);
-/// How long the namespaces' first process may take to appear.
+/// Timeout for the init process of the namespaces to appear.
 const APPEAR: Duration = Duration::from_secs(20);
-/// Said to the supervisor's standard input: stay when the starter ends.
+/// A command on the supervisor's standard input: keep running after the parent exits.
 const STAY: u8 = b's';
-/// Said to it: the logs are worth keeping.
+/// A command on the supervisor's standard input: keep the logs.
 pub const KEEP_LOGS: u8 = b'k';
-/// What temporary folders of instances are called.
+/// The name prefix of the temporary folders of instances.
 pub const PREFIX: &str = "cairn-k8s-";
 
 /// How an instance is run.
@@ -62,7 +61,7 @@ pub struct Options {
     pub store: Store,
     /// Where the logs are copied to when it fails.
     pub logs: PathBuf,
-    /// Held while it runs, when there shall be only one.
+    /// A lock file that is held while it runs, if only one instance is allowed.
     pub lock: Option<PathBuf>,
 }
 
@@ -111,15 +110,15 @@ fn run(layout: &Layout, instance: &Instance, options: &Options) -> Result<()> {
 /// Why an instance ended.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
-    /// Somebody asked for it, or is gone.
+    /// A stop was requested, or the parent exited.
     Asked,
-    /// The same, with the wish to keep the logs.
+    /// Like `Asked`, and the logs must be kept.
     AskedToKeepLogs,
-    /// By itself.
+    /// The control plane exited.
     Failed(String),
 }
 
-/// Starts the control plane and waits for whichever end comes first.
+/// Starts the control plane and waits for the first reason to stop.
 async fn hold(layout: &Layout) -> Result<End> {
     let mut control = namespaces()?;
     control.arg("control").arg("--dir").arg(layout.root());
@@ -130,20 +129,19 @@ async fn hold(layout: &Layout) -> Result<End> {
         .spawn()
         .context("could not start unshare")?;
     let outer = child.id().context("unshare has a process ID")?;
-    let mut said = listen();
+    let mut commands = listen();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let first = find_first(&mut child, outer, layout);
     let end = tokio::select! {
         status = child.wait() => End::Failed(format!(
-            "{}; its last words:\n{}", status?, process::tail(&layout.control_log())
+            "{}; the end of its log:\n{}", status?, process::tail(&layout.control_log())
         )),
         _ = terminate.recv() => End::Asked,
         _ = interrupt.recv() => End::Asked,
-        end = wait_for_starter(&mut said) => end,
+        end = wait_for_starter(&mut commands) => end,
     };
-    // All processes of the namespaces end before their first one is gone for good, and unshare
-    // waits for that.
+    // The init process exits only after all other processes of its namespaces, and unshare waits for it.
     match first {
         Some(first) => process::kill(first),
         None => process::kill(outer),
@@ -152,7 +150,7 @@ async fn hold(layout: &Layout) -> Result<End> {
     Ok(end)
 }
 
-/// The first process of the namespaces. None when unshare ended before there was one.
+/// Finds the init process of the namespaces. `None` if unshare exited before starting it.
 fn find_first(child: &mut tokio::process::Child, outer: u32, layout: &Layout) -> Option<u32> {
     let found = process::wait_for("the first process", APPEAR, || {
         if child.try_wait()?.is_some() {
@@ -161,12 +159,12 @@ fn find_first(child: &mut tokio::process::Child, outer: u32, layout: &Layout) ->
         Ok(process::children(outer).first().copied())
     });
     let first = found.ok()?;
-    // Without it nobody can enter, which they will say.
+    // If this fails, commands that try to enter the instance report it.
     let _ = layout.save_init(first);
     Some(first)
 }
 
-/// What the starter says, byte by byte. Ends with it.
+/// Reads the parent's commands from standard input, one byte each. The channel closes when the parent exits.
 fn listen() -> mpsc::Receiver<u8> {
     let (sender, receiver) = mpsc::channel(4);
     thread::spawn(move || {
@@ -180,10 +178,10 @@ fn listen() -> mpsc::Receiver<u8> {
     receiver
 }
 
-async fn wait_for_starter(said: &mut mpsc::Receiver<u8>) -> End {
+async fn wait_for_starter(commands: &mut mpsc::Receiver<u8>) -> End {
     let mut keep = false;
     loop {
-        match said.recv().await {
+        match commands.recv().await {
             Some(STAY) => std::future::pending().await,
             Some(KEEP_LOGS) => keep = true,
             Some(_) => {}
@@ -208,7 +206,7 @@ fn clear(folder: &Path) -> Result<()> {
     }
 }
 
-/// Replaces what was kept there of an earlier run.
+/// Replaces the logs of an earlier run.
 fn keep_logs(layout: &Layout, to: &Path) -> Result<PathBuf> {
     clear(to)?;
     if let Some(parent) = to.parent() {
@@ -219,7 +217,7 @@ fn keep_logs(layout: &Layout, to: &Path) -> Result<PathBuf> {
     Ok(to.to_owned())
 }
 
-/// Says what the machine lacks, before anything is made.
+/// Checks the host's prerequisites before anything is created.
 fn preflight() -> Result<()> {
     ensure!(
         rustix::process::geteuid().is_root(),
@@ -266,8 +264,8 @@ fn lock(path: &Path) -> Result<File> {
     }
 }
 
-/// Starts a supervisor that ends with this process, as long as it is not told to stay. It complains
-/// into `output`, or where this process does.
+/// Starts a supervisor that stops with this process, unless it receives [`STAY`]. It writes errors to `output`, or to
+/// this process's standard error.
 pub fn start(program: &Path, options: &Options, output: Option<&File>) -> Result<Child> {
     let mut supervisor = Command::new(program);
     supervisor.arg("supervise");
@@ -287,7 +285,7 @@ pub fn start(program: &Path, options: &Options, output: Option<&File>) -> Result
         supervisor.stdout(output.try_clone()?);
         supervisor.stderr(output.try_clone()?);
     }
-    // What a terminal sends to its foreground is not for it.
+    // Keeps the terminal's signals, such as Ctrl-C, away from it.
     std::os::unix::process::CommandExt::process_group(&mut supervisor, 0);
     supervisor
         .spawn()
@@ -314,7 +312,7 @@ pub fn wait_ready(
     })
 }
 
-/// Where the instance of this user's lies, and what belongs to it.
+/// The options of this user's instance.
 fn own(nodes: usize, store: Store) -> Result<Options> {
     let cache = match env::var_os("XDG_CACHE_HOME") {
         Some(cache) => PathBuf::from(cache),
@@ -335,12 +333,12 @@ pub fn own_layout() -> Result<Layout> {
     Layout::new(&own(1, Store::Cairn)?.dir)
 }
 
-/// Starts the instance of this user and says how to use it.
+/// Starts this user's instance and prints how to use it.
 pub fn up(nodes: usize, store: Store) -> Result<()> {
     check_nodes(nodes)?;
     let options = own(nodes, store)?;
     let layout = Layout::new(&options.dir)?;
-    // The supervisor makes sure; this says it before minutes of building.
+    // The supervisor checks this too, but only after minutes of building.
     if let Some(lock_path) = &options.lock {
         drop(lock(lock_path)?);
     }
@@ -355,13 +353,13 @@ pub fn up(nodes: usize, store: Store) -> Result<()> {
     let mut supervisor = start(&program, &options, Some(errors.as_file()))?;
     let waited = wait_ready(&layout, &mut supervisor, |text| print!("{text}"));
     if waited.is_err() {
-        say(&mut supervisor, KEEP_LOGS);
+        send_command(&mut supervisor, KEEP_LOGS);
         drop(supervisor.stdin.take());
         supervisor.wait()?;
         print!("{}", fs::read_to_string(errors.path())?);
     }
     waited?;
-    say(&mut supervisor, STAY);
+    send_command(&mut supervisor, STAY);
     let wrappers = wrappers(&layout, &program)?;
     println!(
         "Kubernetes is up: {nodes} node(s), objects in {store:?}, no network outside.
@@ -376,14 +374,14 @@ pub fn up(nodes: usize, store: Store) -> Result<()> {
     Ok(())
 }
 
-/// A supervisor that is gone already says so by its end.
-pub fn say(supervisor: &mut Child, word: u8) {
+/// Sends a command to the supervisor. If it has exited, its exit status reports that.
+pub fn send_command(supervisor: &mut Child, word: u8) {
     if let Some(stdin) = &mut supervisor.stdin {
         let _ = stdin.write_all(&[word]);
     }
 }
 
-/// Short commands that run inside of the instance.
+/// Writes wrapper scripts that run commands inside the instance.
 fn wrappers(layout: &Layout, program: &Path) -> Result<PathBuf> {
     use std::os::unix::fs::PermissionsExt;
     let folder = layout.root().with_file_name("bin");
@@ -400,7 +398,7 @@ fn wrappers(layout: &Layout, program: &Path) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// Ends the instance of this user. None is no error.
+/// Stops this user's instance. It is no error if there is none.
 pub fn down() -> Result<()> {
     let options = own(1, Store::Cairn)?;
     let layout = Layout::new(&options.dir)?;
@@ -423,7 +421,7 @@ pub fn sweep_folders(parent: &Path) -> Result<()> {
     for entry in fs::read_dir(parent)?.flatten() {
         let path = entry.path();
         let ours = entry.file_name().to_string_lossy().starts_with(PREFIX);
-        // One that says nothing yet is being made.
+        // A folder without a description is still being created.
         let Some(instance) = ours
             .then(|| Layout::new(&path).ok()?.instance().ok())
             .flatten()

@@ -1,4 +1,4 @@
-//! Clients that read and write whatever the dice say.
+//! Clients that send random reads and writes.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -12,20 +12,19 @@ use rand::{Rng, rngs::StdRng};
 
 use super::{CALL, KEPT, Shared, Target, rest};
 
-/// The time to live of leases that are left to end by themselves; the least that members grant with
-/// their default election timeout.
+/// The TTL of leases that are left to expire. It is the minimum that members grant with the default election timeout.
 pub(super) const SHORT_TTL: Duration = Duration::from_secs(2);
-/// How often the past is forgotten.
+/// The mean interval between compactions.
 const COMPACTION: Duration = Duration::from_millis(700);
 
-/// How long a Service may leave a read without an answer: elections, and the time in which Kubernetes
-/// leads clients away from a node that is gone.
+/// Timeout for a read through a Service. It covers leader elections, and the time that Kubernetes needs to route
+/// clients away from a failed node.
 const READ: Duration = Duration::from_secs(60);
 
-/// How long a client rests whose member failed it.
+/// A client's backoff after a request without a known outcome.
 const FAILED: Duration = Duration::from_millis(40);
 
-/// One client. It stays at its member until that one fails it.
+/// Runs one client. It stays with its member until a request fails there.
 pub(super) async fn client(shared: Arc<Shared>, client: u64) {
     let mut rng = shared.rng(client);
     let mut number = 0;
@@ -43,7 +42,7 @@ pub(super) async fn client(shared: Arc<Shared>, client: u64) {
             let id = shared.next_lease.fetch_add(1, Ordering::Relaxed);
             let ttl = u64::try_from(SHORT_TTL.as_nanos()).expect("seconds");
             let put = Request::Put {
-                // A key of its own, or another client would take it off the lease.
+                // Use a unique key, or another client's put would detach it from the lease.
                 key: format!("b-short-{id}").into(),
                 value: dice.value(),
                 lease: id,
@@ -57,7 +56,7 @@ pub(super) async fn client(shared: Arc<Shared>, client: u64) {
         } else {
             let request = dice.request();
             match target.service {
-                Some(_) => through(&shared, client, &target, request, &mut rng).await,
+                Some(_) => ask_service(&shared, client, &target, request, &mut rng).await,
                 None => shared.ask(client, &target, request).await,
             }
         };
@@ -69,9 +68,9 @@ pub(super) async fn client(shared: Arc<Shared>, client: u64) {
     }
 }
 
-/// Makes a request at a Service. As the clients that people use do, it asks again what changes nothing,
-/// over other connections; no cluster may leave that without an answer for long.
-async fn through(
+/// Sends a request through a Service. Like real clients, it retries reads on new connections. A cluster must answer
+/// them within [`READ`].
+async fn ask_service(
     shared: &Shared,
     client: u64,
     first: &Target,
@@ -79,15 +78,15 @@ async fn through(
     rng: &mut StdRng,
 ) -> Outcome {
     if let Request::Range { serializable, .. } = &mut request {
-        // Nobody knows whose state that would be.
+        // Behind a Service it is unknown which member's state a serializable read would show.
         *serializable = false;
     }
     let began = Instant::now();
     let mut outcome = shared.ask(client, first, request.clone()).await;
     while outcome == Outcome::Unknown && matches!(request, Request::Range { .. }) {
         if began.elapsed() > READ {
-            let complaint = format!("no answer to a read for {:?}", began.elapsed());
-            shared.complaints.lock().push(complaint);
+            let failure = format!("no answer to a read for {:?}", began.elapsed());
+            shared.failures.lock().push(failure);
             break;
         }
         tokio::time::sleep(FAILED).await;
@@ -97,7 +96,7 @@ async fn through(
     outcome
 }
 
-/// Forgets what all witnesses have seen, but for the newest part, and defragments members.
+/// Compacts the history that all witnesses have seen, except the newest [`KEPT`] revisions, and defragments members.
 pub(super) async fn housekeeper(shared: Arc<Shared>, client: u64) {
     let mut rng = shared.rng(client);
     let mut compacted = 0;
@@ -112,7 +111,7 @@ pub(super) async fn housekeeper(shared: Arc<Shared>, client: u64) {
         }
         if rng.random() {
             let mut client = MaintenanceClient::new(target.channel);
-            // What becomes of it shows in what is read later.
+            // Later reads check the result.
             let defragment = client.defragment(DefragmentRequest {});
             let _ = tokio::time::timeout(CALL, defragment).await;
         }
@@ -129,7 +128,7 @@ struct Dice<'a> {
 impl Dice<'_> {
     fn key(&mut self) -> Bytes {
         let key = self.rng.random_range(0..self.shared.options.keys);
-        // Watchers look at the keys that begin with one letter.
+        // Each watcher watches the keys that begin with one letter.
         format!("{}{key:03}", ["a", "b", "c"][key % 3]).into()
     }
 
@@ -168,7 +167,8 @@ impl Dice<'_> {
                 prev_kv: self.rng.random(),
             },
             35..42 => Request::Delete {
-                keys: if self.rng.random_ratio(1, 8) && !self.shared.spares.load(Ordering::Relaxed)
+                keys: if self.rng.random_ratio(1, 8)
+                    && !self.shared.pauses_range_deletes.load(Ordering::Relaxed)
                 {
                     self.keys()
                 } else {

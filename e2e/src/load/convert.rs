@@ -1,4 +1,4 @@
-//! Makes recorded requests at members; `history::wire` has the messages.
+//! Sends recorded requests to members. `history::wire` converts the messages.
 
 use history::{
     Outcome, Refusal, Request, Response, ResponseKind,
@@ -13,7 +13,7 @@ use tonic::{Code, Status, transport::Channel};
 /// Nanoseconds in a second.
 const SECOND: u64 = 1_000_000_000;
 
-/// Makes a request at a member.
+/// Sends a request to a member.
 pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response, Status> {
     let mut kv_client = KvClient::new(channel.clone());
     let mut leases = LeaseClient::new(channel);
@@ -52,7 +52,7 @@ pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response
         Request::Compact { revision } => {
             let asked = CompactionRequest {
                 revision: *revision,
-                // Half of them wait until the rows are gone.
+                // Half of the compactions wait until the rows are deleted.
                 physical: revision % 2 == 0,
             };
             let answer = kv_client.compact(asked).await?.into_inner();
@@ -77,7 +77,7 @@ pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response
     })
 }
 
-/// The time to live to ask for: what was recorded, or long when the recorder cannot tell.
+/// The TTL to request: the recorded one, or a long one if the history cannot predict the expiry.
 fn seconds(ttl: u64) -> i64 {
     match ttl {
         0 => super::leases::HELD_TTL,
@@ -85,7 +85,7 @@ fn seconds(ttl: u64) -> i64 {
     }
 }
 
-/// What an error says about whether it was done.
+/// Derives from an error whether the request was applied.
 pub(super) fn refusal(status: &Status) -> Outcome {
     match status.code() {
         Code::OutOfRange if status.message().contains("compacted") => {

@@ -1,4 +1,4 @@
-//! Holders of leases: as long as renewals are answered, the lease is there.
+//! Lease holders. They check that a lease exists as long as its renewals succeed.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -13,16 +13,16 @@ use crate::client::renew;
 
 /// The time to live of leases that are held, in seconds.
 pub(super) const HELD_TTL: i64 = 30;
-/// How long a holder waits between two renewals at most.
+/// Maximum interval between two renewals.
 const RENEWAL: Duration = Duration::from_millis(800);
 
-/// Makes a lease, holds it for a while, gives it back, and again.
+/// Repeatedly grants a lease, renews it for a while, and revokes it.
 pub(super) async fn holder(shared: Arc<Shared>, client: u64) {
     let mut rng = shared.rng(client);
     while !shared.is_over() {
         let id = shared.next_lease.fetch_add(1, Ordering::Relaxed);
         let target = shared.targets.pick(&mut rng);
-        // How long it lives depends on renewals, so the history cannot tell.
+        // Its lifetime depends on renewals, so the history cannot predict the expiry.
         let grant = Request::LeaseGrant { id, ttl: 0 };
         if !matches!(shared.ask(client, &target, grant).await, Outcome::Done(_)) {
             continue;
@@ -60,7 +60,7 @@ async fn hold(shared: &Shared, rng: &mut StdRng, id: i64) {
         match answer {
             Ok(Ok(ttl)) if ttl > 0 => renewed = asked,
             Ok(Ok(_)) if !overdue => {
-                shared.complaints.lock().push(format!(
+                shared.failures.lock().push(format!(
                     "{} says that lease {id} is gone, {:?} after its last renewal",
                     target.name,
                     renewed.elapsed()

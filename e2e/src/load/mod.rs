@@ -1,9 +1,7 @@
-//! A load that remembers: clients that read and write, watchers, and holders of leases, all over
-//! gRPC at members that come, go, restart and hang. What each was told is judged by the crate
-//! `history` in the end.
+//! A load that records its history: readers, writers, watchers and lease holders. They use gRPC on members that join,
+//! leave, restart and hang. At the end the crate `history` checks all responses.
 //!
-//! Start reading at [`Load::start`] and [`Load::finish`]. Whoever changes the cluster tells the
-//! [`Targets`].
+//! Start reading at [`Load::start`] and [`Load::finish`]. A test that changes the cluster must update the [`Targets`].
 
 mod clients;
 mod convert;
@@ -34,12 +32,13 @@ use crate::{
 
 /// How long a call may take before its outcome counts as unknown.
 const CALL: Duration = Duration::from_secs(3);
-/// Watchers of all keys. What they saw together is the truth, so each goes to another member.
+/// The number of witnesses, which watch all keys. Their combined events are the reference history, so each picks its
+/// own member.
 const WITNESSES: usize = 2;
 /// Revisions that stay readable behind what the slowest witness has seen.
 const KEPT: i64 = 200;
 
-/// How much load.
+/// The settings of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// Clients that read and write, one request after the other.
@@ -50,13 +49,13 @@ pub struct Options {
     pub holders: usize,
     /// Keys that clients share.
     pub keys: usize,
-    /// Bytes of a value at most, beside what makes it unique.
+    /// Maximum size of a value in bytes, not counting its unique prefix.
     pub value_bytes: usize,
-    /// How long a client rests between two requests at most.
+    /// Maximum pause of a client between two requests.
     pub rest: Duration,
-    /// Whether the past is forgotten and members are defragmented meanwhile.
+    /// Whether the load also compacts the history and defragments members.
     pub keeps_house: bool,
-    /// Where all choices come from.
+    /// The seed of all random choices.
     pub seed: u64,
 }
 
@@ -75,7 +74,7 @@ impl Default for Options {
     }
 }
 
-/// A member, as long as it is not set anew.
+/// A member, until [`Targets::set`] is called for its name again.
 #[derive(Clone)]
 struct Target {
     name: String,
@@ -83,11 +82,11 @@ struct Target {
     is_etcd: bool,
     life: u64,
     channel: Channel,
-    /// Where new connections go that may reach another member each.
+    /// The Service to connect to. Each new connection may reach a different member.
     service: Option<Endpoint>,
 }
 
-/// The members that the load may ask.
+/// The members that the load may send requests to.
 #[derive(Default)]
 pub struct Targets {
     members: Mutex<Vec<Target>>,
@@ -95,19 +94,19 @@ pub struct Targets {
 }
 
 impl Targets {
-    /// A member is there, or another one is in its place: what it reads for itself may be older than
-    /// what the one before did.
+    /// Adds a member, or replaces the one with this name. Its serializable reads may be older than those of its
+    /// predecessor.
     pub fn set(&self, name: &str, server: &Server) {
         let is_etcd = matches!(server.kind(), Kind::Etcd | Kind::Etcd36);
         self.replace(name, channel(server.url()), is_etcd, None);
     }
 
-    /// The same for a proxy before members that are no etcds.
+    /// Like [`Targets::set`], for a proxy in front of Cairn members.
     pub fn set_proxy(&self, name: &str, url: &str) {
         self.replace(name, channel(url), false, None);
     }
 
-    /// The same for a Service of Kubernetes. Who is behind it has to answer each read in time.
+    /// Like [`Targets::set`], for a Kubernetes Service. The cluster behind it must answer each read in time.
     pub fn set_service(&self, name: &str, endpoint: Endpoint) {
         self.replace(name, endpoint.connect_lazy(), false, Some(endpoint));
     }
@@ -125,7 +124,7 @@ impl Targets {
         members.push(target);
     }
 
-    /// A member is gone for good.
+    /// Removes a member permanently.
     pub fn remove(&self, name: &str) {
         self.members.lock().retain(|member| member.name != name);
     }
@@ -139,7 +138,7 @@ impl Targets {
         target
     }
 
-    /// The same one again, if it is there.
+    /// Returns the current target with the same name, if there is one.
     fn again(&self, target: Target) -> Option<Target> {
         if target.service.is_some() {
             return Some(target);
@@ -157,23 +156,23 @@ struct Shared {
     targets: Arc<Targets>,
     options: Options,
     began: Instant,
-    /// The store's revision then. What is older may have been compacted before.
+    /// The store's revision at the start. Older revisions may be compacted.
     base_revision: i64,
-    /// Clients and holders are to end.
+    /// Stops clients and lease holders.
     stop: AtomicBool,
     /// Whole ranges are not deleted for now.
-    spares: AtomicBool,
-    /// Watchers of a part of the keys are to end when they know of this revision; 0 while not.
+    pauses_range_deletes: AtomicBool,
+    /// Watchers of a key range stop when they reach this revision. It is 0 while they must continue.
     watchers_end: AtomicI64,
     /// The same for the witnesses.
     witnesses_end: AtomicI64,
-    /// What each witness knows of.
+    /// The revision that each witness has reached.
     seen: [AtomicI64; WITNESSES],
     operations: Mutex<Vec<Operation>>,
     watches: Mutex<Vec<WatchRecord>>,
     next_lease: AtomicI64,
-    /// What went wrong and is no matter of the history.
-    complaints: Mutex<Vec<String>>,
+    /// Failures that the history does not cover.
+    failures: Mutex<Vec<String>>,
 }
 
 impl Shared {
@@ -181,21 +180,21 @@ impl Shared {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    fn rng(&self, who: u64) -> StdRng {
-        StdRng::seed_from_u64(self.options.seed.wrapping_mul(1_000_003).wrapping_add(who))
+    fn rng(&self, task: u64) -> StdRng {
+        StdRng::seed_from_u64(self.options.seed.wrapping_mul(1_000_003).wrapping_add(task))
     }
 
     fn is_over(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Up to here all witnesses know everything.
+    /// The revision that all witnesses have reached.
     fn witnessed(&self) -> i64 {
         let seen = self.seen.iter().map(|seen| seen.load(Ordering::Relaxed));
         seen.min().unwrap_or_default()
     }
 
-    /// Makes a request and writes down what became of it, with an end of `None` when no answer came.
+    /// Sends a request and records its outcome. The end time is `None` if no response came.
     async fn ask(&self, client: u64, target: &Target, request: Request) -> Outcome {
         let start = self.now();
         let call = convert::call(target.channel.clone(), &request);
@@ -217,16 +216,16 @@ impl Shared {
     }
 }
 
-/// What came of a load.
+/// The result of a load.
 #[derive(Clone, Debug)]
 pub struct Verdict {
     /// What was checked.
     pub summary: Summary,
-    /// Operations in all, also those of unknown outcome.
+    /// The number of operations, including those with an unknown outcome.
     pub operations: usize,
     /// The longest time in which no write was answered.
     pub longest_pause: Duration,
-    /// The same of reads.
+    /// The longest time in which no read was answered.
     pub longest_read_pause: Duration,
 }
 
@@ -240,7 +239,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts it. From now on nobody else may write.
+    /// Starts the load. From now on no other client may write.
     pub async fn start(targets: Arc<Targets>, options: Options) -> Self {
         let any = targets.pick(&mut StdRng::seed_from_u64(options.seed));
         let base = base(any.channel).await;
@@ -250,7 +249,7 @@ impl Load {
             began: Instant::now(),
             base_revision: base.revision,
             stop: AtomicBool::new(false),
-            spares: AtomicBool::new(false),
+            pauses_range_deletes: AtomicBool::new(false),
             watchers_end: AtomicI64::new(0),
             witnesses_end: AtomicI64::new(0),
             seen: std::array::from_fn(|_| AtomicI64::new(base.revision)),
@@ -258,7 +257,7 @@ impl Load {
             watches: Mutex::default(),
             // Leases of an earlier load on the same store have other IDs.
             next_lease: AtomicI64::new((base.revision << 20) + 1),
-            complaints: Mutex::default(),
+            failures: Mutex::default(),
         });
         let from = base.revision + 1;
         let witnesses = (0..WITNESSES)
@@ -295,24 +294,28 @@ impl Load {
         self.shared.operations.lock().len()
     }
 
-    /// Goes on, on members that are left alone, until leases have ended that nobody renews, with
-    /// their keys: each new leader gives leases their whole time again, and on a fast machine some
-    /// client deletes all keys before it is over.
+    /// Continues the load until unrenewed leases have expired with their keys. Do not disturb the members meanwhile,
+    /// because each new leader resets the TTLs. Range deletes pause: on a fast machine they would delete all keys
+    /// before the expiry.
     pub async fn until_leases_end(&self) {
-        self.shared.spares.store(true, Ordering::Relaxed);
+        self.shared
+            .pauses_range_deletes
+            .store(true, Ordering::Relaxed);
         tokio::time::sleep(clients::SHORT_TTL * 4).await;
-        self.shared.spares.store(false, Ordering::Relaxed);
+        self.shared
+            .pauses_range_deletes
+            .store(false, Ordering::Relaxed);
     }
 
-    /// Ends it, lets watchers hear of everything, and judges.
+    /// Stops the load, waits until the watchers have all events, and checks the history.
     ///
     /// # Panics
-    /// When something was seen that no etcd may show; the whole history lies beside the binaries then.
+    /// If a client saw something that etcd could not have returned. The history is then saved beside the binaries.
     pub async fn finish(self) -> Verdict {
         let seed = self.shared.options.seed;
         let history = self.history().await;
         let summary = history::check(&history).unwrap_or_else(|violation| {
-            // First, since there may be no place for the history.
+            // Print this first, because the disk may have no space for the history.
             eprintln!("seed {seed}: {violation}");
             panic!("the history is in {:?}", keep(&history, seed));
         });
@@ -324,15 +327,15 @@ impl Load {
         }
     }
 
-    /// Ends it, lets watchers hear of everything, and leaves it to the caller to judge.
+    /// Stops the load, waits until the watchers have all events, and returns the history unchecked.
     ///
     /// # Panics
-    /// When a lease was lost that was renewed, or two watchers were told different things.
+    /// If a renewed lease was lost, or two watchers received conflicting events.
     pub async fn history(self) -> History {
         let shared = self.shared;
         shared.stop.store(true, Ordering::Relaxed);
         join(self.clients, "clients").await;
-        // Leases go on ending by themselves, so those who see all are the last to leave.
+        // Leases keep expiring, so the witnesses must stop last.
         shared
             .watchers_end
             .store(revision(&shared).await, Ordering::Relaxed);
@@ -343,8 +346,8 @@ impl Load {
         join(self.witnesses, "witnesses").await;
         let operations = std::mem::take(&mut *shared.operations.lock());
         let watches = std::mem::take(&mut *shared.watches.lock());
-        let complaints = std::mem::take(&mut *shared.complaints.lock());
-        assert!(complaints.is_empty(), "{complaints:#?}");
+        let failures = std::mem::take(&mut *shared.failures.lock());
+        assert!(failures.is_empty(), "{failures:#?}");
         let log = history::log_of(&watches);
         History {
             base: self.base,
@@ -355,7 +358,7 @@ impl Load {
     }
 }
 
-/// Keeps a history that was judged wrong.
+/// Saves a history that failed the check.
 fn keep(history: &History, seed: u64) -> PathBuf {
     let folder = crate::target_folder().join("histories");
     fs::create_dir_all(&folder).unwrap();
@@ -364,7 +367,6 @@ fn keep(history: &History, seed: u64) -> PathBuf {
     file
 }
 
-/// Waits for all of them to end.
 async fn join(tasks: Vec<JoinHandle<()>>, what: &str) {
     for task in tasks {
         let ended = tokio::time::timeout(LIMIT * 2, task).await;
@@ -389,7 +391,7 @@ async fn base(channel: Channel) -> Base {
     }
 }
 
-/// The revision now, by a linearizable read of whoever answers.
+/// Gets the current revision by a linearizable read from any member.
 async fn revision(shared: &Shared) -> i64 {
     let mut rng = shared.rng(u64::MAX);
     let one = RangeRequest {
@@ -428,7 +430,7 @@ fn longest_pause(operations: &[Operation], of: fn(&Request) -> bool) -> Duration
     Duration::from_nanos(pauses.max().unwrap_or_default())
 }
 
-/// Rests for a moment.
+/// Sleeps for a random time up to `most`.
 async fn rest(rng: &mut StdRng, most: Duration) {
     tokio::time::sleep(most.mul_f64(rng.random::<f64>())).await;
 }

@@ -1,4 +1,4 @@
-//! Watchers that go on wherever they can, from where they were.
+//! Watchers that resume on any member, from the revision that they have reached.
 
 use std::{
     sync::{
@@ -23,14 +23,14 @@ use tonic::Streaming;
 
 use super::{CALL, Shared, rest};
 
-/// How often a watcher asks how far it is.
+/// The interval of progress requests on an idle stream.
 const PROGRESS: Duration = Duration::from_millis(400);
-/// A stream that says nothing for so long, although asked, is given up.
+/// A stream is closed if it answers no progress request for this long.
 const SILENCE: Duration = Duration::from_secs(3);
-/// One in so many responses makes a watcher leave and go on elsewhere.
+/// On average, a watcher reconnects after this many responses.
 const LEAVES: u32 = 150;
 
-/// A watcher of all keys, who tells the others how far the truth is known.
+/// Watches all keys, and publishes the revision up to which the history is known.
 pub(super) async fn witness(shared: Arc<Shared>, number: usize, from: i64) {
     let watcher = Watcher {
         rng: shared.rng(1_000 + number as u64),
@@ -42,7 +42,7 @@ pub(super) async fn witness(shared: Arc<Shared>, number: usize, from: i64) {
             ..WatchRecord::default()
         },
         next: from,
-        doubted: 0,
+        restarted_at: 0,
         shared: &shared,
     };
     let record = watcher.run().await;
@@ -65,7 +65,7 @@ pub(super) async fn watcher(shared: Arc<Shared>, number: usize, from: i64) {
             ..WatchRecord::default()
         },
         next: from,
-        doubted: 0,
+        restarted_at: 0,
         shared: &shared,
     };
     let record = watcher.run().await;
@@ -75,14 +75,14 @@ pub(super) async fn watcher(shared: Arc<Shared>, number: usize, from: i64) {
 struct Watcher<'a> {
     shared: &'a Shared,
     rng: StdRng,
-    /// Where it is told at which revision to end.
+    /// The revision at which it must stop.
     end: &'a AtomicI64,
     seen: Option<&'a AtomicI64>,
     record: WatchRecord,
-    /// What it does not know of yet begins here.
+    /// The first revision that it has not seen.
     next: i64,
-    /// The place from which it went on anew because previous states were missing.
-    doubted: i64,
+    /// The revision from which it last restarted because `prev_kv` was missing.
+    restarted_at: i64,
 }
 
 impl Watcher<'_> {
@@ -106,7 +106,7 @@ impl Watcher<'_> {
         });
     }
 
-    /// One stream, until it ends or is given up.
+    /// Runs one stream until either side closes it.
     async fn session(&mut self) {
         let target = self.shared.targets.pick(&mut self.rng);
         let (requests, receiver) = mpsc::channel(4);
@@ -128,8 +128,10 @@ impl Watcher<'_> {
             return;
         };
         let began = self.record.responses.len();
-        let forgets = target.is_etcd && self.record.prev_kv && self.doubted != self.next;
-        self.follow(answer.into_inner(), requests, forgets).await;
+        let may_lack_prev_kv =
+            target.is_etcd && self.record.prev_kv && self.restarted_at != self.next;
+        self.follow(answer.into_inner(), requests, may_lack_prev_kv)
+            .await;
         let closed = matches!(
             self.record.responses.last().map(|last| &last.report),
             Some(WatchReport::Compacted { .. } | WatchReport::Ended)
@@ -144,7 +146,7 @@ impl Watcher<'_> {
         &mut self,
         mut answers: Streaming<etcdserverpb::WatchResponse>,
         requests: mpsc::Sender<WatchRequest>,
-        mut forgets: bool,
+        mut may_lack_prev_kv: bool,
     ) {
         let mut silent = Duration::ZERO;
         loop {
@@ -161,23 +163,23 @@ impl Watcher<'_> {
                 }
             };
             silent = Duration::ZERO;
-            // An etcd begins to watch before it notes that previous states are wanted, so what it
-            // tells first may lack them. Where they are compacted they are missing again.
-            if forgets && !answer.events.is_empty() {
+            // etcd starts a watcher before it records that `prev_kv` is requested, so the first events may lack it.
+            // Retry only once: if the previous values are compacted, they are missing again.
+            if may_lack_prev_kv && !answer.events.is_empty() {
                 if answer.events.iter().any(lacks_previous) {
-                    self.doubted = self.next;
+                    self.restarted_at = self.next;
                     return;
                 }
-                forgets = false;
+                may_lack_prev_kv = false;
             }
-            if !self.hear(answer) {
+            if !self.record_response(answer) {
                 return;
             }
             let end = self.end.load(Ordering::Relaxed);
             if (end > 0 && self.next > end) || self.rng.random_ratio(1, LEAVES) {
                 return;
             }
-            // A busy watcher asks as well, since that is when an answer may be wrong.
+            // A busy watcher requests progress too, because that is when the response may be wrong.
             if self.rng.random_ratio(1, 20) {
                 let ask = request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
                 let _ = requests.try_send(ask);
@@ -185,8 +187,8 @@ impl Watcher<'_> {
         }
     }
 
-    /// Notes a response; false when it was the last one.
-    fn hear(&mut self, answer: etcdserverpb::WatchResponse) -> bool {
+    /// Records a response. Returns false if it was the last one.
+    fn record_response(&mut self, answer: etcdserverpb::WatchResponse) -> bool {
         let revision = answer.header.unwrap_or_default().revision;
         if answer.canceled {
             let compacted = answer.compact_revision;
@@ -224,7 +226,7 @@ impl Watcher<'_> {
     }
 }
 
-/// Whether there was a state before an event, and it does not say which.
+/// Whether an event lacks `prev_kv` although the key existed before.
 fn lacks_previous(event: &mvccpb::Event) -> bool {
     let now = event.kv.as_ref();
     event.prev_kv.is_none() && now.is_none_or(|kv| kv.create_revision != kv.mod_revision)

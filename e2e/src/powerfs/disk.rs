@@ -1,4 +1,4 @@
-//! Files and folders, and what a power cut makes of them.
+//! Files and folders, and the effect of a power cut on them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use super::file::File;
 pub(super) const ROOT: u64 = 1;
 /// Pages that the disk holds: 4 GiB.
 pub(super) const CAPACITY: u64 = 1 << 20;
-/// No file is longer.
+/// Maximum length of a file, in bytes.
 const MAX_LENGTH: u64 = 1 << 40;
 
 type Names = BTreeMap<OsString, u64>;
@@ -37,7 +37,7 @@ impl Place {
     }
 }
 
-/// A change of names that is not synced.
+/// An unsynced change of directory entries.
 #[derive(Clone)]
 enum Change {
     Set(Place, u64),
@@ -98,7 +98,7 @@ pub(super) struct Disk {
     pages: u64,
 }
 
-/// Which of a folder's two states a change is made in.
+/// Selects one of a folder's two states, current or synced.
 type State = fn(&mut Folder) -> &mut Names;
 
 impl Disk {
@@ -148,7 +148,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes a file's content or length another, up to the byte `end`.
+    /// Changes a file's content or length, up to the byte `end`.
     pub(super) fn edit(
         &mut self,
         node: u64,
@@ -199,8 +199,7 @@ impl Disk {
         Ok(node)
     }
 
-    /// Takes a name away. What it named stays until the cut: it may be open, and the name may come
-    /// back.
+    /// Removes a name. The node stays until the power cut: it may be open, and the cut may undo the removal.
     pub(super) fn remove(&mut self, place: Place, folder: bool) -> Result<(), Errno> {
         let node = self.find(&place)?;
         match (&self.node(node)?.content, folder) {
@@ -241,7 +240,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Gives a file another name.
+    /// Creates a hard link.
     pub(super) fn link(&mut self, node: u64, to: Place) -> Result<(), Errno> {
         self.file(node)?;
         if self.folder(to.folder)?.names.contains_key(&to.name) {
@@ -286,8 +285,8 @@ impl Disk {
         }
     }
 
-    /// Makes the names of a folder durable, and of others what those depend on: a file that was
-    /// moved here has left the folder that it came from, for which it must have come into that one.
+    /// Makes the names of a folder durable, with the changes in other folders that they depend on. A file that was
+    /// moved here has left its old folder, so its arrival there must be durable too.
     pub(super) fn sync_folder(&mut self, folder: u64) -> Result<(), Errno> {
         self.folder(folder)?;
         let mut concerned = BTreeSet::from([folder]);
@@ -309,8 +308,8 @@ impl Disk {
         Ok(())
     }
 
-    /// What a power cut leaves: of each folder's unsynced changes the first few; of each file what
-    /// [`File::after_cut`] says; of nothing that has no name any more anything.
+    /// Returns the disk after a power cut. Each folder keeps a prefix of its unsynced changes, and each file what
+    /// [`File::after_cut`] returns. Nodes without a name are lost.
     pub(super) fn after_cut(&self, rng: &mut StdRng) -> Self {
         let mut left = self.clone();
         left.keep_some_names(rng);
@@ -352,7 +351,7 @@ impl Disk {
         for change in &pending {
             let kept = change.folders().all(|folder| left[&folder] > 0);
             for folder in change.folders() {
-                // Nothing in a folder happens behind a change that did not.
+                // After a lost change, all later changes of that folder are lost.
                 let count = left.entry(folder).or_default();
                 *count = if kept { *count - 1 } else { 0 };
             }
@@ -362,7 +361,7 @@ impl Disk {
         }
     }
 
-    /// Writes everything below a folder of the host, to be looked at.
+    /// Copies everything to a folder on the host, for inspection.
     pub(super) fn save(&self, node: u64, to: &Path) -> io::Result<()> {
         let Some(found) = self.nodes.get(&node) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! One file: what reads see, what is on the disk for sure, and what lies between.
+//! One file: its current content, its durable content, and the versions in between.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 
 use rand::{Rng, rngs::StdRng};
 
-/// What a disk writes whole or not at all, in bytes.
+/// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 /// Content is kept in pieces of this many bytes.
 pub(super) const PAGE: usize = 4096;
@@ -16,8 +16,7 @@ pub(super) const PAGE: usize = 4096;
 const OLDER: usize = 2;
 /// Lengths that are remembered from the synced one to the newest.
 const LENGTHS: usize = 8;
-/// A cut keeps so many of [`ODDS`] unsynced sectors, drawn for each file: some lose all, some
-/// nothing.
+/// A power cut keeps n in [`ODDS`] unsynced sectors. n is random for each file, so some files lose all and some none.
 const ODDS: u32 = 8;
 
 /// A page's bytes; `None` stands for zeros, of which logs are full.
@@ -126,7 +125,7 @@ impl File {
         self.lengths.last().copied().unwrap_or_default()
     }
 
-    /// Pages that take room: the file's size on the disk.
+    /// The number of allocated pages: the file's size on the disk.
     pub(super) fn pages(&self) -> u64 {
         self.pages.len() as u64
     }
@@ -154,7 +153,7 @@ impl File {
     }
 
     fn write_page(&mut self, number: u64, at: usize, data: &[u8]) {
-        // Zeros on zeros are on the disk already.
+        // Writing zeros to a hole changes nothing.
         if !self.pages.contains_key(&number) && data == &ZEROS[..data.len()] {
             return;
         }
@@ -170,7 +169,7 @@ impl File {
         self.length_is(length);
     }
 
-    /// Fills with zeros what there is in the range; the length stays.
+    /// Fills the existing part of the range with zeros. The length stays.
     pub(super) fn zero(&mut self, range: Range<u64>) {
         let page = PAGE as u64;
         let touched = self
@@ -209,7 +208,7 @@ impl File {
         }
     }
 
-    /// What a power cut leaves.
+    /// Returns the file after a power cut.
     pub(super) fn after_cut(&self, rng: &mut StdRng) -> Self {
         let keep = rng.random_range(0..=ODDS);
         let length = self.length_after_cut(keep, rng);
@@ -234,7 +233,7 @@ impl File {
         left
     }
 
-    /// A length that the file had since its sync, or one on the way to the next.
+    /// Picks a length that the file had since its last sync, or one between two successive lengths.
     fn length_after_cut(&self, keep: u32, rng: &mut StdRng) -> u64 {
         let last = self.lengths.len() - 1;
         let chosen = match keep {

@@ -1,4 +1,4 @@
-//! What the kernel asks, answered from the disk.
+//! Serves the kernel's FUSE requests from the disk.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -26,9 +26,9 @@ use super::{
     file::PAGE,
 };
 
-/// Nothing changes but through the kernel, so it may remember what it was told.
+/// All changes go through the kernel, so it may cache entries and attributes.
 const TTL: Duration = Duration::from_secs(3600);
-/// How often a disk that hangs looks whether it still does.
+/// The interval at which a hung call checks whether to continue.
 const HANGS: Duration = Duration::from_millis(5);
 const GENERATION: Generation = Generation(0);
 /// File handles: the access mode that a file was opened with.
@@ -44,8 +44,8 @@ const ZERO_RANGE: i32 = 16;
 
 pub(super) struct Adapter {
     power: Arc<Mutex<Power>>,
-    /// What was in each open folder when it was opened: a listing that is read in pieces is not
-    /// confused by changes in between.
+    /// The entries of each open folder when it was opened, so that later changes do not disturb a listing that is read
+    /// in pieces.
     listings: Mutex<HashMap<u64, Vec<(OsString, u64)>>>,
     next_listing: AtomicU64,
     /// The owners of `flock` locks by file, and whether each lock is exclusive.
@@ -94,15 +94,14 @@ impl Adapter {
         self.power.lock().unwrap()
     }
 
-    /// Waits as long as the disk hangs. The kernel's calls are answered one by one, so those behind
-    /// wait too.
+    /// Waits while the disk hangs. Requests are served sequentially, so later ones wait too.
     fn wait(&self) {
         while self.power().hangs {
             thread::sleep(HANGS);
         }
     }
 
-    /// Makes a file or folder and says what it is.
+    /// Creates a file or folder and returns its attributes.
     fn make(
         &self,
         parent: INodeNo,
@@ -152,7 +151,7 @@ fn attributes(disk: &Disk, number: u64) -> Result<FileAttr, Errno> {
         ino: INodeNo(number),
         size,
         blocks,
-        // Nobody here asks for times.
+        // No test needs timestamps.
         atime: UNIX_EPOCH,
         mtime: UNIX_EPOCH,
         ctime: UNIX_EPOCH,
@@ -197,8 +196,7 @@ fn attr(found: Result<FileAttr, Errno>, reply: ReplyAttr) {
     }
 }
 
-// Locks of `fcntl`, seeking and copying within the file system stay with the kernel, which does them itself
-// when nobody answers.
+// `fcntl` locks, seeks and copies within the file system are not implemented, so the kernel handles them itself.
 impl Filesystem for Adapter {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let ours = config.add_capabilities(InitFlags::FUSE_FLOCK_LOCKS);

@@ -1,25 +1,22 @@
-//! A disk whose power can be cut.
+//! A file system that simulates power cuts.
 //!
-//! kill -9 cannot show that something was not synced: the page cache outlives the process. So the
-//! server runs on a file system of ours, on FUSE, that keeps apart what was synced and what was
-//! only written. [`PowerFs::cut`] leaves of the latter what a seed says:
+//! kill -9 cannot reveal a missing sync, because the page cache outlives the process. So the server runs on this FUSE
+//! file system, which separates synced from unsynced data. A seed decides what survives [`PowerFs::cut`]:
 //!
-//! - of a file each unsynced sector of 512 bytes as it was synced or as any write since then left
-//!   it, and a length that it had since its sync or on the way to the next;
-//! - of a folder the first few of its unsynced changes of names, in their order. A file's sync
-//!   does not make its name durable;
-//! - nothing without a name.
+//! - Each unsynced 512-byte sector of a file has its synced content, or that of any later write. The file has a length
+//!   that it had since its sync, or one between two of those.
+//! - A folder keeps a prefix of its unsynced changes of names. Syncing a file does not make its name durable.
+//! - A file without a name is lost.
 //!
 //! `flock` works as on NFS: an exclusive lock on a file that is open for reading only is refused (EBADF).
 //!
-//! Linux's own file systems are kinder: they keep changes of names in one order for the whole file
-//! system, and most make a new file's name durable with its content. What survives here survives
-//! there.
+//! Linux file systems guarantee more: they order changes of names across the whole file system, and most make a new
+//! file's name durable with its content. Data that survives here survives there.
 //!
-//! What it cuts is decided by the seed, when it cuts only by [`Moment`]: the calls of a server with
-//! threads come in another order each time, so a seed does not lead to the very same cut twice.
+//! The seed decides what is lost, and [`Moment`] decides when. A multithreaded server makes its calls in a different
+//! order each time, so a seed does not reproduce a cut exactly.
 //!
-//! Start reading in [`PowerFs`], then `disk.rs` and `file.rs`. `fuse.rs` is what the kernel sees.
+//! Start reading in [`PowerFs`], then `disk.rs` and `file.rs`. `fuse.rs` is the interface to the kernel.
 
 mod disk;
 mod file;
@@ -45,13 +42,13 @@ use tempfile::TempDir;
 
 use disk::Disk;
 
-/// How long the last process may take to let go of the disk.
+/// Timeout for the last process to release the disk.
 const RELEASE: Duration = Duration::from_secs(20);
 
 /// Moves the calling thread to a mount namespace of its own.
 ///
 /// # Panics
-/// When it may not.
+/// Without the permission to do so.
 pub(crate) fn own_mounts() {
     let alone = unshare(CloneFlags::CLONE_NEWNS).and_then(|()| {
         let none: Option<&str> = None;
@@ -66,10 +63,9 @@ pub(crate) fn own_mounts() {
 /// When the power is cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// With the call that comes after so many further ones which change or sync something.
+    /// At the call that follows this many further calls that change or sync something.
     Calls(u64),
-    /// After the next change of a name that ends so, with the call that comes after so many
-    /// further ones.
+    /// After the next change of a name with this suffix, at the call that follows this many further calls.
     Name(&'static str, u64),
 }
 
@@ -97,9 +93,9 @@ impl Moment {
 /// The disk and its power.
 struct Power {
     disk: Disk,
-    /// As the power came back the last time.
+    /// The disk at the last power-on.
     began: Disk,
-    /// What a cut left. From then on every call fails.
+    /// The disk after a power cut. While it is set, every call fails.
     left: Option<Disk>,
     moment: Option<Moment>,
     calls: u64,
@@ -117,8 +113,7 @@ impl Power {
         }
     }
 
-    /// A call that changes something. When the power is cut with it, it has happened, but nothing
-    /// of it is synced.
+    /// Runs a call that changes something. If the power is cut at this call, the change is made but not synced.
     fn change<T>(
         &mut self,
         name: Option<&OsStr>,
@@ -134,7 +129,7 @@ impl Power {
         done
     }
 
-    /// A call that makes something durable. When the power is cut with it, it has not.
+    /// Runs a call that syncs something. If the power is cut at this call, nothing is synced.
     fn sync(&mut self, sync: impl FnOnce(&mut Disk) -> Result<(), Errno>) -> Result<(), Errno> {
         self.disk()?;
         if self.counts(None) {
@@ -167,13 +162,13 @@ pub struct PowerFs {
 }
 
 impl PowerFs {
-    /// Mounts an empty disk. `seed` decides what cuts leave.
+    /// Mounts an empty disk. `seed` decides what survives power cuts.
     ///
-    /// The calling thread moves to a mount namespace of its own: it, and whatever it starts from
-    /// then on, sees the disk. So nothing of it is left when the test ends, in whatever way.
+    /// The calling thread moves to its own mount namespace. Only it and the processes that it starts later see the
+    /// disk, so no mount remains however the test ends.
     ///
     /// # Panics
-    /// When nothing can be mounted here.
+    /// If mounting is not possible.
     pub fn new(seed: u64) -> Self {
         own_mounts();
         let disk = Disk::new();
@@ -227,9 +222,8 @@ impl PowerFs {
         self.power().moment = Some(moment);
     }
 
-    /// From now on nothing that is synced comes back, and with it all else that is asked, until
-    /// what this returns is dropped. Drop it before the servers on the disk: a process that waits
-    /// for it cannot even be killed.
+    /// Blocks all syncs, and the calls queued behind them, until the returned guard is dropped. Drop it before the
+    /// servers on the disk: a blocked process cannot even be killed.
     #[must_use]
     pub fn hang(&self) -> Hang {
         self.power().hangs = true;
@@ -246,10 +240,10 @@ impl PowerFs {
         self.power().cut();
     }
 
-    /// The power is back, on what the cut left. The processes that used the disk must have ended.
+    /// Restores the power, with the data that survived the cut. The processes that used the disk must have exited.
     ///
     /// # Panics
-    /// When the power was not cut, or a process still uses the disk.
+    /// If the power was not cut, or a process still uses the disk.
     pub fn power_on(&mut self) {
         let began = Instant::now();
         while let Err(error) = umount(self.path()) {
@@ -258,7 +252,7 @@ impl PowerFs {
         }
         let ended = self.session.take().map(BackgroundSession::join);
         match ended {
-            // So the kernel says, too, that it is unmounted.
+            // The kernel also reports an unmount this way.
             Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Some(ended) => ended.unwrap(),
             None => {}
@@ -272,18 +266,17 @@ impl PowerFs {
         self.mount();
     }
 
-    /// Writes what was on the disk when the power came back the last time to `folder`, on the
-    /// host, to be looked at.
+    /// Copies the disk's content at the last power-on to `folder` on the host, for inspection.
     ///
     /// # Errors
-    /// What the host's disk refuses.
+    /// If writing to the host's disk fails.
     pub fn save(&self, folder: &Path) -> io::Result<()> {
         let began = self.power().began.clone();
         began.save(disk::ROOT, folder)
     }
 }
 
-/// A disk hangs as long as this lives.
+/// Keeps a disk hung until it is dropped.
 pub struct Hang(Arc<Mutex<Power>>);
 
 impl Drop for Hang {
@@ -295,8 +288,8 @@ impl Drop for Hang {
 
 impl Drop for PowerFs {
     fn drop(&mut self) {
-        // Whoever still has it open keeps it until the end, but no name leads there any more. It
-        // may be unmounted already, when a test failed in between.
+        // A lazy unmount: processes keep their open files, but no path leads there. It may be unmounted already if a
+        // test failed in between.
         let _ = umount2(self.path(), MntFlags::MNT_DETACH);
     }
 }

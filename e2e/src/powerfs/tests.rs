@@ -15,7 +15,7 @@ use super::{
     *,
 };
 
-/// Cuts of one state.
+/// The number of power cuts tried on one state.
 const SEEDS: u64 = 200;
 
 fn place(folder: u64, name: &str) -> Place {
@@ -44,7 +44,7 @@ fn content(disk: &Disk, file: u64) -> Vec<u8> {
     disk.file(file).unwrap().read(0, usize::MAX)
 }
 
-/// What `look` sees in the disks that cuts leave.
+/// Collects the results of `look` on the disks after many power cuts.
 fn seen<T: Ord>(disk: &Disk, look: impl Fn(&Disk) -> T) -> BTreeSet<T> {
     let cut = |seed| disk.after_cut(&mut StdRng::seed_from_u64(seed));
     (0..SEEDS).map(|seed| look(&cut(seed))).collect()
@@ -287,7 +287,7 @@ fn a_cut_comes_with_the_call_that_was_asked_for() {
     assert!(power.is_cut());
 }
 
-/// The calls of RocksDB and of the log beyond reading and writing.
+/// Covers the calls that RocksDB and the log make besides reads and writes.
 #[test]
 fn it_does_what_a_server_asks_for() {
     let power = PowerFs::new(3);
@@ -296,7 +296,7 @@ fn it_does_what_a_server_asks_for() {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true);
     let file = options.custom_flags(direct).open(&path).unwrap();
-    // Aligned as direct I/O wants it.
+    // Direct I/O needs an aligned buffer.
     let buffer = vec![5u8; 3 * 4096];
     let from = buffer.as_ptr().align_offset(4096);
     file.write_all_at(&buffer[from..from + 8192], 0).unwrap();

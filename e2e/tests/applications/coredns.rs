@@ -1,4 +1,4 @@
-//! CoreDNS answers for the names of services that stand in the store.
+//! CoreDNS resolves service names from records in the store.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use hickory_resolver::proto::{
 
 use super::{Cluster, wait_for};
 
-/// The addresses that a name has.
+/// Resolves a name to its addresses.
 fn ask(server: u16, name: &str) -> Vec<Ipv4Addr> {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket
@@ -26,7 +26,7 @@ fn ask(server: u16, name: &str) -> Vec<Ipv4Addr> {
     let server = SocketAddr::from(([127, 0, 0, 1], server));
     socket.send_to(&question.to_vec().unwrap(), server).unwrap();
     let mut answer = [0; 4096];
-    // It may not have begun to serve.
+    // CoreDNS may not be serving yet.
     let Ok(length) = socket.recv(&mut answer) else {
         return Vec::new();
     };

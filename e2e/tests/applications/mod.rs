@@ -1,5 +1,5 @@
-//! Applications that people run on etcd, deployed as they deploy them: on three members with TLS and
-//! users, whose leader dies meanwhile.
+//! Applications that run on etcd, in their usual deployment: three members with TLS and authentication. The leader is
+//! killed during each test.
 
 mod coredns;
 mod patroni;
@@ -18,7 +18,7 @@ use crate::clients::{FETCH, fetched, run, secured};
 
 /// How long an application may take for a step on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ROOT_PASSWORD: &str = "rootpw";
 
 /// Three members with TLS and users.
@@ -29,7 +29,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// With a user `name` who may do all below `prefix`, and no other besides root.
+    /// Starts a cluster with root and the user `name`, which has full access below `prefix`.
     fn start(name: &str, password: &str, prefix: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (bundle, flags) = secured(folder.path());
@@ -78,15 +78,15 @@ impl Cluster {
         hosts.collect::<Vec<&str>>().join(",")
     }
 
-    /// Which of the members is the leader.
+    /// The index of the leader.
     fn leader(&self) -> usize {
         let user = format!("--user=root:{ROOT_PASSWORD}");
         let leads = |member: &usize| {
-            let said = ok(self
+            let output = ok(self
                 .etcdctl(*member)
                 .run(&["endpoint", "status", "-w=json", &user]));
-            let said: Value = serde_json::from_str(&said).unwrap();
-            let status = &said[0]["Status"];
+            let output: Value = serde_json::from_str(&output).unwrap();
+            let status = &output[0]["Status"];
             status["leader"] == status["header"]["member_id"]
         };
         (0..self.servers.len()).find(leads).expect("a leader")
@@ -109,7 +109,7 @@ fn python() -> PathBuf {
     folder.join("venv/bin")
 }
 
-/// Waits until `found` is what is expected.
+/// Waits until `found` returns `expected`.
 fn wait_for<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, mut found: impl FnMut() -> T) {
     let began = Instant::now();
     loop {
@@ -121,6 +121,6 @@ fn wait_for<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, mut found: 
             began.elapsed() < LIMIT,
             "{what}: {found:?}, not {expected:?}"
         );
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

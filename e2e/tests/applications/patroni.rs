@@ -1,4 +1,4 @@
-//! Patroni runs PostgreSQL on two nodes; which of them is the primary stands in the store.
+//! Patroni runs PostgreSQL on two nodes, and records the primary in the store.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use e2e::{Process, free_port, process::page};
 
 use super::{Cluster, python, wait_for};
 
-/// Seconds after which Patroni takes a primary for dead. It allows no fewer.
+/// Seconds after which Patroni considers a primary dead. This is Patroni's minimum.
 const TTL: u64 = 20;
 
 /// A machine with Patroni and the PostgreSQL that it runs.
@@ -69,8 +69,8 @@ postgresql:
         node
     }
 
-    /// Starts it. All of its processes end with the first one, as with a machine. PostgreSQL does not run
-    /// as root: they take themselves for another user's.
+    /// Starts the node. All of its processes exit with the first one, as on a machine that fails. PostgreSQL refuses to
+    /// run as root, so the processes see another user ID.
     fn start(&self, python: &Path) -> Process {
         let mut unshare = Command::new("unshare");
         unshare.args(["--user", "--map-user=1000", "--map-group=1000"]);
@@ -85,7 +85,7 @@ postgresql:
         )
     }
 
-    /// Whether Patroni says that it is in this role.
+    /// Whether Patroni reports this role.
     fn is(&self, role: &str) -> bool {
         page(self.status, &format!("/{role}")).is_some_and(|(code, _)| code == 200)
     }
@@ -95,19 +95,19 @@ postgresql:
     }
 
     fn sql(&self, statement: &str) -> String {
-        let said = Command::new(programs().join("psql"))
+        let output = Command::new(programs().join("psql"))
             .args(["--host=127.0.0.1", "--username=postgres", "-At"])
             .arg(format!("--port={}", self.postgres))
             .args(["-v", "ON_ERROR_STOP=1", "-c", statement, "postgres"])
             .output()
             .unwrap();
-        let errors = String::from_utf8_lossy(&said.stderr);
-        assert!(said.status.success(), "{statement}: {errors}");
-        String::from_utf8_lossy(&said.stdout).trim().to_owned()
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{statement}: {errors}");
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 }
 
-/// Debian's folder of the newest PostgreSQL.
+/// Debian's program folder of the newest PostgreSQL.
 fn programs() -> PathBuf {
     let versions = fs::read_dir("/usr/lib/postgresql");
     let versions = versions.expect("PostgreSQL is missing: install the Debian package postgresql");
@@ -127,7 +127,7 @@ fn postgresql_changes_its_primary_only_when_that_one_dies() {
     b.wait("replica");
     a.sql("CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1)");
 
-    // The store loses its leader and is one member short for longer than a primary may be silent.
+    // The store loses its leader, and lacks one member for longer than the primary's TTL.
     let leader = cluster.leader();
     cluster.servers[leader].kill();
     let began = Instant::now();
@@ -143,12 +143,12 @@ fn postgresql_changes_its_primary_only_when_that_one_dies() {
     });
     first.kill();
     b.wait("primary");
-    // Patroni says so as soon as it has the lock: PostgreSQL takes a moment to follow.
+    // Patroni reports the role as soon as it holds the lock. PostgreSQL is promoted a moment later.
     wait_for("the end of recovery", "f".to_owned(), || {
         b.sql("SELECT pg_is_in_recovery()")
     });
     b.sql("INSERT INTO orders VALUES (3)");
-    // The old primary comes back and follows.
+    // The old primary returns as a replica.
     let _first = a.start(&python);
     a.wait("replica");
     wait_for("orders on the old primary", "3".to_owned(), || {

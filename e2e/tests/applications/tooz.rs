@@ -1,5 +1,4 @@
-//! tooz, with which the services of OpenStack share work: locks, and groups whose members come and go, over the JSON
-//! gateway.
+//! tooz, the coordination library of OpenStack: locks and group membership over the JSON gateway.
 
 use std::{path::Path, process::Command};
 
@@ -11,7 +10,7 @@ use crate::clients::run;
 #[test]
 #[ignore = "fetches Python packages: make full SHARD=applications"]
 fn workers_share_locks_and_groups() {
-    // The driver speaks to one server, without users.
+    // The driver connects to one server, without authentication.
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let mut servers = Server::found(folder.path(), &members);
@@ -30,7 +29,7 @@ fn workers_share_locks_and_groups() {
     let ids = runtime.block_on(client::ids(&servers));
     let leader = ids.iter().position(|&id| id == leader).unwrap();
     servers[leader].kill();
-    // What is sent to a leader that has just died times out, as with etcd, and tooz does not ask again.
+    // A request to a leader that has just died times out, as with etcd, and tooz does not retry.
     let other = &servers[(leader + 1) % 3];
     runtime.block_on(client::put(other.url(), "a", "new leader"));
     assert_eq!(say(other), expected);

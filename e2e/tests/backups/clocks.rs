@@ -1,13 +1,13 @@
-//! Clocks that jump, by libfaketime.
+//! Clock jumps, injected with libfaketime.
 
 use e2e::Member;
 
 use super::*;
 
-/// Longer than members take to note the time.
+/// Longer than the interval at which members record the time.
 const NOTED: Duration = Duration::from_millis(1500);
 
-/// The wall clock of the processes that have its environment.
+/// The wall clock of the processes that run with its environment.
 struct Clock(PathBuf);
 
 impl Clock {
@@ -17,7 +17,7 @@ impl Clock {
         clock
     }
 
-    /// Sets how far it is from the right time, such as `+365d`.
+    /// Sets the offset from the real time, such as `+365d`.
     fn set(&self, offset: &str) {
         let draft = self.0.with_extension("new");
         fs::write(&draft, offset).unwrap();
@@ -37,7 +37,7 @@ impl Clock {
     }
 }
 
-/// Writes a key. Returns its revision, and a time at which it is the newest one.
+/// Writes a key. Returns its revision, and a time at which that revision is the newest.
 fn put_and_wait(etcdctl: &Etcdctl) -> (i64, String) {
     let revision = put(etcdctl, "key");
     sleep(NOTED);
@@ -49,10 +49,10 @@ fn put_and_wait(etcdctl: &Etcdctl) -> (i64, String) {
 fn assert_restores(store: &Store, folder: &Path, (revision, time): &(i64, String)) {
     let snapshot = folder.join(format!("{revision}.db"));
     let snapshot = format!("--snapshot={}", snapshot.display());
-    let said = store.ok(&["restore", &snapshot, "--to", time]);
+    let output = store.ok(&["restore", &snapshot, "--to", time]);
     assert!(
-        said.contains(&format!("revision {revision} ")),
-        "{time} has revision {revision}: {said}"
+        output.contains(&format!("revision {revision} ")),
+        "{time} has revision {revision}: {output}"
     );
 }
 
@@ -123,7 +123,7 @@ fn a_jump_of_the_clock_of_the_archiver_deletes_nothing_and_hides_nothing() {
     wait_verified();
     let first = put_and_wait(&etcdctl);
     archiver.stop();
-    // By this clock all is older than the retention.
+    // By this clock, everything is older than the retention period.
     clock.set("+2000d");
     let archiver = start();
     wait_verified();

@@ -17,7 +17,7 @@ async fn two_archivers_follow_a_mixed_cluster_through_kills_and_new_members() {
     let etcdctl = Etcdctl::new(&tool("etcdctl"), &url);
     let start =
         |name: &str| Archiver::start(&store, &servers[0], &folder.join(name), &["--cluster"]);
-    // Killed at one point after the other of its start and its first base.
+    // Kill the archiver at successive points of its start and of its first base.
     for step in 0..15 {
         let _killed = start("killed.log");
         sleep(Duration::from_millis(10 * step));
@@ -38,7 +38,7 @@ async fn two_archivers_follow_a_mixed_cluster_through_kills_and_new_members() {
     let (_, successor) = client::grow(&url, &new, &all, folder).await;
     servers[1].kill();
     client::put(&url, "late", "1").await;
-    // A base hides no log object: it comes after them.
+    // A base does not hide log objects, because it is ordered after them.
     let history = store.wait_for(revision(&etcdctl, &[]));
     assert_eq!(
         history["restorable"].as_array().unwrap().len(),
@@ -69,7 +69,7 @@ fn a_cluster_that_is_lost_and_restored_twice_has_three_histories() {
         store.wait_for(start);
         ok(etcdctl.run(&["user", "add", &format!("user{round}:x")]));
         seen = put(&etcdctl, round);
-        // Sooner than a log object is due. The archiver writes what it has when the cluster is gone.
+        // Shorter than the interval between log objects. The archiver flushes its buffer when the cluster is gone.
         sleep(Duration::from_secs(3));
         server.kill();
         store.wait_for(seen);

@@ -4,7 +4,7 @@ use e2e::{process::copy, root};
 
 use super::*;
 
-/// Three bases with one log object between each two, and one behind the last. The newest revision is 4.
+/// Writes three bases, each followed by one log object. The newest revision is 4.
 fn write_archive(store: &Store, folder: &Path, key: &str) {
     fs::create_dir_all(folder).unwrap();
     let (mut server, etcdctl) = single(Kind::Cairn, folder, &[]);
@@ -25,7 +25,7 @@ fn write_archive(store: &Store, folder: &Path, key: &str) {
     server.kill();
 }
 
-/// The objects whose path has these words, in their order.
+/// The objects whose path contains `words`, sorted.
 fn objects(store: &Store, words: &str) -> Vec<PathBuf> {
     let mut found = files(Path::new(&store.place));
     found.retain(|path| path.to_str().unwrap().contains(words));
@@ -90,7 +90,7 @@ fn missing_changed_and_cut_objects_are_noticed() {
     }
     store.refuses(&["verify"], "keys differ");
 
-    // The newest moment is behind a missing object.
+    // The newest point in time depends on a missing object.
     fs::remove_dir_all(bases[2].parent().unwrap()).unwrap();
     fs::remove_file(&logs[1]).unwrap();
     store.refuses(&restore, "are missing in the archive");
@@ -121,7 +121,7 @@ fn bases_of_an_etcd_are_restored_and_another_key_begins_another_history() {
     store.refuses(&["verify"], "--encryption-key-file");
 }
 
-/// `e2e/archives/README.md` says what is in them.
+/// `e2e/archives/README.md` describes their contents.
 #[test]
 fn an_archive_of_every_released_format_is_restored() {
     let archives = fs::read_dir(root().join("e2e/archives"))

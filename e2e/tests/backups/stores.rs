@@ -1,4 +1,4 @@
-//! Stores as people have them, and stores that fail. Faults come from a proxy in front of the real S3 server.
+//! Typical object store setups, and stores that fail. A proxy in front of the real S3 server injects the faults.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -30,7 +30,7 @@ const UNAVAILABLE: Fate = Fate::Answer(
     "<Error><Code>SlowDown</Code><Message>Later.</Message></Error>",
 );
 
-/// Decides by the head of a request, and by how many requests came before.
+/// Chooses a fate from the head of a request and the number of earlier requests.
 type Rule = fn(&str, usize) -> Fate;
 
 /// The rule, and the heads of all requests so far.
@@ -38,7 +38,7 @@ type Rule = fn(&str, usize) -> Fate;
 struct Proxy(Arc<Mutex<(Rule, Vec<String>)>>);
 
 impl Proxy {
-    /// From now on `store` is reached through the proxy.
+    /// Routes all further requests to `store` through the proxy.
     fn before(store: &mut Store, rule: Rule) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let own = format!("http://{}", listener.local_addr().unwrap());
@@ -115,7 +115,7 @@ impl Proxy {
     }
 }
 
-/// Without the empty line at its end.
+/// Reads an HTTP head, without its final empty line.
 fn read_head(reader: &mut impl BufRead) -> io::Result<String> {
     let lines = reader
         .lines()
@@ -145,7 +145,7 @@ fn a_store_that_fails_now_and_then_loses_nothing() {
         2 | 3 if head.starts_with("PUT") => Fate::CutRequest,
         4 if head.starts_with("PUT") || head.contains(".enc HTTP") => Fate::CutResponse,
         5 => Fate::Slow,
-        // The ETag of a part goes back to the store.
+        // The client sends the ETag of each part back to the store.
         _ if head.contains("partNumber") => Fate::Pass,
         _ => Fate::WrongETag,
     });
@@ -296,7 +296,7 @@ fn a_store_with_a_private_ca_is_used_and_pruned() {
         put(&etcdctl, key);
         store.take_base(&server);
     }
-    // Retention goes by the member's clock too, which it notes once a second.
+    // Retention also depends on the member's clock, which the member records once a second.
     sleep(Duration::from_secs(2));
     let _archiver = Archiver::start(
         &store,

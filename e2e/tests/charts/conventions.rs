@@ -1,4 +1,4 @@
-//! Values that people know from other charts, and the charts as packages.
+//! Values that are conventional in helm charts, and the packaged charts.
 
 use e2e::Helm;
 use serde_json::json;
@@ -135,13 +135,13 @@ fn newer_values_may_be_missing() {
 fn a_package_renders_as_its_folder_does() {
     for chart in [OPERATOR, CLUSTER] {
         let folder = tempfile::tempdir().unwrap();
-        let said = Helm::new().run([
+        let output = Helm::new().run([
             "package",
             chart,
             "--destination",
             folder.path().to_str().unwrap(),
         ]);
-        assert!(said.success, "{}", said.err);
+        assert!(output.success, "{}", output.err);
         let package = folder
             .path()
             .read_dir()

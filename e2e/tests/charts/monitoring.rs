@@ -1,5 +1,5 @@
-//! Alerts and dashboards, looked at with Prometheus's own packages: queries are such, series that they
-//! ask for exist, each alert fires when it should, and its page says what to do.
+//! Alerts and dashboards, checked with Prometheus's own packages: queries parse, their series exist, each alert fires
+//! when it should, and its runbook says what to do.
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
 
@@ -42,7 +42,7 @@ fn dashboards() -> Vec<PathBuf> {
     folder.map(|entry| entry.unwrap().path()).collect()
 }
 
-/// Names of series that Prometheus finds: those of members, of the operator, and its own.
+/// The series that Prometheus has: those of members, of the operator, and its own.
 fn known() -> BTreeSet<String> {
     let page = fs::read_to_string(root().join("docs/metrics.md")).unwrap();
     let own = page.lines().filter_map(|line| line.strip_prefix("| `"));
@@ -63,7 +63,7 @@ fn known() -> BTreeSet<String> {
 }
 
 #[test]
-fn queries_are_such_and_ask_for_series_that_exist() {
+fn queries_parse_and_use_series_that_exist() {
     let mut files = vec![ALERTS.to_owned()];
     files.extend(dashboards().iter().map(|path| path.display().to_string()));
     let words: Vec<&str> = files.iter().map(String::as_str).collect();
@@ -73,16 +73,16 @@ fn queries_are_such_and_ask_for_series_that_exist() {
     let known = known();
     let unknown: Vec<&String> = asked.difference(&known).collect();
     assert!(unknown.is_empty(), "no scrape has {unknown:?}");
-    // And a query that is none is noticed.
+    // An invalid query is detected.
     let folder = tempfile::tempdir().unwrap();
     let wrong = folder.path().join("wrong.json");
     fs::write(&wrong, r#"{"panels": [{"expr": "sum(rate(up))"}]}"#).unwrap();
-    let said = rules(&["names", wrong.to_str().unwrap()]).unwrap_err();
-    assert!(said.contains("sum(rate(up))"), "{said}");
+    let output = rules(&["names", wrong.to_str().unwrap()]).unwrap_err();
+    assert!(output.contains("sum(rate(up))"), "{output}");
 }
 
-/// Name of an alert, series with their values minute by minute, when it is looked at, and a word of
-/// what it says. A minute before its time nobody fires, and with other values never.
+/// The alert's name, series with one value for each minute, the evaluation time, and a part of the alert's text. No
+/// alert fires a minute earlier, or at any time with the other values.
 type Case = (
     &'static str,
     &'static [(&'static str, &'static str)],
@@ -93,7 +93,7 @@ type Case = (
 const CASES: &[Case] = &[
     (
         "CairnOperatorAbsent",
-        // The one of another release does not help.
+        // The operator of another release does not count.
         &[
             (LEADER, "0x60"),
             (
@@ -141,7 +141,7 @@ const CASES: &[Case] = &[
             "1x60",
         )],
         5,
-        "a/b waits for somebody",
+        "a/b is stalled",
     ),
     (
         "EtcdClusterNotReady",
@@ -174,7 +174,7 @@ const CASES: &[Case] = &[
             "0x60",
         )],
         1,
-        "b-0-0 in a knows no leader",
+        "b-0-0 in a has no leader",
     ),
     (
         "EtcdLeaderChangesOften",
@@ -251,7 +251,7 @@ const CASES: &[Case] = &[
             ),
         ],
         15,
-        "has no room for a snapshot",
+        "has too little free space for a snapshot",
     ),
     (
         "EtcdAlarmRaised",
@@ -299,7 +299,7 @@ const CASES: &[Case] = &[
             ),
         ],
         10,
-        "uses 90% of the files",
+        "uses 90% of its limit of open files",
     ),
     (
         "EtcdCertificateExpires",
@@ -308,7 +308,7 @@ const CASES: &[Case] = &[
             "90000x90",
         )],
         60,
-        "b-0-0 in a ends in",
+        "b-0-0 in a expires in",
     ),
     (
         "EtcdBackupUnhealthy",
@@ -357,7 +357,7 @@ const CASES: &[Case] = &[
     ),
 ];
 
-/// What looks like trouble and is as it should be: nobody fires. Series with their values minute by minute.
+/// Normal situations that look like trouble: no alert fires. The series have one value for each minute.
 const QUIET: &[(&str, &[(&str, &str)])] = &[(
     "a cluster hibernates",
     &[
@@ -376,13 +376,13 @@ const QUIET: &[(&str, &[(&str, &str)])] = &[(
     ],
 )];
 
-/// Of the operator of the release that [`handed_over`] renders, as Prometheus names it.
+/// The leader series of the operator in the release that [`handed_over`] renders.
 const LEADER: &str =
     r#"cairn_operator_leader{namespace="etcd-system",pod="test-cairn-operator-5d8f7c9b6-x2v4k"}"#;
-/// Whoever looks at one thing would raise the alarm about an absent operator as well.
+/// Without this series, each case would also fire the alert for an absent operator.
 const OPERATOR_WORKS: (&str, &str) = (LEADER, "1x90");
 
-/// The alerts as the chart gives them to Prometheus.
+/// The alerts as the chart passes them to Prometheus.
 fn handed_over() -> Value {
     let objects = render(OPERATOR, &ENABLED);
     only(&objects, "PrometheusRule")["spec"].clone()
@@ -416,15 +416,15 @@ fn each_alert_fires_in_time_and_alone() {
     let [alerts, cases] = ["alerts.yaml", "cases.json"].map(|name| folder.path().join(name));
     fs::write(&alerts, handed_over().to_string()).unwrap();
     fs::write(&cases, Value::from(situations).to_string()).unwrap();
-    let said = rules(&["test", alerts.to_str().unwrap(), cases.to_str().unwrap()]);
-    said.unwrap_or_else(|said| panic!("{said}"));
+    let output = rules(&["test", alerts.to_str().unwrap(), cases.to_str().unwrap()]);
+    output.unwrap_or_else(|output| panic!("{output}"));
 }
 
-/// Conditions that the first row of the dashboard goes by.
+/// The conditions that the first row of the dashboard uses.
 const CONDITIONS: [&str; 4] = ["Available", "Ready", "Stalled", "AllMembersReady"];
 
-/// What these are, and what is counted then: clusters without a quorum, that wait for somebody, and that miss a
-/// member.
+/// Values of these conditions, and the resulting counts: clusters that have no quorum, that are stalled, and that lack
+/// a member.
 const COUNTED: [(&str, [u8; 4], [u8; 3]); 4] = [
     ("all is well", [1, 1, 0, 1], [0, 0, 0]),
     ("the quorum is lost", [0, 0, 1, 0], [1, 1, 1]),
@@ -439,10 +439,10 @@ fn the_dashboard_counts_clusters_by_what_their_conditions_say() {
     let panels = board["panels"].as_array().unwrap();
     let titles = [
         "Without a quorum",
-        "Waiting for somebody",
-        "A member missing",
+        "Stalled",
+        "With a missing member",
     ];
-    // A rule that always fires says what a panel shows.
+    // A rule that always fires reports the value of a panel.
     let rules_of = titles.map(|title| {
         let panel = panels.iter().find(|panel| panel["title"] == title);
         let query = text(panel.unwrap(), "/targets/0/expr");
@@ -450,12 +450,12 @@ fn the_dashboard_counts_clusters_by_what_their_conditions_say() {
         json!({ "alert": title, "expr": format!("({query}) >= 0"), "annotations": summary })
     });
     let situations = COUNTED.map(|(name, holds, counts)| {
-        let told = CONDITIONS.iter().zip(holds).map(|(condition, holds)| {
+        let condition_series = CONDITIONS.iter().zip(holds).map(|(condition, holds)| {
             let labels = format!(r#"condition="{condition}",namespace="a",name="b""#);
             let series = format!("cairn_operator_cluster_condition{{{labels}}}");
             (series, json!(format!("{holds}x9")))
         });
-        let mut series = serde_json::Map::from_iter(told);
+        let mut series = serde_json::Map::from_iter(condition_series);
         let members = r#"cairn_operator_cluster_members{namespace="a",name="b"}"#;
         series.insert(members.to_owned(), json!("3x9"));
         let shown = titles.iter().zip(counts);
@@ -469,8 +469,8 @@ fn the_dashboard_counts_clusters_by_what_their_conditions_say() {
     let groups = json!({ "groups": [{ "name": "panels", "rules": rules_of }] });
     fs::write(&panels, groups.to_string()).unwrap();
     fs::write(&cases, json!(situations).to_string()).unwrap();
-    let said = rules(&["test", panels.to_str().unwrap(), cases.to_str().unwrap()]);
-    said.unwrap_or_else(|said| panic!("{said}"));
+    let output = rules(&["test", panels.to_str().unwrap(), cases.to_str().unwrap()]);
+    output.unwrap_or_else(|output| panic!("{output}"));
 }
 
 fn alerts() -> Vec<Value> {
@@ -514,7 +514,7 @@ fn each_alert_has_a_case_a_page_and_words() {
 #[test]
 fn the_chart_hands_them_to_prometheus_and_grafana() {
     let objects = render(OPERATOR, &ENABLED);
-    // Templates of alerts pass through helm as they are; only whose operator is missed is said there.
+    // helm leaves alert templates unchanged. It only adds the release's labels to the alert for an absent operator.
     let absent = "/groups/0/rules/0/expr";
     let (handed, mut own) = (handed_over(), file(ALERTS));
     assert!(text(&handed, absent).contains(r#"{namespace="etcd-system","#));
@@ -546,7 +546,7 @@ fn the_chart_hands_them_to_prometheus_and_grafana() {
     // etcd's own alerts count all pods of a job with etcd in its name as members.
     let job = |at: usize| endpoint(monitors[at])["relabelings"][0]["replacement"].clone();
     assert_eq!([job(1), job(2)], ["etcd/$1", "cairn-backup/$1"]);
-    // The operator's series name the namespace of a cluster, and Prometheus must leave them so.
+    // The operator's series carry the namespace of a cluster, and Prometheus must not overwrite it.
     assert_eq!(endpoint(monitors[0])["honorLabels"], true);
     assert_eq!(
         endpoint(monitors[1])["relabelings"][0]["targetLabel"],

@@ -1,5 +1,5 @@
-//! The CRD and the policy of deletion protection on a real kube-apiserver: what people get wrong is refused with the right
-//! spelling, objects from before a rule stay usable, and a namespace with a protected cluster ends.
+//! The CRD and the deletion protection policy on a real kube-apiserver. Common mistakes are rejected with the correct
+//! spelling, objects older than a rule stay usable, and a namespace with a protected cluster can be deleted.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1";
 const CLUSTERS: &str = "/apis/cairn.dev/v1alpha1/namespaces/prod/etcdclusters";
 const NAMESPACES: &str = "/api/v1/namespaces";
 
-/// What the API server answers, or why it refuses.
+/// The API server's response, or its error.
 async fn ask(client: &Client, method: Method, path: &str, body: &Value) -> Result<Value, String> {
     let kind = match method {
         Method::PATCH => "application/merge-patch+json",
@@ -36,7 +36,7 @@ async fn ask(client: &Client, method: Method, path: &str, body: &Value) -> Resul
     answer.map_err(|error| error.to_string())
 }
 
-/// The first answer that will do: a schema takes effect a moment after it was written.
+/// Retries until there is a result: a schema takes effect a moment after it is written.
 async fn eventually(what: &str, mut look: impl AsyncFnMut() -> Option<Value>) -> Value {
     let began = Instant::now();
     loop {
@@ -55,7 +55,7 @@ fn cluster(name: &str, spec: &Value) -> Value {
     })
 }
 
-/// Takes away all rules, as if the CRD were from before they were written.
+/// Removes all validation rules, to simulate an older CRD.
 fn forget_rules(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {
@@ -98,33 +98,33 @@ async fn a_real_api_server_refuses_what_people_get_wrong() {
     ask(client, Method::PATCH, &path, &put).await.unwrap();
     let trial = format!("{CLUSTERS}?dryRun=All");
     eventually("a size without a unit is taken", async || {
-        let told = ask(
+        let refusal = ask(
             client,
             Method::POST,
             &trial,
             &cluster("new", &small["spec"]),
         )
         .await;
-        told.err().map(Value::String)
+        refusal.err().map(Value::String)
     })
     .await;
     refuse_and_take(client, &trial).await;
 
-    // What was stored before stays usable until somebody changes that very field.
+    // A stored object stays usable until the invalid field itself is changed.
     let own = format!("{CLUSTERS}/old");
     let other = json!({ "spec": { "replicas": 5 } });
     let changed = ask(client, Method::PATCH, &own, &other).await.unwrap();
     assert_eq!(changed["spec"]["storage"]["size"], 2);
     let worse = json!({ "spec": { "storage": { "size": 3 } } });
-    let told = ask(client, Method::PATCH, &own, &worse).await.unwrap_err();
-    assert!(told.contains("Write 8Gi, not 8"), "{told}");
+    let refusal = ask(client, Method::PATCH, &own, &worse).await.unwrap_err();
+    assert!(refusal.contains("Write 8Gi, not 8"), "{refusal}");
     let right = json!({ "spec": { "storage": { "size": "2Gi" } } });
     ask(client, Method::PATCH, &own, &right).await.unwrap();
 
     end_a_namespace(client).await;
 }
 
-/// Specs that the API server refuses, each with words of its answer, and their neighbours that it takes.
+/// Checks invalid specs, each with a part of the API server's error, and similar specs that are valid.
 async fn refuse_and_take(client: &Client, trial: &str) {
     for (spec, words) in [
         (json!({ "storage": { "size": 2 } }), "Write 8Gi, not 8"),
@@ -165,9 +165,12 @@ async fn refuse_and_take(client: &Client, trial: &str) {
         ),
         (json!({ "repair": { "diskGrace": "5" } }), "diskGrace"),
     ] {
-        let told = ask(client, Method::POST, trial, &cluster("new", &spec)).await;
-        let told = told.map_or_else(|told| told, |taken| format!("taken as {}", taken["spec"]));
-        assert!(told.contains(words), "{spec}: {told}");
+        let refusal = ask(client, Method::POST, trial, &cluster("new", &spec)).await;
+        let refusal = refusal.map_or_else(
+            |refusal| refusal,
+            |taken| format!("taken as {}", taken["spec"]),
+        );
+        assert!(refusal.contains(words), "{spec}: {refusal}");
     }
     for spec in [
         json!({ "storage": { "size": 8_589_934_592_u64 } }),
@@ -182,15 +185,15 @@ async fn refuse_and_take(client: &Client, trial: &str) {
         json!({ "defrag": { "schedule": "*/30 3 * * 0" } }),
     ] {
         let taken = ask(client, Method::POST, trial, &cluster("new", &spec)).await;
-        taken.unwrap_or_else(|told| panic!("{spec}: {told}"));
+        taken.unwrap_or_else(|refusal| panic!("{spec}: {refusal}"));
     }
-    // Nothing is the default, and not 0 bytes.
+    // Null means the default, not 0 bytes.
     let none = json!({ "storage": { "size": null } });
     let taken = ask(client, Method::POST, trial, &cluster("new", &none)).await;
     assert_eq!(taken.unwrap()["spec"]["storage"]["size"], "8Gi");
 }
 
-/// The namespace controller is another user in each Kubernetes. Here it is the administrator.
+/// The namespace controller's user differs between Kubernetes distributions. Here it is the administrator.
 async fn end_a_namespace(client: &Client) {
     let objects = render(OPERATOR, &[]);
     for (kind, plural) in [
@@ -209,10 +212,13 @@ async fn end_a_namespace(client: &Client) {
     let own = format!("{CLUSTERS}/kept");
     let trial = format!("{own}?dryRun=All");
     eventually("a protected cluster can be deleted", async || {
-        let told = ask(client, Method::DELETE, &trial, &Value::Null)
+        let refusal = ask(client, Method::DELETE, &trial, &Value::Null)
             .await
             .err()?;
-        assert!(told.contains("spec.deletionProtection is set"), "{told}");
+        assert!(
+            refusal.contains("spec.deletionProtection is set"),
+            "{refusal}"
+        );
         Some(Value::Null)
     })
     .await;

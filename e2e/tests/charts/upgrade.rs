@@ -1,5 +1,5 @@
-//! The charts beside those of the landing before: an upgrade changes nothing that Kubernetes does not
-//! let change, and takes no field away from those who use it.
+//! The charts compared with those of the previous release: an upgrade changes no immutable field, and removes no field
+//! of a schema.
 
 use std::collections::BTreeMap;
 
@@ -21,26 +21,26 @@ fn by_name(objects: Vec<Value>) -> Objects {
     named.collect()
 }
 
-/// Both charts as they were, rendered without values; `None` when this clone has no such history.
+/// Both charts of a release, rendered with default values. `None` if this clone lacks the commit.
 fn before(release: Release) -> Option<[Vec<Value>; 2]> {
     let folder = tempfile::tempdir().unwrap();
     release.extract(folder.path()).then(|| {
         [OPERATOR, CLUSTER].map(|chart| {
             let chart = folder.path().join(chart);
-            let said = Helm::new().run([
+            let output = Helm::new().run([
                 "template",
                 "test",
                 chart.to_str().unwrap(),
                 "--namespace",
                 NAMESPACE,
             ]);
-            assert!(said.success, "{}", said.err);
-            documents(&said.out)
+            assert!(output.success, "{}", output.err);
+            documents(&output.out)
         })
     })
 }
 
-/// What `new` lacks of a schema, or has otherwise than before.
+/// Collects the parts of a schema that `new` removes or changes.
 fn lost(old: &Value, new: &Value, path: &str, found: &mut Vec<String>) {
     for (name, old) in old["properties"].as_object().into_iter().flatten() {
         let path = format!("{path}.{name}");
@@ -76,7 +76,7 @@ fn an_upgrade_from_the_landing_before_changes_nothing_that_is_fixed() {
 fn upgrade(operator: Vec<Value>, cluster: &[Value]) {
     let (old, new) = (by_name(operator), by_name(render(OPERATOR, &[])));
     for ((kind, name), old) in &old {
-        // Its hooks are made anew each time.
+        // helm recreates hooks each time.
         if old["metadata"]["annotations"]["helm.sh/hook"].is_string() {
             continue;
         }
@@ -105,13 +105,13 @@ fn upgrade(operator: Vec<Value>, cluster: &[Value]) {
         );
     }
     assert!(found.is_empty(), "{found:#?}");
-    // A cluster of the other chart stays what it is.
+    // The cluster chart renders the same spec as before.
     let new = render(CLUSTER, &[]);
     let specs = [cluster, &new].map(|objects| of_kind(objects, "EtcdCluster")[0]["spec"].clone());
     assert_eq!(specs[0], specs[1]);
 }
 
-/// The look at schemas can fail.
+/// The schema comparison can fail.
 #[test]
 fn a_field_that_is_taken_away_is_noticed() {
     let old = serde_json::json!({"properties": {

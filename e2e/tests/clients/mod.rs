@@ -1,6 +1,5 @@
-//! Clients that others wrote, in other languages, with TLS and users: each program runs on a real
-//! etcd first, which shows that the program is right, and then on a Cairn. What it says must be the
-//! same.
+//! Third-party clients in several languages, with TLS and authentication. Each program first runs against real etcd,
+//! which shows that the program is correct, and then against Cairn. Its output must be the same.
 
 mod rust;
 
@@ -18,22 +17,22 @@ use e2e::{
 
 /// How long a program may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(240);
-/// How long the registry of a language may take to give what a program needs.
+/// Timeout for downloading a program's dependencies.
 pub(crate) const FETCH: Duration = Duration::from_secs(500);
-/// How often it is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// The poll interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const ROOT: &str = "rootpw";
 const APP: &str = "apppw";
 
-/// A server with TLS, root, and the user `app`, who may do all below `app/`.
+/// A server with TLS, root, and the user `app`, which has full access below `app/`.
 struct Guarded {
     folder: tempfile::TempDir,
     bundle: PathBuf,
     server: Server,
 }
 
-/// A CA's file in `folder`, and the flags of a server whose certificate it signed.
+/// Writes a CA file to `folder`. Returns its path, and the flags of a server with a certificate from that CA.
 pub(crate) fn secured(folder: &Path) -> (PathBuf, Vec<String>) {
     let ca = Authority::new("ca");
     let bundle = folder.join("ca.crt");
@@ -90,8 +89,8 @@ impl Guarded {
         }
     }
 
-    /// What a program says of this server.
-    fn say(&self, mut command: Command) -> String {
+    /// Runs a program against this server and returns its output.
+    fn run_program(&self, mut command: Command) -> String {
         command
             .arg(self.server.url())
             .arg(&self.bundle)
@@ -117,12 +116,12 @@ pub(crate) fn run(mut command: Command, folder: &Path, limit: Duration) -> Strin
             break status;
         }
         if began.elapsed() > limit {
-            // It may have ended just now.
+            // It may have just exited.
             let _ = child.kill();
             let _ = child.wait();
             panic!("{command:?} does not end:\n{}\n{}", output(), errors());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     };
     let output = output();
     assert!(
@@ -133,38 +132,37 @@ pub(crate) fn run(mut command: Command, folder: &Path, limit: Duration) -> Strin
     output
 }
 
-/// Runs a program on both, which must say at least so many lines.
+/// Runs a program against both servers. It must print the same output, of at least `lines` lines.
 fn same(program: impl Fn() -> Command, lines: usize) {
-    same_by(|guarded| guarded.say(program()), lines);
+    same_by(|guarded| guarded.run_program(program()), lines);
 }
 
-fn same_by(say: impl Fn(&Guarded) -> String, lines: usize) {
+fn same_by(run_program: impl Fn(&Guarded) -> String, lines: usize) {
     let etcdctl = tool("etcdctl");
     let [etcd, cairn] = [Kind::Etcd, Kind::Cairn].map(|kind| {
         let guarded = Guarded::start(kind, &etcdctl);
         let began = Instant::now();
-        let said = say(&guarded);
+        let output = run_program(&guarded);
         println!("{kind:?}: {:?}", began.elapsed());
         let log = guarded.server.log();
-        // etcd itself logs some of what it refuses as errors.
+        // etcd logs some rejected requests as errors.
         assert!(
             kind == Kind::Etcd || !log.contains("\"level\":\"error\""),
             "{log}"
         );
-        said
+        output
     });
     assert_eq!(etcd, cairn, "etcd left, cairn right");
     assert!(etcd.lines().count() >= lines, "{etcd}");
 }
 
-/// Where programs of a language lie.
+/// The folder with the programs of a language.
 fn sources(language: &str) -> PathBuf {
     let own = Path::new(env!("CARGO_MANIFEST_DIR"));
     own.join("clients").join(language)
 }
 
-/// A folder with what a language's registry gives for the pins in the files of `sources`; made by `fetch`
-/// when they are others than at the last time.
+/// A folder with the dependencies that the files in `sources` pin. `fetch` fills it whenever the pins have changed.
 pub(crate) fn fetched(sources: &Path, pins: &[&str], fetch: impl Fn(&Path)) -> PathBuf {
     let folder = target_folder()
         .join("clients")
@@ -263,11 +261,11 @@ fn java() {
 #[test]
 fn rust() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let say = |guarded: &Guarded| {
+    let run_program = |guarded: &Guarded| {
         runtime.block_on(async {
-            let said = rust::run(guarded.server.url(), &guarded.bundle);
-            tokio::time::timeout(LIMIT, said).await.unwrap()
+            let output = rust::run(guarded.server.url(), &guarded.bundle);
+            tokio::time::timeout(LIMIT, output).await.unwrap()
         })
     };
-    same_by(say, 20);
+    same_by(run_program, 20);
 }

@@ -11,28 +11,28 @@ use tokio::time::timeout;
 
 use super::{APP, ROOT};
 
-/// How long one wait may take on a busy machine.
+/// Timeout for one wait, long enough for a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// What it did, line by line, without anything that differs between two servers that answer alike.
+/// A transcript of the calls, without anything that may differ between two compatible servers.
 #[derive(Default)]
-struct Said(String);
+struct Transcript(String);
 
-impl Said {
-    /// Notes what was found, which must be that.
+impl Transcript {
+    /// Records a value, which must equal `expected`.
     fn want(&mut self, what: &str, found: impl ToString, expected: &str) {
         let found = found.to_string();
         self.0 += &format!("{what}: {found}\n");
         assert_eq!(found, expected, "{what}; until now:\n{}", self.0);
     }
 
-    /// Notes how a call ended, which must be that error.
+    /// Records the error of a call, which must equal `expected`.
     fn refused<T>(&mut self, what: &str, answer: Result<T, Error>, expected: &str) {
         match answer {
             Ok(_) => panic!("{what}: not refused; until now:\n{}", self.0),
             Err(Error::GRpcStatus(status)) => {
-                let told = format!("{:?}: {}", status.code(), status.message());
-                self.want(what, told, expected);
+                let error_text = format!("{:?}: {}", status.code(), status.message());
+                self.want(what, error_text, expected);
             }
             Err(error) => panic!("{what}: {error:?}"),
         }
@@ -48,36 +48,36 @@ async fn connect(url: &str, ca: &Path, name: &str, password: &str) -> Result<Cli
     Client::connect([url], Some(options)).await
 }
 
-/// All of it; returns what it said.
+/// Runs all scenarios and returns the transcript.
 pub async fn run(url: &str, ca: &Path) -> String {
-    let mut said = Said::default();
+    let mut transcript = Transcript::default();
     let wrong = connect(url, ca, "app", "wrong").await;
-    said.refused(
+    transcript.refused(
         "wrong password",
         wrong,
         "InvalidArgument: etcdserver: authentication failed, invalid user ID or password",
     );
     let mut app = connect(url, ca, "app", APP).await.unwrap();
     let mut root = connect(url, ca, "root", ROOT).await.unwrap();
-    users(&mut said, &mut app, &mut root).await;
-    keys(&mut said, &mut app).await;
-    transactions(&mut said, &mut app).await;
-    watches(&mut said, &mut app, &mut root).await;
-    leases(&mut said, &mut app).await;
-    locks(&mut said, &mut app).await;
-    elections(&mut said, &mut app).await;
-    maintenance(&mut said, &mut app, &mut root).await;
-    said.0
+    users(&mut transcript, &mut app, &mut root).await;
+    keys(&mut transcript, &mut app).await;
+    transactions(&mut transcript, &mut app).await;
+    watches(&mut transcript, &mut app, &mut root).await;
+    leases(&mut transcript, &mut app).await;
+    locks(&mut transcript, &mut app).await;
+    elections(&mut transcript, &mut app).await;
+    maintenance(&mut transcript, &mut app, &mut root).await;
+    transcript.0
 }
 
-async fn users(said: &mut Said, app: &mut Client, root: &mut Client) {
+async fn users(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
     let denied = "PermissionDenied: etcdserver: permission denied";
-    said.refused("put", app.put("other", "1", None).await, denied);
+    transcript.refused("put", app.put("other", "1", None).await, denied);
     let all = app.get("", Some(GetOptions::new().with_all_keys())).await;
-    said.refused("all", all, denied);
-    said.refused("list", app.user_list().await, denied);
+    transcript.refused("all", all, denied);
+    transcript.refused("list", app.user_list().await, denied);
     let users = root.user_list().await.unwrap();
-    said.want("users", users.users().join(" "), "app root");
+    transcript.want("users", users.users().join(" "), "app root");
 }
 
 async fn below(app: &mut Client, prefix: &str, options: GetOptions) -> String {
@@ -88,7 +88,7 @@ async fn below(app: &mut Client, prefix: &str, options: GetOptions) -> String {
     found.kvs().iter().map(pair).collect()
 }
 
-async fn keys(said: &mut Said, app: &mut Client) {
+async fn keys(transcript: &mut Transcript, app: &mut Client) {
     for n in 0..3 {
         let key = format!("app/k/{n}");
         app.put(key, (n * n).to_string(), None).await.unwrap();
@@ -96,19 +96,19 @@ async fn keys(said: &mut Said, app: &mut Client) {
     let previous = Some(PutOptions::new().with_prev_key());
     let put = app.put("app/k/0", "zero", previous).await.unwrap();
     let before = put.prev_key().unwrap().value_str().unwrap();
-    said.want("before", before, "0");
+    transcript.want("before", before, "0");
     let down = GetOptions::new().with_sort(SortTarget::Key, SortOrder::Descend);
-    said.want(
+    transcript.want(
         "sorted",
         below(app, "app/k/", down).await,
         "app/k/2=4;app/k/1=1;app/k/0=zero;",
     );
     let all = DeleteOptions::new().with_prefix();
     let deleted = app.delete("app/k/", Some(all)).await.unwrap();
-    said.want("deleted", deleted.deleted(), "3");
+    transcript.want("deleted", deleted.deleted(), "3");
 }
 
-async fn transactions(said: &mut Said, app: &mut Client) {
+async fn transactions(transcript: &mut Transcript, app: &mut Client) {
     let create = || {
         Txn::new()
             .when([Compare::create_revision("app/t", CompareOp::Equal, 0)])
@@ -119,23 +119,23 @@ async fn transactions(said: &mut Said, app: &mut Client) {
             .or_else([TxnOp::get("app/t", None)])
     };
     let first = app.txn(create()).await.unwrap();
-    said.want("first", first.succeeded(), "true");
+    transcript.want("first", first.succeeded(), "true");
     let second = app.txn(create()).await.unwrap();
-    said.want("second", second.succeeded(), "false");
+    transcript.want("second", second.succeeded(), "false");
     let answers = second.op_responses();
     let Some(TxnOpResponse::Get(found)) = answers.first() else {
         panic!("{answers:?}");
     };
-    said.want("else", found.kvs()[0].value_str().unwrap(), "1");
+    transcript.want("else", found.kvs()[0].value_str().unwrap(), "1");
     let put = || TxnOp::put("app/t", "3", None);
-    said.refused(
+    transcript.refused(
         "twice",
         app.txn(Txn::new().and_then([put(), put()])).await,
         "InvalidArgument: etcdserver: duplicate key given in txn request",
     );
 }
 
-async fn watches(said: &mut Said, app: &mut Client, root: &mut Client) {
+async fn watches(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
     let first = app.put("app/w/a", "1", None).await.unwrap();
     let first = first.header().unwrap().revision();
     app.put("app/w/a", "2", None).await.unwrap();
@@ -157,7 +157,7 @@ async fn watches(said: &mut Said, app: &mut Client, root: &mut Client) {
             }
         }
     }
-    said.want(
+    transcript.want(
         "events",
         events.join(";"),
         "Put 1 was ;Put 2 was 1;Delete  was 2;Put now was ",
@@ -172,24 +172,24 @@ async fn watches(said: &mut Said, app: &mut Client, root: &mut Client) {
             break answer.compact_revision();
         }
     };
-    said.want("compacted", compacted - first, "1");
+    transcript.want("compacted", compacted - first, "1");
 }
 
-async fn leases(said: &mut Said, app: &mut Client) {
+async fn leases(transcript: &mut Transcript, app: &mut Client) {
     let id = app.lease_grant(600, None).await.unwrap().id();
     let with = |id| Some(PutOptions::new().with_lease(id));
     app.put("app/l/a", "v", with(id)).await.unwrap();
     let attached = Some(LeaseTimeToLiveOptions::new().with_keys());
     let left = app.lease_time_to_live(id, attached).await.unwrap();
     let keys = left.keys().iter().map(|key| String::from_utf8_lossy(key));
-    said.want("keys", keys.collect::<String>(), "app/l/a");
+    transcript.want("keys", keys.collect::<String>(), "app/l/a");
     let (mut keeper, mut kept) = app.lease_keep_alive(id).await.unwrap();
     keeper.keep_alive().await.unwrap();
     let answer = timeout(LIMIT, kept.message()).await.unwrap().unwrap();
-    said.want("kept", answer.unwrap().ttl(), "600");
+    transcript.want("kept", answer.unwrap().ttl(), "600");
     app.lease_revoke(id).await.unwrap();
-    said.want("left", below(app, "app/l/", GetOptions::new()).await, "");
-    said.refused(
+    transcript.want("left", below(app, "app/l/", GetOptions::new()).await, "");
+    transcript.refused(
         "unknown",
         app.put("app/l/a", "v", with(id)).await,
         "NotFound: etcdserver: requested lease not found",
@@ -205,70 +205,70 @@ async fn leases(said: &mut Said, app: &mut Client) {
             break event.event_type();
         }
     };
-    said.want("expired", expired == EventType::Delete, "true");
+    transcript.want("expired", expired == EventType::Delete, "true");
 }
 
-async fn locks(said: &mut Said, app: &mut Client) {
+async fn locks(transcript: &mut Transcript, app: &mut Client) {
     let lease = app.lease_grant(600, None).await.unwrap().id();
     let with = |lease| Some(LockOptions::new().with_lease(lease));
     let held = app.lock("app/lock", with(lease)).await.unwrap();
     let held = held.key().to_vec();
-    said.want("held", held.starts_with(b"app/lock/"), "true");
+    transcript.want("held", held.starts_with(b"app/lock/"), "true");
     let other = app.lease_grant(600, None).await.unwrap().id();
     let mut waiting = app.lock_client();
     let waits = tokio::spawn(async move { waiting.lock("app/lock", with(other)).await });
     app.unlock(held.clone()).await.unwrap();
     let next = timeout(LIMIT, waits).await.unwrap().unwrap().unwrap();
-    said.want("other", next.key() == held, "false");
+    transcript.want("other", next.key() == held, "false");
     app.lease_revoke(other).await.unwrap();
-    said.want("free", below(app, "app/lock/", GetOptions::new()).await, "");
+    transcript.want("free", below(app, "app/lock/", GetOptions::new()).await, "");
 }
 
-async fn elections(said: &mut Said, app: &mut Client) {
+async fn elections(transcript: &mut Transcript, app: &mut Client) {
     let lease = app.lease_grant(600, None).await.unwrap().id();
     let won = app.campaign("app/e", "first", lease).await.unwrap();
     let mut seen = app.observe("app/e").await.unwrap();
-    let mut observed = async |expected: &str, said: &mut Said| {
+    let mut observed = async |expected: &str, transcript: &mut Transcript| {
         let answer = timeout(LIMIT, seen.message()).await.unwrap().unwrap();
         let answer = answer.unwrap();
-        said.want(
+        transcript.want(
             "observed",
             answer.kv().unwrap().value_str().unwrap(),
             expected,
         );
     };
-    observed("first", said).await;
+    observed("first", transcript).await;
     let mine = won.leader().unwrap().clone();
     let options = ProclaimOptions::new().with_leader(mine.clone());
     app.proclaim("changed", Some(options)).await.unwrap();
-    observed("changed", said).await;
+    observed("changed", transcript).await;
     let leader = app.leader("app/e").await.unwrap();
-    said.want(
+    transcript.want(
         "leader",
         leader.kv().unwrap().value_str().unwrap(),
         "changed",
     );
     let options = ResignOptions::new().with_leader(mine);
     app.resign(Some(options)).await.unwrap();
-    said.refused(
-        "nobody",
+    transcript.refused(
+        "no leader",
         app.leader("app/e").await,
         "Unknown: election: no leader",
     );
 }
 
-async fn maintenance(said: &mut Said, app: &mut Client, root: &mut Client) {
+async fn maintenance(transcript: &mut Transcript, app: &mut Client, root: &mut Client) {
     let members = app.member_list().await.unwrap();
     let status = root.status().await.unwrap();
-    said.want("version", status.version(), "3.7.3");
+    transcript.want("version", status.version(), "3.7.3");
     let leads = status.leader() == members.members()[0].id();
-    said.want("leads", leads, "true");
+    transcript.want("leads", leads, "true");
     root.defragment().await.unwrap();
     let mut snapshot = root.snapshot().await.unwrap();
     let mut bytes = 0;
     while let Some(piece) = snapshot.message().await.unwrap() {
         bytes += piece.blob().len();
     }
-    // Pages, and the checksum behind them.
-    said.want("snapshot", bytes % 512, "32");
+    // Whole pages, followed by the checksum.
+    transcript.want("snapshot", bytes % 512, "32");
 }

@@ -1,6 +1,6 @@
-//! `docs/compatibility.md`: what of etcd's surface is there, and the test that shows it. It is made
-//! from the .proto files, the tables of flags and of REST paths, the table of metrics, and the names
-//! of the tests; this compares it, and with `CAIRN_WRITE=1` writes it.
+//! Generates `docs/compatibility.md`: the supported parts of etcd's interface, each with the test that covers it. The
+//! inputs are the .proto files, the tables of flags, REST paths and metrics, and the test names. The test compares the
+//! page, or writes it with `CAIRN_WRITE=1`.
 
 mod tables;
 
@@ -20,12 +20,12 @@ use prost_reflect::DescriptorPool;
 
 use tables::{CLIENTS, COMMANDS, ENDPOINT_TESTS, METRICS, PATHS, RPCS, Test};
 
-/// Files of tests that name one flag, at most, in the page.
+/// The maximum number of test files that the page lists for one flag.
 const SHOWN: usize = 3;
-/// Files that many flags stand in, which are about something else; named when nothing else is.
+/// Files that use many flags only for their setup. They are listed only if no other file has the flag.
 const SET_UP: [&str; 3] = ["guard", "charts", "operator"];
 
-/// Files whose flags are mostly a sub-command's own, of the same names.
+/// Files whose flags mostly belong to a sub-command and only share their names with server flags.
 const OF_COMMANDS: [&str; 3] = ["backups", "grpc_proxy", "snapshot_files"];
 
 /// The sources of the tests, by the name of the file or folder.
@@ -41,7 +41,7 @@ fn sources() -> BTreeMap<String, String> {
             .or_default();
         *text += &fs::read_to_string(path).unwrap();
     }
-    // It names everything and shows nothing.
+    // This module mentions every name and tests none.
     sources.remove("compatibility");
     sources
 }
@@ -50,17 +50,17 @@ fn below(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => found.extend(below(&path)),
-            false if path.extension().is_some_and(|of| of == "rs") => found.push(path),
-            false => {}
+        if path.is_dir() {
+            found.extend(below(&path));
+        } else if path.extension().is_some_and(|of| of == "rs") {
+            found.push(path);
         }
     }
     found.sort();
     found
 }
 
-/// Whether there is such a test, which is run.
+/// Whether a test function of this name exists.
 fn exists(sources: &BTreeMap<String, String>, (file, name): Test) -> bool {
     let Some(text) = sources.get(file) else {
         return false;
@@ -69,7 +69,7 @@ fn exists(sources: &BTreeMap<String, String>, (file, name): Test) -> bool {
     let Some((before, _)) = text.split_once(&function) else {
         return false;
     };
-    // The line before it, or that before what stands in front of `fn`.
+    // The attribute is on the line above `fn`.
     let mut last = before.lines().rev().take(2);
     last.any(|line| line.starts_with("#[test]") || line.starts_with("#[tokio::test"))
 }
@@ -78,13 +78,13 @@ fn named((file, name): Test) -> String {
     format!("`{file}::{name}`")
 }
 
-/// The test of a name, by the table's longest match in front.
+/// The test for a name, by the longest matching prefix in the table.
 fn shown_by(table: &[(&str, Test)], name: &str, separator: &str) -> Option<Test> {
     let fits = |of: &str| name == of || name.starts_with(&format!("{of}{separator}"));
     table.iter().find(|(of, _)| fits(of)).map(|(_, test)| *test)
 }
 
-/// Files of tests in which a flag is given.
+/// The test files that use a flag.
 fn files_with<'a>(sources: &'a BTreeMap<String, String>, flag: &Flag) -> Vec<&'a str> {
     let ends = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
     let gives = |text: &str| {
@@ -153,8 +153,8 @@ fn flags(page: &mut String, sources: &BTreeMap<String, String>) {
     for flag in FLAGS {
         let state = match flag.effect {
             Effect::Full => "works",
-            Effect::Never => "taken, and nothing here needs it",
-            Effect::Refused => "refused: etcd's help names it, and etcd does not know it",
+            Effect::Never => "accepted, has no effect",
+            Effect::Refused => "rejected: etcd's help lists it, but etcd rejects it too",
         };
         let files = match flag.effect {
             Effect::Full => files_with(sources, flag),
@@ -178,11 +178,11 @@ fn metrics(page: &mut String, sources: &BTreeMap<String, String>) {
     let _ = write!(
         page,
         "\n## Metrics\n\nEach is compared with etcd's by name, type, labels and buckets in {}.\n\n\
-         | metric | what it says here, where that differs |\n|---|---|\n",
+         | metric | meaning in Cairn, if different |\n|---|---|\n",
         named(METRICS)
     );
     let names: BTreeSet<&str> = FAMILIES.iter().map(|(name, _)| *name).collect();
-    assert_eq!(names.len(), FAMILIES.len(), "one stands twice");
+    assert_eq!(names.len(), FAMILIES.len(), "a metric is listed twice");
     for (name, has) in FAMILIES {
         let what = match has {
             Has::Same => "",
@@ -214,10 +214,13 @@ fn page() -> String {
         assert!(exists(&sources, *test), "there is no test {test:?}");
         let _ = writeln!(page, "| `cairn {command}` | {} |", named(*test));
     }
-    page += "\n## Clients and tools\n\n| who | shown by |\n|---|---|\n";
-    for (who, test) in CLIENTS {
-        assert!(exists(&sources, *test), "{who}: there is no test {test:?}");
-        let _ = writeln!(page, "| {who} | {} |", named(*test));
+    page += "\n## Clients and tools\n\n| client | shown by |\n|---|---|\n";
+    for (client, test) in CLIENTS {
+        assert!(
+            exists(&sources, *test),
+            "{client}: there is no test {test:?}"
+        );
+        let _ = writeln!(page, "| {client} | {} |", named(*test));
     }
     page
 }
@@ -244,7 +247,7 @@ fn tests_that_are_not_there_are_noticed() {
     for test in [
         ("metrics", "no_such_test"),
         ("nowhere", METRICS.1),
-        // A function that is no test.
+        // A function that is not a test.
         ("metrics", "asked_for_by_the_mixin"),
     ] {
         assert!(!exists(&sources, test), "{test:?}");

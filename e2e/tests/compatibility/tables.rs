@@ -1,4 +1,4 @@
-//! Which test shows what: by the name of a file of tests and of a test in it.
+//! Which test covers which feature, by the name of the test file and of the test.
 
 /// A test: the file or folder below `e2e/tests`, and its function.
 pub(crate) type Test = (&'static str, &'static str);
@@ -6,7 +6,7 @@ pub(crate) type Test = (&'static str, &'static str);
 const DIFFERENTIAL: Test = ("differential", "cairn_answers_as_etcd_does");
 const AUTH: Test = ("auth", "users_and_roles_are_as_in_etcd");
 const MEMBERS: Test = ("cluster", "members_come_and_go");
-const LOCKS: Test = ("locks", "locks_are_taken_and_given_back_in_turn");
+const LOCKS: Test = ("locks", "locks_are_acquired_and_released_in_turn");
 const LEADERS: Test = ("locks", "leaders_are_elected_in_turn");
 const REST: Test = ("gateway", "requests_are_answered_as_etcd_answers_them");
 const REST_STREAMS: Test = ("gateway", "streams_are_lines_as_they_come");
@@ -15,7 +15,7 @@ const REST_FIELDS: Test = ("gateway", "what_differs_by_itself_has_the_same_field
 const ENDPOINTS: Test = ("gateway", "endpoints_are_as_etcds");
 const SUITE: Test = ("etcd_suite", "etcds_own_tests_pass");
 
-/// A method, or a whole service, and the test that shows it. A method's own row comes first.
+/// A method or a whole service, and the test that covers it. A method's own row comes first.
 pub(crate) const RPCS: &[(&str, Test)] = &[
     (
         "etcdserverpb.KV.RangeStream",
@@ -48,7 +48,7 @@ pub(crate) const RPCS: &[(&str, Test)] = &[
     ),
     (
         "etcdserverpb.Maintenance.MoveLeader",
-        ("etcdctl", "three_members_are_told_of_alike"),
+        ("etcdctl", "three_members_are_reported_alike"),
     ),
     (
         "etcdserverpb.Maintenance.Downgrade",
@@ -57,7 +57,7 @@ pub(crate) const RPCS: &[(&str, Test)] = &[
     ("etcdserverpb.Auth", AUTH),
     (
         "grpc.health.v1.Health",
-        ("differential", "health_is_told_as_by_etcd"),
+        ("differential", "health_is_reported_as_by_etcd"),
     ),
     ("v3lockpb.Lock", LOCKS),
     (
@@ -67,7 +67,7 @@ pub(crate) const RPCS: &[(&str, Test)] = &[
     ("v3electionpb.Election", LEADERS),
 ];
 
-/// A REST path, or what several begin with, and the test that shows it. The longer ones come first.
+/// A REST path or a path prefix, and the test that covers it. Longer prefixes come first.
 pub(crate) const PATHS: &[(&str, Test)] = &[
     ("/v3/watch", REST_STREAMS),
     ("/v3/lease/keepalive", REST_STREAMS),
@@ -148,7 +148,7 @@ pub(crate) const COMMANDS: &[(&str, Test)] = &[
     ),
 ];
 
-/// Clients and tools that others wrote.
+/// Third-party clients and tools.
 pub(crate) const CLIENTS: &[(&str, Test)] = &[
     (
         "Go: etcd's clientv3 with its concurrency, leasing, mirror, namespace and ordering packages",

@@ -1,4 +1,4 @@
-//! A leader that stood still while another one was elected, and has not heard of it.
+//! A leader that was paused while another one was elected, and does not know it yet.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use proto::etcdserverpb::{
 use tonic::Status;
 
 const TTL: i64 = 600;
-/// Leases that are granted before and while the leader stands still.
+/// IDs of the leases that are granted before and during the pause.
 const BEFORE: i64 = 1;
 const MEANWHILE: i64 = 2;
-/// How long it hears nobody after it goes on: enough to be asked.
+/// How long the old leader drops peer messages after it resumes: long enough to send it requests.
 const DEAF: Duration = Duration::from_millis(300);
 
 async fn grant(server: &Server, id: i64) {
@@ -24,7 +24,7 @@ async fn grant(server: &Server, id: i64) {
     eventually("grant", async || client.lease_grant(request).await).await;
 }
 
-/// What a lease was granted for; 0 when it is gone.
+/// The granted TTL of a lease, or 0 if the lease is gone.
 async fn granted(url: &str, id: i64) -> Result<i64, Status> {
     let mut client = LeaseClient::new(channel(url));
     let request = LeaseTimeToLiveRequest { id, keys: false };
@@ -33,7 +33,7 @@ async fn granted(url: &str, id: i64) -> Result<i64, Status> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deposed_leader_tells_nothing_of_leases_that_has_changed_since() {
+async fn a_deposed_leader_returns_no_stale_leases() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_failpoints(""));
     let mut servers = Server::found(folder.path(), &members);
@@ -57,8 +57,8 @@ async fn a_deposed_leader_tells_nothing_of_leases_that_has_changed_since() {
     old.signal("CONT");
 
     let url = old.url().to_owned();
-    // An answer may be that it does not know, never a wrong one.
-    let told = tokio::join!(
+    // The member may return an error, but never a wrong result.
+    let results = tokio::join!(
         eventually("renew", async || renew(channel(&url), BEFORE).await),
         eventually("renew", async || renew(channel(&url), MEANWHILE).await),
         eventually("time to live", async || granted(&url, BEFORE).await),
@@ -68,5 +68,5 @@ async fn a_deposed_leader_tells_nothing_of_leases_that_has_changed_since() {
             old.failpoints().forget("raftDropHeartbeat");
         }
     );
-    assert_eq!(told, (0, TTL, 0, TTL, ()));
+    assert_eq!(results, (0, TTL, 0, TTL, ()));
 }

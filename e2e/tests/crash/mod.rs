@@ -1,8 +1,7 @@
-//! Crashes of real processes: kill -9, stops and failpoints under load, on one member and on three.
-//! Nothing that was acknowledged is lost, nothing is invented, no read is stale, no watcher misses
-//! or repeats anything.
+//! Crashes of real processes: kill -9, pauses and failpoints under load, on one member and on three. No acknowledged
+//! write is lost, no write is invented, no read is stale, and no watcher misses or repeats an event.
 //!
-//! `CAIRN_ROUNDS` sets how many rounds `rounds` makes, `CAIRN_SEED` which ones.
+//! `CAIRN_ROUNDS` sets the number of rounds of `rounds`, `CAIRN_SEED` the random seed.
 
 mod deposed;
 mod points;

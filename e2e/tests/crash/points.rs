@@ -1,5 +1,4 @@
-//! Points of steps that happen once in a member's life: it dies there, and the next start goes on
-//! as if nothing had been.
+//! Failpoints in steps that happen once in a member's life. The member crashes there, and the next start recovers.
 
 use std::{
     collections::BTreeSet,
@@ -26,11 +25,11 @@ use tonic::Code;
 
 const KEYS: usize = 20;
 const READY: &str = "ready to serve client requests";
-/// How long a member that is to die may take.
+/// How long a member may take to reach its failpoint.
 const LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
 
-/// What a member passes that founds its cluster.
+/// Failpoints on the path that bootstraps a cluster.
 const FOUNDING: &[&str] = &[
     "walBeforeFill=panic",
     "walAfterFill=panic",
@@ -55,7 +54,7 @@ const FOUNDING: &[&str] = &[
     "beforeCommit=panic",
     "afterCommit=panic",
 ];
-/// What one passes that takes over a data directory of etcd's.
+/// Failpoints in the takeover of an etcd data directory.
 const TAKEOVER: &[&str] = &[
     "engineBeforeRename=panic",
     "bootAfterClaim=panic",
@@ -73,7 +72,7 @@ const TAKEOVER: &[&str] = &[
     "takeoverBeforeDirSync=panic",
     "beforePublishing=panic",
 ];
-/// What an export passes.
+/// Failpoints in an export.
 const EXPORT: &[&str] = &[
     "exportAfterLog=panic",
     "exportAfterDatabase=panic",
@@ -81,7 +80,7 @@ const EXPORT: &[&str] = &[
     "exportBeforeRename=panic",
     "exportBeforeDirSync=panic",
 ];
-/// What a restore with a log elsewhere passes.
+/// Failpoints in a restore with a separate log directory.
 const RESTORE: &[&str] = &[
     "restoreAfterDatabase=panic",
     "walBeforeCreateRename=panic",
@@ -89,7 +88,7 @@ const RESTORE: &[&str] = &[
     "restoreAfterLogRename=panic",
     "restoreBeforeDirSync=panic",
 ];
-/// What one passes under the bootstrap guard.
+/// Failpoints in the bootstrap guard.
 const GUARD: &[&str] = &[
     "guardBeforeRename=panic",
     "guardBeforeDirSync=panic",
@@ -103,7 +102,7 @@ const GUARD: &[&str] = &[
     "guardBeforeRename=3*off->panic",
     "guardBeforeDirSync=3*off->panic",
 ];
-/// What one passes that goes on alone, as its record says.
+/// Failpoints on the path that forces a new cluster because the record says so.
 const ALONE: &[&str] = &[
     "guardBeforeRename=panic",
     "guardBeforeDirSync=panic",
@@ -113,20 +112,20 @@ const ALONE: &[&str] = &[
     "guardBeforeRename=1*off->panic",
     "guardBeforeDirSync=1*off->panic",
 ];
-/// What a compaction of more rows than go at once passes.
+/// Failpoints in a compaction of more than one batch.
 const COMPACTION: &[&str] = &[
     "compactBeforeCommitBatch=panic",
     "compactAfterCommitBatch=panic",
     "compactAfterCommitBatch=1*off->panic",
 ];
-/// What rounds of faults let fail.
+/// Failpoints at which `rounds` injects errors.
 const FAILING: &[&str] = &["raftDropHeartbeat", "snapDBDirSyncError"];
 
 fn named(terms: &str) -> &str {
     terms.split('=').next().unwrap()
 }
 
-/// Starts a member that a point ends; it is told nothing at the next start.
+/// Starts a member that crashes at a failpoint. Its next start has no failpoints.
 fn dies(folder: &Path, name: &str, terms: &str) -> Server {
     let member = Member::new(Kind::Cairn, name).with_failpoints(terms);
     let mut server = member.launch(folder, &[&member], "new");
@@ -172,7 +171,7 @@ async fn a_founding_that_dies_at_any_step_is_done_again() {
     }
 }
 
-/// A data directory of etcd's, made by an export, with its hash.
+/// An etcd data directory, created by an export, and its hash.
 async fn of_etcd(folder: &Path) -> (std::path::PathBuf, (u32, i64)) {
     let member = Member::new(Kind::Cairn, "m");
     let mut server = member.launch(folder, &[&member], "new");
@@ -181,7 +180,7 @@ async fn of_etcd(folder: &Path) -> (std::path::PathBuf, (u32, i64)) {
         put(server.url(), &format!("k{key}"), &format!("v{key}")).await;
     }
     let hash = hash(&server).await;
-    // What it has in memory goes to the disk, so that the export has rows.
+    // Flush the engine, so that the export has rows.
     let mut client = MaintenanceClient::new(channel(server.url()));
     let defragment = async || client.defragment(DefragmentRequest {}).await;
     eventually("defragment", defragment).await;
@@ -241,7 +240,7 @@ async fn an_export_that_dies_at_any_step_leaves_all_or_nothing() {
         check(&server).await;
         assert_eq!(hash(&server).await, expected, "{terms}");
     }
-    // What it was made from is as it was.
+    // The source directory is unchanged.
     let mut server = Member::new(Kind::Cairn, "m");
     server = server.with_failpoints("");
     let mut server = server.launch(folder.path(), &[&server], "new");
@@ -277,13 +276,13 @@ async fn a_restore_that_dies_at_any_step_leaves_all_or_nothing() {
         };
         let died = restore(terms);
         assert!(!died.status.success());
-        let said = String::from_utf8_lossy(&died.stderr).into_owned();
-        assert_eq!(died_at(&said), Some(named(terms)), "{said}");
+        let output = String::from_utf8_lossy(&died.stderr).into_owned();
+        assert_eq!(died_at(&output), Some(named(terms)), "{output}");
         if !folder.join(&name).join("member").exists() {
             if log.exists() {
                 let refused = restore("");
-                let said = String::from_utf8_lossy(&refused.stderr);
-                assert!(said.contains("delete it and try again"), "{said}");
+                let output = String::from_utf8_lossy(&refused.stderr);
+                assert!(output.contains("delete it and try again"), "{output}");
                 fs::remove_dir_all(&log).unwrap();
             }
             let again = restore("");
@@ -298,8 +297,7 @@ async fn a_restore_that_dies_at_any_step_leaves_all_or_nothing() {
     }
 }
 
-/// Runs a member under the bootstrap guard, as a pod would, with a record for this action. Returns its
-/// clients' URL, too.
+/// Runs a member under the bootstrap guard, as a pod would, with a record for this action. Also returns its client URL.
 fn guarded(folder: &Path, action: &str, terms: &str) -> (Process, String) {
     let path = |name: &str| folder.join(name).display().to_string();
     let (client, peer) = (free_port(), free_port());
@@ -358,7 +356,7 @@ async fn a_member_that_dies_while_it_goes_on_alone_ends_what_it_began() {
         let (mut process, url) = guarded(folder.path(), "new", "");
         process.wait_for(READY);
         put(&url, "k", "v").await;
-        // Another one gets a vote and never runs: the quorum is lost.
+        // Add a voter that never starts, so that the quorum is lost.
         let request = MemberAddRequest {
             peer_ur_ls: vec![format!("http://127.0.0.1:{}", free_port())],
             is_learner: false,
@@ -379,7 +377,7 @@ async fn a_member_that_dies_while_it_goes_on_alone_ends_what_it_began() {
     }
 }
 
-/// Puts 100 keys at once, so often.
+/// Puts 100 keys at once, `times` times.
 async fn put_many(url: &str, times: usize) -> i64 {
     let mut revision = 0;
     for time in 0..times {
@@ -421,7 +419,7 @@ async fn a_compaction_that_dies_between_two_pieces_goes_on() {
         server.kill();
         server.restart();
         let before = hash(&server).await;
-        // What was acknowledged to nobody is done or not; the next one comes behind it.
+        // The unacknowledged compaction may or may not be applied. The next one has a later revision.
         let compact = CompactionRequest {
             revision,
             physical: true,
@@ -440,7 +438,7 @@ async fn a_compaction_that_dies_between_two_pieces_goes_on() {
     }
 }
 
-/// A point that no test reaches shows nothing.
+/// A failpoint that no test reaches proves nothing.
 #[test]
 fn every_point_has_a_test() {
     let folder = tempfile::tempdir().unwrap();
@@ -457,15 +455,15 @@ fn every_point_has_a_test() {
     assert_eq!(tried, there);
 }
 
-/// The protocol is gofail's, and the ordinary server does not speak it.
+/// The protocol is gofail's, and the production server does not support it.
 #[test]
-fn points_are_told_what_to_do_as_gofails_are() {
+fn failpoints_are_set_as_in_gofail() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::new(Kind::Cairn, "m").with_failpoints("afterCommit=print");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
     let points = server.failpoints();
-    let said = |answer: Option<(u16, String)>| answer.unwrap();
+    let output = |answer: Option<(u16, String)>| answer.unwrap();
     let names = points.names();
     assert!(names.is_sorted() && names.len() > 50, "{names:?}");
     let text = |text: &str| text.to_owned();
@@ -513,14 +511,14 @@ fn points_are_told_what_to_do_as_gofails_are() {
         ("GET", "walAfterSync", "", 200, "off\n"),
         ("POST", "walAfterCut", "", 405, "Method not allowed\n"),
     ] {
-        let answer = said(points.ask(method, name, body));
+        let answer = output(points.ask(method, name, body));
         assert_eq!(answer, (code, text(expected)), "{method} {name}");
     }
-    // The answer arrives although the point ends the process with the next sync.
+    // The response arrives although the failpoint kills the process at the next sync.
     assert!(points.tell("walBeforeSync", "panic"));
     server.kill();
 
-    // The server that is shipped has nothing of this.
+    // The production server has no failpoint endpoint.
     let log = folder.path().join("shipped.log");
     let data = format!("--data-dir={}", folder.path().join("shipped").display());
     let (client, peer) = (free_port(), free_port());

@@ -21,24 +21,24 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 /// Rounds in the gate.
 const ROUNDS: u64 = 16;
-/// From so many on every point must have been reached.
+/// With at least this many rounds, every failpoint must be reached.
 const ALL_POINTS: u64 = 300;
-/// Rounds of one cluster. Its history is then checked, and another one is founded.
+/// Rounds for each cluster. Then its history is checked, and a new cluster is bootstrapped.
 const OF_A_CLUSTER: u64 = 20;
 const MEMBERS: usize = 3;
 /// Load before a fault.
 const BEFORE: std::ops::Range<u64> = 150..600;
-/// How long a member stands still: longer than the others wait for a leader.
+/// How long a member is paused: longer than the election timeout.
 const PAUSE: Duration = Duration::from_millis(1300);
-/// How long a point may take to be reached.
+/// How long a member may take to reach a failpoint.
 const REACH: Duration = Duration::from_secs(4);
-/// Bytes of a member's disk: many times what a cluster writes to it.
+/// The size of a member's disk in bytes: many times what a cluster writes.
 const DISK: u64 = 1 << 30;
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
-/// Short segments, so that the log is cut and shortened and members are brought up to date by
-/// snapshots; an election that does not take most of a round.
+/// Short segments, so that the log is cut and truncated and members catch up by snapshots. A short election timeout, so
+/// that an election does not take most of a round.
 const FLAGS: [&str; 4] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
@@ -46,7 +46,7 @@ const FLAGS: [&str; 4] = [
     "--election-timeout=400",
 ];
 
-/// What the apply, raft and log threads of any member pass under load.
+/// Failpoints that the apply, raft and log threads of any member reach under load.
 const UNDER_LOAD: &[&str] = &[
     "raftBeforeSave",
     "raftAfterSave",
@@ -79,7 +79,7 @@ const UNDER_LOAD: &[&str] = &[
     "defragBeforeCopy",
     "beforeSendWatchResponse",
 ];
-/// What a member passes that is brought up to date by a snapshot.
+/// Failpoints that a member reaches when it installs a snapshot.
 const INSTALLING: &[&str] = &[
     "raftBeforeSaveSnap",
     "raftAfterSaveSnap",
@@ -100,11 +100,11 @@ const INSTALLING: &[&str] = &[
     "engineAfterSwitch",
     "engineBeforeRemove",
 ];
-/// What the sender of a snapshot passes.
+/// The failpoint that the sender of a snapshot reaches.
 const SENDING: &str = "snapBeforeSendPiece";
-/// What fails when a snapshot comes, and ends the member.
+/// The failpoint that injects a fatal error when a snapshot arrives.
 const FAILING: &str = "snapDBDirSyncError";
-/// What every start passes.
+/// Failpoints that every start reaches.
 const STARTING: &[&str] = &[
     "bootAfterClaim",
     "walBeforeFill",
@@ -115,13 +115,13 @@ const STARTING: &[&str] = &[
     "beforePublishing",
 ];
 
-/// All of these.
+/// All of the failpoints above.
 pub fn points() -> impl Iterator<Item = &'static str> {
     let all = UNDER_LOAD.iter().chain(INSTALLING).chain(STARTING);
     all.chain([&SENDING]).copied()
 }
 
-/// What goes wrong in a round.
+/// The fault of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     /// kill -9 of the leader, a follower, two, all.
@@ -129,23 +129,24 @@ enum Fault {
     KillFollower,
     KillTwo,
     KillAll,
-    /// SIGSTOP and, when another leads, SIGCONT: it answers what it was asked before and while.
+    /// SIGSTOP, then SIGCONT once there is a new leader. The member then answers requests from before and during the
+    /// pause.
     PauseLeader,
     PauseFollower,
     /// SIGTERM of the leader.
     EndLeader,
-    /// Another leads, by request.
+    /// A leadership transfer.
     MoveLeader,
     /// The leader waits before each write of its log.
     SlowLeader,
-    /// A follower does not hear the others.
+    /// A follower drops the messages of the other members.
     Deaf,
-    /// A point ends the leader or a follower.
+    /// The leader or a follower crashes at a failpoint.
     PointOfLeader,
     PointOfFollower,
-    /// A point ends a member while it starts.
+    /// A member crashes at a failpoint while it starts.
     PointOfStart,
-    /// A point ends a member that installs a snapshot, or the one that sends it.
+    /// The receiver or the sender of a snapshot crashes at a failpoint.
     PointOfInstall,
     PointOfSend,
     /// The directory of a received snapshot cannot be synced.
@@ -154,7 +155,7 @@ enum Fault {
     FullDisk,
 }
 
-/// With how often each is drawn.
+/// The faults with their weights.
 const FAULTS: &[(Fault, u32)] = &[
     (Fault::KillLeader, 6),
     (Fault::KillFollower, 4),
@@ -175,16 +176,16 @@ const FAULTS: &[(Fault, u32)] = &[
     (Fault::FullDisk, 4),
 ];
 
-/// What was done and reached.
+/// Counts of the injected faults and the reached failpoints.
 #[derive(Default)]
 struct Tally {
     rounds: BTreeMap<Fault, u64>,
-    /// How often each point was tried and how often it ended its member.
+    /// How often each failpoint was set, and how often it crashed its member.
     points: BTreeMap<&'static str, (u64, u64)>,
 }
 
 impl Tally {
-    /// One of the least reached, of those the least tried.
+    /// Picks one of the least reached failpoints, and among those the least tried.
     fn next(&self, points: &[&'static str], rng: &mut StdRng) -> &'static str {
         let rank = |point: &&'static str| {
             let (tried, reached) = self.points.get(point).copied().unwrap_or_default();
@@ -250,7 +251,7 @@ impl Cluster {
         }
     }
 
-    /// The members, whichever life they are in: none may go back in time by a restart.
+    /// The members, with one identity across restarts: a restart must not take a member back to an older revision.
     fn targets(&self) -> Arc<Targets> {
         let targets = Arc::new(Targets::default());
         for (number, server) in self.servers.iter().enumerate() {
@@ -259,7 +260,7 @@ impl Cluster {
         targets
     }
 
-    /// Who leads, as one member says that serves.
+    /// The leader, according to the serving member `ask`.
     async fn leader(&self, ask: usize) -> usize {
         let url = self.servers[ask].url();
         let began = Instant::now();
@@ -273,7 +274,7 @@ impl Cluster {
         }
     }
 
-    /// Ends after a point ended this member, or not in time: whether it did.
+    /// Waits up to `limit` for this member to crash at a failpoint. Returns whether it did.
     async fn dies(&mut self, at: usize, point: &str, limit: Duration) -> bool {
         let began = Instant::now();
         while began.elapsed() < limit {
@@ -287,10 +288,10 @@ impl Cluster {
         false
     }
 
-    /// Starts those again that ended, and waits until all serve.
+    /// Restarts the members that have exited, and waits until all serve.
     fn heal(&mut self, expected: Option<&str>) {
         for server in &mut self.servers {
-            // One that has said that it dies takes a while on a busy machine.
+            // On a busy machine, a member takes a while to exit after it has logged its crash.
             let began = Instant::now();
             while died_at(&server.log()).is_some() && server.ended().is_none() {
                 assert!(began.elapsed() < LIMIT, "it does not die");
@@ -402,7 +403,7 @@ impl Cluster {
                 self.servers[follower].failpoints().at_start(&terms);
                 self.servers[follower].relaunch();
                 let began = Instant::now();
-                // Or it has got by the log what it missed.
+                // It may have caught up from the log instead.
                 while self.servers[follower].ended().is_none() && began.elapsed() < REACH {
                     tokio::time::sleep(POLL).await;
                 }
@@ -413,7 +414,7 @@ impl Cluster {
                 self.disk.fill(0);
                 tokio::time::sleep(PAUSE).await;
                 self.disk.clear();
-                // Whose engine could not write ends when it looks at its disk the next time.
+                // A member whose engine failed to write exits at its next disk check.
                 tokio::time::sleep(PAUSE).await;
             }
         }
@@ -423,11 +424,11 @@ impl Cluster {
                 server.failpoints().forget(point);
             }
         }
-        // It may have been reached right before it was forgotten.
+        // The failpoint may have been reached just before it was cleared.
         self.heal(point);
     }
 
-    /// A member stands still until another one leads, or for a while.
+    /// Pauses a member until another one is the leader, or for a fixed time.
     async fn pause(&mut self, at: usize, other: Option<usize>) {
         self.servers[at].signal("STOP");
         let began = Instant::now();
@@ -443,10 +444,10 @@ impl Cluster {
         self.servers[at].signal("CONT");
     }
 
-    /// A point of this member is to end it under load.
+    /// Sets a failpoint that crashes this member under load.
     async fn point(&mut self, at: usize, rng: &mut StdRng, tally: &mut Tally) -> &'static str {
         let name = tally.next(UNDER_LOAD, rng);
-        // Not always with the first time that it is passed.
+        // Sometimes skip the first few hits.
         let terms = format!("{}*off->panic", rng.random_range(0..4));
         self.servers[at].failpoints().tell(name, &terms);
         let dies = self.dies(at, name, REACH).await;
@@ -454,7 +455,7 @@ impl Cluster {
         name
     }
 
-    /// A member that is down misses more than the log of the others keeps.
+    /// Keeps a member down until the others have truncated the entries that it needs.
     async fn lag(&mut self, at: usize, other: usize) {
         self.servers[at].kill();
         let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
@@ -465,7 +466,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a member that a point is to end.
+    /// Starts a member with a failpoint that crashes it.
     async fn start_dying(&mut self, at: usize, name: &'static str, skip: u64, tally: &mut Tally) {
         let terms = format!("{name}={skip}*off->panic");
         self.servers[at].failpoints().at_start(&terms);

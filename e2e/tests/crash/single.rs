@@ -1,5 +1,4 @@
-//! kill -9 under load: nothing that was acknowledged is lost, nothing is invented, and the hashes
-//! before and after agree.
+//! kill -9 under load: no acknowledged write is lost, no write is invented, and the hashes before and after agree.
 
 use std::{
     collections::HashMap,
@@ -23,8 +22,7 @@ const WRITERS: u64 = 8;
 /// Keys of one writer.
 const KEYS: u64 = 20;
 
-/// What a writer knows of one key: the last value that was acknowledged, and those that were sent
-/// after it and of which nothing is known.
+/// What a writer knows about one key: the last acknowledged value, and later values with an unknown outcome.
 #[derive(Clone, Debug, Default)]
 struct Known {
     acknowledged: u64,
@@ -39,7 +37,7 @@ async fn connect(url: &str) -> Channel {
     endpoint.connect().await.unwrap()
 }
 
-/// Puts rising numbers until the server is gone.
+/// Puts increasing numbers until the server is gone.
 async fn write(channel: Channel, writer: u64, seed: u64, book: Book) -> u64 {
     let mut rng = StdRng::seed_from_u64(seed ^ writer << 32);
     let mut client = KvClient::new(channel);
@@ -99,7 +97,7 @@ async fn check(channel: Channel, book: &Book) {
         if value == known.acknowledged && value != 0 {
             assert_eq!(revision, known.revision, "{key}");
         }
-        // What is there now was committed, and stays.
+        // The current value is committed, so it must survive from now on.
         known.acknowledged = value;
         known.revision = revision;
     }
@@ -153,7 +151,7 @@ async fn nothing_acknowledged_is_lost_to_kills() {
         let found = lease.lease_leases(LeaseLeasesRequest {}).await.unwrap();
         assert_eq!(found.into_inner().leases.len(), leases);
     }
-    // The log alone must lead to the same state as the engine that went through all of this.
+    // Replaying only the log must give the same state as the engine that survived all kills.
     let hash = |url: String| async move {
         let mut client = MaintenanceClient::new(connect(&url).await);
         let hash = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();

@@ -1,4 +1,4 @@
-//! Commands that speak of several members.
+//! Commands that involve several members.
 
 use std::{
     path::PathBuf,
@@ -28,7 +28,7 @@ impl Cluster {
         let urls: Vec<&str> = servers.iter().map(Server::url).collect();
         let binary = tool("etcdctl");
         let etcdctl = Etcdctl::new(&binary, &urls.join(","));
-        // All must have told the others how clients reach them.
+        // Wait until all members have published their client URLs.
         let began = Instant::now();
         let members = loop {
             let list = ok(etcdctl.run(&["member", "list"]));
@@ -54,9 +54,8 @@ impl Cluster {
         }
     }
 
-    /// What a command says, with words in place of what is this cluster's own, line by line in
-    /// an order that hangs on nothing else.
-    fn say(&self, arguments: &[&str]) -> Outcome {
+    /// The output of a command, with placeholders for this cluster's IDs and URLs, and with its lines sorted.
+    fn run_masked(&self, arguments: &[&str]) -> Outcome {
         self.mask(&self.etcdctl.run(arguments))
     }
 
@@ -109,21 +108,21 @@ impl Cluster {
         }
     }
 
-    /// A command to one member alone.
-    fn say_to(&self, url: &str, arguments: &[&str]) -> Outcome {
+    /// Runs a command against a single member.
+    fn run_masked_at(&self, url: &str, arguments: &[&str]) -> Outcome {
         self.mask(&Etcdctl::new(&self.binary, url).run(arguments))
     }
 }
 
 #[test]
-fn three_members_are_told_of_alike() {
+fn three_members_are_reported_alike() {
     let clusters = [Kind::Cairn, Kind::Etcd].map(Cluster::start);
-    let same = |what: &str, say: &dyn Fn(&Cluster) -> Outcome| {
-        let [cairn, etcd] = clusters.each_ref().map(say);
+    let same = |what: &str, run_masked: &dyn Fn(&Cluster) -> Outcome| {
+        let [cairn, etcd] = clusters.each_ref().map(run_masked);
         assert_eq!(cairn, etcd, "{what}: cairn left, etcd right");
         cairn
     };
-    // In these words each line is a member's; other formats hang on the order of the IDs.
+    // In this format each line describes one member. Other formats depend on the order of the IDs.
     for arguments in [
         &["put", "k", "v"][..],
         &["member", "list"],
@@ -134,10 +133,10 @@ fn three_members_are_told_of_alike() {
         &["defrag", "--cluster"],
         &["defrag"],
     ] {
-        same(&format!("{arguments:?}"), &|of| of.say(arguments));
+        same(&format!("{arguments:?}"), &|of| of.run_masked(arguments));
     }
     let health = same("health of all", &|of| {
-        of.say(&["endpoint", "health", "--cluster"])
+        of.run_masked(&["endpoint", "health", "--cluster"])
     });
     assert_eq!(health.output.lines().count(), 3, "{health:?}");
 
@@ -148,16 +147,16 @@ fn three_members_are_told_of_alike() {
     };
     let asked = same("asked of a follower", &|cluster| {
         let (_, [id, url]) = of(cluster);
-        cluster.say_to(&url, &["move-leader", &id])
+        cluster.run_masked_at(&url, &["move-leader", &id])
     });
     assert!(asked.errors.contains("no leader endpoint"), "{asked:?}");
     same("to itself", &|cluster| {
         let ([id, url], _) = of(cluster);
-        cluster.say_to(&url, &["move-leader", &id])
+        cluster.run_masked_at(&url, &["move-leader", &id])
     });
     let moved = same("to another", &|cluster| {
         let ([_, url], [id, _]) = of(cluster);
-        cluster.say_to(&url, &["move-leader", &id])
+        cluster.run_masked_at(&url, &["move-leader", &id])
     });
     assert_eq!(moved.code, 0, "{moved:?}");
     for cluster in &clusters {

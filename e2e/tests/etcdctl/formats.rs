@@ -10,7 +10,7 @@ use proto::etcdserverpb::ResponseHeader;
 use super::Both;
 
 const FORMATS: [&str; 4] = ["simple", "json", "fields", "table"];
-/// What leases are granted for, in seconds, and how much of it a test may take.
+/// The TTL of leases in seconds, and how much of it may elapse during a test.
 const TTL: i64 = 6000;
 const TAKES: i64 = 600;
 
@@ -53,7 +53,7 @@ fn keys(both: &mut Both, w: &str) {
     both.same(&["compaction", "0", w]);
 }
 
-/// Words that say how long a lease has left: the two are not asked in the same moment.
+/// Masks the remaining TTL of a lease, because the two servers are not queried at the same moment.
 fn without_time(outcome: &Outcome) -> Outcome {
     let mut output = String::new();
     let mut word = String::new();
@@ -79,7 +79,7 @@ fn leases(both: &mut Both, w: &str) {
     both.same(&["lease", "grant", &TTL.to_string(), w]);
     let ids = both.words(&["lease", "grant", &TTL.to_string()], 1);
     let options = ids.clone().map(|id| format!("--lease={id}"));
-    // One key: etcd tells several in a random order.
+    // Only one key: etcd lists several in random order.
     both.same_of(&["put", "leased", "v", w], &options, 3);
     for arguments in [
         &["lease", "timetolive", "ID", w][..],
@@ -104,7 +104,7 @@ fn leases(both: &mut Both, w: &str) {
     both.same_of(&["lease", "revoke", w], &ids, 2);
     both.same_of(&["lease", "timetolive", w], &ids, 2);
     both.same_of(&["lease", "keep-alive", "--once", w], &ids, 2);
-    // One that was granted above is left; it goes, so that each format finds the same.
+    // Revoke the remaining lease from above, so that each format starts from the same state.
     let left = both.words(&["lease", "list"], 3);
     both.same(&["lease", "list", w]);
     both.same_of(&["lease", "revoke", w], &left, 2);
@@ -162,7 +162,7 @@ fn members(both: &mut Both, w: &str) {
 
 fn maintenance(both: &mut Both, w: &str) {
     if !w.ends_with("table") {
-        // A table is as wide as the time that it took.
+        // The width of the table depends on the measured time.
         both.same(&["endpoint", "health", w]);
     }
     both.same(&["alarm", "list", w]);
@@ -181,7 +181,7 @@ fn maintenance(both: &mut Both, w: &str) {
     both.same(&["snapshot", "save", w]);
 }
 
-/// The columns of a status that both must tell alike: all but sizes and raft's counters.
+/// The status columns that must be equal: all except sizes and raft counters.
 const STATUS: [usize; 11] = [0, 1, 2, 3, 7, 8, 9, 13, 14, 15, 16];
 
 #[test]
@@ -193,9 +193,9 @@ fn a_status_is_the_same_table() {
     }
     let rows = |at: usize| -> Vec<Vec<String>> {
         let etcdctl = &both.etcdctl[at];
-        let told = etcdctl.masked(&etcdctl.run(&["endpoint", "status", "-w", "table"]));
-        assert_eq!(told.code, 0, "{told:?}");
-        let rows = told.output.lines().filter(|line| line.contains('│'));
+        let printed = etcdctl.masked(&etcdctl.run(&["endpoint", "status", "-w", "table"]));
+        assert_eq!(printed.code, 0, "{printed:?}");
+        let rows = printed.output.lines().filter(|line| line.contains('│'));
         let row = |line: &str| -> Vec<String> {
             let cells = line.trim_matches('│').split('│').enumerate();
             let cells = cells.filter(|(at, _)| STATUS.contains(at));
@@ -203,18 +203,18 @@ fn a_status_is_the_same_table() {
         };
         rows.map(row).collect()
     };
-    // Each notes the version of its store some time after its start.
+    // Each server records its storage version some time after its start.
     let began = Instant::now();
-    let mut told = [rows(0), rows(1)];
-    while told[0] != told[1] && began.elapsed() < LIMIT {
-        told = [rows(0), rows(1)];
+    let mut printed = [rows(0), rows(1)];
+    while printed[0] != printed[1] && began.elapsed() < LIMIT {
+        printed = [rows(0), rows(1)];
     }
-    let rows = told;
+    let rows = printed;
     assert_eq!(rows[0], rows[1], "cairn left, etcd right");
     assert!(rows[0].len() == 2 && rows[0][0].len() > 8, "{rows:?}");
 }
 
-/// An answer's header without the term, and all behind it.
+/// Splits a response into its header, without the term, and the rest.
 fn parts(mut answer: Bytes) -> (ResponseHeader, Bytes) {
     // Field 1, a message.
     assert_eq!(answer.first(), Some(&0x0a));
@@ -223,7 +223,7 @@ fn parts(mut answer: Bytes) -> (ResponseHeader, Bytes) {
     let mut rest = answer.split_off(2 + length);
     let mut header = ResponseHeader::decode(answer.split_off(2)).unwrap();
     header.raft_term = 0;
-    // Not every answer ends without a line's end.
+    // Some outputs end with a newline.
     if rest.ends_with(b"\n") {
         rest.truncate(rest.len() - 1);
     }
@@ -267,7 +267,7 @@ fn answers_are_the_same_messages() {
         let [cairn, etcd] = [0, 1].map(|at| both.etcdctl[at].run_bytes(&arguments));
         assert_eq!(cairn.0, etcd.0, "{arguments:?}");
         if etcd.1.first() != Some(&0x0a) {
-            // Not every command has this form.
+            // Not every command supports this format.
             assert_eq!(cairn.1, etcd.1, "{arguments:?}");
             continue;
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use e2e::{Etcdctl, Kind, Server, etcdctl::Outcome, tool};
 
-/// The two, side by side.
+/// Both servers.
 struct Both {
     _folder: tempfile::TempDir,
     servers: [Server; 2],
@@ -35,7 +35,7 @@ impl Both {
         }
     }
 
-    /// Runs a command on both and compares what comes of it; returns Cairn's.
+    /// Runs a command against both servers and compares the outcomes. Returns Cairn's.
     fn same(&mut self, arguments: &[&str]) -> Outcome {
         self.same_with(arguments, "")
     }
@@ -54,7 +54,7 @@ impl Both {
         cairn
     }
 
-    /// Runs a command with a word that differs between the two, as an ID.
+    /// Runs a command with an argument that differs between the servers, such as an ID.
     fn same_of(&mut self, arguments: &[&str], words: &[String; 2], place: usize) -> Outcome {
         let [cairn, etcd] = [0, 1].map(|at| {
             let mut arguments = arguments.to_vec();
@@ -67,7 +67,7 @@ impl Both {
         cairn
     }
 
-    /// A word of each one's output: the `n`th of the first line.
+    /// The `n`th word of the first output line, for each server.
     fn words(&self, arguments: &[&str], n: usize) -> [String; 2] {
         [0, 1].map(|at| {
             let output = self.etcdctl[at].run(arguments).output;
@@ -78,8 +78,8 @@ impl Both {
         })
     }
 
-    /// Adds a learner until its ID, which is random, stands behind this member's: lists are in the
-    /// order of IDs. Returns the learners.
+    /// Adds a learner, again and again until its random ID sorts after this member's: lists are ordered by ID. Returns
+    /// the learners.
     fn same_learner(&mut self, arguments: &[&str]) -> [String; 2] {
         let own = self.words(&["endpoint", "status"], 1);
         let number = |id: &str| u64::from_str_radix(id, 16).unwrap();
@@ -88,7 +88,7 @@ impl Both {
             loop {
                 let added = etcdctl.run(arguments);
                 if added.errors.contains("member not found") {
-                    // IDs are made of the second, and one that was removed never comes back.
+                    // IDs are derived from the current second, and a removed ID cannot be reused.
                     std::thread::sleep(Duration::from_secs(1));
                     continue;
                 }
@@ -142,13 +142,13 @@ fn one_script_says_the_same_on_both() {
     downgrades(&mut both);
     println!("{} commands said the same on both", both.compared);
     assert!(both.compared > 90, "only {}", both.compared);
-    // etcd itself logs some of what it refuses as errors.
+    // etcd logs some rejected requests as errors.
     for server in &both.servers[..1] {
         assert!(!server.log().contains("\"level\":\"error\""));
     }
 }
 
-/// The cluster stays of its release: a job that is under way would refuse the rest.
+/// The cluster keeps its version: an active downgrade job would reject the remaining commands.
 fn downgrades(both: &mut Both) {
     for release in ["3.6", "3.6.0", "3.7", "3.5", "3", "x"] {
         both.same(&["downgrade", "validate", release]);
@@ -261,7 +261,7 @@ fn watches(both: &mut Both) {
     both.same_watch(&["watch", "a", "--rev=1", "-w", "json"], 1);
 }
 
-/// Fields of `endpoint status` that may differ: sizes, how full, raft's term and indexes.
+/// Fields of `endpoint status` that may differ: sizes, the share in use, raft's term and indexes.
 const LOOSE_STATUS: [usize; 7] = [4, 5, 6, 7, 10, 11, 12];
 
 fn endpoints(both: &mut Both) {

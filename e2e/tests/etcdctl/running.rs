@@ -1,4 +1,4 @@
-//! Commands that go on until they are ended, and those that fill a store.
+//! Commands that run until they are stopped, and commands that fill a store.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,7 +22,7 @@ fn commands_that_go_on_say_the_same() {
     both.same(&["lock", "l/4", "--ttl=x"]);
     both.same(&["lock"]);
     both.same_watch(&["elect", "e", "me"], 2);
-    // Its lease keeps who was killed in office.
+    // The killed candidate stays leader until its lease expires.
     both.same_watch(&["elect", "e", "--listen"], 2);
     both.same(&["elect", "e"]);
     both.same(&["elect"]);
@@ -36,22 +36,22 @@ fn commands_that_go_on_say_the_same() {
     both.same_watch_with(&["watch", "-i"], before, 13);
     both.same_with(&["watch", "-i"], "nonsense\n");
     both.same_with(&["watch", "-i"], "");
-    let told = "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
-    both.same_watch(&["watch", "w/1", "--rev=1", "--", "sh", "-c", told], 12);
+    let script = "echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
+    both.same_watch(&["watch", "w/1", "--rev=1", "--", "sh", "-c", script], 12);
     both.same(&["watch"]);
     both.same(&["watch", "w/1", "--rev=x"]);
 
     let ids = both.words(&["lease", "grant", "600"], 1);
     let kept = [0, 1].map(|at| {
         let etcdctl = &both.etcdctl[at];
-        let said = etcdctl.run_until(&["lease", "keep-alive", &ids[at]], 1);
-        said.replace(&ids[at], "ID")
+        let output = etcdctl.run_until(&["lease", "keep-alive", &ids[at]], 1);
+        output.replace(&ids[at], "ID")
     });
     assert_eq!(kept[0], kept[1]);
     assert_eq!(kept[0], "lease ID keepalived with TTL(600)\n");
 }
 
-/// A mirror that runs, and what it mirrors.
+/// A running mirror, with its source and destination.
 struct Mirror {
     etcdctl: PathBuf,
     from: String,
@@ -111,7 +111,7 @@ fn mirrors_go_both_ways() {
 }
 
 #[test]
-fn a_full_store_is_told_alike() {
+fn a_full_store_is_reported_alike() {
     let mut both = Both::start(&["--quota-backend-bytes=8388608"]);
     let value = "v".repeat(1 << 20);
     let refused = [0, 1].map(|at| {
@@ -125,7 +125,7 @@ fn a_full_store_is_told_alike() {
         panic!("64 MiB fit into 8");
     });
     assert_eq!(refused[0], refused[1], "cairn left, etcd right");
-    // The other formats say how often each could write before.
+    // The other formats show how many writes succeeded on each server before the alarm.
     for format in ["simple", "table"] {
         both.same(&["alarm", "list", "-w", format]);
     }

@@ -1,6 +1,6 @@
-//! Locks and elections over REST, beside etcd.
+//! Locks and elections over REST, compared with etcd.
 
-use crate::gateway::{Pair, http::Ask, http::comparable};
+use crate::gateway::{Pair, http::HttpRequest, http::comparable};
 
 #[test]
 fn locks_and_leads_over_rest_are_as_with_etcd() {
@@ -19,7 +19,7 @@ fn locks_and_leads_over_rest_are_as_with_etcd() {
     let won = pair.json("/v3/election/campaign", campaign);
     let mut observed = pair
         .ports()
-        .map(|port| Ask::post("/v3/election/observe", r#"{"name":"ZQ=="}"#).open(port));
+        .map(|port| HttpRequest::post("/v3/election/observe", r#"{"name":"ZQ=="}"#).open(port));
     let mut next = || {
         let [etcd, cairn] = &mut observed;
         let (etcd, cairn) = (etcd.line().unwrap(), cairn.line().unwrap());
@@ -36,13 +36,13 @@ fn locks_and_leads_over_rest_are_as_with_etcd() {
     for _ in 0..2 {
         pair.json("/v3/election/resign", &resign);
     }
-    // Nobody leads any more.
+    // The election has no leader now.
     for (path, body) in [
         ("/v3/election/leader", r#"{"name":"ZQ=="}"#),
         ("/v3/election/proclaim", proclaim.as_str()),
         ("/v3/election/proclaim", "{}"),
         ("/v3/election/resign", "{}"),
     ] {
-        pair.ask(Ask::post(path, body));
+        pair.ask(HttpRequest::post(path, body));
     }
 }

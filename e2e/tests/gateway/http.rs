@@ -1,4 +1,4 @@
-//! An HTTP/1.1 client that shows what is on the wire: each piece of a stream when it comes.
+//! An HTTP/1.1 client that shows the bytes on the wire, and each chunk of a stream as it arrives.
 
 use std::{
     collections::BTreeMap,
@@ -12,14 +12,14 @@ pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// One request.
 #[derive(Clone, Copy, Debug)]
-pub struct Ask<'a> {
+pub struct HttpRequest<'a> {
     pub method: &'a str,
     pub path: &'a str,
     pub headers: &'a [(&'a str, &'a str)],
     pub body: &'a str,
 }
 
-impl<'a> Ask<'a> {
+impl<'a> HttpRequest<'a> {
     pub fn post(path: &'a str, body: &'a str) -> Self {
         Self {
             method: "POST",
@@ -55,25 +55,25 @@ impl<'a> Ask<'a> {
         head
     }
 
-    /// Asks and reads the whole answer.
-    pub fn send(&self, port: u16) -> Answer {
+    /// Sends the request and reads the whole response.
+    pub fn send(&self, port: u16) -> HttpResponse {
         self.open(port).whole()
     }
 
-    /// Asks and reads the head of the answer.
+    /// Sends the request and reads the head of the response.
     pub fn open(&self, port: u16) -> Stream {
         let mut open = Open::new(self, port, Some(self.body.len()));
         open.send(self.body);
         open.answer()
     }
 
-    /// Asks with a body that comes in pieces.
+    /// Starts a request with a chunked body.
     pub fn begin(&self, port: u16) -> Open {
         Open::new(self, port, None)
     }
 }
 
-/// A request whose body is not at its end.
+/// A request whose body is incomplete.
 pub struct Open {
     stream: TcpStream,
     chunked: bool,
@@ -81,7 +81,7 @@ pub struct Open {
 }
 
 impl Open {
-    fn new(ask: &Ask<'_>, port: u16, length: Option<usize>) -> Self {
+    fn new(ask: &HttpRequest<'_>, port: u16, length: Option<usize>) -> Self {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream.set_nodelay(true).unwrap();
@@ -99,7 +99,7 @@ impl Open {
         }
     }
 
-    /// Sends a piece of the body.
+    /// Sends a chunk of the body.
     pub fn send(&mut self, piece: &str) {
         let sent = if self.chunked {
             write!(self.stream, "{:x}\r\n{piece}\r\n", piece.len())
@@ -110,7 +110,7 @@ impl Open {
         let _ = sent;
     }
 
-    /// Reads the head of the answer; more of the body may follow.
+    /// Reads the head of the response. More of the body may follow.
     pub fn answer(&self) -> Stream {
         let mut reader = BufReader::new(self.stream.try_clone().unwrap());
         let mut line = String::new();
@@ -141,7 +141,7 @@ impl Open {
     }
 }
 
-/// An answer that is not at its end.
+/// A response that is still being received.
 pub struct Stream {
     pub status: u16,
     pub headers: BTreeMap<String, String>,
@@ -152,7 +152,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// The next piece; empty at the end.
+    /// The next chunk; empty at the end.
     fn piece(&mut self) -> Vec<u8> {
         if !self.chunked {
             let mut body = vec![0; self.length.take().unwrap_or_default()];
@@ -200,11 +200,11 @@ impl Stream {
         (self.headers, body)
     }
 
-    /// The whole answer.
-    pub fn whole(self) -> Answer {
+    /// The whole response.
+    pub fn whole(self) -> HttpResponse {
         let status = self.status;
         let (headers, body) = self.bytes();
-        Answer {
+        HttpResponse {
             status,
             headers,
             body: String::from_utf8(body).unwrap(),
@@ -212,16 +212,16 @@ impl Stream {
     }
 }
 
-/// An answer.
+/// A response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub headers: BTreeMap<String, String>,
     pub body: String,
 }
 
-impl Answer {
-    /// What must be equal: without the time, and without how the body's length is told.
+impl HttpResponse {
+    /// The parts that must be equal: without the date and the body's framing.
     pub fn comparable(mut self) -> Self {
         for name in ["date", "content-length", "transfer-encoding", "connection"] {
             self.headers.remove(name);
@@ -231,8 +231,8 @@ impl Answer {
     }
 }
 
-/// JSON without what means nothing. Go's protojson puts spaces behind commas, or not, by chance of
-/// the build, and likewise which space stands behind `proto:`.
+/// Normalizes JSON. Depending on the build, Go's protojson may add spaces after commas, and varies the space after
+/// `proto:`.
 pub fn comparable(text: &str) -> String {
     let mut out = String::new();
     let (mut quoted, mut escaped) = (false, false);
@@ -248,7 +248,7 @@ pub fn comparable(text: &str) -> String {
     masked(&out)
 }
 
-/// Without what is not the same in two clusters with one history.
+/// Masks what differs between two clusters with the same history.
 fn masked(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;

@@ -1,5 +1,5 @@
-//! The HTTP side of a client port beside real etcd's: the JSON gateway with its streams and
-//! websockets, endpoints, browsers and hosts. The same requests go to both, good and bad ones.
+//! The HTTP side of a client port, compared with real etcd: the JSON gateway with its streams and websockets,
+//! endpoints, CORS and the host allowlist. Both servers get the same valid and invalid requests.
 
 mod concurrency;
 mod http;
@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use e2e::{Kind, Member, Server, free_port};
 use futures::{SinkExt, StreamExt};
-use http::{Answer, Ask, LIMIT, comparable};
+use http::{HttpRequest, HttpResponse, LIMIT, comparable};
 use serde_json::Value;
 use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest};
 
@@ -27,7 +27,7 @@ impl Pair {
         Self::start_each([more, more], None)
     }
 
-    /// Starts etcd and Cairn with flags for each, and asks them at these ports, or at their own.
+    /// Starts etcd and Cairn, each with its flags. Requests go to `ports`, or else to the servers' own ports.
     fn start_each(more: [&[&str]; 2], ports: Option<[u16; 2]>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let start = |kind, name: &str, more| {
@@ -52,8 +52,8 @@ impl Pair {
         self.ports
     }
 
-    /// Sends a request to both and returns their answer, which must be one.
-    fn ask(&self, ask: Ask<'_>) -> Answer {
+    /// Sends a request to both servers and returns the response, which must be equal.
+    fn ask(&self, ask: HttpRequest<'_>) -> HttpResponse {
         let [etcd, cairn] = self.ports().map(|port| ask.send(port).comparable());
         assert_eq!(cairn, etcd, "{ask:?}");
         cairn
@@ -61,7 +61,7 @@ impl Pair {
 
     /// Posts to both and returns the JSON.
     fn json(&self, path: &str, body: &str) -> Value {
-        let answer = self.ask(Ask::post(path, body));
+        let answer = self.ask(HttpRequest::post(path, body));
         serde_json::from_str(&answer.body).unwrap_or_else(|_| panic!("{path} {answer:?}"))
     }
 }
@@ -70,7 +70,7 @@ fn port(server: &Server) -> u16 {
     server.url().rsplit_once(':').unwrap().1.parse().unwrap()
 }
 
-/// Asks again until it is answered as expected.
+/// Retries until a condition holds.
 fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
@@ -79,15 +79,15 @@ fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until a server knows its cluster's version and has noted it.
+/// Waits until a server knows the cluster version and has stored it.
 fn decided(port: u16) {
     eventually("the version is decided", || {
-        let versions = Ask::of("GET", "/version").send(port).body;
+        let versions = HttpRequest::of("GET", "/version").send(port).body;
         versions.contains(r#""storage":"3.7.0""#)
     });
 }
 
-/// Posts in this order.
+/// Paths and bodies, posted in this order.
 const POSTS: &[(&str, &str)] = &[
     ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
     (
@@ -268,7 +268,7 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/auth/disable", "{}"),
     ("/v3/auth/authenticate", r#"{"name":"a","password":"b"}"#),
     ("/v3/auth/user/list", ""),
-    ("/v3/auth/user/get", r#"{"name":"nobody"}"#),
+    ("/v3/auth/user/get", r#"{"name":"nosuch"}"#),
     (
         "/v3/auth/user/add",
         r#"{"name":"<&>\" é\u0001","password":"p"}"#,
@@ -276,9 +276,9 @@ const POSTS: &[(&str, &str)] = &[
     ("/v3/auth/user/list", "{}"),
     (
         "/v3/auth/user/changepw",
-        r#"{"name":"nobody","password":"p"}"#,
+        r#"{"name":"nosuch","password":"p"}"#,
     ),
-    ("/v3/auth/user/delete", r#"{"name":"nobody"}"#),
+    ("/v3/auth/user/delete", r#"{"name":"nosuch"}"#),
     ("/v3/auth/role/add", r#"{"name":"r"}"#),
     (
         "/v3/auth/role/grant",
@@ -291,8 +291,8 @@ const POSTS: &[(&str, &str)] = &[
     ),
     ("/v3/auth/role/list", "{}"),
     ("/v3/auth/role/delete", r#"{"role":"r"}"#),
-    ("/v3/auth/user/grant", r#"{"user":"nobody","role":"r"}"#),
-    ("/v3/auth/user/revoke", r#"{"name":"nobody","role":"r"}"#),
+    ("/v3/auth/user/grant", r#"{"user":"nosuch","role":"r"}"#),
+    ("/v3/auth/user/revoke", r#"{"name":"nosuch","role":"r"}"#),
     ("/v3", ""),
     ("/v3/", "{}"),
     ("/v3/kv", "{}"),
@@ -308,7 +308,7 @@ const POSTS: &[(&str, &str)] = &[
 fn requests_are_answered_as_etcd_answers_them() {
     let pair = Pair::start(&[]);
     for (path, body) in POSTS {
-        pair.ask(Ask::post(path, body));
+        pair.ask(HttpRequest::post(path, body));
     }
     for method in ["GET", "PUT", "DELETE", "PATCH", "OPTIONS"] {
         for path in [
@@ -318,10 +318,10 @@ fn requests_are_answered_as_etcd_answers_them() {
             "/v3",
             "//v3/kv/range",
         ] {
-            pair.ask(Ask::of(method, path));
+            pair.ask(HttpRequest::of(method, path));
         }
     }
-    let range = Ask::post("/v3/kv/range", r#"{"key":"Zm9v"}"#);
+    let range = HttpRequest::post("/v3/kv/range", r#"{"key":"Zm9v"}"#);
     let headers: &[&[(&str, &str)]] = &[
         &[("Content-Type", "application/json")],
         &[("Content-Type", "text/plain"), ("Accept", "text/html")],
@@ -350,7 +350,7 @@ fn what_differs_by_itself_has_the_same_fields() {
         ("/v3/lease/grant", r#"{"TTL":600}"#),
     ] {
         let [etcd, cairn] = pair.ports().map(|port| {
-            let answer = Ask::post(path, body).send(port);
+            let answer = HttpRequest::post(path, body).send(port);
             assert_eq!(answer.status, 200, "{path} {answer:?}");
             let json: Value = serde_json::from_str(&answer.body).unwrap();
             shape(&json)
@@ -360,7 +360,7 @@ fn what_differs_by_itself_has_the_same_fields() {
     pair.json("/v3/maintenance/hashkv", "{}");
 }
 
-/// Names and types in the order in which they come.
+/// The field names and types of a JSON value, in order.
 fn shape(json: &Value) -> String {
     match json {
         Value::Object(fields) => {
@@ -392,16 +392,20 @@ fn a_token_in_the_header_makes_a_user() {
         ("/v3/auth/user/grant", r#"{"user":"ann","role":"reader"}"#),
         ("/v3/auth/enable", "{}"),
     ] {
-        assert_eq!(pair.ask(Ask::post(path, body)).status, 200, "{path} {body}");
+        assert_eq!(
+            pair.ask(HttpRequest::post(path, body)).status,
+            200,
+            "{path} {body}"
+        );
     }
-    let denied = pair.ask(Ask::post(
+    let denied = pair.ask(HttpRequest::post(
         "/v3/auth/authenticate",
         r#"{"name":"ann","password":"x"}"#,
     ));
     assert_eq!(denied.status, 400);
     let tokens = |body: &str| {
         pair.ports().map(|port| {
-            let answer = Ask::post("/v3/auth/authenticate", body).send(port);
+            let answer = HttpRequest::post("/v3/auth/authenticate", body).send(port);
             assert_eq!(answer.status, 200, "{answer:?}");
             let json: Value = serde_json::from_str(&answer.body).unwrap();
             json["token"].as_str().unwrap().to_owned()
@@ -413,7 +417,9 @@ fn a_token_in_the_header_makes_a_user() {
         let answers = [0, 1].map(|at| {
             let token = format!("{bearer}{}", tokens[at]);
             let headers = [("Authorization", token.as_str())];
-            let answer = Ask::post(path, body).with(&headers).send(pair.ports()[at]);
+            let answer = HttpRequest::post(path, body)
+                .with(&headers)
+                .send(pair.ports()[at]);
             answer.comparable()
         });
         let [etcd, cairn] = answers;
@@ -428,14 +434,18 @@ fn a_token_in_the_header_makes_a_user() {
     assert_eq!(with(&root, "", "/v3/kv/put", r#"{"key":"Zm9v"}"#), 200);
     assert_eq!(with(&bad, "", range.0, range.1), 401);
     assert_eq!(with(&bad, "Bearer ", "/v3/auth/user/list", "{}"), 401);
-    assert_eq!(pair.ask(Ask::post(range.0, range.1)).status, 400);
-    assert_eq!(pair.ask(Ask::post("/v3/auth/user/list", "{}")).status, 400);
-    // A watch that may not be is told within the stream.
+    assert_eq!(pair.ask(HttpRequest::post(range.0, range.1)).status, 400);
+    assert_eq!(
+        pair.ask(HttpRequest::post("/v3/auth/user/list", "{}"))
+            .status,
+        400
+    );
+    // A denied watch is reported within the stream.
     for tokens in [&ann, &bad] {
         let lines = [0, 1].map(|at| {
             let headers = [("Authorization", tokens[at].as_str())];
             let watch = r#"{"create_request":{"key":"YmFy"}}"#;
-            let ask = Ask::post("/v3/watch", watch).with(&headers);
+            let ask = HttpRequest::post("/v3/watch", watch).with(&headers);
             let mut stream = ask.open(pair.ports()[at]);
             assert_eq!(stream.status, 200);
             comparable(&stream.line().unwrap())
@@ -443,7 +453,7 @@ fn a_token_in_the_header_makes_a_user() {
         assert_eq!(lines[1], lines[0]);
         assert!(lines[1].contains("cancel_reason"), "{}", lines[1]);
     }
-    // A changed password takes the tokens; who asks again, as APISIX does, goes on.
+    // A password change invalidates the tokens. A client that authenticates again, as APISIX does, continues.
     let change = r#"{"name":"ann","password":"b"}"#;
     assert_eq!(with(&root, "", "/v3/auth/user/changepw", change), 200);
     assert_eq!(with(&ann, "", range.0, range.1), 401);
@@ -461,7 +471,7 @@ fn streams_are_lines_as_they_come() {
         "prev_kv":true,"filters":["NODELETE"]}}"#;
     let mut watches = pair
         .ports()
-        .map(|port| Ask::post("/v3/watch", create).open(port));
+        .map(|port| HttpRequest::post("/v3/watch", create).open(port));
     let mut next = |what: &str| {
         let [etcd, cairn] = &mut watches;
         let (etcd, cairn) = (etcd.line().unwrap(), cairn.line().unwrap());
@@ -470,7 +480,7 @@ fn streams_are_lines_as_they_come() {
     };
     assert!(next("created").contains("\"created\":true"));
     assert!(next("history").contains("b2xk"));
-    // Each line comes when its event does, however long the stream goes on.
+    // Each event is flushed as a line at once, however long the stream stays open.
     for value in ["MQ==", "Mg==", "PA=="] {
         let put = format!(r#"{{"key":"Zm9v","value":"{value}"}}"#);
         pair.json("/v3/kv/put", &put);
@@ -480,9 +490,9 @@ fn streams_are_lines_as_they_come() {
     pair.json("/v3/kv/put", r#"{"key":"Zm9vMg==","value":"bGFzdA=="}"#);
     assert!(next("after a delete").contains("bGFzdA=="));
     let heads = watches.map(|watch| {
-        let Answer {
+        let HttpResponse {
             status, headers, ..
-        } = Answer {
+        } = HttpResponse {
             status: watch.status,
             headers: watch.headers,
             body: String::new(),
@@ -491,7 +501,7 @@ fn streams_are_lines_as_they_come() {
         (status, headers)
     });
     assert_eq!(heads[1], heads[0]);
-    // What cannot be watched.
+    // Watches that are rejected.
     pair.json("/v3/kv/compaction", r#"{"revision":"4"}"#);
     for (body, lines) in [
         (
@@ -517,42 +527,42 @@ fn streams_are_lines_as_they_come() {
             2,
         ),
     ] {
-        let said = pair.ports().map(|port| {
-            let mut stream = Ask::post("/v3/watch", body).open(port);
+        let output = pair.ports().map(|port| {
+            let mut stream = HttpRequest::post("/v3/watch", body).open(port);
             let lines = (0..lines).map(|_| comparable(&stream.line().unwrap()));
             let mut lines: Vec<_> = lines.collect();
             if body.contains("progress_request") {
-                // etcd answers the two from two queues, by chance of which is looked at first.
+                // etcd sends the two responses from different queues, in random order.
                 lines.sort();
             }
             lines
         });
-        assert_eq!(said[1], said[0], "{body}");
+        assert_eq!(output[1], output[0], "{body}");
     }
 }
 
-/// Only Cairn: etcd answers a body in pieces over HTTP/1.1 when it is at its end.
+/// Only Cairn: over HTTP/1.1, etcd responds to a chunked body only after it has ended.
 #[test]
 fn a_stream_takes_requests_while_it_answers() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let port = port(&server);
-    Ask::post("/v3/lease/grant", r#"{"TTL":600,"ID":5}"#).send(port);
-    let mut renewals = Ask::post("/v3/lease/keepalive", "").begin(port);
+    HttpRequest::post("/v3/lease/grant", r#"{"TTL":600,"ID":5}"#).send(port);
+    let mut renewals = HttpRequest::post("/v3/lease/keepalive", "").begin(port);
     renewals.send("{\"ID\":");
     renewals.send("5}");
     let mut answers = renewals.answer();
     assert!(answers.line().unwrap().contains("\"TTL\":\"600\""));
     renewals.send("{\"ID\":6}");
     assert!(answers.line().unwrap().contains("\"ID\":\"6\""));
-    // What cannot be read ends it with a word.
+    // An undecodable request ends the stream with an error.
     renewals.send("nonsense");
-    let said = answers.line().unwrap();
+    let output = answers.line().unwrap();
     let expected = r#"{"error":{"code":3,"message":"Failed to decode request: invalid character 'o' in literal null (expecting 'u')"}}"#;
-    assert_eq!(said, expected);
+    assert_eq!(output, expected);
     assert_eq!(answers.line(), None);
-    // Likewise before anything was answered, where etcd never answers.
-    let answer = Ask::post("/v3/watch", "{\"create_request\":{\"key\":1}}").send(port);
+    // The same before the first response, where etcd never responds.
+    let answer = HttpRequest::post("/v3/watch", "{\"create_request\":{\"key\":1}}").send(port);
     assert_eq!(answer.status, 400, "{answer:?}");
     assert!(
         answer.body.contains("invalid value for bytes field key: 1"),
@@ -565,11 +575,12 @@ fn a_stream_ends_with_its_client() {
     let pair = Pair::start(&[]);
     for port in pair.ports() {
         let streams = |count: u32| {
-            let metrics = Ask::of("GET", "/metrics").send(port).body;
+            let metrics = HttpRequest::of("GET", "/metrics").send(port).body;
             let line = format!("\netcd_debugging_mvcc_watcher_total {count}\n");
             metrics.contains(&line)
         };
-        let mut watch = Ask::post("/v3/watch", r#"{"create_request":{"key":"Zm9v"}}"#).open(port);
+        let mut watch =
+            HttpRequest::post("/v3/watch", r#"{"create_request":{"key":"Zm9v"}}"#).open(port);
         watch.line().unwrap();
         eventually("the watcher is there", || streams(1));
         drop(watch);
@@ -580,7 +591,7 @@ fn a_stream_ends_with_its_client() {
 type Socket =
     tokio_tungstenite::WebSocketStream<tokio_tungstenite::MaybeTlsStream<tokio::net::TcpStream>>;
 
-/// The next message that is text; `None` when the socket is closed.
+/// The next text message; `None` when the socket is closed.
 async fn text(socket: &mut Socket) -> Option<String> {
     loop {
         let next = tokio::time::timeout(LIMIT, socket.next()).await.unwrap();
@@ -649,7 +660,7 @@ fn websockets_carry_streams() {
             // The watchers end with their socket.
             tokio::task::block_in_place(|| {
                 eventually("the watchers are gone", || {
-                    let metrics = Ask::of("GET", "/metrics").send(port).body;
+                    let metrics = HttpRequest::of("GET", "/metrics").send(port).body;
                     metrics.contains("\netcd_debugging_mvcc_watcher_total 0\n")
                 });
             });
@@ -661,7 +672,7 @@ fn websockets_carry_streams() {
 fn a_snapshot_is_lines_of_blobs() {
     let pair = Pair::start(&[]);
     for port in pair.ports() {
-        let mut stream = Ask::post("/v3/maintenance/snapshot", "{}").open(port);
+        let mut stream = HttpRequest::post("/v3/maintenance/snapshot", "{}").open(port);
         assert_eq!(stream.status, 200);
         let (mut bytes, mut last) = (0, String::new());
         while let Some(line) = stream.line() {
@@ -681,7 +692,7 @@ fn endpoints_are_as_etcds() {
     let pair = Pair::start(&[]);
     let compare = |method: &str, path: &str| {
         let [etcd, cairn] = pair.ports().map(|port| {
-            let mut answer = Ask::of(method, path).send(port).comparable();
+            let mut answer = HttpRequest::of(method, path).send(port).comparable();
             // etcd runs its checks in any order.
             let mut lines: Vec<&str> = answer.body.split_inclusive('\n').collect();
             lines.sort_unstable();
@@ -753,14 +764,14 @@ fn endpoints_are_as_etcds() {
 #[test]
 fn without_a_leader_probes_say_what_etcds_say() {
     let folder = tempfile::tempdir().unwrap();
-    let said = [Kind::Etcd, Kind::Cairn].map(|kind| {
+    let output = [Kind::Etcd, Kind::Cairn].map(|kind| {
         let folder = folder.path().join(format!("{kind:?}"));
         std::fs::create_dir_all(&folder).unwrap();
         let members = [Member::new(kind, "a"), Member::new(kind, "b")];
         let mut servers = Server::found(&folder, &members);
         servers[1].kill();
         let port = port(&servers[0]);
-        let ask = |path: &str| Ask::of("GET", path).send(port).comparable();
+        let ask = |path: &str| HttpRequest::of("GET", path).send(port).comparable();
         eventually("the leader is gone", || ask("/health").status == 503);
         eventually("it says why", || ask("/health").body.contains("NO LEADER"));
         let paths = [
@@ -779,14 +790,16 @@ fn without_a_leader_probes_say_what_etcds_say() {
             (path, answer)
         })
     });
-    assert_eq!(said[1], said[0]);
+    assert_eq!(output[1], output[0]);
 }
 
 #[test]
 fn the_variables_are_there() {
     let pair = Pair::start(&[]);
     let [etcd, cairn] = pair.ports().map(|port| {
-        let answer = Ask::of("GET", "/debug/vars").send(port).comparable();
+        let answer = HttpRequest::of("GET", "/debug/vars")
+            .send(port)
+            .comparable();
         assert_eq!(answer.status, 200);
         let json: Value = serde_json::from_str(&answer.body).unwrap();
         (answer.headers, json)
@@ -806,13 +819,13 @@ fn the_variables_are_there() {
 fn a_cpu_profile_can_be_taken() {
     let pair = Pair::start(&["--enable-pprof"]);
     let [_, port] = pair.ports();
-    pair.ask(Ask::of("GET", "/debug/pprof/nothing"));
+    pair.ask(HttpRequest::of("GET", "/debug/pprof/nothing"));
     let work = std::thread::spawn(move || {
         for _ in 0..300 {
-            Ask::post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).send(port);
+            HttpRequest::post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).send(port);
         }
     });
-    let (headers, profile) = Ask::of("GET", "/debug/pprof/profile?seconds=2")
+    let (headers, profile) = HttpRequest::of("GET", "/debug/pprof/profile?seconds=2")
         .open(port)
         .bytes();
     work.join().unwrap();
@@ -822,46 +835,46 @@ fn a_cpu_profile_can_be_taken() {
         text.contains("Type: cpu") && text.contains("Duration: 2s"),
         "{text}"
     );
-    // Which functions were met depends on how busy the machine is.
+    // Which functions are sampled depends on the machine's load.
     assert!(text.contains("flat%"), "{text}");
 }
 
-/// What Go's own tool says of a profile.
+/// The top functions of a profile, according to Go's pprof.
 fn top(profile: &[u8]) -> String {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("profile");
     std::fs::write(&file, profile).unwrap();
-    let said = std::process::Command::new("go")
+    let output = std::process::Command::new("go")
         .args(["tool", "pprof", "-top", "-nodecount=500"])
         .arg(&file)
         .output()
         .unwrap();
-    assert!(said.status.success(), "{said:?}");
-    String::from_utf8(said.stdout).unwrap()
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
 fn heap_profiles_can_be_taken() {
     let pair = Pair::start(&["--enable-pprof"]);
     let [_, port] = pair.ports();
-    // Enough for many samples, of which there is one in each half megabyte.
+    // Enough for many samples: one is taken every half megabyte.
     let value = "YmFy".repeat(50_000);
     for _ in 0..50 {
         let body = format!(r#"{{"key":"Zm9v","value":"{value}"}}"#);
-        Ask::post("/v3/kv/put", &body).send(port);
+        HttpRequest::post("/v3/kv/put", &body).send(port);
     }
     for (path, kind) in [
         ("/debug/pprof/heap", "Type: inuse_space"),
         ("/debug/pprof/allocs", "Type: alloc_space"),
     ] {
-        let (headers, profile) = Ask::of("GET", path).open(port).bytes();
+        let (headers, profile) = HttpRequest::of("GET", path).open(port).bytes();
         assert_eq!(headers["content-type"], "application/octet-stream");
         let text = top(&profile);
         assert!(text.contains(kind) && text.contains("flat%"), "{text}");
-        // The allocator's own functions would be all that there is to see.
+        // The allocator's own functions would hide all others.
         assert!(!text.contains("prof_backtrace"), "{text}");
     }
-    let refused = Ask::of("GET", "/debug/pprof/heap?debug=1").send(port);
+    let refused = HttpRequest::of("GET", "/debug/pprof/heap?debug=1").send(port);
     assert_eq!(refused.status, 400);
 }
 
@@ -891,15 +904,15 @@ fn pages_and_hosts_are_let_in_as_etcd_does() {
                 continue;
             }
             let headers = [("Host", host), ("Origin", origin)];
-            pair.ask(Ask::of(method, path).with(&headers));
-            // Whoever calls it gRPC over HTTP/1.1 gets no further.
+            pair.ask(HttpRequest::of(method, path).with(&headers));
+            // A gRPC content type over HTTP/1.1 does not bypass the check.
             let grpc = ("Content-Type", "application/grpc");
-            pair.ask(Ask::of(method, path).with(&[headers[0], headers[1], grpc]));
+            pair.ask(HttpRequest::of(method, path).with(&[headers[0], headers[1], grpc]));
         }
     }
 }
 
-/// A browser sends such requests whether or not the page may read the answer. etcd carries them out.
+/// A browser sends such requests even if the page may not read the response. etcd executes them.
 #[test]
 fn pages_that_are_not_listed_write_nothing() {
     let pair = Pair::start(&["--cors=http://a.example:80"]);
@@ -909,12 +922,12 @@ fn pages_that_are_not_listed_write_nothing() {
     let put = format!(r#"{{"key":"{key}","value":"YmFy"}}"#);
     let get = format!(r#"{{"key":"{key}"}}"#);
     let has_key = |port: u16| {
-        let answer = Ask::post("/v3/kv/range", &get).send(port);
+        let answer = HttpRequest::post("/v3/kv/range", &get).send(port);
         assert_eq!(answer.status, 200, "{answer:?}");
         answer.body.contains(key)
     };
     for origin in ["http://c.example", "http://a.example:81", "null"] {
-        // What a page can send without asking first.
+        // A page can send this without a preflight request.
         let headers = [("Origin", origin), ("Content-Type", "text/plain")];
         for path in [
             "/v3/kv/put",
@@ -922,18 +935,20 @@ fn pages_that_are_not_listed_write_nothing() {
             "//v3/kv/put",
             "/v3/kv/../kv/put",
         ] {
-            let refused = Ask::post(path, &put).with(&headers).send(cairn);
+            let refused = HttpRequest::post(path, &put).with(&headers).send(cairn);
             assert_eq!(refused.status, 403, "{path} {refused:?}");
             assert!(refused.body.contains("--cors"), "{refused:?}");
         }
-        // Reading harms nobody: the browser keeps the answer from the page.
-        let read = Ask::of("GET", "/health").with(&headers[..1]).send(cairn);
+        // Reads are harmless: the browser hides the response from the page.
+        let read = HttpRequest::of("GET", "/health")
+            .with(&headers[..1])
+            .send(cairn);
         assert_eq!(read.status, 200, "{read:?}");
     }
     assert!(!has_key(cairn));
     let foreign = [("Origin", "http://c.example")];
     assert_eq!(
-        Ask::post("/v3/kv/put", &put)
+        HttpRequest::post("/v3/kv/put", &put)
             .with(&foreign)
             .send(etcd)
             .status,
@@ -952,10 +967,12 @@ fn pages_that_are_not_listed_write_nothing() {
         &[("Origin", &own)],
     ];
     for headers in known {
-        let written = Ask::post("/v3/kv/put", &put).with(headers).send(cairn);
+        let written = HttpRequest::post("/v3/kv/put", &put)
+            .with(headers)
+            .send(cairn);
         assert_eq!(written.status, 200, "{headers:?} {written:?}");
         assert!(has_key(cairn), "{headers:?}");
-        Ask::post("/v3/kv/deleterange", &delete).send(cairn);
+        HttpRequest::post("/v3/kv/deleterange", &delete).send(cairn);
     }
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -987,7 +1004,7 @@ fn services_are_not_there_over_http_1() {
     let pair = Pair::start(&[]);
     for kind in ["application/grpc", "application/json"] {
         let headers = [("Content-Type", kind)];
-        let ask = Ask::post("/etcdserverpb.KV/Range", "").with(&headers);
+        let ask = HttpRequest::post("/etcdserverpb.KV/Range", "").with(&headers);
         let [etcd, cairn] = pair.ports().map(|port| {
             let answer = ask.send(port);
             (answer.status, answer.body)
@@ -1007,7 +1024,7 @@ fn http_may_have_ports_of_its_own() {
         let http = free_port();
         let flag = format!("--listen-client-http-urls=http://127.0.0.1:{http}");
         let server = Server::start(kind, &folder, &[&flag]);
-        // etcd says that it is ready once for each port.
+        // etcd logs its readiness once for each port.
         let all = |server: &Server| {
             server
                 .log()
@@ -1017,10 +1034,10 @@ fn http_may_have_ports_of_its_own() {
         };
         eventually("both are served", || all(&server));
         decided(http);
-        let put = Ask::post("/v3/kv/put", r#"{"key":"Zm9v"}"#);
+        let put = HttpRequest::post("/v3/kv/put", r#"{"key":"Zm9v"}"#);
         answers.push([
             put.send(http).comparable(),
-            Ask::of("GET", "/version").send(http).comparable(),
+            HttpRequest::of("GET", "/version").send(http).comparable(),
         ]);
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let (grpc_url, http_url) = (server.url().to_owned(), format!("http://127.0.0.1:{http}"));
@@ -1035,12 +1052,12 @@ fn http_may_have_ports_of_its_own() {
         });
     }
     assert_eq!(answers[1], answers[0]);
-    // Cairn's gRPC port says that nothing is there; etcd's takes no HTTP/1.1 at all.
+    // Cairn's gRPC port responds with Not Found. etcd's does not accept HTTP/1.1 at all.
     let folder = folder.path().join("split");
     std::fs::create_dir_all(&folder).unwrap();
     let flag = format!("--listen-client-http-urls=http://127.0.0.1:{}", free_port());
     let server = Server::start(Kind::Cairn, &folder, &[&flag]);
-    let answer = Ask::post("/v3/kv/put", "{}").send(port(&server));
+    let answer = HttpRequest::post("/v3/kv/put", "{}").send(port(&server));
     assert_eq!(answer.status, 404, "{answer:?}");
 }
 
@@ -1048,33 +1065,34 @@ fn http_may_have_ports_of_its_own() {
 fn the_gateway_can_be_left_out() {
     let pair = Pair::start(&["--enable-grpc-gateway=false"]);
     for path in ["/v3/kv/range", "/v3", "/v3/nothing"] {
-        pair.ask(Ask::post(path, "{}"));
+        pair.ask(HttpRequest::post(path, "{}"));
     }
-    pair.ask(Ask::of("GET", "/health"));
+    pair.ask(HttpRequest::of("GET", "/health"));
 }
 
-/// Only Cairn: etcd's gateway keeps whatever comes.
+/// Only Cairn: etcd's gateway buffers bodies of any size.
 #[test]
 fn a_body_has_its_bound() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &["--max-request-bytes=100000"]);
     let port = port(&server);
-    // Too large for a request, which the server says, and too large for the gateway.
+    // One body exceeds the server's request limit, and one the gateway's limit.
     for (length, status, text) in [
         (200_000, 400, "etcdserver: request is too large"),
         (1_000_000, 429, "grpc: received message larger than max (75"),
         (8_000_000, 429, "bytes of JSON"),
     ] {
         let body = format!(r#"{{"key":"Zm9v","value":"{}"}}"#, "A".repeat(length));
-        let answer = Ask::post("/v3/kv/put", &body).send(port);
+        let answer = HttpRequest::post("/v3/kv/put", &body).send(port);
         assert_eq!(answer.status, status, "{length} {answer:?}");
         assert!(answer.body.contains(text), "{length} {answer:?}");
     }
-    // Depth as well.
+    // The nesting depth is limited too.
     let deep = format!("{{\"x\":{}", "[".repeat(20_000));
-    let answer = Ask::post("/v3/kv/put", &deep).send(port);
+    let answer = HttpRequest::post("/v3/kv/put", &deep).send(port);
     assert!(answer.body.contains("exceeded max depth"), "{answer:?}");
     let deep = "{\"success\":[{\"request_txn\":".repeat(200);
-    let answer = Ask::post("/v3/kv/txn", &format!("{deep}{{}}{}", "}]}".repeat(200))).send(port);
+    let answer =
+        HttpRequest::post("/v3/kv/txn", &format!("{deep}{{}}{}", "}]}".repeat(200))).send(port);
     assert_eq!(answer.status, 400, "{answer:?}");
 }

@@ -1,24 +1,24 @@
-//! The race for a leader's key over REST, as Patroni runs it: it looks at the version, takes a lease,
-//! races by a transaction, renews, and watches the key.
+//! Patroni's race for the leader key over REST: it reads the version, grants a lease, competes with a transaction,
+//! renews the lease, and watches the key.
 
 use e2e::{Authority, Issue, free_port, replace};
 use serde_json::Value;
 
 use crate::gateway::{
     Pair,
-    http::{Ask, Stream, comparable},
+    http::{HttpRequest, Stream, comparable},
     secured::plain_port,
 };
 
 /// Both servers, seen by the user whose tokens these are.
 struct Racer {
     pair: Pair,
-    /// What stands behind `Authorization`; nobody's when there are none.
+    /// The values of the `Authorization` header; `None` for an anonymous client.
     tokens: Option<[String; 2]>,
 }
 
 impl Racer {
-    fn open(&self, ask: Ask<'_>) -> [Stream; 2] {
+    fn open(&self, ask: HttpRequest<'_>) -> [Stream; 2] {
         [0, 1].map(|at| {
             let token = self.tokens.as_ref().map(|tokens| tokens[at].as_str());
             let headers = token.map(|token| ("Authorization", token));
@@ -26,9 +26,9 @@ impl Racer {
         })
     }
 
-    /// Asks both and returns the JSON of their answer, which must be one. Over TLS etcd has more headers:
-    /// those of the gRPC call that it makes.
-    fn ask(&self, ask: Ask<'_>) -> Value {
+    /// Sends a request to both servers and returns the JSON response, which must be equal. Over TLS, etcd adds the
+    /// headers of its internal gRPC call.
+    fn ask(&self, ask: HttpRequest<'_>) -> Value {
         let [etcd, cairn] = self.open(ask).map(|answer| {
             let answer = answer.whole().comparable();
             (answer.status, answer.body)
@@ -38,12 +38,12 @@ impl Racer {
     }
 
     fn post(&self, path: &str, body: &str) -> Value {
-        self.ask(Ask::post(path, body))
+        self.ask(HttpRequest::post(path, body))
     }
 
-    /// Asks who it is, as it does at its start.
+    /// Authenticates, as Patroni does at its start.
     fn log_in(&mut self, body: &str) {
-        let answers = self.open(Ask::post("/v3/auth/authenticate", body));
+        let answers = self.open(HttpRequest::post("/v3/auth/authenticate", body));
         self.tokens = Some(answers.map(|answer| {
             let answer = answer.whole();
             let json: Value = serde_json::from_str(&answer.body).unwrap();
@@ -53,15 +53,15 @@ impl Racer {
     }
 
     fn race(&self) {
-        let version = self.ask(Ask::of("GET", "/version"));
+        let version = self.ask(HttpRequest::of("GET", "/version"));
         assert!(version["etcdcluster"].as_str().unwrap() > "3.4");
         self.post("/v3/cluster/member/list", "{}");
         self.post("/v3/lease/grant", r#"{"TTL":30,"ID":1001}"#);
         self.post("/v3/lease/grant", r#"{"TTL":30,"ID":1002}"#);
-        let race = |lease: u32, who: &str| {
+        let race = |lease: u32, candidate: &str| {
             format!(
                 r#"{{"compare":[{{"target":"CREATE","create_revision":0,"key":"bGVhZGVy"}}],
-                "success":[{{"request_put":{{"key":"bGVhZGVy","value":"{who}","lease":"{lease}"}}}}],
+                "success":[{{"request_put":{{"key":"bGVhZGVy","value":"{candidate}","lease":"{lease}"}}}}],
                 "failure":[{{"request_range":{{"key":"bGVhZGVy"}}}}]}}"#
             )
         };
@@ -76,7 +76,7 @@ impl Racer {
             r#"{{"create_request":{{"key":"bGVhZGVy","range_end":"bGVhZGVz","start_revision":"{revision}",
             "prev_kv":true,"progress_notify":true}}}}"#
         );
-        let mut watches = self.open(Ask::post("/v3/watch", &watch));
+        let mut watches = self.open(HttpRequest::post("/v3/watch", &watch));
         let mut next = || {
             let lines = watches
                 .each_mut()

@@ -1,6 +1,6 @@
-//! Random JSON, right and wrong, to both servers: what they answer must be the same.
+//! Sends valid and invalid random JSON to both servers. The responses must be equal.
 //!
-//! `CAIRN_REQUESTS` sets how many requests, `CAIRN_SEED` which; a failure prints both.
+//! `CAIRN_REQUESTS` sets the number of requests, `CAIRN_SEED` the random seed. A failure prints both.
 
 use base64::{
     Engine,
@@ -10,17 +10,17 @@ use e2e::setting;
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-use super::{Ask, Pair};
+use super::{HttpRequest, Pair};
 
 /// Requests in the gate.
 const REQUESTS: u64 = 3000;
-/// Differences that are shown, at most.
+/// The maximum number of differences that are printed.
 const SHOWN: usize = 20;
-/// Messages within each other.
+/// The maximum nesting depth of messages.
 const DEPTH: usize = 6;
 
-/// What is asked for there changes who answers, or differs by itself: time, random IDs, sizes. Streams say
-/// here what they cannot read.
+/// Paths that change the server's users or members, or whose responses always differ: times, random IDs, sizes. Streams
+/// report undecodable requests differently in Cairn.
 const LEFT_OUT: &[&str] = &[
     "/v3/auth/disable",
     "/v3/auth/enable",
@@ -35,7 +35,7 @@ const LEFT_OUT: &[&str] = &[
     "/v3/watch",
 ];
 
-/// Few enough that Go's sort leaves equal ones in their order.
+/// Few enough that Go's sort is stable.
 const KEYS: &[&[u8]] = &[b"a", b"b", b"ab", b"b\xff\xfe", b"c", b"\0", b""];
 const TEXTS: &[&str] = &[
     r#""a""#,
@@ -46,7 +46,7 @@ const TEXTS: &[&str] = &[
     r#""http://127.0.0.1:3""#,
 ];
 const NUMBERS: &[&str] = &["0", "1", "\"2\"", "3", "\"5\"", "7", "2e1", "30.0", "-1"];
-/// Of which some are right for some kind.
+/// Unusual values, some of which are valid for some field types.
 const ODD: &[&str] = &[
     "null",
     "true",
@@ -174,7 +174,7 @@ impl Bodies {
     }
 }
 
-/// The paths, with what is posted there.
+/// The paths, each with its request type.
 fn paths() -> Vec<(&'static str, MessageDescriptor)> {
     let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
     let input_of = |name: &str| {
@@ -200,10 +200,10 @@ fn random_bodies_are_answered_as_etcd_answers_them() {
     let pair = Pair::start(&["--bcrypt-cost=4", "--unsafe-no-fsync"]);
     for id in [1, 2, 5, 7] {
         let body = format!(r#"{{"TTL":"1000000","ID":"{id}"}}"#);
-        pair.ask(Ask::post("/v3/lease/grant", &body));
+        pair.ask(HttpRequest::post("/v3/lease/grant", &body));
     }
     let paths = paths();
-    // Most of what there is to get wrong is in these.
+    // These paths have most of the fields that can go wrong.
     let kv: Vec<_> = paths
         .iter()
         .filter(|(path, _)| path.starts_with("/v3/kv"))
@@ -218,7 +218,7 @@ fn random_bodies_are_answered_as_etcd_answers_them() {
             paths.choose(&mut bodies.0).unwrap()
         };
         let body = bodies.body(input);
-        let ask = Ask::post(path, &body);
+        let ask = HttpRequest::post(path, &body);
         let [etcd, cairn] = pair.ports().map(|port| ask.send(port).comparable());
         taken += u64::from(etcd.status == 200);
         if etcd != cairn {
@@ -231,7 +231,7 @@ fn random_bodies_are_answered_as_etcd_answers_them() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    // Not all are nonsense.
+    // Enough of the requests must be valid.
     println!("{taken} of {requests} were taken");
     assert!(taken > requests / 5);
 }

@@ -1,4 +1,4 @@
-//! The gateway over TLS: HTTP/1.1 and HTTP/2, and certificates that name somebody.
+//! The gateway over TLS: HTTP/1.1 and HTTP/2, and client certificates with a common name.
 
 use std::{path::Path, sync::Arc};
 
@@ -12,7 +12,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerNam
 
 use super::http::{LIMIT, comparable};
 
-/// A connection of whoever has a certificate, or has none.
+/// Connects, with or without a client certificate.
 async fn connect(
     ca: &Path,
     shown: Option<&KeyFiles>,
@@ -36,7 +36,7 @@ async fn connect(
     connector.connect(name, stream).await.unwrap()
 }
 
-/// A port without TLS whose connections go on to one with it, by HTTP/1.1; open until the tests end.
+/// A plaintext port that forwards HTTP/1.1 connections to a TLS port. It stays open until the tests end.
 pub fn plain_port(ca: &Path, port: u16) -> u16 {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let plain = listener.local_addr().unwrap().port();
@@ -51,7 +51,7 @@ pub fn plain_port(ca: &Path, port: u16) -> u16 {
                 let ca = ca.clone();
                 tokio::spawn(async move {
                     let mut secured = connect(&ca, None, port, "http/1.1").await;
-                    // Either side may end it without a word.
+                    // Either side may close the connection abruptly.
                     let _ = tokio::io::copy_bidirectional(&mut stream, &mut secured).await;
                 });
             }
@@ -64,7 +64,7 @@ pub fn plain_port(ca: &Path, port: u16) -> u16 {
 async fn post(stream: TlsStream<TcpStream>, alpn: &str, path: &str, body: &str) -> (u16, String) {
     let request = hyper::Request::post(format!("https://127.0.0.1{path}"))
         .header("host", "127.0.0.1")
-        // Without it etcd takes its own certificate for that of the client.
+        // Without this header, etcd mistakes its own certificate for the client's.
         .header("accept", "*/*")
         .body(Full::new(Bytes::from(body.to_owned())))
         .unwrap();
@@ -89,7 +89,7 @@ async fn post(stream: TlsStream<TcpStream>, alpn: &str, path: &str, body: &str) 
     (status, comparable(std::str::from_utf8(&body).unwrap()))
 }
 
-/// etcd calls itself for what comes over REST, and may have a certificate for that alone.
+/// etcd calls itself for REST requests, and may have a separate client certificate for that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_that_only_answers_needs_another_that_calls() {
     let folder = tempfile::tempdir().unwrap();
@@ -121,8 +121,8 @@ async fn a_certificate_that_only_answers_needs_another_that_calls() {
         let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
         let stream = connect(&bundle, Some(&calls), port, "h2").await;
         let put = r#"{"key":"Zm9v","value":"YmFy"}"#;
-        let (status, said) = post(stream, "h2", "/v3/kv/put", put).await;
-        assert_eq!(status, 200, "{kind:?}: {said}");
+        let (status, responses) = post(stream, "h2", "/v3/kv/put", put).await;
+        assert_eq!(status, 200, "{kind:?}: {responses}");
     }
 }
 
@@ -138,11 +138,11 @@ async fn a_certificates_name_does_not_pass_the_gateway() {
         ..Issue::default()
     };
     let root = ca.issue(folder.path(), "root", &root);
-    let nobody = Issue {
+    let nameless = Issue {
         name: "",
         ..Issue::default()
     };
-    let nobody = ca.issue(folder.path(), "nobody", &nobody);
+    let nameless = ca.issue(folder.path(), "nameless", &nameless);
     let flags = |prefix: &str| {
         let path = |path: &Path| path.display().to_string();
         [
@@ -152,7 +152,7 @@ async fn a_certificates_name_does_not_pass_the_gateway() {
             format!("--{prefix}client-cert-auth"),
         ]
     };
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let all = [flags(""), flags("peer-")].concat();
         let member = Member::new(kind, &format!("{kind:?}")).with_tls(all);
@@ -160,13 +160,13 @@ async fn a_certificates_name_does_not_pass_the_gateway() {
         server.wait_ready();
         let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
         let mut answers = Vec::new();
-        let mut ask = async |who: &KeyFiles, alpn: &str, path: &str, body: &str| {
+        let mut ask = async |certificate: &KeyFiles, alpn: &str, path: &str, body: &str| {
             let asked = async {
-                let stream = connect(&bundle, Some(who), port, alpn).await;
+                let stream = connect(&bundle, Some(certificate), port, alpn).await;
                 post(stream, alpn, path, body).await
             };
             let (status, text) = tokio::time::timeout(LIMIT, asked).await.unwrap();
-            // Where the IDs of both differ only the code and what is wrong are compared.
+            // The IDs of the servers differ, so only the status code and the error are compared.
             let text = if status == 200 { String::new() } else { text };
             answers.push((path.to_owned(), alpn.to_owned(), status, text));
         };
@@ -184,17 +184,17 @@ async fn a_certificates_name_does_not_pass_the_gateway() {
             ask(&root, "h2", path, body).await;
         }
         for alpn in ["h2", "http/1.1"] {
-            for who in [&root, &nobody] {
-                ask(who, alpn, "/v3/kv/put", put).await;
-                ask(who, alpn, "/v3beta/kv/put", put).await;
-                ask(who, alpn, "/version", "").await;
+            for certificate in [&root, &nameless] {
+                ask(certificate, alpn, "/v3/kv/put", put).await;
+                ask(certificate, alpn, "/v3beta/kv/put", put).await;
+                ask(certificate, alpn, "/version", "").await;
             }
         }
-        said.push(answers);
+        responses.push(answers);
     }
-    assert_eq!(said[1], said[0]);
-    let refused = said[1]
+    assert_eq!(responses[1], responses[0]);
+    let refused = responses[1]
         .iter()
         .filter(|(_, _, status, text)| *status == 400 && text.starts_with("CommonName of client"));
-    assert_eq!(refused.count(), 4, "{:?}", said[1]);
+    assert_eq!(refused.count(), 4, "{:?}", responses[1]);
 }

@@ -1,4 +1,4 @@
-//! Requests that are answered before they have ended.
+//! Responses that are sent before the request is complete.
 
 use e2e::{Kind, Server};
 
@@ -17,12 +17,12 @@ async fn until_answered(raw: &mut Raw, ping: u8) -> Vec<(u8, u8)> {
     }
 }
 
-/// A client that has its answer and a reset stream, such as curl, may take the answer for lost.
+/// Some clients, such as curl, discard a complete response if its stream is then reset.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_whose_requests_go_on_are_not_reset() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
-    // A message of 16 MiB, of which the prefix is enough to refuse it; and a service that there is not.
+    // A 16 MiB message, which is rejected by its length prefix, and an unknown service.
     for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Nothing/Put"] {
         let mut raw = Raw::open(server.url()).await;
         let mut begin = call(1, path);

@@ -1,4 +1,4 @@
-//! HTTP/2 as a hostile client speaks it: any frame in any order, and nothing read unless asked for.
+//! A raw HTTP/2 client for misbehaving peers: it sends any frame in any order, and reads only on demand.
 
 use std::{io::Write, time::Duration};
 
@@ -31,7 +31,7 @@ const INITIAL_WINDOW: u16 = 4;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The largest window.
 const WINDOW: u32 = u32::MAX >> 1;
-/// Every connection's window at first.
+/// The initial window of every connection.
 const FIRST_WINDOW: u32 = 65_535;
 /// Bytes read at once.
 const READ_BYTES: usize = 64 << 10;
@@ -62,7 +62,7 @@ pub struct Raw {
 }
 
 impl Raw {
-    /// Connects and says nothing.
+    /// Connects and sends nothing.
     pub async fn silent(url: &str) -> Self {
         let address = url.strip_prefix("http://").unwrap();
         let stream = timeout(LIMIT, TcpStream::connect(address)).await.unwrap();
@@ -71,7 +71,7 @@ impl Raw {
         }
     }
 
-    /// Connects as an HTTP/2 client that takes `window` bytes of each answer.
+    /// Connects as an HTTP/2 client with a stream window of `window` bytes.
     pub async fn connect(url: &str, window: u32) -> Self {
         let mut raw = Self::silent(url).await;
         let mut settings = BytesMut::new();
@@ -85,12 +85,12 @@ impl Raw {
         raw
     }
 
-    /// The same with room for whole answers.
+    /// The same with a window that fits whole responses.
     pub async fn open(url: &str) -> Self {
         Self::connect(url, WINDOW).await
     }
 
-    /// Sends bytes. An error is that the server has left, or takes nothing.
+    /// Sends bytes. An error means that the server has closed the connection or does not read.
     pub async fn send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
         match timeout(LIMIT, self.stream.write_all(bytes)).await {
             Ok(sent) => sent,
@@ -105,7 +105,7 @@ impl Raw {
         self.send(&frames).await.unwrap();
     }
 
-    /// The next frame; `None` when the server has left.
+    /// The next frame; `None` when the server has closed the connection.
     pub async fn next(&mut self) -> Option<Frame> {
         let mut head = [0; 9];
         let read = timeout(LIMIT, self.stream.read_exact(&mut head)).await;
@@ -121,7 +121,7 @@ impl Raw {
         })
     }
 
-    /// The next frame of a kind; `None` when the server has left.
+    /// The next frame of a kind; `None` when the server has closed the connection.
     pub async fn next_of(&mut self, kind: u8) -> Option<Frame> {
         loop {
             let frame = self.next().await?;
@@ -131,7 +131,7 @@ impl Raw {
         }
     }
 
-    /// Reads until the server leaves.
+    /// Reads until the server closes the connection.
     pub async fn until_left(&mut self) {
         while self.next().await.is_some() {}
     }
@@ -169,7 +169,7 @@ pub fn call_with(stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     frame(HEADERS, END_HEADERS, stream, &block)
 }
 
-/// A header as HPACK has it without tables and Huffman's code; its value has less than 127 bytes.
+/// A header as an HPACK literal, without tables and Huffman coding. Its value must be shorter than 127 bytes.
 pub fn header(name: &str, value: &str) -> Vec<u8> {
     let mut header = vec![0, name.len() as u8];
     header.extend(name.bytes());

@@ -1,6 +1,6 @@
-//! Clients that mean ill, or do not care: they hold their requests back, do not take their answers,
-//! ask for everything at once or send what is no HTTP/2. The server's memory stays below what
-//! docs/limits.md says, and others are served all the while.
+//! Hostile and careless clients: they send incomplete requests, do not read responses, request everything at once, or
+//! violate HTTP/2. The server's memory stays below the bounds in docs/limits.md, and other clients are served
+//! throughout.
 
 mod early;
 mod frames;
@@ -49,31 +49,31 @@ const KEYS: usize = 100_000;
 const VALUE: usize = 600;
 /// Keys written at once.
 const BATCH: usize = 100;
-/// What a page of a list has.
+/// Keys in one page of a list.
 const PAGE: i64 = 1000;
-/// Watches of which nothing is read, and the values of which they are told.
+/// The number of watches that are never read, and the size of the values in their events.
 const WATCHES: usize = 400;
 const EVENT: usize = 64 << 10;
 /// Watches of keys of 1 MiB.
 const LONG_WATCHES: usize = 600;
-/// A lock's name: a request has it seven times.
+/// The length of a lock name. A request contains it seven times.
 const LONG_NAME: usize = 200 << 10;
 const TOO_MANY: &str = "etcdserver: too many requests";
-/// Time for what nobody reads to be made ready.
+/// Time for the server to prepare responses that are never read.
 const FILLING: Duration = Duration::from_secs(2);
 const PARTING: Duration = Duration::from_secs(1);
 
 const MIB: usize = 1 << 20;
-/// What clients may hold, and how it is parted: whole lists, other answers, requests, events.
+/// The memory budget for clients, and its shares: whole lists, other responses, requests, events.
 const MEMORY: &str = "--cairn-client-memory-bytes=536870912";
 const LONG_ANSWERS: usize = 128 * MIB;
 const ANSWERS: usize = 128 * MIB;
 const REQUESTS: usize = 192 * MIB;
 const EVENTS: usize = 64 * MIB;
-/// What the process may take beside: caches, memtables, freed pages that the allocator still has. How
-/// many these are differs by some 150 MiB from run to run; without bounds it would be gigabytes.
+/// Additional memory that the process may use: caches, memtables, and freed pages that the allocator retains. This
+/// varies by about 150 MiB between runs. Without bounds the process would use gigabytes.
 const BESIDE: usize = 192 * MIB;
-/// What a connection takes that asks for nothing.
+/// The memory of an idle connection.
 const CONNECTION: usize = 32 << 10;
 
 /// A process' memory, as the system counts it.
@@ -82,7 +82,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// Forgets the peak.
+    /// Resets the peak.
     fn forget(&self) {
         fs::write(format!("/proc/{}/clear_refs", self.pid), "5").unwrap();
     }
@@ -106,7 +106,7 @@ impl Memory {
     }
 }
 
-/// A client that writes and reads small things, whatever others do. Each call must be answered.
+/// A well-behaved client with small reads and writes. Each of its calls must succeed.
 struct Bystander {
     served: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
@@ -144,7 +144,7 @@ impl Bystander {
         Self { served, stop, task }
     }
 
-    /// Waits until it was served some more.
+    /// Waits until more of its calls have succeeded.
     async fn served(&self) -> usize {
         let before = self.served.load(Ordering::Relaxed);
         while self.served.load(Ordering::Relaxed) < before + 3 {
@@ -160,20 +160,19 @@ impl Bystander {
     }
 }
 
-/// A server with what is needed to judge it.
+/// A server, and the means to measure it.
 struct World {
     server: Server,
     memory: Memory,
     bystander: Bystander,
-    /// What took more than it may.
+    /// The scenarios that exceeded their memory bound.
     beyond: Vec<&'static str>,
 }
 
 impl World {
-    /// Lets hostile clients do their worst: the server takes at most `bytes` more than before, and
-    /// others are served.
+    /// Runs a hostile scenario. The server's memory may grow by at most `bytes`, and other clients must be served.
     async fn bear(&mut self, what: &'static str, bytes: usize, worst: impl AsyncFnOnce(&str)) {
-        // The server has to notice that those before are gone.
+        // Let the server notice that the previous clients are gone.
         tokio::time::sleep(PARTING).await;
         self.memory.forget();
         let (before, began) = (self.memory.now(), Instant::now());
@@ -230,7 +229,7 @@ async fn fill(url: &str) {
     }
 }
 
-/// Reads one answer to its end, with a rest after each piece of 1 MiB. Returns its length.
+/// Reads one whole response, with a pause after each MiB. Returns its length.
 async fn take(raw: &mut Raw, rest: Duration) -> usize {
     let (mut length, mut rested) = (0, 0);
     loop {
@@ -248,7 +247,7 @@ async fn take(raw: &mut Raw, rest: Duration) -> usize {
     }
 }
 
-/// Ten clients list everything at once and take their time: all get all of it.
+/// Ten slow clients list all keys at once. Each gets a complete response.
 async fn ten_lists(url: &str) {
     let lists = (0..10).map(|_| async {
         let mut raw = Raw::open(url).await;
@@ -260,7 +259,7 @@ async fn ten_lists(url: &str) {
     assert!(lengths.iter().all(|length| *length == lengths[0]));
 }
 
-/// Clients ask for everything and take nothing; another one gets what it asks for all the same.
+/// Clients list all keys and read nothing. Another client still gets its response.
 async fn unread_lists(url: &str) {
     let mut dead = Vec::new();
     for _ in 0..4 {
@@ -276,7 +275,7 @@ async fn unread_lists(url: &str) {
     assert!(take(&mut raw, Duration::ZERO).await > KEYS * VALUE);
 }
 
-/// The same with very many pages on one connection, and with streams of all that there is.
+/// The same with very many pages on one connection, and with range streams of all keys.
 async fn unread_pages(url: &str) {
     let mut dead = Raw::connect(url, 0).await;
     for stream in 0..1000 {
@@ -289,7 +288,7 @@ async fn unread_pages(url: &str) {
     assert!(take(&mut raw, Duration::ZERO).await > PAGE as usize * VALUE);
 }
 
-/// Transactions that write and ask for everything.
+/// Transactions that write and also read all keys.
 async fn long_answers_to_writes(url: &str) {
     let ask = Request::RequestRange(everything());
     let ops = [ask, Request::RequestPut(put("asked".into(), 10))];
@@ -329,13 +328,13 @@ async fn unfinished_puts(url: &str) {
     for _ in 0..200 {
         let mut raw = Raw::silent(url).await;
         raw.send(head.as_bytes()).await.unwrap();
-        // An error is that it is refused.
+        // An error means that the request was rejected.
         let _ = raw.send(&[b' '; 2_999_990]).await;
         held.push(raw);
     }
 }
 
-/// Large requests that come as little ones, more than there is room for at once.
+/// Large requests that are small when compressed, more than the memory budget holds at once.
 async fn packed_puts(url: &str) {
     let body = packed(&put("packed".into(), MIB));
     assert!(body.len() < MIB / 500);
@@ -352,7 +351,7 @@ async fn packed_puts(url: &str) {
     }
     for mut raw in all {
         let mut ended = 0;
-        // Done or refused, or left when too many were.
+        // Each request succeeds or is rejected. After too many rejections the server closes the connection.
         while ended < 100
             && let Some(frame) = raw.next_of(HEADERS).await
         {
@@ -369,7 +368,7 @@ fn put(key: String, length: usize) -> PutRequest {
     }
 }
 
-/// Puts by fifty clients, as fast as they go: all are done.
+/// Fifty clients put as fast as they can. All puts succeed.
 async fn puts(url: &str, length: usize) {
     let puts = (0..50).map(|client| async move {
         let mut kv = KvClient::new(channel(url));
@@ -380,7 +379,7 @@ async fn puts(url: &str, length: usize) {
     join_all(puts).await;
 }
 
-/// Calls that are given up as soon as they are made.
+/// Calls that are reset right after they start.
 async fn resets(url: &str) {
     let request = framed(&everything());
     let mut raw = Raw::open(url).await;
@@ -396,12 +395,12 @@ async fn resets(url: &str) {
     }
 }
 
-/// Headers without an end, in large pieces and in none at all.
+/// Endless headers, in large and in empty frames.
 async fn endless_headers(url: &str) {
     for piece in [header("x", &"y".repeat(100)).repeat(100), Vec::new()] {
         let mut raw = Raw::open(url).await;
         let mut begin = call(1, RANGE);
-        // The flag that says that they have ended.
+        // Clear the flag that ends the headers.
         begin[4] &= !END_HEADERS;
         let mut sent = raw.send(&begin).await;
         let mut count = 0;
@@ -414,7 +413,7 @@ async fn endless_headers(url: &str) {
     }
 }
 
-/// Requests in pieces of one byte, for answers that are not read.
+/// Requests in one-byte frames, whose responses are not read.
 async fn crumbs(url: &str) {
     let request = framed(&LeaseKeepAliveRequest { id: 1 });
     let mut raw = Raw::connect(url, 0).await;
@@ -433,25 +432,25 @@ async fn crumbs(url: &str) {
     }
 }
 
-/// Connections that are there and ask for nothing.
+/// Connections that stay open and send no request.
 async fn idle_connections(url: &str) {
     let mut idle = Vec::new();
     for _ in 0..10_000 {
         idle.push(Raw::open(url).await);
     }
     for raw in &mut idle {
-        // The server's settings: it has taken the connection.
+        // The server's settings show that it has accepted the connection.
         raw.next().await.unwrap();
     }
 }
 
-/// Watches of which nothing is read, while much happens.
+/// Watches that are never read, during many writes.
 async fn unread_watches(url: &str) {
     let mut dead = Vec::new();
     for _ in 0..20 {
         let mut raw = Raw::connect(url, 0).await;
         for stream in 0..WATCHES / 20 {
-            // Each wants something else, so they share nothing.
+            // Each watches a different range, so they share no encoded events.
             let end = format!("largf{}/{stream}", dead.len());
             let create = WatchCreateRequest {
                 key: "large".into(),
@@ -471,7 +470,7 @@ async fn unread_watches(url: &str) {
     puts(url, EVENT).await;
 }
 
-/// Watches of keys that are as long as they may be. Returns how many there are.
+/// Creates watches with keys of the maximum length. Returns how many were accepted.
 async fn watches_of_long_keys(url: &str) -> usize {
     let mut created = 0;
     for _ in 0..LONG_WATCHES / 20 {
@@ -499,7 +498,7 @@ async fn watches_of_long_keys(url: &str) -> usize {
     created
 }
 
-/// Connections that begin to say something and do not go on: the server leaves them.
+/// Connections that stall in the middle of a request. The server closes them.
 async fn stalls(url: &str) {
     let begun = [
         "P",
@@ -514,7 +513,7 @@ async fn stalls(url: &str) {
     join_all(left).await;
 }
 
-/// As many files as there may be, here and in the server: 10,000 connections need as many.
+/// Raises the limit of open files to its maximum, here and in the server, for 10,000 connections.
 fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
@@ -525,9 +524,9 @@ fn raise_file_limit() {
     setrlimit(Resource::Nofile, raised).unwrap();
 }
 
-/// Long keys of watches, and long names of locks that others have, take a part of the room and no more.
+/// Long watch keys, and long names of contended locks, use only a fixed share of the memory budget.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_with_long_keys_leaves_room_for_others() {
+async fn waiters_with_long_keys_leave_memory_for_others() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--unsafe-no-fsync", "--cairn-client-memory-bytes=67108864"];
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
@@ -543,13 +542,13 @@ async fn who_waits_with_long_keys_leaves_room_for_others() {
         async move { lock.lock(request).await }
     };
     lock(LONG_NAME).await.unwrap();
-    // Three sixteenths are for who waits, each with his queue's name and his own.
+    // Three sixteenths are for lock waiters. Each one holds the name of its queue and its own key.
     let places = (12 * MIB).div_ceil(2 * LONG_NAME);
     let mut waits = JoinSet::new();
     for _ in 0..places + 10 {
         waits.spawn(lock(LONG_NAME));
     }
-    // Requests that come in while others take all room are refused too.
+    // Requests that arrive while others use the whole budget are rejected too.
     while waits.len() > places {
         let refused = timeout(LIMIT, waits.join_next()).await.unwrap();
         let refused = refused.unwrap().unwrap().unwrap_err();
@@ -571,14 +570,14 @@ async fn memory_is_bounded_and_others_are_served_whatever_clients_do() {
         server,
         beyond: Vec::new(),
     };
-    // A long answer is there up to three times while it grows and is made ready to be sent.
+    // A long response exists in up to three copies while it grows and is encoded.
     let long_reads = 3 * std::thread::available_parallelism().unwrap().get().max(2);
     let lists = LONG_ANSWERS + long_reads * KEYS * (VALUE + 50) + BESIDE;
     world.bear("ten lists", lists, ten_lists).await;
     world.bear("unread lists", lists, unread_lists).await;
     let writes = long_answers_to_writes;
     world.bear("long answers to writes", lists, writes).await;
-    // Streams have one more piece ready behind each that counts.
+    // Each stream has one more chunk ready in addition to the one that is accounted for.
     let answers = 2 * ANSWERS + BESIDE;
     world.bear("unread pages", answers, unread_pages).await;
     let requests = REQUESTS + BESIDE;

@@ -1,4 +1,4 @@
-//! How connections are kept, beside real etcd: the same frames to both, the same answers.
+//! Keepalives and connection limits, compared with real etcd: the same frames must get the same responses.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ use crate::hostile::frames::{
 };
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
-/// One more than Go's server lets pass when they come too soon.
+/// One more early ping than Go's server tolerates.
 const TOO_MANY: usize = 4;
 
-/// Pings, each after the answer to the one before; the server's last word, if it leaves.
+/// Sends pings, each after the previous acknowledgement. Returns the server's last frame if it disconnects.
 async fn ping(raw: &mut Raw, times: usize, pause: Duration) -> Option<Frame> {
     for _ in 0..times {
-        // An error is told by what is read.
+        // A send error shows up in the following read.
         let _ = raw.send(&frame(PING, 0, 0, &[7; 8])).await;
         loop {
             match raw.next().await {
@@ -40,7 +40,7 @@ async fn ping(raw: &mut Raw, times: usize, pause: Duration) -> Option<Frame> {
     None
 }
 
-/// Opens a watch, which stays, and waits for its answer.
+/// Opens a watch that stays open, and waits for its response.
 async fn watch(raw: &mut Raw) {
     let create = WatchCreateRequest {
         key: "k".into(),
@@ -56,13 +56,13 @@ async fn watch(raw: &mut Raw) {
 }
 
 #[tokio::test]
-async fn who_pings_too_often_is_left_as_by_etcd() {
+async fn too_many_pings_close_the_connection_as_in_etcd() {
     let mut seen = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let patient = Server::start(kind, folder.path(), &["--grpc-keepalive-min-time=1ms"]);
         let mut left = Vec::new();
-        // Without a call there is nothing to ask for, whatever the flag says.
+        // Without an active call, frequent pings are not allowed, whatever the flag says.
         let mut raw = Raw::open(patient.url()).await;
         left.push(ping(&mut raw, TOO_MANY + 1, Duration::from_millis(10)).await);
         let mut raw = Raw::open(patient.url()).await;
@@ -99,7 +99,7 @@ async fn silent_clients_and_more_streams_than_allowed_are_met_as_by_etcd() {
         let streams = silent.next_of(SETTINGS).await.unwrap();
         let streams = streams.setting(MAX_CONCURRENT_STREAMS);
         let asked = silent.next_of(PING).await.is_some();
-        // Nobody answers.
+        // This client answers no ping.
         silent.until_left().await;
         let mut greedy = Raw::open(server.url()).await;
         for stream in [1, 3, 5] {

@@ -19,7 +19,7 @@ use crate::kubernetes_api::{NAMESPACE, STEP, api, fill, object};
 
 /// Objects that are created meanwhile.
 const OBJECTS: usize = 6000;
-/// So many are there when the leader dies, and when it comes back.
+/// The object counts at which the leader is killed and restarted.
 const KILL_AT: usize = OBJECTS / 4;
 const RETURN_AT: usize = OBJECTS / 2;
 
@@ -54,7 +54,7 @@ async fn a_member_that_dies_loses_nothing() {
             leads = Some(n);
         }
     }
-    let leads = leads.expect("somebody leads");
+    let leads = leads.expect("there is a leader");
     servers[leads].kill();
     there(&objects, RETURN_AT).await.unwrap();
     servers[leads].restart();
@@ -72,7 +72,7 @@ async fn a_member_that_dies_loses_nothing() {
         assert!(listed.contains_key(&name), "{name} is lost");
     }
     for (name, version) in &listed {
-        // What a fresh server holds anyway was there before.
+        // Other objects are those that every new server has.
         let ours = name.starts_with("o-") || name == "end";
         assert!(
             !ours || seen.get(name) == Some(version),
@@ -84,7 +84,7 @@ async fn a_member_that_dies_loses_nothing() {
     println!("{failed} of {OBJECTS} creates were tried again, {watches} watches were opened");
 }
 
-/// Waits until so many objects are there. A read that fails is tried again.
+/// Waits until `count` objects exist. Retries failed reads.
 async fn there(objects: &Api<ConfigMap>, count: usize) -> Result<()> {
     let name = format!("o-{count:05}");
     let began = Instant::now();
@@ -95,8 +95,8 @@ async fn there(objects: &Api<ConfigMap>, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Watches up to the object `end`, from where it was whenever the watch breaks. Gives the versions of
-/// what it saw, and how many watches that took. Each is new, and none is seen twice.
+/// Watches until the object `end` appears, and resumes whenever the watch breaks. Returns the versions that it saw, and
+/// the number of watches. Each object must be new and must be seen only once.
 async fn watch(
     objects: Api<ConfigMap>,
     begin: String,
@@ -116,11 +116,12 @@ async fn watch(
                     at = mark.metadata.resource_version;
                     continue;
                 }
-                // A server without a leader ends its watches so; what is compacted would not come back.
+                // This is how a server without a leader ends its watches. A watch of a compacted revision could not be
+                // resumed.
                 WatchEvent::Error(status) if status.code == 500 => break,
                 WatchEvent::Error(status) => bail!("the watch at {at}: {status:?}"),
                 WatchEvent::Modified(one) | WatchEvent::Deleted(one) => {
-                    bail!("nobody changed {}", one.name_any())
+                    bail!("unexpected change of {}", one.name_any())
                 }
             };
             let version = one.resource_version().context("no version")?;

@@ -1,5 +1,5 @@
-//! kube-apiserver and its store, with as many objects as a large cluster has of one kind: what it
-//! answers on Cairn is what it answers on real etcd, and a member that dies under load loses nothing.
+//! kube-apiserver and its store, with as many objects of one kind as a large cluster has. Its responses are the same on
+//! Cairn and on real etcd, and nothing is lost when a member dies under load.
 
 mod failover;
 mod story;
@@ -17,18 +17,18 @@ use kube::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Where all objects are.
+/// The namespace of all objects.
 const NAMESPACE: &str = "default";
-/// How many creates are under way at once.
+/// The number of concurrent creates.
 const CREATORS: usize = 16;
-/// How often something is looked at while it is waited for.
+/// The poll interval.
 const STEP: Duration = Duration::from_millis(100);
 
 /// A client of a kube-apiserver, as soon as that is ready.
 async fn ready(server: &mut ApiServer) -> Result<Client> {
     let config = Kubeconfig::read_from(server.kubeconfig())?;
     let mut config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await?;
-    // An error is an answer here.
+    // The tests examine errors, so do not retry.
     config.default_retry = false;
     let client = Client::try_from(config)?;
     let began = Instant::now();
@@ -48,7 +48,7 @@ async fn api(folder: &Path, stores: &[&str], flags: &[&str]) -> Result<(ApiServe
     let mut server = ApiServer::start(folder, stores, flags)?;
     let client = ready(&mut server).await?;
     let spaces: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(client.clone());
-    // It makes this one itself, a moment after it is ready.
+    // kube-apiserver creates this namespace itself, a moment after it is ready.
     let began = Instant::now();
     while spaces.get_opt(NAMESPACE).await?.is_none() {
         ensure!(began.elapsed() < LIMIT, "no namespace {NAMESPACE}");
@@ -70,7 +70,7 @@ fn object(name: &str, label: &str, value: &str) -> ConfigMap {
     }
 }
 
-/// Creates objects, `CREATORS` at once, and tries each until it is there. Gives how many tries failed.
+/// Creates objects, `CREATORS` at once, and retries each until it exists. Returns the number of failed attempts.
 async fn fill(objects: &Api<ConfigMap>, all: Vec<ConfigMap>) -> Result<usize> {
     let failures = stream::iter(all).map(async |one: ConfigMap| create(objects, &one).await);
     let failures = failures.buffer_unordered(CREATORS);
@@ -82,7 +82,7 @@ async fn create(objects: &Api<ConfigMap>, one: &ConfigMap) -> Result<usize> {
     for failed in 0.. {
         match objects.create(&PostParams::default(), one).await {
             Ok(_) => return Ok(failed),
-            // A try of which nothing was known.
+            // An earlier attempt with an unknown outcome has succeeded.
             Err(kube::Error::Api(status)) if failed > 0 && status.reason == "AlreadyExists" => {
                 return Ok(failed);
             }

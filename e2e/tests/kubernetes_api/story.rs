@@ -1,4 +1,4 @@
-//! One story on each store, told line by line: the lines are the same.
+//! Runs one scenario on each store, and compares the transcripts line by line.
 
 use std::{
     collections::BTreeSet,
@@ -26,18 +26,18 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::kubernetes_api::{NAMESPACE, STEP, api, fill, object};
 
-/// What a large cluster has of one kind.
+/// The number of objects of one kind in a large cluster.
 const OBJECTS: usize = 20_000;
-/// Objects of a page, as Kubernetes' own clients ask.
+/// The page size of Kubernetes' own clients.
 const PAGE: u32 = 500;
-/// Objects that come, change and go while they are watched.
+/// Objects that are created, changed and deleted while they are watched.
 const CHANGING: usize = 300;
-/// Events expire and history is compacted so soon that a test can wait for it. A list in pages must end before its
-/// revision is compacted, also on a busy machine.
+/// Events expire and history is compacted soon enough for a test. A paginated list must finish before its revision is
+/// compacted, also on a busy machine.
 const FLAGS: [&str; 2] = ["--event-ttl=5s", "--etcd-compaction-interval=15s"];
 /// With it every read and every watch goes to the store.
 const NO_CACHE: &str = "--watch-cache-sizes=configmaps#0";
-/// It is created last of all that is watched.
+/// The last watched object that is created.
 const END: &str = "end";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,22 +55,22 @@ async fn its_answers_are_those_on_etcd() {
     }
 }
 
-/// What kube-apiserver says on a store of this kind.
+/// The transcript of kube-apiserver on a store of this kind.
 async fn story(kind: Kind) -> Result<Vec<String>> {
     let folder = tempfile::tempdir()?;
     let store = Server::start(kind, folder.path(), &[]);
     let mut lines = Vec::new();
     let folder = folder.path().join("api");
-    // What the first has made, the second finds: it fills its cache with it.
+    // The second run fills its cache with the objects of the first.
     for (run, cached) in ["direct", "cached"].into_iter().zip([false, true]) {
         let began = Instant::now();
         let flags: Vec<&str> = FLAGS
             .into_iter()
             .chain((!cached).then_some(NO_CACHE))
             .collect();
-        let told = run_once(&folder, &store, &flags, run, cached).await;
-        let told = told.with_context(|| format!("{run} on {kind:?}"))?;
-        lines.extend(told.into_iter().map(|line| format!("{run}: {line}")));
+        let transcript = run_once(&folder, &store, &flags, run, cached).await;
+        let transcript = transcript.with_context(|| format!("{run} on {kind:?}"))?;
+        lines.extend(transcript.into_iter().map(|line| format!("{run}: {line}")));
         println!("{kind:?}, {run}: {:.1} s", began.elapsed().as_secs_f32());
     }
     lines.push(format!("calls: {:?}", calls(&store)?));
@@ -101,17 +101,17 @@ async fn run_once(
     forgotten(&client, run, &mut lines).await?;
     compacted(&objects, &first, &mut lines).await?;
     if !cached {
-        // A cache may still have what the store has not.
+        // A cache may still have revisions that the store has compacted.
         lines.push(watch_from_before(&objects, &first).await?);
     }
     ensure!(server.is_running(), "it ended:\n{}", server.log());
     let log = server.log();
-    // Then a watch had to be broken off.
+    // This message would mean that a watch was aborted.
     ensure!(!log.contains("PrevKv"), "{log}");
     Ok(lines)
 }
 
-/// The first page of a list: where the next one goes on, and the state that all pages are of.
+/// The first page of a list: its continue token, and the version that all pages belong to.
 struct First {
     token: String,
     version: String,
@@ -121,8 +121,8 @@ fn params() -> ListParams {
     ListParams::default()
 }
 
-/// What a list holds, in a few words.
-fn told<'a>(objects: impl IntoIterator<Item = &'a ConfigMap>) -> String {
+/// A short summary of a list.
+fn summarize<'a>(objects: impl IntoIterator<Item = &'a ConfigMap>) -> String {
     let mut hasher = DefaultHasher::new();
     let mut count = 0;
     for one in objects {
@@ -134,7 +134,7 @@ fn told<'a>(objects: impl IntoIterator<Item = &'a ConfigMap>) -> String {
 
 async fn lists(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<First> {
     let whole = objects.list(&params()).await?;
-    lines.push(format!("list: {}", told(&whole)));
+    lines.push(format!("list: {}", summarize(&whole)));
     let version = whole.metadata.resource_version.context("no version")?;
 
     let mut first = None;
@@ -146,7 +146,7 @@ async fn lists(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<Firs
         let page = objects.list(&asked).await?;
         lines.push(format!(
             "page: {}, {:?} remain",
-            told(&page),
+            summarize(&page),
             page.metadata.remaining_item_count
         ));
         let version = page
@@ -172,10 +172,10 @@ async fn lists(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<Firs
             of.version
         );
     }
-    lines.push(format!("pages: {}", told(&pages)));
+    lines.push(format!("pages: {}", summarize(&pages)));
     let first = first.context("there was but one page")?;
 
-    // Changes the present, so that the past differs.
+    // Change the current state, so that it differs from the listed version.
     fill(objects, vec![object("later", "a", "v")]).await?;
     let exactly = |version: &str| {
         let mut asked = params();
@@ -184,11 +184,11 @@ async fn lists(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<Firs
         asked
     };
     let then = objects.list(&exactly(&version)).await?;
-    lines.push(format!("list of then: {}", told(&then)));
+    lines.push(format!("list of then: {}", summarize(&then)));
     let of = then.metadata.resource_version.as_ref();
     ensure!(of == Some(&version), "{of:?} is not {version}");
     let then = objects.list(&exactly(&version).limit(PAGE)).await?;
-    lines.push(format!("page of then: {}", told(&then)));
+    lines.push(format!("page of then: {}", summarize(&then)));
     let mut not_older = params();
     not_older.resource_version = Some(version.clone());
     not_older.version_match = Some(VersionMatch::NotOlderThan);
@@ -207,19 +207,19 @@ async fn lists(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<Firs
     let any = objects.list(&any).await?;
     ensure!(any.items.len() >= OBJECTS, "{}", any.items.len());
     let chosen = objects.list(&params().labels("step=a")).await?;
-    lines.push(format!("chosen: {}", told(&chosen)));
+    lines.push(format!("chosen: {}", summarize(&chosen)));
     let chosen = objects.list(&params().labels("step=a").limit(PAGE)).await?;
-    lines.push(format!("a page of chosen: {}", told(&chosen)));
+    lines.push(format!("a page of chosen: {}", summarize(&chosen)));
     let one = objects
         .list(&params().fields("metadata.name=o-00042"))
         .await?;
-    lines.push(format!("one: {}", told(&one)));
+    lines.push(format!("one: {}", summarize(&one)));
     objects.delete("later", &DeleteParams::default()).await?;
     Ok(first)
 }
 
-/// Objects come, change and go; a watch sees it live, another one from history, a third only those
-/// with a label.
+/// Creates, changes and deletes objects. One watch sees this live, one from history, and one only the objects with a
+/// label.
 async fn changes(objects: &Api<ConfigMap>, run: &str, lines: &mut Vec<String>) -> Result<()> {
     let begin = objects.list(&params().limit(1)).await?;
     let begin = begin.metadata.resource_version.context("no version")?;
@@ -272,10 +272,10 @@ async fn watched(
         ..WatchParams::default()
     };
     let events = objects.watch(&asked, &from).await?;
-    timeout(LIMIT, told_until_end(events, &from)).await?
+    timeout(LIMIT, collect_until_end(events, &from)).await?
 }
 
-async fn told_until_end(
+async fn collect_until_end(
     events: impl Stream<Item = kube::Result<WatchEvent<ConfigMap>>>,
     from: &str,
 ) -> Result<Vec<String>> {
@@ -329,19 +329,19 @@ fn class<T>(result: kube::Result<T>) -> String {
 }
 
 async fn errors(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<()> {
-    let mut say = |what: &str, class: String| lines.push(format!("{what}: {class}"));
+    let mut record = |what: &str, class: String| lines.push(format!("{what}: {class}"));
     let create = PostParams::default();
     let one = objects.create(&create, &object("one", "a", "1")).await?;
     let again = objects.create(&create, &object("one", "a", "2")).await;
-    say("created twice", class(again));
+    record("created twice", class(again));
     let mut newer = one.clone();
     newer.data = Some([("v".to_owned(), "2".to_owned())].into());
     objects.replace("one", &create, &newer).await?;
     let stale = objects.replace("one", &create, &newer).await;
-    say("replaced with an old version", class(stale));
-    say("read and not there", class(objects.get("none").await));
+    record("replaced with an old version", class(stale));
+    record("read and not there", class(objects.get("none").await));
     let gone = objects.delete("none", &DeleteParams::default()).await;
-    say("deleted and not there", class(gone));
+    record("deleted and not there", class(gone));
     let other = DeleteParams {
         preconditions: Some(Preconditions {
             uid: Some("another".to_owned()),
@@ -357,20 +357,20 @@ async fn errors(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<()>
         .next()
         .unwrap_or_default()
         .to_owned();
-    say("deleted under another's UID", refused);
+    record("deleted under another's UID", refused);
     let future = ListParams {
         resource_version: Some("999999999999".to_owned()),
         ..params()
     };
-    say("a list of the future", class(objects.list(&future).await));
+    record("a list of the future", class(objects.list(&future).await));
     let mut exact = future;
     exact.version_match = Some(VersionMatch::Exact);
-    say("exactly of the future", class(objects.list(&exact).await));
+    record("exactly of the future", class(objects.list(&exact).await));
     let mut token = params().limit(PAGE);
     token.continue_token = Some("nonsense".to_owned());
-    say("a token of nobody's", class(objects.list(&token).await));
+    record("an invalid token", class(objects.list(&token).await));
     let large = object("large", "a", &"x".repeat(1 << 21));
-    say(
+    record(
         "an object that is too large",
         class(objects.create(&create, &large).await),
     );
@@ -404,7 +404,7 @@ async fn forgotten(client: &Client, run: &str, lines: &mut Vec<String>) -> Resul
     Ok(())
 }
 
-/// kube-apiserver compacts; what goes on from before it is told so.
+/// kube-apiserver compacts. Requests that continue from an earlier revision fail as expired.
 async fn compacted(objects: &Api<ConfigMap>, first: &First, lines: &mut Vec<String>) -> Result<()> {
     let began = Instant::now();
     let mut token = params().limit(PAGE);
@@ -421,13 +421,13 @@ async fn compacted(objects: &Api<ConfigMap>, first: &First, lines: &mut Vec<Stri
         "a token of before: {} {}",
         expired.reason, expired.message
     ));
-    // Its own message names the way on.
+    // The error contains a token to continue with.
     let rest = expired.metadata.and_then(|metadata| metadata.continue_);
     let mut rest_of = params().limit(PAGE);
     rest_of.continue_token = rest;
     lines.push(format!(
         "the rest: {}",
-        told(&objects.list(&rest_of).await?)
+        summarize(&objects.list(&rest_of).await?)
     ));
     let asked = ListParams {
         resource_version: Some(first.version.clone()),
@@ -443,17 +443,17 @@ async fn compacted(objects: &Api<ConfigMap>, first: &First, lines: &mut Vec<Stri
 
 async fn watch_from_before(objects: &Api<ConfigMap>, first: &First) -> Result<String> {
     let watch = objects.watch(&WatchParams::default(), &first.version).await;
-    let told = match watch {
+    let outcome = match watch {
         Err(error) => class::<()>(Err(error)),
         Ok(events) => match timeout(LIMIT, pin!(events).next()).await? {
             Some(Ok(WatchEvent::Error(status))) => format!("{} {}", status.code, status.reason),
             other => format!("{other:?}"),
         },
     };
-    Ok(format!("a watch from before: {told}"))
+    Ok(format!("a watch from before: {outcome}"))
 }
 
-/// The calls that the store has served for it.
+/// The methods that the store has served.
 fn calls(store: &Server) -> Result<BTreeSet<String>> {
     let port = store.url().rsplit(':').next().context("no port")?.parse()?;
     let (_, metrics) = page(port, "/metrics").context("no metrics")?;

@@ -1,4 +1,4 @@
-//! Changes of the members that are refused, and a member that has lost its leader.
+//! Rejected membership changes, and a member that has lost its leader.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,11 @@ use proto::etcdserverpb::{
 };
 use tonic::{Status, transport::Channel};
 
-use crate::limits::{Watch, both, said, with};
+use crate::limits::{Watch, both, summarize, with};
 
-/// How long members must have heard each other before one may go, and a second.
+/// How long members must be connected before one may be removed, plus a second.
 const SETTLED: Duration = Duration::from_secs(6);
-/// The header by which clients say which API they speak.
+/// The header with the client's API version.
 const API_VERSION: &str = "client-api-version";
 
 async fn add(client: &mut ClusterClient<Channel>, url: &str, is_learner: bool) -> (u64, String) {
@@ -25,12 +25,12 @@ async fn add(client: &mut ClusterClient<Channel>, url: &str, is_learner: bool) -
         is_learner,
     };
     let mut id = 0;
-    let told = said(client.member_add(request).await, |added| {
+    let summary = summarize(client.member_add(request).await, |added| {
         let member = added.member.unwrap();
         id = member.id;
         format!("{:?}", member.peer_ur_ls)
     });
-    (id, told)
+    (id, summary)
 }
 
 fn range() -> RangeRequest {
@@ -53,38 +53,38 @@ fn refusal(opened: Result<Watch, Status>) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// One member gets company that never starts: a learner, which therefore gets no vote, and a voter, which
-/// takes the quorum and with it the leader.
+/// A single member gets two peers that never start. The learner therefore cannot be promoted. The voter costs the
+/// quorum, and with it the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_would_cost_the_quorum_is_refused() {
-    let told = both(&[], async |server| {
+    let transcript = both(&[], async |server| {
         let mut cluster = ClusterClient::new(channel(server.url()));
         let mut kv = KvClient::new(channel(server.url()));
         let own = status(server.url()).await.header.unwrap().member_id;
         let asking = |stream| with(stream, "hasleader", b"true");
         let mut needy = Watch::open_as(server, watch(), asking).await.unwrap();
         let mut patient = Watch::open(server, watch()).await;
-        let mut told = vec![needy.told().await, patient.told().await];
+        let mut transcript = vec![needy.next_summary().await, patient.next_summary().await];
         let (learner, added) = add(&mut cluster, "http://127.0.0.1:3", true).await;
-        told.push(added);
+        transcript.push(added);
         let promote = MemberPromoteRequest { id: learner };
         let promoted = cluster.member_promote(promote).await;
-        told.push(said(promoted, |_| "promoted".to_owned()));
-        told.push(add(&mut cluster, "http://127.0.0.1:4", false).await.1);
-        told.push(add(&mut cluster, "http://127.0.0.1:5", false).await.1);
-        told.push(add(&mut cluster, "http://127.0.0.1:6", true).await.1);
+        transcript.push(summarize(promoted, |_| "promoted".to_owned()));
+        transcript.push(add(&mut cluster, "http://127.0.0.1:4", false).await.1);
+        transcript.push(add(&mut cluster, "http://127.0.0.1:5", false).await.1);
+        transcript.push(add(&mut cluster, "http://127.0.0.1:6", true).await.1);
         let remove = MemberRemoveRequest { id: own };
         let removed = cluster.member_remove(remove).await;
-        told.push(said(removed, |_| "removed".to_owned()));
+        transcript.push(summarize(removed, |_| "removed".to_owned()));
         let ended = needy.next().await.unwrap_err();
-        told.push(format!("{:?}: {}", ended.code(), ended.message()));
-        told.push(patient.silence().await);
+        transcript.push(format!("{:?}: {}", ended.code(), ended.message()));
+        transcript.push(patient.silence().await);
         let answer = kv.range(with(range(), "hasleader", b"true")).await;
-        told.push(said(answer, |_| "read".to_owned()));
+        transcript.push(summarize(answer, |_| "read".to_owned()));
         let answer = kv.range(range()).await;
-        told.push(said(answer, |_| "read".to_owned()));
-        told.push(refusal(Watch::open_as(server, watch(), asking).await));
-        told
+        transcript.push(summarize(answer, |_| "read".to_owned()));
+        transcript.push(refusal(Watch::open_as(server, watch(), asking).await));
+        transcript
     });
     let expected = [
         "0@1 created",
@@ -101,24 +101,24 @@ async fn what_would_cost_the_quorum_is_refused() {
         "read",
         "Unavailable: etcdserver: no leader",
     ];
-    assert_eq!(told.await, expected);
+    assert_eq!(transcript.await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_version_of_the_api_that_is_no_text_is_refused() {
-    let told = both(&[], async |server| {
+    let transcript = both(&[], async |server| {
         let mut kv = KvClient::new(channel(server.url()));
-        let mut told = Vec::new();
+        let mut transcript = Vec::new();
         for version in [&b"3.7"[..], b"3.\xff"] {
             let answer = kv.range(with(range(), API_VERSION, version)).await;
-            told.push(said(answer, |_| "read".to_owned()));
+            transcript.push(summarize(answer, |_| "read".to_owned()));
         }
         let asking = |stream| with(stream, API_VERSION, b"\xff");
-        told.push(refusal(Watch::open_as(server, watch(), asking).await));
-        told
+        transcript.push(refusal(Watch::open_as(server, watch(), asking).await));
+        transcript
     });
     let refused = "InvalidArgument: etcdserver: invalid client api version";
-    assert_eq!(told.await, ["read", refused, refused]);
+    assert_eq!(transcript.await, ["read", refused, refused]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,26 +145,29 @@ async fn peer_urls_are_those_that_etcd_takes() {
         "http://",
         "http://a:1?b\nc",
     ];
-    let told = both(&[], async |server| {
+    let transcript = both(&[], async |server| {
         let mut cluster = ClusterClient::new(channel(server.url()));
-        let mut told = Vec::new();
+        let mut transcript = Vec::new();
         for url in URLS {
             let (id, added) = add(&mut cluster, url, true).await;
-            told.push(format!("{url:?}: {added}"));
+            transcript.push(format!("{url:?}: {added}"));
             if id != 0 {
                 let remove = MemberRemoveRequest { id };
                 cluster.member_remove(remove).await.unwrap();
             }
         }
-        told
+        transcript
     });
-    let told = told.await;
-    let refused = told.iter().filter(|told| told.contains("invalid")).count();
-    assert_eq!(refused, 8, "{told:#?}");
+    let transcript = transcript.await;
+    let refused = transcript
+        .iter()
+        .filter(|line| line.contains("invalid"))
+        .count();
+    assert_eq!(refused, 8, "{transcript:#?}");
 }
 
-/// etcd keeps whatever is said to be a member's URLs, and its other members end when they hear of it, at
-/// each start again.
+/// etcd stores any text as a member's URLs. Its other members then crash when they apply the change, and again at each
+/// start.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_update_that_ends_other_members_of_etcd_is_refused() {
     for kind in [Kind::Etcd, Kind::Cairn] {
@@ -179,9 +182,9 @@ async fn an_update_that_ends_other_members_of_etcd_is_refused() {
         let mut cluster = ClusterClient::new(channel(servers[0].url()));
         let answer = cluster.member_update(request).await;
         if kind == Kind::Cairn {
-            let told = said(answer, |_| "updated".to_owned());
+            let summary = summarize(answer, |_| "updated".to_owned());
             let refused = "InvalidArgument: etcdserver: given member URLs are invalid";
-            assert_eq!(told, refused);
+            assert_eq!(summary, refused);
             continue;
         }
         let began = Instant::now();
@@ -192,7 +195,8 @@ async fn an_update_that_ends_other_members_of_etcd_is_refused() {
     }
 }
 
-/// Without its checks etcd lets the last voter go, and ends when it applies that, at each start again.
+/// Without its strict check, etcd accepts the removal of the last voter. It crashes when it applies that, and again at
+/// each start.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_voter_stays() {
     for kind in [Kind::Etcd, Kind::Cairn] {
@@ -202,10 +206,10 @@ async fn the_last_voter_stays() {
         let mut cluster = ClusterClient::new(channel(server.url()));
         let removed = cluster.member_remove(MemberRemoveRequest { id }).await;
         if kind == Kind::Cairn {
-            let told = said(removed, |_| "removed".to_owned());
+            let summary = summarize(removed, |_| "removed".to_owned());
             let refused = "Unknown: etcdserver: re-configuration failed due to not enough started \
                            members";
-            assert_eq!(told, refused);
+            assert_eq!(summary, refused);
             status(server.url()).await;
             continue;
         }
@@ -218,7 +222,7 @@ async fn the_last_voter_stays() {
     }
 }
 
-/// Each of two members may go, by what is known before the other one does.
+/// Each of the two removals is valid as long as the other one is not applied.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_removals_at_once_only_one_may_pass() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,7 +1,6 @@
-//! What a server refuses, cuts or keeps to itself, beside real etcd: one story told by both, and each word
-//! must be the same. `members.rs` is about changes of the members and a member without a leader,
-//! `watches.rs` about what streams of watches are told beside events, `slow.rs` about what happens every five
-//! minutes only.
+//! Limits and rejections, compared with real etcd: both servers run one scenario, and the transcripts must be equal.
+//! `members.rs` covers membership changes and a member without a leader, `watches.rs` watch responses other than
+//! events, and `slow.rs` tasks that run only every five minutes.
 
 mod members;
 mod slow;
@@ -21,23 +20,23 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
-/// Who has said nothing for so long has nothing to say.
+/// A stream that is silent for this long has nothing to send.
 const SILENCE: Duration = Duration::from_millis(700);
 
-/// Tells a story to both, which must say the same, and returns what they said.
+/// Runs a scenario on both servers, asserts that the transcripts are equal, and returns the transcript.
 async fn both(flags: &[&str], story: impl AsyncFn(&Server) -> Vec<String>) -> Vec<String> {
-    let mut told = Vec::new();
+    let mut transcripts = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), flags);
-        told.push(story(&server).await);
+        transcripts.push(story(&server).await);
     }
-    assert_eq!(told[1], told[0], "not as etcd");
-    told.remove(0)
+    assert_eq!(transcripts[1], transcripts[0], "not as etcd");
+    transcripts.remove(0)
 }
 
-/// An answer in short: what `of` sees in it, or the error.
-fn said<T>(answer: Result<Response<T>, Status>, of: impl FnOnce(T) -> String) -> String {
+/// Summarizes a response with `of`, or describes the error.
+fn summarize<T>(answer: Result<Response<T>, Status>, of: impl FnOnce(T) -> String) -> String {
     match answer {
         Ok(answer) => of(answer.into_inner()),
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
@@ -59,12 +58,12 @@ struct Watch {
 }
 
 impl Watch {
-    /// Opens a stream with its first watcher: etcd says nothing before it is asked.
+    /// Opens a stream with its first watcher: etcd sends nothing before the first request.
     async fn open(server: &Server, first: WatchCreateRequest) -> Self {
         Self::open_as(server, first, Request::new).await.unwrap()
     }
 
-    /// The same with a request that `dress` makes.
+    /// The same with a request that `dress` builds.
     async fn open_as(
         server: &Server,
         first: WatchCreateRequest,
@@ -95,12 +94,12 @@ impl Watch {
             .map(|next| next.expect("it goes on"))
     }
 
-    /// What comes next, in short.
-    async fn told(&mut self) -> String {
+    /// A summary of the next response.
+    async fn next_summary(&mut self) -> String {
         outline(&self.next().await.unwrap())
     }
 
-    /// What comes within a short time, which is to be nothing.
+    /// Waits briefly for a response. None is expected.
     async fn silence(&mut self) -> String {
         match timeout(SILENCE, self.responses.message()).await {
             Ok(next) => format!("no silence: {next:?}"),

@@ -1,4 +1,4 @@
-//! What both servers do every five minutes, and no flag has them do sooner.
+//! Tasks that both servers run every five minutes. No flag shortens the interval.
 
 use std::time::{Duration, Instant};
 
@@ -11,30 +11,30 @@ use proto::etcdserverpb::{
     lease_client::LeaseClient,
 };
 
-/// Between two of these events.
+/// The interval of these tasks.
 const PERIOD: Duration = Duration::from_secs(300);
-/// How much later one may come.
+/// How late a task may run.
 const LATE: Duration = Duration::from_secs(10);
 const FLAGS: [&str; 3] = [
     "--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true",
     "--auto-compaction-mode=revision",
     "--auto-compaction-retention=5",
 ];
-/// Seconds that the lease lives.
+/// The lease's TTL in seconds.
 const TTL: i64 = 1000;
 const LEASE: i64 = 7;
 /// One revision each; an empty store has revision 1.
 const WRITES: i64 = 20;
 
-/// A new leader knows how long a lease has lived, and only so many revisions are kept.
+/// A new leader knows a lease's remaining TTL, and only the configured number of revisions is retained.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes more than five minutes: cargo test --test limits -- --ignored"]
+#[ignore = "takes more than five minutes: make full SHARD=slow"]
 async fn leases_go_on_at_a_new_leader_and_old_revisions_go() {
     let (cairn, etcd) = tokio::join!(live(Kind::Cairn), live(Kind::Etcd));
     assert_eq!(cairn, etcd);
 }
 
-/// Returns where the history was compacted.
+/// Returns the compact revision.
 async fn live(kind: Kind) -> i64 {
     let folder = tempfile::tempdir().unwrap();
     let flags = FLAGS.map(str::to_owned).to_vec();
@@ -65,7 +65,7 @@ async fn live(kind: Kind) -> i64 {
     };
     let left = eventually("left", async || leases.lease_time_to_live(ask).await).await;
     let left = left.into_inner().ttl;
-    // As it was told when the period was over, and no shorter than it is.
+    // At most the TTL of the checkpoint at the end of the period, and at least the true remainder.
     let least = TTL - granted.elapsed().as_secs() as i64 - 1;
     let most = TTL - PERIOD.as_secs() as i64;
     assert!((least..=most).contains(&left), "{kind:?}: {left}");

@@ -1,4 +1,4 @@
-//! What streams of watches are told beside events, and how long events may be.
+//! Watch responses other than events, and the size of event responses.
 
 use std::time::{Duration, Instant};
 
@@ -24,31 +24,31 @@ fn watch(key: &'static str, start_revision: i64) -> WatchCreateRequest {
     }
 }
 
-/// Kubernetes watches from behind the revision that it has listed.
+/// Kubernetes watches from the revision after the one that it has listed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_of_the_future_is_told_of_no_progress() {
+async fn a_watcher_of_a_future_revision_gets_no_progress() {
     let flags = ["--watch-progress-notify-interval=200ms"];
-    let told = both(&flags, async |server| {
+    let transcript = both(&flags, async |server| {
         let mut stream = Watch::open(server, watch("a", 2)).await;
-        let mut told = vec![stream.told().await];
+        let mut transcript = vec![stream.next_summary().await];
         stream.ask(PROGRESS).await;
-        told.push(stream.silence().await);
+        transcript.push(stream.silence().await);
         put(server.url(), "elsewhere", "").await;
-        told.push(stream.told().await);
+        transcript.push(stream.next_summary().await);
         stream.ask(PROGRESS).await;
         let answer = loop {
-            let next = stream.told().await;
-            if next != told[2] {
+            let next = stream.next_summary().await;
+            if next != transcript[2] {
                 break next;
             }
         };
-        told.push(answer);
-        told
+        transcript.push(answer);
+        transcript
     });
-    assert_eq!(told.await, ["0@1 created", "nothing", "0@2", "-1@2"]);
+    assert_eq!(transcript.await, ["0@1 created", "nothing", "0@2", "-1@2"]);
 }
 
-/// Clients that came back together must not all be told of progress together.
+/// Clients that reconnected together must not all get their progress notifications together.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_stream_has_a_clock_of_its_own_for_progress() {
     const PERIOD: Duration = Duration::from_secs(1);
@@ -69,16 +69,16 @@ async fn each_stream_has_a_clock_of_its_own_for_progress() {
             tokio::time::sleep(PERIOD / STREAMS).await;
         }
         for stream in streams {
-            let (told, behind) = stream.await.unwrap();
-            assert!(told == "0@1" && behind >= PERIOD, "{kind:?}: {behind:?}");
+            let (summary, behind) = stream.await.unwrap();
+            assert!(summary == "0@1" && behind >= PERIOD, "{kind:?}: {behind:?}");
         }
     }
 }
 
-/// Go's client cancels a watcher that it was told is over, and asks for others of its ID behind that.
+/// Go's client cancels a watcher that the server has ended, and then reuses its ID.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_that_compaction_ended_is_there_until_it_is_canceled() {
-    let told = both(&[], async |server| {
+    let transcript = both(&[], async |server| {
         for _ in 0..3 {
             put(server.url(), "a", "").await;
         }
@@ -95,18 +95,18 @@ async fn a_watcher_that_compaction_ended_is_there_until_it_is_canceled() {
         let create = |start| RequestUnion::CreateRequest(seventh(start));
         let cancel = || RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 7 });
         let mut stream = Watch::open(server, seventh(2)).await;
-        let mut told = vec![stream.told().await, stream.told().await];
+        let mut transcript = vec![stream.next_summary().await, stream.next_summary().await];
         for (answered, silent) in [(create(4), PROGRESS), (cancel(), cancel())] {
             stream.ask(answered).await;
-            told.push(stream.told().await);
+            transcript.push(stream.next_summary().await);
             stream.ask(silent).await;
-            told.push(stream.silence().await);
+            transcript.push(stream.silence().await);
         }
         stream.ask(create(4)).await;
-        told.extend([stream.told().await, stream.told().await]);
+        transcript.extend([stream.next_summary().await, stream.next_summary().await]);
         stream.ask(PROGRESS).await;
-        told.push(stream.told().await);
-        told
+        transcript.push(stream.next_summary().await);
+        transcript
     });
     let expected = [
         "7@4 created",
@@ -119,16 +119,16 @@ async fn a_watcher_that_compaction_ended_is_there_until_it_is_canceled() {
         "7@4 a",
         "-1@4",
     ];
-    assert_eq!(told.await, expected);
+    assert_eq!(transcript.await, expected);
 }
 
-/// A revision that is longer than a request may be comes in pieces to who asks for them, and whole to
+/// A revision that exceeds the request size limit is fragmented for watchers that request fragments, and sent whole to
 /// others.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_response_is_cut_for_who_asks_for_it() {
+async fn a_long_response_is_fragmented_on_request() {
     const KEYS: usize = 20;
     let value = "v".repeat(200_000);
-    let told = both(&[], async |server| {
+    let transcript = both(&[], async |server| {
         for n in 0..KEYS {
             put(server.url(), &format!("k{n:02}"), &value).await;
         }
@@ -151,23 +151,23 @@ async fn a_long_response_is_cut_for_who_asks_for_it() {
         };
         let mut kv = KvClient::new(channel(server.url()));
         kv.delete_range(delete).await.unwrap();
-        let mut told = Vec::new();
+        let mut transcript = Vec::new();
         for stream in &mut streams {
             loop {
                 let part = stream.next().await.unwrap();
-                told.push(outline(&part));
+                transcript.push(outline(&part));
                 if !part.fragment {
                     break;
                 }
             }
         }
-        told
+        transcript
     });
-    let told = told.await;
-    let follows = told.iter().map(|part| part.contains("more follows"));
+    let transcript = transcript.await;
+    let follows = transcript.iter().map(|part| part.contains("more follows"));
     assert_eq!(
         follows.collect::<Vec<_>>(),
         [true, false, false],
-        "{told:?}"
+        "{transcript:?}"
     );
 }

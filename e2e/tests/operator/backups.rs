@@ -1,4 +1,4 @@
-//! The disasters of `docs/backups-kubernetes.md`, typed as the page has them.
+//! The disaster scenarios of `docs/backups-kubernetes.md`, with the commands of that page.
 
 use std::{fs, thread::sleep, time::Duration};
 
@@ -41,12 +41,13 @@ fn deleted_keys_and_a_deleted_cluster_come_back() {
         story.k8s.command(tool("versitygw")),
         &folder.join("s3.log"),
         &s3_arguments(folder, &address),
-        // In the mount namespace of the Kubernetes it has no /proc/self, by which it links temporary files.
+        // The S3 server links temporary files through /proc/self, which it lacks in the mount namespace of the
+        // Kubernetes.
         &[("VGW_DISABLE_OTMP", "true")],
     );
     story.back_up_to_a_bucket(&address);
     story.recreate_the_cluster(&address);
-    // The finalizer for the last base does not hold a namespace.
+    // The finalizer for the last base does not block the deletion of a namespace.
     story
         .k8s
         .must(&["delete", "namespace", NS, "--timeout=3m"])
@@ -54,7 +55,7 @@ fn deleted_keys_and_a_deleted_cluster_come_back() {
 }
 
 impl Story {
-    /// Creates an EtcdBackup or EtcdRestore, and waits for its end.
+    /// Creates an EtcdBackup or EtcdRestore, and waits until it finishes.
     fn request(&self, kind: &str, name: &str, spec: &str, phase: &str, words: &str) {
         self.try_apply(&cluster(name, spec).replace("EtcdCluster", kind))
             .unwrap();
@@ -105,7 +106,7 @@ impl Story {
             "Failed",
             "the first moment that can be restored",
         );
-        self.left_alone(&members);
+        self.assert_not_restarted(&members);
     }
 
     fn restore_deleted_keys_under_load(&self) {
@@ -131,7 +132,7 @@ impl Story {
         let status = self.wait_request("EtcdRestore", "undo");
         assert_eq!(status["phase"], "Completed", "{status}");
         self.typed("docs/backups-kubernetes.md", "wait etcdrestore/undo", &[]);
-        // The writes since the moment are undone. The writer goes on, and loses none from here on.
+        // Writes after the restored point are undone. The writer continues, and must lose no write from here on.
         self.shell("cd /tmp; : > answered; until [ -s answered ]; do sleep 1; done");
         assert_eq!(orders(), before);
         self.wait_ready("db", 3);

@@ -1,4 +1,4 @@
-//! Clients that use a cluster by its Service, and are judged.
+//! Clients that use a cluster through its Service, and whose history is checked.
 
 use std::{
     collections::BTreeSet,
@@ -13,18 +13,18 @@ use tempfile::{NamedTempFile, TempDir};
 
 use crate::operator::{LIMIT, NS, Story, text};
 
-/// Where the keys of a [`Writer`] are.
+/// The key prefix of a [`Writer`].
 pub const WRITTEN: &str = "written/";
 
-/// A running load. Nobody else writes to its cluster meanwhile.
+/// A running load. Nothing else may write to its cluster meanwhile.
 pub struct Load<'a> {
     story: &'a Story,
     program: Child,
-    said: NamedTempFile,
+    output_file: NamedTempFile,
     certificates: TempDir,
 }
 
-/// Writes what a Secret holds, each file at once: somebody may be reading it.
+/// Writes the files of a Secret, each one atomically, because a client may be reading it.
 pub fn show(secret: &Value, folder: &Path) {
     for (file, data) in secret["data"].as_object().unwrap() {
         let draft = folder.join("draft");
@@ -33,16 +33,15 @@ pub fn show(secret: &Value, folder: &Path) {
     }
 }
 
-/// A writer in the pod with the tools, for times in which a cluster has no quorum: the load would not have a
-/// read wait for so long. Each of its writes has a key of its own, so one whose answer was lost takes nothing
-/// from another.
+/// A writer in the tools pod, for periods without a quorum, which exceed the read timeout of a [`Load`]. Each write
+/// uses a new key, so a write with an unknown outcome cannot affect another.
 pub struct Writer<'a> {
     story: &'a Story,
     cluster: String,
 }
 
 impl Story {
-    /// Lets clients read, write, watch and hold leases, with what the cluster's users are given now.
+    /// Starts clients that read, write, watch and hold leases, with the cluster's current client credentials.
     pub fn load(&self, cluster: &str) -> Load<'_> {
         let certificates = tempfile::tempdir().unwrap();
         let service = format!("{cluster}-client.{NS}.svc:2379");
@@ -54,19 +53,21 @@ impl Story {
         } else {
             program.arg(format!("http://{service}"));
         }
-        let said = NamedTempFile::new().unwrap();
-        program.stdin(Stdio::piped()).stdout(said.reopen().unwrap());
+        let output_file = NamedTempFile::new().unwrap();
+        program
+            .stdin(Stdio::piped())
+            .stdout(output_file.reopen().unwrap());
         Load {
             story: self,
             program: program.spawn().unwrap(),
-            said,
+            output_file,
             certificates,
         }
     }
 
-    /// Lets one write on until it is ended, and waits until it has written something.
+    /// Starts a writer that runs until it is stopped, and waits for its first write.
     pub fn write_on(&self, cluster: &str) -> Writer<'_> {
-        let flags = self.equip(cluster).join(" ");
+        let flags = self.copy_client_files(cluster).join(" ");
         let put = format!("etcdctl {flags} --command-timeout=3s put {WRITTEN}$n yes");
         let each = format!("n=$((n + 1)); {put} && echo {WRITTEN}$n >> answered");
         self.shell(&format!(
@@ -82,7 +83,7 @@ impl Story {
 }
 
 impl Writer<'_> {
-    /// Ends it. All that was acknowledged must be there.
+    /// Stops the writer, and checks that every acknowledged write exists.
     pub fn end(self) {
         let ended = "cd /tmp; touch end; until [ -e ended ]; do sleep 1; done; cat answered";
         let answered = self.story.shell(ended);
@@ -97,33 +98,33 @@ impl Writer<'_> {
 
 impl Load<'_> {
     fn done(&self) -> usize {
-        let said = fs::read_to_string(self.said.path()).unwrap();
-        let whole = said.rsplit_once('\n').map_or("", |(whole, _)| whole);
+        let output_file = fs::read_to_string(self.output_file.path()).unwrap();
+        let whole = output_file.rsplit_once('\n').map_or("", |(whole, _)| whole);
         let last = whole.lines().next_back();
         last.map_or(0, |count| count.parse().unwrap())
     }
 
-    /// Shows it the client Secret of a cluster as it is now, as a kubelet does after a while.
+    /// Updates the load's files from the cluster's current client Secret, as a kubelet does after a while.
     pub fn renew(&self, cluster: &str) {
         let secret = self.story.client_secret(cluster).unwrap();
         show(&secret, self.certificates.path());
     }
 
-    /// Waits until so many more requests were made.
+    /// Waits for `requests` more requests.
     pub fn wait(&self, requests: usize) {
         let before = self.done();
         let more = || Ok((self.done() >= before + requests).then_some(()));
         self.story.k8s.wait_for("the load", LIMIT, more).unwrap();
     }
 
-    /// Ends it. It must have seen what an etcd may show, and nothing else: no write that was acknowledged is
-    /// lost, and no read went without an answer. How long clients had to wait meanwhile is told, not judged.
+    /// Stops the load and checks that its history is valid for etcd: no acknowledged write is lost, and every read got
+    /// a response. Client wait times are printed, not checked.
     pub fn end(mut self, meanwhile: &str) {
         self.wait(50);
         drop(self.program.stdin.take());
         let ended = self.program.wait().unwrap();
-        let said = fs::read_to_string(self.said.path()).unwrap();
-        let verdict = said.lines().next_back().unwrap_or_default();
+        let output_file = fs::read_to_string(self.output_file.path()).unwrap();
+        let verdict = output_file.lines().next_back().unwrap_or_default();
         assert!(ended.success(), "{meanwhile}: {verdict}");
         println!("{meanwhile}: {verdict}");
     }

@@ -1,10 +1,9 @@
-//! The operator on a real Kubernetes: `story` goes from `helm install` to `helm uninstall` in the gate.
-//! What takes long or happens rarely is in `nodes`, `quorum`, `settings` and `upgrade`, which `make operator-e2e`
-//! runs.
+//! The operator on a real Kubernetes. `story` goes from `helm install` to `helm uninstall` in the gate. Slow and rare
+//! scenarios are in `nodes`, `quorum`, `settings` and `upgrade`, which `make operator-e2e` runs.
 //!
-//! A Kubernetes costs half a minute and two cores, so each of them is one test. Each chapter is a
-//! function that says what a user does and what must be true then. What the pages tell people to type is typed
-//! as it stands there (`Story::typed`).
+//! A Kubernetes costs half a minute and two cores, so each module is one test. Each chapter is a function that performs
+//! a user action and checks the result. Commands from the documentation run exactly as they are written there
+//! (`Story::typed`).
 
 mod backups;
 mod load;
@@ -29,7 +28,7 @@ use e2e::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// How long anything that ends well may take on a busy machine.
+/// Timeout for any successful step on a busy machine.
 const LIMIT: Duration = Duration::from_secs(240);
 /// The user's namespace, as the pages call it. Pod security "restricted" is enforced there.
 const NS: &str = "prod";
@@ -38,22 +37,22 @@ const TOOLS: &str = "tools";
 /// The operator's namespace.
 const OPERATOR_NS: &str = "--namespace=cairn-system";
 const OPERATOR_PODS: &str = "--selector=app.kubernetes.io/name=cairn-operator";
-/// As the pages name it.
+/// The chart's path, as in the documentation.
 const OPERATOR_CHART: &str = "charts/cairn-operator";
 /// The CustomResourceDefinition.
 const CRD: &str = "etcdclusters.cairn.dev";
-/// Its annotation with its schema's generation.
+/// The CRD's annotation with its schema generation.
 const SCHEMA: &str = "cairn.dev/schema";
 
 struct Story {
     k8s: Kubernetes,
-    /// Versions of the clusters' client Secrets whose files are in the pod with the tools.
+    /// The versions of the client Secrets that were copied into the tools pod, by cluster.
     equipped: RefCell<BTreeMap<String, String>>,
-    /// Where commands of the pages are typed.
+    /// The working directory for commands from the documentation.
     desk: TempDir,
 }
 
-/// What the chapters are told with.
+/// Helpers for the chapters.
 impl Story {
     fn begin() -> Self {
         Self {
@@ -63,7 +62,7 @@ impl Story {
         }
     }
 
-    /// With further flags for helm, and fields of the spec of the pod with the tools.
+    /// Installs the operator with extra helm flags, and creates the tools pod with extra spec fields.
     fn install(&self, flags: &[&str], pod: &str) {
         let bin = programs();
         let programs = ["cairn", "cairn-operator"].map(|program| bin.join(program));
@@ -71,7 +70,7 @@ impl Story {
         self.install_from(OPERATOR_CHART, [server, operator], flags, pod);
     }
 
-    /// The same with another chart, and other programs of server and operator.
+    /// The same with another chart, and other server and operator programs.
     fn install_from(&self, chart: &str, programs: [&Path; 2], flags: &[&str], pod: &str) {
         let k8s = &self.k8s;
         let [server, operator] = programs;
@@ -130,7 +129,7 @@ impl Story {
             .unwrap();
     }
 
-    /// Waits until a change to TLS, or away from it, stands there; an empty word is its end.
+    /// Waits until a change to or from TLS reaches `stage`. An empty stage means that the change is complete.
     fn wait_tls(&self, name: &str, enabled: bool, stage: &str) {
         let what = format!("status.tls.change={stage}");
         self.wait_status(name, &what, 2 * LIMIT, |status| {
@@ -139,7 +138,7 @@ impl Story {
         });
     }
 
-    /// Waits until a cluster's status is so; else tells it, with what the operator said.
+    /// Waits until a cluster's status satisfies `is_so`. On timeout, prints the status and the operator's log.
     fn wait_status(&self, name: &str, what: &str, limit: Duration, is_so: impl Fn(&Value) -> bool) {
         let what = format!("{name}: {what}");
         let look = || Ok(is_so(&self.status(name)).then_some(()));
@@ -149,7 +148,7 @@ impl Story {
         });
     }
 
-    /// The condition's message, once it has that value and answers the newest spec.
+    /// Waits until a condition has `value` for the newest generation, and returns its message.
     fn wait_condition(&self, name: &str, kind: &str, value: &str) -> String {
         let what = format!("{name}: {kind}={value}");
         let mut last = Value::Null;
@@ -188,7 +187,7 @@ impl Story {
         log.map(|log| log.stdout).unwrap_or_default()
     }
 
-    /// The operator's pods that are not about to go, by name. The pod of its helm test is none.
+    /// The operator's pods that are not terminating, by name. Excludes the pod of its helm test.
     fn operator_pods(&self) -> BTreeMap<String, Value> {
         let selector = format!("{OPERATOR_PODS},app.kubernetes.io/component=operator");
         self.lasting(&[OPERATOR_NS, &selector])
@@ -206,7 +205,7 @@ impl Story {
             .unwrap();
     }
 
-    /// How many claims bear a cluster's UID.
+    /// The number of PVCs with a cluster's UID.
     fn claims(&self, uid: &str) -> usize {
         let selector = format!("cairn.dev/cluster-uid={uid}");
         let found = self
@@ -215,14 +214,14 @@ impl Story {
         found.unwrap()["items"].as_array().unwrap().len()
     }
 
-    /// The members' pods that are not about to go, by name.
+    /// The members' pods that are not terminating, by name.
     fn pods(&self, cluster: &str) -> BTreeMap<String, Value> {
         let selector = format!("cairn.dev/cluster={cluster},app.kubernetes.io/component=member");
         self.lasting(&["--namespace", NS, "--selector", &selector])
     }
 
-    /// That the pods of `db` are some of those from before, and so are their processes.
-    fn left_alone(&self, before: &BTreeMap<String, Value>) {
+    /// Asserts that each pod of `db` is one of `before`, and that its container has not restarted.
+    fn assert_not_restarted(&self, before: &BTreeMap<String, Value>) {
         let restarts = |pod: &Value| pod["status"]["containerStatuses"][0]["restartCount"].clone();
         for (name, pod) in self.pods("db") {
             let (now, then) = (&pod, &before[&name]);
@@ -268,7 +267,7 @@ impl Story {
             .collect()
     }
 
-    /// Where a member's disk is.
+    /// The path of a member's volume.
     fn disk_of(&self, member: &str) -> String {
         let claim = self.k8s.get(&["pvc", member, "--namespace", NS]).unwrap();
         let volume = text(&claim["spec"]["volumeName"]);
@@ -276,7 +275,7 @@ impl Story {
         text(&volume["spec"]["local"]["path"])
     }
 
-    /// Lets a member start anew.
+    /// Restarts a member.
     fn restart(&self, member: &str) {
         let pod = format!("{member}-0");
         self.k8s
@@ -284,7 +283,7 @@ impl Story {
             .unwrap();
     }
 
-    /// Waits until another one has taken the place of a member of three.
+    /// Waits until a member of a three-member cluster is replaced.
     fn wait_replaced(&self, cluster: &str, member: &str) {
         let pod = format!("{member}-0");
         self.k8s
@@ -295,16 +294,15 @@ impl Story {
         self.wait_ready(cluster, 3);
     }
 
-    /// The Secret with what a client needs; `None` when the cluster speaks without TLS.
+    /// The client Secret; `None` if the cluster has no TLS.
     fn client_secret(&self, cluster: &str) -> Option<Value> {
         let name = format!("{cluster}-client-tls");
         let secure = self.status(cluster)["tls"]["enabled"] == true;
         secure.then(|| self.k8s.get(&["secret", &name, "--namespace", NS]).unwrap())
     }
 
-    /// Puts what a client needs into the pod with the tools, as it is now, and returns the flags by
-    /// which etcdctl uses it.
-    fn equip(&self, cluster: &str) -> Vec<String> {
+    /// Copies the current client files into the tools pod, and returns the etcdctl flags that use them.
+    fn copy_client_files(&self, cluster: &str) -> Vec<String> {
         let service = format!("{cluster}-client.{NS}.svc:2379");
         let Some(secret) = self.client_secret(cluster) else {
             return vec![format!("--endpoints=http://{service}")];
@@ -331,9 +329,9 @@ impl Story {
         ]
     }
 
-    /// etcdctl in a pod, through the client Service. A connection may meet a pod that just went.
+    /// Runs etcdctl in a pod, through the client Service. A connection may reach a pod that was just deleted.
     fn etcdctl(&self, cluster: &str, words: &[&str]) -> String {
-        let flags = self.equip(cluster);
+        let flags = self.copy_client_files(cluster);
         let mut command = vec!["exec", "--namespace", NS, TOOLS, "--", "etcdctl"];
         command.extend(flags.iter().map(String::as_str));
         command.push("--command-timeout=20s");

@@ -1,12 +1,12 @@
-//! Nodes that crash, or are cut off from the others while their members go on.
+//! Node crashes, and network partitions during which the node's members keep running.
 
 use crate::operator::{LIMIT, NS, Story, cluster, text, uid};
 
 #[test]
-#[ignore = "about ten minutes: make operator-e2e"]
+#[ignore = "about ten minutes: make full SHARD=operator-nodes"]
 fn members_outlive_their_nodes() {
     let story = Story::begin();
-    // Operator and tools stay on a node that nothing happens to.
+    // The operator and the tools stay on a node that never fails.
     let first = r#"--set=nodeSelector.kubernetes\.io/hostname=node-1"#;
     story.install(&[first], "nodeName: node-1");
     let spec = "{replicas: 3, storage: {size: 1Gi, retain: {onReplace: 0s}}}";
@@ -19,7 +19,7 @@ fn members_outlive_their_nodes() {
 }
 
 impl Story {
-    /// The member that stands on a node.
+    /// The member that runs on a node.
     fn member_on(&self, node: &str) -> String {
         let pods = self.pods("db");
         let mut pods = pods.iter();
@@ -35,7 +35,7 @@ impl Story {
         });
     }
 
-    /// It comes back before anybody takes its member's place.
+    /// The node returns before its member is replaced.
     fn lose_a_node_for_a_moment(&self) {
         let ids = self.member_ids("db");
         let load = self.load("db");
@@ -49,8 +49,8 @@ impl Story {
         assert_eq!(self.member_ids("db"), ids, "the members changed");
     }
 
-    /// No member shows what another one does not believe: who is down has not learnt of the new CA, so
-    /// nobody shows anything of it until that one is back.
+    /// No member presents a certificate that another one does not trust. The member that is down lacks the new CA, so
+    /// no certificate of that CA is used until it returns.
     fn rotate_cas_with_a_member_down(&self) {
         self.k8s.crash_node(2).unwrap();
         self.wait_members(2);
@@ -77,9 +77,12 @@ impl Story {
         load.end("CAs are replaced, with a member down at first");
     }
 
-    /// What it signed is refused some minutes later, also what clients got of it.
+    /// A few minutes later, all certificates of the leaked CA are rejected, including client certificates.
     fn replace_a_leaked_ca(&self) {
-        let old = self.equip("db").join(" ").replace("/tmp/db/", "/tmp/old/");
+        let old = self
+            .copy_client_files("db")
+            .join(" ")
+            .replace("/tmp/db/", "/tmp/old/");
         self.shell("cp -r /tmp/db /tmp/old");
         let leaked = self.status("db")["tls"]["clientCA"]["name"].clone();
         self.typed("docs/tls.md", "cairn.dev/leaked-ca", &[]);
@@ -94,8 +97,8 @@ impl Story {
         assert!(self.shell(&try_old).contains("refused"));
     }
 
-    /// Its member goes on, alone, and another one takes its place elsewhere. When the node is back the old
-    /// one finds that it was removed.
+    /// The partitioned member keeps running, and is replaced on another node. When its node returns, it learns that it
+    /// was removed.
     fn cut_a_node_off(&self) {
         self.patch("db", r#"{"spec":{"repair":{"unreachableTimeout":"20s"}}}"#);
         let old = self.member_on("node-3");
@@ -105,7 +108,7 @@ impl Story {
         let pod = format!("{old}-0");
         let what = "another member to take its place";
         self.wait_status("db", what, 3 * LIMIT, |status| {
-            // Its pod cannot end as long as nobody reaches its node.
+            // Its pod cannot terminate while its node is unreachable.
             let members = status["members"].as_array().into_iter().flatten();
             let mut voters = members.filter(|member| member["role"] != "None");
             status["readyReplicas"] == 3 && !voters.any(|member| member["name"] == old.as_str())

@@ -1,4 +1,4 @@
-//! Disks that are exchanged under a running cluster, and nodes that take its quorum with them.
+//! Volume replacement in a running cluster, and node failures that cost the quorum.
 
 use std::fs;
 
@@ -8,26 +8,26 @@ use serde_json::Value;
 use crate::operator::{LIMIT, NS, Story, TOOLS, cluster, text};
 
 #[test]
-#[ignore = "about ten minutes: make operator-e2e"]
+#[ignore = "about ten minutes: make full SHARD=operator-quorum"]
 fn a_cluster_outlives_its_disks_and_its_quorum() {
     let story = Story::begin();
-    // What is to go on without the other nodes stands on the first one.
+    // Everything that must survive the other nodes runs on the first node.
     let first = r#"--set=nodeSelector.kubernetes\.io/hostname=node-1"#;
     story.install(&[first], "nodeName: node-1");
     let spec = "{replicas: 3, storage: {size: 1Gi, storageClassName: local}}";
     story.try_apply(&cluster("disks", spec)).unwrap();
     story.wait_ready("disks", 3);
     story.move_to_larger_disks();
-    // The members of the first one may stand anywhere by now.
+    // Use a new cluster: the members of the first one may be on any node by now.
     story.try_apply(&cluster("db", spec)).unwrap();
     story.wait_ready("db", 3);
     story.lose_the_quorum();
-    story.begin_anew_from_a_snapshot();
+    story.restore_from_a_snapshot();
 }
 
 impl Story {
     /// Local volumes cannot be expanded, so each member is replaced by one on a larger volume, while clients write. The
-    /// volumes that the members have hold 10Gi, whatever was requested.
+    /// current volumes hold 10Gi, whatever was requested.
     fn move_to_larger_disks(&self) {
         let before = self.pods("disks");
         let load = self.load("disks");
@@ -47,7 +47,7 @@ impl Story {
             .unwrap();
     }
 
-    /// Two of three nodes lose their power for good. Nobody is given up before that is sure.
+    /// Two of three nodes lose power permanently. No member is removed until that is certain.
     fn lose_the_quorum(&self) {
         self.etcdctl("db", &["put", "known", "yes"]);
         let (mut survivor, mut others) = (String::new(), Vec::new());
@@ -62,12 +62,12 @@ impl Story {
         for node in [2, 3] {
             self.k8s.crash_node(node).unwrap();
         }
-        let told = |status: &Value| status["phase"] == "QuorumLost";
-        self.wait_status("db", "the loss to be told", LIMIT, told);
+        let is_lost = |status: &Value| status["phase"] == "QuorumLost";
+        self.wait_status("db", "the quorum loss to be reported", LIMIT, is_lost);
         let shown = self.typed("docs/install.md", "get etcd db", &[]);
         assert!(shown.contains("QuorumLost"), "{shown}");
-        let told = self.typed("docs/quorum.md", "Stalled", &[]);
-        assert!(told.contains(" entry "), "{told}");
+        let message = self.typed("docs/quorum.md", "Stalled", &[]);
+        assert!(message.contains(" entry "), "{message}");
         let own: [(&str, &str); 3] = [
             ("db-0", &survivor),
             ("db-1", &others[0]),
@@ -80,8 +80,8 @@ impl Story {
         );
         self.k8s
             .wait_for("the refusal", LIMIT, || {
-                let told = self.wait_condition("db", "Stalled", "True");
-                Ok(told.contains("may still run").then_some(()))
+                let message = self.wait_condition("db", "Stalled", "True");
+                Ok(message.contains("may still run").then_some(()))
             })
             .unwrap();
         for node in ["node-2", "node-3"] {
@@ -117,8 +117,8 @@ impl Story {
         }
     }
 
-    /// Nothing else is left of a cluster. Who watched it is told that its revisions are gone.
-    fn begin_anew_from_a_snapshot(&self) {
+    /// Only a snapshot of the cluster is left. Watchers of old revisions get a compaction error.
+    fn restore_from_a_snapshot(&self) {
         self.typed("docs/install.md", "etcdctl snapshot save", &[]);
         self.etcdctl("db", &["put", "late", "yes"]);
         self.typed("docs/install.md", "delete etcd db", &[]);
@@ -148,8 +148,8 @@ impl Story {
         assert_eq!(text(&self.status("db")["clusterID"]), id);
         assert!(self.etcdctl("db", &["get", "alone"]).contains("yes"));
         assert_eq!(self.etcdctl("db", &["get", "late"]), "");
-        let flags = self.equip("db").join(" ");
-        let told = self.shell(&format!("etcdctl {flags} watch --rev 2 late 2>&1; true"));
-        assert!(told.contains("has been compacted"), "{told}");
+        let flags = self.copy_client_files("db").join(" ");
+        let message = self.shell(&format!("etcdctl {flags} watch --rev 2 late 2>&1; true"));
+        assert!(message.contains("has been compacted"), "{message}");
     }
 }

@@ -1,33 +1,34 @@
-//! Specs that members cannot run with, databases that are full, damaged data, and certificates from elsewhere.
+//! Specs that members cannot run with, full databases, damaged data, and external certificates.
 
 use std::{fs, path::Path};
 
 use e2e::{Authority, Issue};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::operator::{NS, Story, cluster, uid};
+use crate::operator::{LIMIT, NS, Story, cluster, uid};
 
 #[test]
-#[ignore = "about ten minutes: make operator-e2e"]
-fn what_people_get_wrong_is_told_and_heals() {
+#[ignore = "about ten minutes: make full SHARD=operator-settings"]
+fn user_mistakes_are_reported_and_recoverable() {
     let story = Story::begin();
     story.install(&[], "");
     let spec = "{replicas: 3, tls: {enabled: false}, storage: {size: 1Gi}, \
                 repair: {diskGrace: 5s}, etcd: {quotaBackendBytes: 16Mi}}";
     story.try_apply(&cluster("db", spec)).unwrap();
     story.wait_ready("db", 3);
-    story.halt_a_change_that_nobody_survives();
+    story.halt_a_failing_update();
     story.fill_the_database();
     story.raise_a_false_alarm();
     story.damage_a_disk();
     story.change_to_tls();
+    story.use_the_types_of_kubernetes();
     story.bring_own_certificates();
 }
 
 impl Story {
-    /// The first member to take it on does not come back, and the others are left alone. An image of which
-    /// the digest is known is asked for by that.
-    fn halt_a_change_that_nobody_survives(&self) {
+    /// The first updated member does not start, and the others are not updated. An image with a known digest is pulled
+    /// by that digest.
+    fn halt_a_failing_update(&self) {
         let before = self.pods("db");
         let load = self.load("db");
         let digest = format!("sha256:{}", "0".repeat(64));
@@ -47,21 +48,21 @@ impl Story {
         load.end("a change is halted and undone");
     }
 
-    /// One key again and again: its history fills the database, and goes by itself.
+    /// Overwrites one key until its history fills the database. The space is reclaimed automatically.
     fn fill_the_database(&self) {
-        let flags = self.equip("db").join(" ");
-        let said = self.shell(&format!(
+        let flags = self.copy_client_files("db").join(" ");
+        let output = self.shell(&format!(
             "for i in $(seq 60); do head -c 1000000 /dev/urandom | base64 -w 0 | head -c 1000000 | \
              etcdctl {flags} put big 2>&1 | grep -m 1 exceeded && exit; done; true"
         ));
-        assert!(said.contains("database space exceeded"), "{said}");
+        assert!(output.contains("database space exceeded"), "{output}");
         self.wait_condition("db", "AlarmsClear", "True");
         self.etcdctl("db", &["del", "big"]);
         self.etcdctl("db", &["put", "room", "yes"]);
         self.wait_ready("db", 3);
     }
 
-    /// Who raises it says that a member has other keys than the others. All have the same, so it goes.
+    /// The alarm means that a member's keys differ from the others'. Here all are equal, so the alarm is disarmed.
     fn raise_a_false_alarm(&self) {
         let member = self.member_ids("db").into_iter().next().unwrap();
         let member = u64::from_str_radix(&member, 16).unwrap();
@@ -73,27 +74,27 @@ impl Story {
         assert_eq!(self.etcdctl("db", &["alarm", "list"]), "");
     }
 
-    /// The server says so when it starts. Where nobody is replaced without being asked for, the condition has
-    /// the words for it.
+    /// The server reports the damage when it starts. In manual repair mode, the condition names the annotation that
+    /// replaces the member.
     fn damage_a_disk(&self) {
         self.patch("db", r#"{"spec":{"repair":{"mode":"Manual"}}}"#);
-        let victim = self.a_follower("db");
-        let path = self.disk_of(&victim);
+        let damaged_member = self.a_follower("db");
+        let path = self.disk_of(&damaged_member);
         let load = self.load("db");
         let spoil =
             format!("for f in $(find {path} -name 'MANIFEST-*'); do echo spoilt > $f; done");
         let done = self.k8s.exec(&["sh", "-c", &spoil]).unwrap();
         assert!(done.ok, "{}", done.stderr);
-        self.restart(&victim);
+        self.restart(&damaged_member);
         let message = self.wait_condition("db", "Stalled", "True");
-        let asked = format!("cairn.dev/replace={victim}");
+        let asked = format!("cairn.dev/replace={damaged_member}");
         assert!(message.contains(&asked), "{message}");
         self.typed(
             "docs/clusters.md",
             "cairn.dev/replace",
-            &[("db-1", &victim)],
+            &[("db-1", &damaged_member)],
         );
-        self.wait_replaced("db", &victim);
+        self.wait_replaced("db", &damaged_member);
         load.end("a member's data are damaged");
     }
 
@@ -109,11 +110,55 @@ impl Story {
         load.end("clients that speak TLS only");
     }
 
-    /// They are looked at before any member gets them.
+    /// Fields that the operator passes on to Kubernetes, which has rules of its own for them.
+    fn use_the_types_of_kubernetes(&self) {
+        let labelled = |selector: &str| {
+            let kinds = "statefulset,service,configmap,secret,pdb,networkpolicy,pod";
+            let selector = format!("cairn.dev/cluster=db,{selector}");
+            let words = ["get", kinds, "-n", NS, "-l", &selector, "-o", "name"];
+            self.k8s.must(&words).unwrap()
+        };
+        let wait_for_none = |selector: &str| {
+            let none = || Ok(labelled(selector).is_empty().then_some(()));
+            self.k8s.wait_for(selector, LIMIT, none).unwrap();
+            self.wait_ready("db", 3);
+        };
+        let service = || self.k8s.get(&["service", "db-client", "-n", NS]).unwrap();
+        let spec = json!({ "spec": {
+            "commonLabels": { "team": "shop" },
+            "etcd": { "autoCompaction": { "retention": "1h" } },
+            "pod": {
+                "topologySpreadConstraints": [
+                    { "maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "ScheduleAnyway" },
+                ],
+                "affinity": { "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": [
+                    { "matchExpressions": [{ "key": "kubernetes.io/os", "operator": "In", "values": ["linux"] }] },
+                ] } } },
+                "securityContext": {
+                    "runAsNonRoot": true, "runAsUser": 65532, "fsGroup": 65532, "seccompProfile": { "type": "RuntimeDefault" },
+                },
+            },
+            "services": { "client": {
+                "type": "LoadBalancer",
+                "loadBalancerClass": "example.com/none",
+                "loadBalancerSourceRanges": ["10.0.0.0/8"],
+                "externalTrafficPolicy": "Local",
+            } },
+        } });
+        self.patch("db", &spec.to_string());
+        wait_for_none("team!=shop");
+        assert_eq!(service()["spec"]["loadBalancerClass"], "example.com/none");
+        assert_eq!(service()["spec"]["externalTrafficPolicy"], "Local");
+        self.patch("db", r#"{"spec":{"commonLabels":null,"services":null}}"#);
+        wait_for_none("team");
+        assert_eq!(service()["spec"]["type"], "ClusterIP");
+    }
+
+    /// The certificates are validated before any member gets them.
     fn bring_own_certificates(&self) {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
-        let authority = Authority::new("somebody else's");
+        let authority = Authority::new("external");
         fs::write(folder.join("ca.crt"), authority.pem()).unwrap();
         let issue = |file: &str, name: &'static str, hosts: Vec<&'static str>| {
             let issue = Issue {
@@ -166,7 +211,7 @@ impl Story {
         assert!(output.status.success(), "{output:?}");
     }
 
-    /// Makes a Secret of files, or changes it.
+    /// Creates or updates a Secret from files.
     fn secret(&self, name: &str, folder: &Path, files: &[(&str, &str)]) {
         let files = files.iter().map(|(key, file)| {
             let content = fs::read_to_string(folder.join(file)).unwrap();

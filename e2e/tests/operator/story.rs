@@ -1,4 +1,4 @@
-//! One cluster's life, with its operators.
+//! The life cycle of one cluster and its operators.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use crate::operator::{
     text, uid,
 };
 
-/// What decides which operator works.
+/// The Lease for the operator's leader election.
 const LEASE: [&str; 3] = ["lease", "cairn-operator", OPERATOR_NS];
 
 #[test]
@@ -47,7 +47,7 @@ fn a_cluster_lives_on_a_real_kubernetes() {
     story.ask_for_new_cas();
     story.change_a_setting_while_writing();
     story.drain_the_leader_s_node();
-    story.meet_a_member_from_elsewhere();
+    story.report_a_foreign_member();
     story.grow_while_the_operator_dies();
     story.shrink_while_writing();
     story.renew_certificates_without_a_restart();
@@ -62,7 +62,7 @@ fn a_cluster_lives_on_a_real_kubernetes() {
 }
 
 impl Story {
-    /// The API server itself refuses what can never work, with a reason.
+    /// The API server itself rejects invalid specs, with a reason.
     fn refuse_what_cannot_work(&self) {
         for (spec, reason) in [
             ("{replicas: 2}", "replicas is odd"),
@@ -86,20 +86,20 @@ impl Story {
         let long = "a".repeat(43);
         let refused = self.try_apply(&cluster(&long, "{}")).unwrap_err();
         assert!(refused.contains("at most 42"), "{refused}");
-        // Only the server knows all of its flags: looked at in a later chapter.
+        // Only the server knows all of its flags. A later chapter checks this cluster.
         let flag = "{replicas: 1, storage: {size: 1Gi, retain: {onDelete: Delete}}, \
                     etcd: {extraArgs: [{name: frobnicate, value: 'yes'}]}}";
         self.k8s.apply(&cluster("typo", flag)).unwrap();
     }
 
-    /// By the other chart.
+    /// Creates the cluster with the cluster chart.
     fn create_and_use(&self) {
         let own = [("replicas=3", "replicas=1"), ("REGISTRY", "cairn.test")];
         self.typed("docs/install.md", "helm install db", &own);
         self.typed("docs/install.md", "--for=condition=Ready", &[]);
         self.wait_ready("db", 1);
         self.etcdctl("db", &["put", "greeting", "hello"]);
-        // Growing from one to three; an even number is refused.
+        // Scale from one to three members. An even number is rejected.
         let even = [("replicas=5", "replicas=2")];
         let even = self.try_typed("docs/clusters.md", "scale etcd/db", &even);
         assert!(!even.ok, "kubectl scale took an even number");
@@ -119,13 +119,13 @@ impl Story {
         let classes = pods.values().map(|pod| text(&pod["status"]["qosClass"]));
         let classes: BTreeSet<String> = classes.collect();
         assert_eq!(classes, ["Burstable".to_owned()].into());
-        // Members stand on different nodes.
+        // Members run on different nodes.
         let nodes: BTreeSet<String> = pods
             .values()
             .map(|pod| text(&pod["spec"]["nodeName"]))
             .collect();
         assert_eq!(nodes.len(), 3, "{nodes:?}");
-        // A pod writes, reads and deletes a key; helm shows what it said.
+        // A pod writes, reads and deletes a key, and helm shows its log.
         for tested in [
             self.try_typed("docs/install.md", "helm test cairn-operator", &[]),
             self.try_typed("docs/install.md", "helm test db", &[]),
@@ -136,7 +136,7 @@ impl Story {
         }
     }
 
-    /// What the pages have people look at.
+    /// Runs the inspection commands of the documentation.
     fn look_at_it(&self) {
         let fields = self.typed("docs/clusters.md", "kubectl explain", &[]);
         assert!(fields.contains("maintenanceWindows"), "{fields}");
@@ -154,7 +154,7 @@ impl Story {
         }
     }
 
-    /// With the files of the client Secret, by way of the API server.
+    /// Connects through the API server, with the files of the client Secret.
     fn use_it_from_outside(&self) {
         self.typed("docs/tls.md", "get secret db-client-tls", &[]);
         // This Kubernetes has its own store on etcd's port.
@@ -162,16 +162,16 @@ impl Story {
             ("db-client 2379", "db-client 12379:2379"),
             ("127.0.0.1:2379", "127.0.0.1:12379"),
         ];
-        let said = self.typed("docs/tls.md", "port-forward", &port);
-        assert!(said.contains("OK"), "{said}");
+        let output = self.typed("docs/tls.md", "port-forward", &port);
+        assert!(output.contains("OK"), "{output}");
         let greeting = ["get", "greeting", "--print-value-only"];
         assert_eq!(self.etcdctl("db", &greeting), "hello\n");
         let saved = self.typed("docs/install.md", "etcdctl snapshot save", &[]);
         assert!(saved.contains("db.snapshot"), "{saved}");
     }
 
-    /// Of two operators the lease's holder works. Told to end it gives the lease back, and another
-    /// goes on.
+    /// Only the operator that holds the Lease reconciles. On termination it releases the Lease, and another one takes
+    /// over.
     fn one_operator_leads_and_hands_over(&self) {
         let held = self.k8s.get(&LEASE).unwrap();
         let leader = text(&held["spec"]["holderIdentity"]);
@@ -187,7 +187,7 @@ impl Story {
                 (name == &leader, name == &leader),
                 "{metrics}"
             );
-            // Who waits changes nothing; a lease that another was faster to take is a conflict.
+            // A standby operator changes nothing. A lost race for the Lease shows as a conflict.
             let changes = metrics
                 .lines()
                 .filter(|line| line.starts_with("cairn_operator_api_requests_total{"))
@@ -214,7 +214,7 @@ impl Story {
                 Ok((holder != leader && !holder.is_empty()).then_some(holder))
             })
             .unwrap();
-        // It did not run out: between the two nobody held it.
+        // The Lease was released and did not expire: it had no holder between the two.
         self.k8s
             .wait_for("the watch to see it", LIMIT, || {
                 Ok(holders.seen().contains(&next).then_some(()))
@@ -222,10 +222,10 @@ impl Story {
             .unwrap();
         let mut seen = holders.seen();
         seen.dedup();
-        let given_back = [leader.clone(), String::new(), next.clone()];
+        let released = [leader.clone(), String::new(), next.clone()];
         assert!(
-            seen.windows(3).any(|three| three == given_back),
-            "not given back: {seen:?}"
+            seen.windows(3).any(|three| three == released),
+            "the Lease was not released: {seen:?}"
         );
         let now = self.k8s.get(&LEASE).unwrap();
         let turns = |lease: &Value| lease["spec"]["leaseTransitions"].as_i64().unwrap();
@@ -258,23 +258,22 @@ impl Story {
         let rollout = [&rollout[..], &[OPERATOR_NS, "--timeout=4m"]].concat();
         self.k8s.must(&rollout).unwrap();
         self.wait_ready("db", 3);
-        self.left_alone(&before);
+        self.assert_not_restarted(&before);
     }
 
-    /// A flag that the server does not know, and a value that it does not take: the condition has the
-    /// server's own words for it.
+    /// An unknown flag and an invalid value: the condition contains the server's own error.
     fn say_why_a_member_does_not_start(&self) {
-        let told = |own| {
+        let wait_for_message = |own| {
             let message = self.wait_condition("typo", "Stalled", "True");
             for word in ["typo-0", own, "spec.etcd.extraArgs"] {
                 assert!(message.contains(word), "no {word:?} in: {message}");
             }
         };
-        told("not defined: -frobnicate");
+        wait_for_message("not defined: -frobnicate");
         let outside =
             r#"{"spec":{"etcd":{"extraArgs":[{"name":"compact-hash-check-time","value":"0s"}]}}}"#;
         self.patch("typo", outside);
-        told("--compact-hash-check-time must be >0");
+        wait_for_message("--compact-hash-check-time must be >0");
         self.patch("typo", r#"{"spec":{"etcd":{"extraArgs":[]}}}"#);
         self.wait_ready("typo", 1);
         self.k8s
@@ -283,30 +282,37 @@ impl Story {
         self.wait_no_pods("typo");
     }
 
-    /// From here on, beside all that follows: they are looked at in a later chapter. Programs with etcd's Go client have
-    /// read `ca.crt` before, and never read it again. Nothing is compacted after that: a watch without events begins again
-    /// where it began, also at an etcd, and would end there.
+    /// Starts a CA rotation that runs during the following chapters, and is checked later. Programs with etcd's Go
+    /// client have already read `ca.crt`, and never read it again. Nothing is compacted from here on: a watch without
+    /// events resumes from its start revision, also on etcd, and would be canceled.
     fn ask_for_new_cas(&self) {
-        let flags = self.equip("db").join(" ").replace("/tmp/db/", "/tmp/once/");
+        let flags = self
+            .copy_client_files("db")
+            .join(" ")
+            .replace("/tmp/db/", "/tmp/once/");
         self.shell(&format!(
             "cd /tmp; cp -r db once; lease=$(etcdctl {flags} lease grant 120 | cut -d ' ' -f 2); \
              echo $lease > once/lease; \
-             (etcdctl {flags} lease keep-alive $lease & etcdctl {flags} watch once/told &) \
+             (etcdctl {flags} lease keep-alive $lease & etcdctl {flags} watch once/seen &) \
              > once/seen 2>&1 < /dev/null"
         ));
         self.typed("docs/tls.md", "cairn.dev/rotate-ca", &[]);
     }
 
-    /// Members have been restarted since, and have got other CAs: who reads files once must have missed nothing.
+    /// Members have since been restarted and have new CAs. Clients that read their files only once must have missed
+    /// nothing.
     fn keep_clients_that_read_their_files_once(&self) {
-        let told = self.wait_condition("db", "TLSReady", "True");
+        let message = self.wait_condition("db", "TLSReady", "True");
         let ca = self.status("db")["tls"]["clientCA"].clone();
         assert_eq!(ca["rotation"], "Announcing", "{ca}");
         for (word, what) in [("next", "CA"), ("waitsForClientsUntil", "time")] {
             let word = text(&ca[word]);
-            assert!(!word.is_empty() && told.contains(&word), "{what}: {told}");
+            assert!(
+                !word.is_empty() && message.contains(&word),
+                "{what}: {message}"
+            );
         }
-        self.etcdctl("db", &["put", "once/told", "everything"]);
+        self.etcdctl("db", &["put", "once/seen", "everything"]);
         let seen = || self.shell("cat /tmp/once/seen");
         self.k8s
             .wait_for("a watch from before the new CA", LIMIT, || {
@@ -319,8 +325,8 @@ impl Story {
         self.shell("kill $(pidof etcdctl)");
     }
 
-    /// Once somebody says that all clients know the new CA members show certificates of it, and a name that the spec adds
-    /// comes as well: all of it by files that they read anew.
+    /// Once a user confirms that all clients trust the new CA, members present its certificates, including a name that
+    /// the spec adds. Members reload the files without a restart.
     fn renew_certificates_without_a_restart(&self) {
         self.keep_clients_that_read_their_files_once();
         self.typed("docs/tls.md", "cairn.dev/clients-trust", &[]);
@@ -348,12 +354,11 @@ impl Story {
             })
             .unwrap();
         self.wait_ready("db", 3);
-        self.left_alone(&before);
+        self.assert_not_restarted(&before);
         self.etcdctl("db", &["put", "renewed", "yes"]);
     }
 
-    /// Lets something happen to the leader's pod while somebody writes. Members stay who they are, and no other
-    /// pod is restarted.
+    /// Disrupts the leader's pod under load. The members keep their IDs, and no other pod is restarted.
     fn disturb_the_leader(&self, what: &str, disturb: impl Fn(&str, &Load<'_>)) {
         let before = self.pods("db");
         let ids = self.member_ids("db");
@@ -387,7 +392,7 @@ impl Story {
         });
     }
 
-    /// The operator has no memory but what it can see: without its status it begins nothing anew.
+    /// The operator keeps no state of its own. Without its status, it does not bootstrap the cluster again.
     fn wipe_the_status(&self) {
         let before = self.pods("db");
         let id = text(&self.status("db")["clusterID"]);
@@ -409,13 +414,13 @@ impl Story {
         assert_eq!(text(&self.status("db")["clusterID"]), id);
         assert_eq!(self.member_ids("db"), ids);
         assert_eq!(self.pods("db").len(), before.len());
-        self.left_alone(&before);
+        self.assert_not_restarted(&before);
     }
 
-    /// Space that deleted keys took comes back when somebody asks for it, and nobody is restarted.
+    /// A requested defragmentation reclaims the space of deleted keys, without a restart.
     fn defragment_while_writing(&self) {
         let before = self.pods("db");
-        let flags = self.equip("db").join(" ");
+        let flags = self.copy_client_files("db").join(" ");
         self.shell(&format!(
             "for i in 1 2 3 4 5 6 7 8; do head -c 1000000 /dev/zero | tr '\\0' v | \
              etcdctl {flags} put big-$i || exit 1; done"
@@ -443,12 +448,12 @@ impl Story {
         assert!(size("sizeBefore") >= 8 && size("sizeAfter") < 8, "{run}");
         assert!(run["message"].is_null(), "{run}");
         load.end("members are defragmented");
-        // None stands. One that does is taken away by the operator itself.
+        // No alarm is active. The operator would have disarmed one itself.
         self.typed("docs/alerts.md", "etcdctl alarm disarm", &[]);
-        self.left_alone(&before);
+        self.assert_not_restarted(&before);
     }
 
-    /// Each member is restarted once with the new settings, and writes go on. Nobody deletes meanwhile.
+    /// Each member is restarted once with the new settings, and writes continue. Deletion is refused meanwhile.
     fn change_a_setting_while_writing(&self) {
         let before = self.pods("db");
         let load = self.load("db");
@@ -478,16 +483,19 @@ impl Story {
         }
         let refused = self.try_typed("docs/install.md", "delete etcd db", &[]);
         assert!(!refused.ok, "a protected cluster was deleted");
-        let said = refused.stderr;
-        assert!(said.contains("spec.deletionProtection is set"), "{said}");
-        // The release is stuck then, until a later chapter uninstalls it once more.
+        let output = refused.stderr;
+        assert!(
+            output.contains("spec.deletionProtection is set"),
+            "{output}"
+        );
+        // The release is then stuck until a later chapter uninstalls it again.
         let refused = self.k8s.helm(&["uninstall", "db", "--namespace", NS]);
         assert!(refused.is_err(), "helm deleted a protected cluster");
         self.typed("docs/install.md", "patch etcd db", &[]);
     }
 
-    /// The lead leaves it before the eviction comes. One member may be evicted; while it is away a second one
-    /// may not.
+    /// Leadership is transferred before the eviction. One member may be evicted, but not a second one while the first
+    /// is down.
     fn drain_the_leader_s_node(&self) {
         let pods = self.pods("db");
         let leader = text(&self.status("db")["leader"]);
@@ -497,7 +505,7 @@ impl Story {
         let second = pods.values().map(node).find(|node| *node != first);
         let second = second.unwrap();
         self.k8s.must(&["cordon", &first]).unwrap();
-        self.wait_status("db", "the lead to be elsewhere", LIMIT, |status| {
+        self.wait_status("db", "the leadership transfer", LIMIT, |status| {
             let now = text(&status["leader"]);
             !now.is_empty() && now != leader
         });
@@ -532,15 +540,15 @@ impl Story {
         self.wait_ready("db", 3);
     }
 
-    /// Somebody lets another member into etcd's list: the condition names it until it is taken out.
-    fn meet_a_member_from_elsewhere(&self) {
+    /// A user adds a foreign member to etcd's member list. The condition names it until it is removed.
+    fn report_a_foreign_member(&self) {
         let ids = self.member_ids("db");
         let add = ["member", "add", "foreign", "--learner"];
         let add = [&add[..], &["--peer-urls=https://foreign:2380"]].concat();
         self.etcdctl("db", &add);
         let now = self.member_ids("db");
         let foreign = now.difference(&ids).next().unwrap();
-        // So that the operator looks now, not in half a minute.
+        // Trigger a reconciliation now, not in half a minute.
         let label = r#"{"spec":{"services":{"client":{"labels":{"looked":"again"}}}}}"#;
         self.patch("db", label);
         let message = self.wait_condition("db", "Stalled", "True");
@@ -551,7 +559,7 @@ impl Story {
 
     fn grow_while_the_operator_dies(&self) {
         self.typed("docs/clusters.md", "scale etcd/db", &[]);
-        // It dies in the middle, again and again, and has nothing to remember.
+        // The operator is killed repeatedly during the operation, and needs no memory of it.
         for members in [4, 5] {
             self.k8s
                 .wait_for("another member", LIMIT, || {
@@ -582,8 +590,8 @@ impl Story {
         assert!(same, "members differ:\n{hashes}");
     }
 
-    /// From five to three while somebody writes: nothing acknowledged is lost, who stays is not
-    /// restarted, and of those who left nothing is left.
+    /// Scales in from five to three members under load. No acknowledged write is lost, the remaining members are not
+    /// restarted, and all objects of the removed members are deleted.
     fn shrink_while_writing(&self) {
         let before = self.pods("db");
         let load = self.load("db");
@@ -594,10 +602,10 @@ impl Story {
         load.end("two of five members leave");
         let list = self.etcdctl("db", &["member", "list"]);
         assert_eq!(list.lines().count(), 3, "{list}");
-        self.left_alone(&before);
+        self.assert_not_restarted(&before);
         let own = uid(&self.object("db"));
         self.k8s
-            .wait_for("the disks of those who left to go", LIMIT, || {
+            .wait_for("the PVCs of removed members to go", LIMIT, || {
                 Ok((self.claims(&own) == 3).then_some(()))
             })
             .unwrap();
@@ -605,16 +613,15 @@ impl Story {
         assert_eq!(budget["spec"]["minAvailable"], 2);
     }
 
-    /// A member whose disk is wiped does not begin anew: another one takes its place, while somebody
-    /// writes.
+    /// A member whose volume is wiped does not bootstrap again. It is replaced, under load.
     fn lose_a_disk(&self) {
         self.patch(
             "db",
             r#"{"spec":{"repair":{"diskGrace":"5s"},"storage":{"retain":{"onReplace":"0s"}}}}"#,
         );
         let before = self.pods("db");
-        let victim = self.a_follower("db");
-        let path = self.disk_of(&victim);
+        let damaged_member = self.a_follower("db");
+        let path = self.disk_of(&damaged_member);
         let load = self.load("db");
         load.wait(20);
         let wiped = self
@@ -622,8 +629,8 @@ impl Story {
             .exec(&["find", &path, "-mindepth", "1", "-delete"])
             .unwrap();
         assert!(wiped.ok, "{}", wiped.stderr);
-        self.restart(&victim);
-        self.wait_replaced("db", &victim);
+        self.restart(&damaged_member);
+        self.wait_replaced("db", &damaged_member);
         load.end("a disk is wiped");
         let after = self.pods("db");
         let new = after.keys().filter(|name| !before.contains_key(*name));
@@ -636,12 +643,12 @@ impl Story {
             .unwrap();
     }
 
-    /// One member is stopped for as long as somebody wants, and the others go on.
+    /// One member stays stopped for as long as it is fenced, and the others keep serving.
     fn fence_the_leader_while_writing(&self) {
         self.disturb_the_leader("the leader is fenced and comes back", |leader, load| {
             let pod = format!("{leader}-0");
             self.typed("docs/clusters.md", "cairn.dev/fence", &[("db-1", leader)]);
-            self.wait_status("db", "the fenced member to stand still", LIMIT, |status| {
+            self.wait_status("db", "the fenced member to stop", LIMIT, |status| {
                 status["readyReplicas"] == 2 && !self.pods("db").contains_key(&pod)
             });
             load.wait(50);
@@ -652,7 +659,7 @@ impl Story {
         });
     }
 
-    /// For a while nobody answers. Then it is the same cluster, with all that was acknowledged.
+    /// The cluster is unavailable for a while. Then it returns with the same identity and all acknowledged writes.
     fn lose_all_pods_at_once(&self) {
         let before = self.pods("db");
         let ids = self.member_ids("db");
@@ -675,7 +682,7 @@ impl Story {
         assert_eq!(self.member_ids("db"), ids, "the members changed");
     }
 
-    /// Nothing of it runs until somebody wakes it; then it goes on with its disks.
+    /// No pod runs until the cluster is resumed. Then it continues with its PVCs.
     fn hibernate_and_resume(&self) {
         let ids = self.member_ids("db");
         let written = ["get", "--prefix", WRITTEN];
@@ -695,8 +702,8 @@ impl Story {
         assert_eq!(self.etcdctl("db", &written), before);
     }
 
-    /// The same name again is not the same cluster: it founds nothing beside the old disks. Told whose
-    /// they are it goes on with them.
+    /// A new cluster with the same name does not bootstrap while the old PVCs exist. It adopts them once a user names
+    /// their previous owner.
     fn delete_and_take_over_the_data(&self) {
         self.etcdctl("db", &["put", "kept", "yes"]);
         let (kept, ids) = (uid(&self.object("db")), self.member_ids("db"));
@@ -723,7 +730,7 @@ impl Story {
         assert_eq!(self.claims(&kept), 0);
     }
 
-    /// Until somebody says that all clients have changed over, they may come in both ways.
+    /// Clients may use both TLS and plaintext until a user confirms that all of them have switched.
     fn leave_tls_while_writing(&self) {
         let load = self.load("db");
         self.patch("db", r#"{"spec":{"tls":{"enabled":false}}}"#);
@@ -756,8 +763,7 @@ impl Story {
             .unwrap();
     }
 
-    /// An operator under a CRD that lacks what it needs says so and leaves everything alone. With
-    /// the right one it goes on.
+    /// With an outdated CRD, the operator logs an error and changes nothing. It continues once the CRD is updated.
     fn refuse_an_older_crd(&self) {
         let crd = self.k8s.get(&["crd", CRD]).unwrap();
         let own = text(&crd["metadata"]["annotations"][SCHEMA]);
@@ -790,7 +796,7 @@ impl Story {
         assert_eq!(sets["items"], Value::Array(Vec::new()));
 
         self.annotate_crd(&own);
-        // So that nobody waits for the kubelet's next try.
+        // Do not wait for the kubelet's restart back-off.
         self.k8s
             .must(&["delete", "pod", OPERATOR_NS, OPERATOR_PODS])
             .unwrap();
@@ -806,7 +812,7 @@ impl Story {
             .unwrap();
     }
 
-    /// The kind stays until somebody deletes it, too, and the disks of `db` stay even then.
+    /// The CRD stays until a user deletes it too. The PVCs of `db` stay even then.
     fn uninstall(&self) {
         self.k8s
             .helm(&["uninstall", "cairn-operator", OPERATOR_NS, "--wait"])
@@ -822,7 +828,7 @@ impl Story {
     }
 }
 
-/// kubectl that writes down who holds the operators' lease, change by change.
+/// A kubectl watch that records each holder of the operator's Lease.
 struct Watch {
     kubectl: Child,
     written: tempfile::NamedTempFile,
@@ -843,7 +849,7 @@ impl Watch {
         }
     }
 
-    /// All holders so far; empty where nobody held it.
+    /// All holders so far. An empty string means no holder.
     fn seen(&self) -> Vec<String> {
         let text = fs::read_to_string(self.written.path()).unwrap();
         let whole = text.lines().filter_map(|line| {

@@ -1,4 +1,4 @@
-//! Commands as the pages have them, so that a mistake in a page is noticed.
+//! Runs commands exactly as the documentation has them, so that a mistake in a page fails a test.
 
 use std::{fs, os::unix::fs::symlink};
 
@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::operator::{NS, Story, load::show};
 
-/// The folder in which they are typed: what a clone has of use there.
+/// The working directory for the commands, with the parts of a clone that they need.
 pub fn desk() -> TempDir {
     let desk = tempfile::tempdir().unwrap();
     symlink(root().join("charts"), desk.path().join("charts")).unwrap();
@@ -15,15 +15,19 @@ pub fn desk() -> TempDir {
 }
 
 impl Story {
-    /// Runs the command of a page that has these words in it, which must succeed; gives what it printed. `own`
-    /// are words and values in whose place people put their own, each with what stands there now.
+    /// Runs the command of a page that contains `words`, which must succeed. Returns its output. `own` lists the
+    /// placeholders that users replace, each with its replacement.
     pub fn typed(&self, page: &str, words: &str, own: &[(&str, &str)]) -> String {
-        let said = self.try_typed(page, words, own);
-        assert!(said.ok, "{page}: {words}: {}{}", said.stdout, said.stderr);
-        said.stdout
+        let output = self.try_typed(page, words, own);
+        assert!(
+            output.ok,
+            "{page}: {words}: {}{}",
+            output.stdout, output.stderr
+        );
+        output.stdout
     }
 
-    /// The same with one that may fail.
+    /// The same for a command that may fail.
     pub fn try_typed(&self, page: &str, words: &str, own: &[(&str, &str)]) -> Output {
         let command = with_own(&pages::command(page, words), own);
         let users = if command.starts_with("etcdctl") && !command.contains("--endpoints") {
@@ -32,13 +36,13 @@ impl Story {
             String::new()
         };
         let desk = self.desk.path().display();
-        // What the command has started beside itself ends with it.
+        // Stop the command's background process when the command ends.
         let script =
             format!("cd {desk}; {users}\n{command}\nended=$?; kill $! 2> /dev/null; exit $ended");
         self.k8s.script(&script).unwrap()
     }
 
-    /// By which etcdctl finds the cluster `db`, as the pages give it to applications.
+    /// The environment by which etcdctl finds the cluster `db`, as the documentation sets it for applications.
     fn environment(&self) -> String {
         let service = format!("db-client.{NS}.svc:2379");
         let Some(secret) = self.client_secret("db") else {
@@ -54,7 +58,7 @@ impl Story {
     }
 }
 
-/// All at once: what is put in may be a word that stands for something else.
+/// Replaces all placeholders in one pass, because a replacement may itself be a placeholder.
 fn with_own(command: &str, own: &[(&str, &str)]) -> String {
     let (mut rest, mut result) = (command, String::new());
     for (word, _) in own {

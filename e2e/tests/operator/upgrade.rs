@@ -1,4 +1,4 @@
-//! The chart of the version before becomes this one, and clusters notice nothing.
+//! Upgrades the chart from the previous version, without any effect on clusters.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::operator::{LIMIT, NS, OPERATOR_NS, OPERATOR_PODS, Story, cluster, text, uid};
 
 #[test]
-#[ignore = "about ten minutes: make operator-e2e"]
+#[ignore = "about ten minutes: make full SHARD=operator-upgrade"]
 fn an_operator_takes_over_the_clusters_of_the_one_before() {
     for release in previous::tried() {
         match ["cairn", "cairn-operator"].map(|name| release.program(name)) {
@@ -29,31 +29,30 @@ fn take_over(release: Release, programs: [&Path; 2]) {
     assert!(release.extract(folder.path()));
     let old = folder.path().join("charts/cairn-operator");
     story.install_from(&old.display().to_string(), programs, &[], "");
-    // Left out it would be the operator's own, which `previous` changes.
+    // The default would be the operator's own version, which `previous` changes.
     let version = env!("CARGO_PKG_VERSION");
     let spec = format!("{{replicas: 3, version: {version}, storage: {{size: 1Gi}}}}");
     story.try_apply(&cluster("db", &spec)).unwrap();
     story.wait_ready("db", 3);
     story.upgrade_the_chart();
-    story.see_to_one_namespace();
+    story.watch_one_namespace();
 }
 
 impl Story {
-    /// No member is restarted. What the new operator adds comes when somebody asks for it, with the new
-    /// server.
+    /// No member is restarted. The features of the new operator arrive with the new server, on request.
     fn upgrade_the_chart(&self) {
         let pods = self.pods("db");
         let load = self.load("db");
         let bin = programs();
         let operator = k8s::operator(&bin.join("cairn-operator")).unwrap();
         self.k8s.load_image(&operator).unwrap();
-        // Both versions' images have one name here.
-        let anew = "--wait --timeout=4m --set=podAnnotations.image=new";
-        self.typed("docs/upgrade.md", "helm upgrade", &[("--wait", anew)]);
+        // The images of both versions have the same name here.
+        let flags = "--wait --timeout=4m --set=podAnnotations.image=new";
+        self.typed("docs/upgrade.md", "helm upgrade", &[("--wait", flags)]);
         self.wait_condition("db", "MembersUpdated", "True");
         self.wait_ready("db", 3);
         load.wait(100);
-        self.left_alone(&pods);
+        self.assert_not_restarted(&pods);
         assert_eq!(self.status("db")["tls"]["enabled"], false);
         self.k8s
             .load_image(&k8s::cairn(&bin.join("cairn")).unwrap())
@@ -71,7 +70,7 @@ impl Story {
         load.end("operator and members are upgraded");
     }
 
-    /// It has none, also now, until somebody asks for them.
+    /// An older cluster gets no resource requests until a user sets them.
     fn give_an_older_cluster_requests(&self) {
         let memory = |pod: &Value| {
             let resources = &pod["spec"]["containers"][0]["resources"];
@@ -89,8 +88,8 @@ impl Story {
         self.wait_ready("db", 3);
     }
 
-    /// An operator with rights in one namespace only asks for nothing that it may not have.
-    fn see_to_one_namespace(&self) {
+    /// An operator that is limited to one namespace makes no forbidden request.
+    fn watch_one_namespace(&self) {
         self.k8s
             .helm(&["uninstall", "cairn-operator", OPERATOR_NS, "--wait"])
             .unwrap();

@@ -1,6 +1,6 @@
-//! Chains of certificates at random, verified by Go's library and by Cairn: both must accept the same.
+//! Random certificate chains, verified by Go's library and by Cairn. Both must accept the same chains.
 //!
-//! `CAIRN_CHAINS` sets how many there are, `CAIRN_SEED` which; a failure prints the certificates.
+//! `CAIRN_CHAINS` sets their number, `CAIRN_SEED` the random seed. A failure prints the certificates.
 
 use std::{
     io::Write,
@@ -19,7 +19,7 @@ use rcgen::{
 };
 use serde_json::json;
 
-/// Names in certificates, and hosts that are called.
+/// Names in certificates, and hosts that are dialed.
 const NAMES: &[&str] = &[
     "localhost",
     "a.internal",
@@ -67,7 +67,7 @@ struct Authority {
 
 struct Maker {
     rng: StdRng,
-    /// That of all leaves.
+    /// The key of all leaves.
     key: KeyPair,
 }
 
@@ -166,13 +166,13 @@ impl Maker {
         Authority { issuer, der }
     }
 
-    /// A leaf, and whether a bit of it is wrong.
+    /// A leaf, and whether it was corrupted.
     fn leaf(&mut self, above: &Authority) -> (Vec<u8>, bool) {
         let mut params = self.params(30);
         let count = self.rng.random_range(0..4);
         let names = NAMES.choose_multiple(&mut self.rng, count);
         let mut names: Vec<String> = names.map(|&name| name.to_owned()).collect();
-        // Often enough the host that is called below.
+        // Often include the host that is dialed below.
         if self.one_in(2) {
             names.push(HOSTS[0].to_owned());
         }
@@ -192,7 +192,7 @@ impl Maker {
             return (version_1(leaf.der(), signer), false);
         }
         if self.one_in(8) {
-            // What no tool of today writes: other forms of numbers and times, and a wrong algorithm.
+            // Encodings that no current tool writes: other forms of numbers and times, and a wrong algorithm.
             let mut parts = parts(leaf.der());
             let algorithm = parts[2].clone();
             let time = |text: &str| forge::value(0x17, text.as_bytes());
@@ -218,7 +218,7 @@ impl Maker {
         (leaf.der().to_vec(), false)
     }
 
-    /// A question as `certtool` reads it.
+    /// A verification request in the format of `certtool`.
     fn question(&mut self) -> Question {
         let root = self.authority(None);
         let other = self.authority(None);
@@ -312,7 +312,7 @@ fn cairn_trusts_what_go_trusts() {
     for (question, by_go) in questions.iter().zip(answers) {
         let by_cairn = question.verify(&key);
         accepted += usize::from(by_go.is_empty());
-        // Of what no tool writes Go may read more, but never less.
+        // For such unusual encodings Go may accept more than Cairn, but never less.
         let is_alike = if question.is_noisy {
             by_cairn.is_err() || by_go.is_empty()
         } else {
@@ -324,7 +324,7 @@ fn cairn_trusts_what_go_trusts() {
             question.host, question.trusted, question.sent
         );
     }
-    // Neither kind may be rare, or the comparison says little.
+    // Both outcomes must be common, or the comparison proves little.
     println!("{accepted} of {count} accepted");
     assert!((questions.len() / 10..questions.len() * 9 / 10).contains(&accepted));
 }

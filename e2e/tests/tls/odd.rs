@@ -1,12 +1,12 @@
-//! Certificates and CAs that people have and others refuse, revoked members, and what is logged of those that are
-//! rejected: beside real etcd.
+//! Non-standard certificates and CAs that exist in practice, revoked members, and the log lines for rejected
+//! connections, compared with real etcd.
 
 use e2e::{Make, Process};
 use serde_json::Value;
 
 use super::*;
 
-/// Clients and their users, with certificates that are not as standards want them.
+/// Clients authenticate as users with non-standard certificates.
 #[test]
 fn users_are_known_by_odd_certificates() {
     let files = Files::new();
@@ -46,9 +46,9 @@ fn users_are_known_by_odd_certificates() {
     }
 }
 
-/// The CA file grows when CAs change, and old ones are forgotten there.
+/// A CA bundle grows with each rotation, and expired CAs are often left in it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn expired_cas_count_for_nobody() {
+async fn expired_cas_are_not_trusted() {
     let files = Files::new();
     let old = Authority::until("old", 2021);
     replace(
@@ -80,7 +80,7 @@ async fn members_with_odd_certificates_form_a_cluster() {
         };
         files.issue(file, &issue)
     };
-    // With names of hosts, so not of version 1; that one is for calls.
+    // Server certificates need host names, which version 1 lacks. So version 1 is used for the client side.
     let calls = issue("calls", Make::Version1);
     let members = [
         ("a", Kind::Etcd, Make::LongSerial),
@@ -102,8 +102,8 @@ async fn members_with_odd_certificates_form_a_cluster() {
     }
 }
 
-/// The list is looked at when a member calls another, too: a leader would go on sending all writes to one whose key was
-/// stolen.
+/// The revocation list is also checked when a member dials a peer. Otherwise a leader would keep sending all writes to
+/// a member whose key was stolen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revoked_member_is_not_called() {
     let files = Files::new();
@@ -116,7 +116,7 @@ async fn a_revoked_member_is_not_called() {
             ..Issue::default()
         };
         let mut flags = files.mutual(&files.issue(name, &issue));
-        // The stolen one minds no list.
+        // The member with the stolen key has no revocation list.
         if name != "c" {
             flags.push(flag("peer-crl-file", &list));
         }
@@ -131,7 +131,7 @@ async fn a_revoked_member_is_not_called() {
     for server in &servers[..2] {
         wait_for(server, "reloaded TLS files").await;
     }
-    // Connections that are there stay; so all are made again.
+    // Existing connections stay open, so force new ones.
     servers[2].kill();
     servers[2].relaunch();
     let rejected = "rejected connection on peer endpoint";
@@ -154,7 +154,7 @@ async fn a_revoked_member_is_not_called() {
     assert!(!servers[2].is_ready(), "{}", servers[2].log());
 }
 
-/// A proxy has one list, and asks it about members too.
+/// A proxy has one revocation list, and checks members against it too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revoked_member_is_not_called_by_a_proxy() {
     let files = Files::new();
@@ -206,7 +206,7 @@ fn rejection(server: &Server) -> Option<Value> {
     let remote = fields["remote-addr"].as_str().unwrap();
     assert!(remote.starts_with("127.0.0.1:"), "{remote}");
     let error = fields["error"].as_str().unwrap().to_owned();
-    // What a name server said, and the time.
+    // Remove the name server's error and the time.
     let error = error.split("] (").next().unwrap();
     let error = match error.split_once("current time ") {
         Some((before, after)) => format!("{before}{}", &after[after.find(" is ").unwrap()..]),
@@ -219,7 +219,7 @@ fn rejection(server: &Server) -> Option<Value> {
     Some(fields)
 }
 
-/// Scripts and people look for etcd's words.
+/// Scripts and users search for etcd's messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_members_are_logged_as_by_etcd() {
     let files = Files::new();
@@ -317,7 +317,7 @@ async fn rejected_members_are_logged_as_by_etcd() {
             let _ = get(&client, port, "/version").await;
             note(what).await;
         }
-        // The client is it that refuses.
+        // Here the client rejects the server.
         let ca = files.path().join("other.crt");
         replace(&ca, Authority::new("other").pem().as_bytes());
         let client = Client { ca, shown: None };
@@ -327,7 +327,8 @@ async fn rejected_members_are_logged_as_by_etcd() {
     }
     for (etcd, cairn) in logged[0].iter().zip(&logged[1]) {
         let mut cairn = cairn.clone();
-        // Cairn names the certificate whenever there is one, etcd only when it found fault with it after the handshake.
+        // Cairn logs the certificate's names whenever there is one. etcd does so only if it rejects the certificate
+        // after the handshake.
         for field in ["ip-addresses", "dns-names"] {
             if etcd.1.get(field).is_none() {
                 cairn.1.as_object_mut().unwrap().remove(field);
@@ -341,7 +342,7 @@ async fn rejected_members_are_logged_as_by_etcd() {
     );
 }
 
-/// An address may have several names, and the wildcard may fit the last one. So it is in Kubernetes: a pod has a name of
+/// An address may have several names, and the wildcard may match only the last one. In Kubernetes, a pod has a name for
 /// each Service that selects it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_names_of_an_address_count() {
@@ -381,7 +382,7 @@ async fn all_names_of_an_address_count() {
             format!("--listen-client-urls=https://127.0.0.1:{client}"),
             format!("--advertise-client-urls=https://127.0.0.1:{client}"),
         ]);
-        // Root, for a mount that only the server sees.
+        // Needs root, for a mount that only the server sees.
         let mut server = Command::new("/usr/bin/unshare")
             .args(["-m", "/bin/sh", "-c"])
             .arg("mount --bind \"$0\" /etc/hosts && exec \"$@\"")
@@ -389,7 +390,7 @@ async fn all_names_of_an_address_count() {
             .arg(program(kind))
             .args(flags)
             .env_clear()
-            // Go could ask the system's library, which returns one name.
+            // Otherwise Go might use the C library's resolver, which returns one name.
             .env("GODEBUG", "netdns=go")
             .stderr(fs::File::create(files.path().join("hosts.log")).unwrap())
             .spawn()

@@ -1,4 +1,4 @@
-//! How the steps of backups and restores are done: one call each.
+//! Executes the steps of backups and restores, with one call each.
 
 use crds::{EtcdBackup, EtcdCluster};
 use k8s_openapi::api::{
@@ -12,22 +12,22 @@ use serde_json::json;
 use super::Step;
 use crate::{
     Error,
-    act::{Hands, Outcome, of, write_status},
-    desired::Wanted,
+    act::{Executor, Outcome, with_preconditions, write_status},
+    desired::Desired,
     etcd::Etcd,
     names::{CLUSTER_ID, COVER, FINAL_BACKUP, RESTORE},
     observe::{Observed, Target},
 };
 
-impl<E: Etcd> Hands<'_, E> {
+impl<E: Etcd> Executor<'_, E> {
     pub(crate) async fn back_up(
         &self,
         seen: &Observed,
-        wanted: &Wanted<'_>,
+        desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
         let (backups, name) = (&seen.backups, seen.names.archiver());
-        // Steps that read it are planned only when it is set.
+        // Steps that read `spec.backup` are planned only when it is set.
         let spec = seen.spec.backup.clone().unwrap_or_default();
         let volume = spec.volume.clone().unwrap_or_default();
         match step {
@@ -35,7 +35,7 @@ impl<E: Etcd> Hands<'_, E> {
                 self.create(
                     "PersistentVolumeClaim",
                     seen,
-                    wanted.archive_volume(&volume)?,
+                    desired.archive_volume(&volume)?,
                 )
                 .await
             }
@@ -46,16 +46,16 @@ impl<E: Etcd> Hands<'_, E> {
                     "expand the PVC of the archive",
                     seen,
                     &name,
-                    of(target, change),
+                    with_preconditions(target, change),
                 )
                 .await
             }
             Step::WritePolicy if backups.policy.is_none() => {
-                self.create("NetworkPolicy", seen, wanted.backup_policy()?)
+                self.create("NetworkPolicy", seen, desired.backup_policy()?)
                     .await
             }
             Step::WritePolicy => {
-                self.apply("NetworkPolicy", seen, wanted.backup_policy()?)
+                self.apply("NetworkPolicy", seen, desired.backup_policy()?)
                     .await
             }
             Step::DeletePolicy(target) => {
@@ -64,7 +64,7 @@ impl<E: Etcd> Hands<'_, E> {
             }
             Step::WriteArchiver => {
                 let mut archiver =
-                    wanted.archiver(&spec, &backups.secrets, seen.spec.hibernated)?;
+                    desired.archiver(&spec, &backups.secrets, seen.spec.hibernated)?;
                 let Some((target, _)) = &backups.archiver else {
                     return self.create("Deployment", seen, archiver).await;
                 };
@@ -87,7 +87,7 @@ impl<E: Etcd> Hands<'_, E> {
                     uid: seen.names.uid.clone(),
                     resource_version: seen.resource_version.clone(),
                 };
-                let change = of(
+                let change = with_preconditions(
                     &cluster,
                     json!({ "metadata": { "finalizers": finalizers } }),
                 );
@@ -100,7 +100,7 @@ impl<E: Etcd> Hands<'_, E> {
                 .await
             }
             Step::StartBackup(pod) => {
-                self.create("Pod", seen, wanted.backup_pod(pod, &spec)?)
+                self.create("Pod", seen, desired.backup_pod(pod, &spec)?)
                     .await
             }
             Step::StartRestore {
@@ -112,7 +112,7 @@ impl<E: Etcd> Hands<'_, E> {
                 self.create(
                     "Pod",
                     seen,
-                    wanted.restore_pod(*member, from, to, *keep_users)?,
+                    desired.restore_pod(*member, from, to, *keep_users)?,
                 )
                 .await
             }
@@ -121,7 +121,7 @@ impl<E: Etcd> Hands<'_, E> {
                 self.create(
                     "EtcdBackup",
                     seen,
-                    wanted.backup_request(name, base.as_deref())?,
+                    desired.backup_request(name, base.as_deref())?,
                 )
                 .await
             }
@@ -132,7 +132,7 @@ impl<E: Etcd> Hands<'_, E> {
             Step::ReportBackup(backup) => write_status(self.client, self.fence, &**backup).await,
             Step::ReportRestore(restore) => write_status(self.client, self.fence, &**restore).await,
             Step::BeginRestore(member, progress) => {
-                let mut claim = wanted.volume(*member)?;
+                let mut claim = desired.volume(*member)?;
                 claim
                     .annotations_mut()
                     .insert(RESTORE.to_owned(), json!(progress).to_string());
@@ -141,23 +141,24 @@ impl<E: Etcd> Hands<'_, E> {
             Step::AdvanceRestore(member, target, progress) => {
                 let notes = match progress {
                     Some(progress) => json!({ RESTORE: json!(progress).to_string() }),
-                    // In one write: the PVC always says which cluster its data are of.
+                    // One write, so that the PVC always identifies the cluster of its data.
                     None => json!({
                         RESTORE: null,
                         CLUSTER_ID: backups.next_cluster_id(),
                         COVER: seen.names.cover().name(),
                     }),
                 };
-                let change = of(target, json!({ "metadata": { "annotations": notes } }));
-                self.claim("record the progress of the restore", seen, *member, change)
+                let change =
+                    with_preconditions(target, json!({ "metadata": { "annotations": notes } }));
+                self.patch_pvc("record the progress of the restore", seen, *member, change)
                     .await
             }
             Step::ForgetClusterId(member, target) => {
-                let change = of(
+                let change = with_preconditions(
                     target,
                     json!({ "metadata": { "annotations": { CLUSTER_ID: null } } }),
                 );
-                self.claim("annotate the PVC of an old member", seen, *member, change)
+                self.patch_pvc("annotate the PVC of an old member", seen, *member, change)
                     .await
             }
         }

@@ -1,4 +1,4 @@
-//! Reads what exists of a cluster's backups. A cluster without backups costs no request here.
+//! Observes a cluster's backups. A cluster without backups costs no request here.
 
 use std::{fmt::Debug, time::Duration};
 
@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{Progress, Staged, Task};
 use crate::{
     Error,
-    desired::{Wanted, hash},
+    desired::{Desired, hash},
     etcd::Etcd,
     names::{
         ARCHIVER_COMPONENT, BACKUP_OF, COMPONENT, Names, RESTORE, TASK_COMPONENT, TEMPLATE_HASH,
@@ -27,12 +27,12 @@ use crate::{
     },
 };
 
-/// How long the archiver has to answer.
-const CALL: Duration = Duration::from_secs(3);
+/// Timeout of the request for the archiver's report.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Takes in a PVC that a restore fills. Returns whether it is no member's yet: the other rules do not see it until its
-/// member is to start.
-pub(crate) fn take_staged(
+/// Records a PVC that a restore fills. Returns whether to hide it: the other rules do not see it until its member is
+/// due to start.
+pub(crate) fn record_staged(
     to: &mut Observed,
     claim: &PersistentVolumeClaim,
     volume: &Volume,
@@ -47,7 +47,7 @@ pub(crate) fn take_staged(
         progress.phase,
         RestorePhase::Starting | RestorePhase::CuttingOver
     );
-    // The PVC of a failed restore may be terminating for long, on a failed node.
+    // The PVC of a failed restore may stay terminating for a long time on a failed node.
     if to
         .backups
         .staged
@@ -63,14 +63,14 @@ pub(crate) fn take_staged(
     is_hidden
 }
 
-/// Takes in the pods of backups among `pods`, and reads the other objects.
+/// Records the backup pods among `pods`, and reads the other backup objects.
 pub(crate) async fn take(
     client: &Client,
-    wanted: &Wanted<'_>,
+    desired: &Desired<'_>,
     pods: &[Pod],
     to: &mut Observed,
 ) -> Result<(), Error> {
-    let names = wanted.names;
+    let names = desired.names;
     let pods_of = |component: &'static str| {
         pods.iter().filter(move |pod| {
             is_labelled(&pod.metadata, names)
@@ -97,7 +97,7 @@ pub(crate) async fn take(
         .as_ref()
         .is_some_and(|staged| !staged.progress.is_bootstrap);
     let had_backups = to.status.backup.is_some() || pods_of(ARCHIVER_COMPONENT).next().is_some();
-    if wanted.spec.backup.is_none() && !had_backups && !restores {
+    if desired.spec.backup.is_none() && !had_backups && !restores {
         return Ok(());
     }
     let listed = tokio::try_join!(
@@ -114,10 +114,10 @@ pub(crate) async fn take(
         }
         listed => listed?,
     };
-    let mut desired = Deployment::default();
-    if let Some(backup) = &wanted.spec.backup {
+    let mut archiver = Deployment::default();
+    if let Some(backup) = &desired.spec.backup {
         (backups.secrets, backups.missing_secret) = read_secrets(client, names, backup).await?;
-        desired = wanted.archiver(backup, &backups.secrets, wanted.spec.hibernated)?;
+        archiver = desired.archiver(backup, &backups.secrets, desired.spec.hibernated)?;
         if backup
             .volume
             .as_ref()
@@ -133,7 +133,7 @@ pub(crate) async fn take(
             backups.volume = claim.map(|claim| volume_seen(&claim, &names.uid));
         }
     }
-    // Not field by field: admission webhooks rewrite images and add sidecars.
+    // Not compared field by field, because admission webhooks rewrite images and add sidecars.
     let essence = |of: &Deployment| {
         (
             annotation(&of.metadata, WANTED),
@@ -143,9 +143,13 @@ pub(crate) async fn take(
     let own = deployments
         .iter()
         .find(|own| own.name_any() == names.archiver() && is_labelled(&own.metadata, names));
-    backups.archiver =
-        own.map(|own| (Target::of(&own.metadata), essence(own) == essence(&desired)));
-    let template = desired
+    backups.archiver = own.map(|own| {
+        (
+            Target::of(&own.metadata),
+            essence(own) == essence(&archiver),
+        )
+    });
+    let template = archiver
         .spec
         .and_then(|spec| annotation(&spec.template.metadata?, TEMPLATE_HASH));
     let current = pods_of(ARCHIVER_COMPONENT)
@@ -155,7 +159,7 @@ pub(crate) async fn take(
     Ok(())
 }
 
-/// The EtcdBackups or EtcdRestores of a cluster, the oldest first.
+/// Lists the EtcdBackups or EtcdRestores of a cluster, oldest first.
 async fn list_requests<K>(client: &Client, names: &Names) -> Result<Vec<K>, Error>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -172,7 +176,7 @@ where
     Ok(items)
 }
 
-/// A hash of the Secrets that the spec names, and what is missing of them.
+/// Returns a hash of the Secrets that the spec names, and a message if a Secret or an entry is missing.
 async fn read_secrets(
     client: &Client,
     names: &Names,
@@ -204,10 +208,10 @@ async fn read_secrets(
     Ok((hash(&json!(contents)), missing))
 }
 
-/// What the archiver reports, if it runs and answers.
+/// Fetches the archiver's report, if its pod is ready and responds.
 pub(crate) async fn ask_archiver<E: Etcd>(etcd: &E, of: &Observed) -> Option<Report> {
     let pod = of.backups.archiver_pod.as_ref().filter(|pod| pod.ready)?;
-    bounded(etcd.backup_report(pod.ip.as_ref()?, CALL))
+    bounded(etcd.backup_report(pod.ip.as_ref()?, CALL_TIMEOUT))
         .await
         .ok()
 }

@@ -1,5 +1,5 @@
-//! Watches EtcdBackups and EtcdRestores. The reconciliation of their cluster carries them out. Those that no reconciliation
-//! would see are refused here.
+//! Watches EtcdBackups and EtcdRestores. The reconciliation of their cluster executes them. Requests that no
+//! reconciliation would see are refused here.
 
 use std::fmt::Debug;
 
@@ -35,9 +35,9 @@ pub trait Request:
 {
     /// The name of its cluster.
     fn cluster(&self) -> &str;
-    /// Whether it has not begun.
+    /// Whether it has not started.
     fn is_pending(&self) -> bool;
-    /// The same with the status of a failure.
+    /// Returns a copy with the phase `Failed` and this message.
     fn failed(&self, message: &str) -> Box<Self>;
 }
 
@@ -75,8 +75,8 @@ impl Request for EtcdRestore {
     }
 }
 
-/// The clusters whose requests change. The watch backs off by itself: as one of the controller's, a missing CRD would delay
-/// the events of all other kinds.
+/// Yields the clusters whose requests change. This watch has its own backoff: as one of the controller's watches, a
+/// missing CRD would delay the events of all other kinds.
 pub fn watch<K: Request>(
     api: Api<K>,
     fence: Fence,

@@ -1,4 +1,4 @@
-//! The objects that back up and restore. All their pods run `cairn backup` from the image of the members.
+//! Builds the objects for backups and restores. All their pods run `cairn backup` from the image of the members.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use k8s_openapi::api::{
 };
 use serde_json::{Value, json};
 
-use super::{VOLUME, Wanted, claim_spec, hash, mark_wanted, object, value};
+use super::{Desired, VOLUME, claim_spec, hash, mark_wanted, object, value};
 use crate::{
     Error,
     backup::{Location, Store},
@@ -24,16 +24,16 @@ use crate::{
 };
 
 const DEFAULT_KEEP: &str = "336h";
-/// The entries of a Secret with credentials, each with whether it may be missing.
+/// The entries of a credentials Secret, each with whether it is optional.
 const CREDENTIALS: [(&str, bool); 3] = [
     ("AWS_ACCESS_KEY_ID", false),
     ("AWS_SECRET_ACCESS_KEY", false),
     ("AWS_SESSION_TOKEN", true),
 ];
-/// The pod's user reads Secrets by its group.
+/// The pod's user reads Secrets through its group.
 const SECRET_MODE: i32 = 0o440;
 
-/// A pod that is being put together.
+/// A pod under construction.
 #[derive(Default)]
 struct PodParts {
     args: Vec<String>,
@@ -127,8 +127,9 @@ impl PodParts {
     }
 }
 
-impl Wanted<'_> {
-    /// The archiver. `secrets` is a hash of the Secrets that it reads only at its start: a change restarts it.
+impl Desired<'_> {
+    /// The archiver's Deployment. `secrets` is a hash of the Secrets that it reads only at startup, so a change
+    /// restarts it.
     pub fn archiver(
         &self,
         backup: &Backup,
@@ -171,7 +172,7 @@ impl Wanted<'_> {
             "spec": {
                 "replicas": i32::from(!stopped),
                 "revisionHistoryLimit": 1,
-                // Recreate would wait for ever for a pod on a failed node. Two archivers at once are harmless.
+                // `Recreate` would wait forever for a pod on a failed node. Two archivers at once are harmless.
                 "strategy": { "type": "RollingUpdate", "rollingUpdate": { "maxSurge": 0, "maxUnavailable": 1 } },
                 "selector": { "matchLabels": { CLUSTER_UID: self.names.uid, COMPONENT: ARCHIVER_COMPONENT } },
                 "template": template,
@@ -212,7 +213,7 @@ impl Wanted<'_> {
         );
         parts.flag("data-dir", format!("{VOLUME}/data"));
         parts.flag("name", &member);
-        // Numbers of members are never used again, so this gives another cluster ID.
+        // Member numbers are never reused, so this yields a new cluster ID.
         parts.flag(
             "initial-cluster",
             format!("{member}={}", names.peer_url(number)),
@@ -233,7 +234,7 @@ impl Wanted<'_> {
         self.task(&names.restore_pod(number), parts)
     }
 
-    /// An EtcdBackup that shows a scheduled base, or without `base` requests one.
+    /// An EtcdBackup that represents a scheduled base, or requests one if `base` is `None`.
     pub fn backup_request(&self, name: &str, base: Option<&str>) -> Result<EtcdBackup, Error> {
         let mut metadata = self.metadata(name.to_owned(), &self.names.labels());
         if let Some(base) = base {
@@ -278,7 +279,8 @@ impl Wanted<'_> {
         parts
     }
 
-    /// A pod and no Job: the result is in the container's termination message, and a sidecar would keep a Job from ending.
+    /// A bare pod instead of a Job: the result is in the container's termination message, and a sidecar would keep a
+    /// Job from completing.
     fn task(&self, name: &str, mut parts: PodParts) -> Result<Pod, Error> {
         parts.flag("result-file", "/dev/termination-log");
         parts.spec["restartPolicy"] = json!("Never");

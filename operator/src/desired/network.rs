@@ -1,4 +1,4 @@
-//! Who reaches the members over the network, and whom they reach.
+//! Builds the NetworkPolicies of members and backup pods.
 
 use http::Uri;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer};
@@ -13,16 +13,16 @@ use crate::{
     },
 };
 
-use super::{Wanted, mark_wanted, object, value};
+use super::{Desired, mark_wanted, object, value};
 
-/// Where names are asked for. OpenShift's servers listen on the second one.
+/// DNS ports. OpenShift's DNS servers listen on the second one.
 const DNS_PORTS: [i32; 2] = [53, 5353];
 const HTTP_PORT: i32 = 80;
 const HTTPS_PORT: i32 = 443;
 
 fn tcp(ports: &[i32]) -> Value {
-    let ports = ports.iter();
     ports
+        .iter()
         .map(|port| json!({ "protocol": "TCP", "port": port }))
         .collect()
 }
@@ -34,9 +34,9 @@ fn dns() -> Value {
     json!({ "ports": dns.collect::<Vec<Value>>() })
 }
 
-impl Wanted<'_> {
+impl Desired<'_> {
     fn operator_peer(&self) -> Value {
-        // The labels that the operator's chart gives its pods whatever its values are.
+        // The operator's chart sets these labels on its pods regardless of its values.
         json!({
             "namespaceSelector": {
                 "matchLabels": { "kubernetes.io/metadata.name": self.settings.namespace },
@@ -48,7 +48,7 @@ impl Wanted<'_> {
         })
     }
 
-    /// Selects the pods that back up and restore.
+    /// Selects the backup and restore pods.
     fn backup_selector(&self) -> Value {
         json!({
             "matchLabels": { CLUSTER_UID: self.names.uid },
@@ -58,7 +58,8 @@ impl Wanted<'_> {
         })
     }
 
-    /// The NetworkPolicy of those pods. A policy cannot name a host, so it allows the store's port at any address.
+    /// The NetworkPolicy of backup and restore pods. A policy cannot name a host, so it allows the store's port at any
+    /// address.
     pub fn backup_policy(&self) -> Result<NetworkPolicy, Error> {
         let spec = self.spec;
         let own = spec.backup.as_ref().and_then(|backup| backup.s3.as_ref());
@@ -71,7 +72,7 @@ impl Wanted<'_> {
         for bucket in own.into_iter().chain(source) {
             let url: Option<Uri> = bucket.endpoint.as_ref().and_then(|url| url.parse().ok());
             let port = url.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from));
-            // HTTPS also for the token service of a web identity.
+            // HTTPS is also needed for the token service of a web identity.
             let ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
             egress.push(json!({ "ports": tcp(&ports) }));
         }
@@ -99,36 +100,42 @@ impl Wanted<'_> {
         object("the NetworkPolicy of backups", policy)
     }
 
-    /// The members' NetworkPolicy. They and the operator always reach each other.
+    /// The members' NetworkPolicy. It always allows traffic from other members and from the operator.
     pub fn network_policy(&self) -> Result<NetworkPolicy, Error> {
-        let said = &self.spec.network_policy;
+        let settings = &self.spec.network_policy;
         let selector = json!({ "matchLabels": self.names.pod_selector() });
         let members = json!({ "podSelector": selector });
         let operator = self.operator_peer();
         let from = |peers: &[NetworkPolicyPeer]| -> Vec<Value> {
-            let peers = peers.iter().map(value);
-            peers.chain([members.clone(), operator.clone()]).collect()
+            peers
+                .iter()
+                .map(value)
+                .chain([members.clone(), operator.clone()])
+                .collect()
         };
         let mut clients = json!({ "ports": tcp(&[CLIENT_PORT]) });
-        if !said.client_from.is_empty() {
+        if !settings.client_from.is_empty() {
             let backups = self
                 .spec
                 .backup
                 .as_ref()
                 .map(|_| json!({ "podSelector": self.backup_selector() }));
-            clients["from"] = from(&said.client_from).into_iter().chain(backups).collect();
+            clients["from"] = from(&settings.client_from)
+                .into_iter()
+                .chain(backups)
+                .collect();
         }
-        let scrapers = if said.metrics_from.is_empty() {
+        let scrapers = if settings.metrics_from.is_empty() {
             vec![json!({ "namespaceSelector": {} })]
         } else {
-            from(&said.metrics_from)
+            from(&settings.metrics_from)
         };
         let mut egress = vec![
             json!({ "to": [members], "ports": tcp(&[CLIENT_PORT, PEER_PORT]) }),
             dns(),
         ];
-        if !said.egress_to.is_empty() {
-            egress.push(json!({ "to": value(&said.egress_to) }));
+        if !settings.egress_to.is_empty() {
+            egress.push(json!({ "to": value(&settings.egress_to) }));
         }
         let mut policy = json!({
             "metadata": self.metadata(self.names.network_policy(), &self.names.labels()),
@@ -160,12 +167,12 @@ mod tests {
     use super::super::{covers, tests::with};
     use super::*;
 
-    /// A pod somewhere: its namespace and its labels.
+    /// A pod's namespace and labels.
     type Pod = (&'static str, BTreeMap<String, String>);
 
     fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
-        let mut wanted = selector.match_labels.iter().flatten();
-        wanted.all(|(key, value)| labels.get(key) == Some(value))
+        let mut desired = selector.match_labels.iter().flatten();
+        desired.all(|(key, value)| labels.get(key) == Some(value))
     }
 
     fn is_peer(peer: &NetworkPolicyPeer, (namespace, labels): &Pod) -> bool {
@@ -181,9 +188,9 @@ mod tests {
         there && pod.is_none_or(|selector| selects(selector, labels)) && peer.ip_block.is_none()
     }
 
-    /// Whether a pod, or somebody outside, reaches a port of a member.
-    fn comes_in(spec: fn(&mut EtcdClusterSpec), who: Option<&Pod>, port: i32) -> bool {
-        let policy = with(spec, |wanted| wanted.network_policy().unwrap());
+    /// Whether a pod, or a client outside of Kubernetes (`None`), reaches a port of a member.
+    fn is_allowed_in(spec: fn(&mut EtcdClusterSpec), source: Option<&Pod>, port: i32) -> bool {
+        let policy = with(spec, |desired| desired.network_policy().unwrap());
         let rules = policy.spec.unwrap().ingress.unwrap();
         rules.iter().any(|rule| {
             let ports = rule.ports.iter().flatten();
@@ -191,20 +198,23 @@ mod tests {
                 .into_iter()
                 .any(|open| open.port == Some(IntOrString::Int(port)));
             let from = rule.from.as_deref().unwrap_or_default();
-            let welcome = |peer| who.is_some_and(|who| is_peer(peer, who));
+            let welcome = |peer| source.is_some_and(|source| is_peer(peer, source));
             open && (from.is_empty() || from.iter().any(welcome))
         })
     }
 
     #[test]
-    fn each_port_is_open_to_those_who_need_it() {
+    fn each_port_admits_only_its_clients() {
         let labels = |labels: &[(&str, &str)]| -> BTreeMap<String, String> {
             let labels = labels.iter();
             labels
                 .map(|(key, value)| (key.to_string(), value.to_string()))
                 .collect()
         };
-        let member: Pod = ("prod", with(|_| {}, |wanted| wanted.names.member_labels(1)));
+        let member: Pod = (
+            "prod",
+            with(|_| {}, |desired| desired.names.member_labels(1)),
+        );
         let operator: Pod = (
             "cairn-system",
             labels(&[
@@ -229,7 +239,7 @@ mod tests {
             spec.network_policy.metrics_from = vec![only("prometheus")];
         };
         let (client, peer, metrics) = (CLIENT_PORT, PEER_PORT, METRICS_PORT);
-        for (spec, who, ports) in [
+        for (spec, source, ports) in [
             (open, Some(&member), vec![client, peer, metrics]),
             (open, Some(&operator), vec![client, peer, metrics]),
             (open, Some(&shop), vec![client, metrics]),
@@ -241,28 +251,28 @@ mod tests {
             (closed, None, vec![]),
         ] {
             for port in [client, peer, metrics] {
-                let reaches = comes_in(spec, who, port);
-                assert_eq!(reaches, ports.contains(&port), "{who:?} and port {port}");
+                let reaches = is_allowed_in(spec, source, port);
+                assert_eq!(reaches, ports.contains(&port), "{source:?} and port {port}");
             }
         }
     }
 
     #[test]
     fn members_reach_each_other_and_names() {
-        let policy = with(|_| {}, |wanted| wanted.network_policy().unwrap());
+        let policy = with(|_| {}, |desired| desired.network_policy().unwrap());
         let spec = policy.spec.unwrap();
         assert_eq!(spec.policy_types.unwrap(), ["Ingress", "Egress"]);
         let egress = spec.egress.unwrap();
         assert_eq!(egress.len(), 2);
-        let member = with(|_| {}, |wanted| wanted.names.member_labels(1));
+        let member = with(|_| {}, |desired| desired.names.member_labels(1));
         let to = egress[0].to.as_ref().unwrap();
         assert!(is_peer(&to[0], &("prod", member.clone())));
         assert!(selects(&spec.pod_selector.unwrap(), &member));
-        // Names are asked for wherever their servers are.
+        // DNS is allowed to any address.
         assert!(egress[1].to.is_none());
         let collector: fn(&mut EtcdClusterSpec) =
             |spec| spec.network_policy.egress_to = vec![NetworkPolicyPeer::default()];
-        let more = with(collector, |wanted| wanted.network_policy().unwrap());
+        let more = with(collector, |desired| desired.network_policy().unwrap());
         assert_eq!(more.spec.unwrap().egress.unwrap().len(), 3);
     }
 
@@ -279,8 +289,8 @@ mod tests {
                 .map(|peer| serde_json::from_value(peer).unwrap())
                 .into();
         };
-        let wanted = with(asked, |wanted| wanted.network_policy().unwrap());
-        let mut kept = value(&wanted);
+        let desired = with(asked, |desired| desired.network_policy().unwrap());
+        let mut kept = value(&desired);
         let from = &mut kept["spec"]["ingress"][1]["from"];
         for (peer, field) in [
             ("/0/podSelector/matchExpressions/0", "values"),
@@ -291,15 +301,15 @@ mod tests {
             assert!(fields.unwrap().remove(field).is_some());
         }
         let read = |policy: &Value| -> NetworkPolicy { object("it", policy.clone()).unwrap() };
-        assert!(covers(&read(&kept), &wanted));
-        // Nobody else may open a port or let somebody in.
+        assert!(covers(&read(&kept), &desired));
+        // A port or a rule that others added counts as drift.
         let mut opened = kept.clone();
         let ports = opened["spec"]["ingress"][1]["ports"].as_array_mut();
         ports.unwrap().push(json!({ "port": 22 }));
-        assert!(!covers(&read(&opened), &wanted));
+        assert!(!covers(&read(&opened), &desired));
         let mut entered = kept;
         let rules = entered["spec"]["ingress"].as_array_mut();
         rules.unwrap().push(json!({}));
-        assert!(!covers(&read(&entered), &wanted));
+        assert!(!covers(&read(&entered), &desired));
     }
 }

@@ -1,4 +1,4 @@
-//! What Kubernetes has of a member: its StatefulSet, its claim, its record.
+//! A member's Kubernetes objects: its StatefulSet, PVC and bootstrap record.
 
 use crds::quantity;
 use jiff::Timestamp;
@@ -14,44 +14,44 @@ use record::{RECORD_FILE, Record};
 
 use crate::{
     clause,
-    desired::{Made, QUOTA},
-    etcd::Answer,
+    desired::{QUOTA, TemplateId},
+    etcd::StatusReport,
     names,
-    pki::Cover,
+    pki::TlsMode,
 };
 
 use super::{PodSeen, Target, annotation, pod::SERVER};
 
-/// Phase of a claim whose disk is gone for good.
+/// Phase of a PVC whose volume is permanently lost.
 const LOST: &str = "Lost";
-/// Phase of a claim to which no disk has come yet.
+/// Phase of a PVC that is not bound yet.
 const PENDING: &str = "Pending";
 
-/// What exists of a member.
+/// The observed state of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct MemberSeen {
     /// Its StatefulSet.
     pub set: Option<Set>,
-    /// Its claim.
+    /// Its PVC.
     pub volume: Option<Volume>,
-    /// Its record.
-    pub record: Option<Written>,
+    /// Its bootstrap record.
+    pub record: Option<RecordSeen>,
     /// Its pod.
     pub pod: Option<PodSeen>,
-    /// What it says of itself; `None` when it was not asked.
-    pub answer: Option<Result<Answer, String>>,
-    /// Since when its StatefulSet is to have a pod of its template and has none, as far as this operator saw.
-    pub podless: Option<Timestamp>,
+    /// Its response to a status request; `None` if it was not called.
+    pub answer: Option<Result<StatusReport, String>>,
+    /// Since when this process has seen its StatefulSet without a pod of the current template.
+    pub pod_missing_since: Option<Timestamp>,
 }
 
-impl Seen {
-    /// What the record says, if it can be read.
-    pub fn said(&self) -> Option<&Record> {
+impl MemberSeen {
+    /// The content of its bootstrap record, if that can be parsed.
+    pub fn bootstrap_record(&self) -> Option<&Record> {
         self.record.as_ref()?.record.as_ref()
     }
 
-    /// What its next pod is made from, when its StatefulSet is to have one and has none.
-    pub fn lacks(&self) -> Option<&Made> {
+    /// The template of its missing pod, if its StatefulSet should have a pod and has none.
+    pub fn missing_pod_template(&self) -> Option<&TemplateId> {
         let set = self.set.as_ref().filter(|_| self.pod.is_none());
         let set = set.filter(|set| !set.stopped && !set.deleting);
         set.map(|set| &set.made)
@@ -63,75 +63,75 @@ impl Seen {
 pub struct Set {
     /// This version of it.
     pub target: Target,
-    /// What its next pod is made from.
-    pub made: Made,
-    /// Bytes that the database of its next pod may have; `None` where the server decides.
+    /// Identifies its pod template.
+    pub made: TemplateId,
+    /// The database quota in its pod template, in bytes; `None` for the server's default.
     pub quota: Option<u64>,
-    /// Whether its pods are born with the label of those that serve.
+    /// Whether its pod template has the label that the client Service selects.
     pub serving: bool,
-    /// Whether it is told to have no pod.
+    /// Whether it is scaled to zero.
     pub stopped: bool,
-    /// Whether its controller has heard that, and will make no pod any more.
+    /// Whether its controller has observed that, and will create no more pods.
     pub idle: bool,
     /// Whether it is being deleted.
     pub deleting: bool,
 }
 
-/// A claim.
+/// A PVC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
     /// This version of it.
     pub target: Target,
-    /// etcd's cluster ID, in hexadecimal, that was noted on it.
+    /// etcd's cluster ID from its annotation, in hexadecimal.
     pub cluster_id: Option<String>,
-    /// What the ports of its member take, as was noted on it.
-    pub cover: Option<Cover>,
-    /// Whether it goes with the cluster.
+    /// The TLS mode of its member, from its annotation.
+    pub cover: Option<TlsMode>,
+    /// Whether it is deleted with the cluster.
     pub owned: bool,
-    /// Bytes that are asked for.
+    /// The requested size, in bytes.
     pub asked: u64,
-    /// Bytes that the spec asked for last.
+    /// The size in the spec when it was created or last expanded, in bytes.
     pub size: Option<u64>,
-    /// Bytes that its disk has, as far as Kubernetes says.
+    /// The capacity in its status, in bytes.
     pub capacity: Option<u64>,
-    /// When the operator let it grow last.
+    /// When the operator last expanded it.
     pub grown: Option<Timestamp>,
-    /// What Kubernetes says that its disk waits for to grow.
+    /// The condition that shows what its expansion waits for.
     pub resizing: Option<String>,
-    /// Its class.
+    /// Its StorageClass.
     pub class: Option<String>,
-    /// The class that the spec named when it was made.
+    /// The StorageClass in the spec when it was created.
     pub named: Option<String>,
-    /// Whether no disk has come to it yet.
+    /// Whether it is not bound yet.
     pub pending: bool,
     /// Whether it is being deleted.
     pub deleting: bool,
-    /// Whether the disk behind it is gone for good.
+    /// Whether its volume is permanently lost.
     pub lost: bool,
-    /// By which operation its member left, when it has: the name of its type.
+    /// The type of the operation that removed its member, if it is retired.
     pub retired_by: Option<String>,
-    /// When that was.
+    /// When it was retired.
     pub retired_at: Option<Timestamp>,
-    /// When its member was defragmented last.
+    /// When its member was last defragmented.
     pub defragmented: Option<Timestamp>,
 }
 
 impl Volume {
-    /// Bytes that it has or is about to have. A volume may be larger than was requested: what a provider has no smaller one
-    /// for, or what was there before.
+    /// Its current or pending size, in bytes. A volume may be larger than requested: the provider has a minimum size,
+    /// or the volume existed before.
     pub fn bytes(&self) -> u64 {
         self.asked.max(self.capacity.unwrap_or_default())
     }
 }
 
-/// A record.
+/// The ConfigMap with a bootstrap record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Written {
+pub struct RecordSeen {
     /// This version of it.
     pub target: Target,
-    /// What it says; `None` when somebody made it unreadable.
+    /// Its content; `None` if that cannot be parsed.
     pub record: Option<Record>,
-    /// UID of the claim that it was written for.
+    /// UID of the PVC that it was written for.
     pub volume_uid: Option<String>,
 }
 
@@ -144,9 +144,9 @@ pub(super) fn set_seen(set: &StatefulSet) -> Set {
         .spec
         .as_ref()
         .is_some_and(|spec| spec.replicas == Some(0));
-    let told = set.status.as_ref();
-    let heard = told.and_then(|told| told.observed_generation) >= set.metadata.generation;
-    let mut made = Made::read(template.and_then(|metadata| metadata.annotations.as_ref()));
+    let status = set.status.as_ref();
+    let heard = status.and_then(|status| status.observed_generation) >= set.metadata.generation;
+    let mut made = TemplateId::read(template.and_then(|metadata| metadata.annotations.as_ref()));
     if made.is_older() {
         made.spec = annotation(&set.metadata, names::SPEC_HASH).unwrap_or_default();
     }
@@ -156,12 +156,12 @@ pub(super) fn set_seen(set: &StatefulSet) -> Set {
         quota: quota(set),
         serving: is_serving(template),
         stopped,
-        idle: stopped && heard && told.is_some_and(|told| told.replicas == 0),
+        idle: stopped && heard && status.is_some_and(|status| status.replicas == 0),
         deleting: set.metadata.deletion_timestamp.is_some(),
     }
 }
 
-/// The quota that the next pod's server is told.
+/// The database quota in the server's flags in the pod template.
 fn quota(set: &StatefulSet) -> Option<u64> {
     let pod = set.spec.as_ref()?.template.spec.as_ref()?;
     let mut containers = pod.containers.iter();
@@ -180,26 +180,26 @@ pub(crate) fn volume_seen(volume: &PersistentVolumeClaim, cluster_uid: &str) -> 
     let spec = volume.spec.as_ref();
     let requests = spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let asked = requests.and_then(|requests| requests.get("storage"));
-    let told = volume.status.as_ref();
-    let phase = told.and_then(|told| told.phase.as_deref());
-    let capacity = told.and_then(|told| told.capacity.as_ref()?.get("storage"));
-    let conditions = told.and_then(|told| told.conditions.as_deref());
-    let mut standing = conditions.unwrap_or_default().iter();
-    // The last one is about the last thing that was tried.
-    let resizing = standing.rfind(|told| told.status == "True");
+    let status = volume.status.as_ref();
+    let phase = status.and_then(|status| status.phase.as_deref());
+    let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
+    let conditions = status.and_then(|status| status.conditions.as_deref());
+    let mut conditions = conditions.unwrap_or_default().iter();
+    // The last condition describes the latest attempt.
+    let resizing = conditions.rfind(|condition| condition.status == "True");
     Volume {
         target: Target::of(&volume.metadata),
         cluster_id: annotation(&volume.metadata, names::CLUSTER_ID),
-        cover: Cover::read(volume.annotations()),
+        cover: TlsMode::read(volume.annotations()),
         owned: owners.iter().any(|owner| owner.uid == cluster_uid),
         asked: asked.and_then(quantity::bytes).unwrap_or_default(),
         size: annotation(&volume.metadata, names::SIZE)
             .and_then(|size| quantity::bytes(&Quantity(size))),
         capacity: capacity.and_then(quantity::bytes),
         grown: annotation(&volume.metadata, names::GROWN).and_then(|at| at.parse().ok()),
-        resizing: resizing.map(|told| {
-            let message = clause(told.message.as_deref().unwrap_or_default());
-            format!("{}: {message}", told.type_)
+        resizing: resizing.map(|condition| {
+            let message = clause(condition.message.as_deref().unwrap_or_default());
+            format!("{}: {message}", condition.type_)
         }),
         class: spec.and_then(|spec| spec.storage_class_name.clone()),
         named: annotation(&volume.metadata, names::CLASS),
@@ -213,9 +213,9 @@ pub(crate) fn volume_seen(volume: &PersistentVolumeClaim, cluster_uid: &str) -> 
     }
 }
 
-pub(super) fn record_seen(map: &ConfigMap) -> Written {
+pub(super) fn record_seen(map: &ConfigMap) -> RecordSeen {
     let text = map.data.as_ref().and_then(|data| data.get(RECORD_FILE));
-    Written {
+    RecordSeen {
         target: Target::of(&map.metadata),
         record: text.and_then(|text| serde_json::from_str(text).ok()),
         volume_uid: annotation(&map.metadata, names::VOLUME_UID),

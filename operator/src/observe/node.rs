@@ -1,4 +1,4 @@
-//! Nodes that members stand on.
+//! The nodes that members run on.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
@@ -11,24 +11,24 @@ use super::{Observed, read};
 /// Label of a node with its zone.
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// A node that a member stands on.
+/// A node that a member runs on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeSeen {
-    /// Whether Kubernetes does not know it any more.
+    /// Whether the Node object no longer exists.
     pub gone: bool,
-    /// Whether its kubelet answers and calls it ready.
+    /// Whether its condition `Ready` is true.
     pub ready: bool,
-    /// Since when it does, or does not.
+    /// The last transition time of that condition.
     pub since: Option<Timestamp>,
-    /// Whether nothing new is put there: it is about to be emptied.
+    /// Whether it is cordoned, and so about to be drained.
     pub cordoned: bool,
     /// Its zone.
     pub zone: Option<String>,
 }
 
-/// Looks at the nodes that matter: a leader's may be about to be emptied, and whether a member that
-/// is not ready will come back depends on its own. All of them matter when somebody has to lead or
-/// leave in place of another.
+/// Reads the relevant nodes. The leader's node may be about to be drained. Whether a member that is not ready can
+/// return depends on its node. All members' nodes are read when a leadership transferee or a scale-in candidate must be
+/// chosen.
 pub(super) async fn nodes(client: &Client, to: &mut Observed) -> Result<(), Error> {
     if !to.settings.everywhere {
         return Ok(());
@@ -38,10 +38,9 @@ pub(super) async fn nodes(client: &Client, to: &mut Observed) -> Result<(), Erro
     for (number, seen) in &to.members {
         let name = to.names.member(*number);
         let pod = seen.pod.as_ref();
-        let mut told = to.status.members.iter();
-        let told = told.find(|member| member.name == name);
+        let reported = to.status.members.iter().find(|member| member.name == name);
         let stands = pod.and_then(|pod| pod.node.clone());
-        let Some(node) = stands.or_else(|| told?.node.clone()) else {
+        let Some(node) = stands.or_else(|| reported?.node.clone()) else {
             continue;
         };
         let ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
@@ -50,16 +49,16 @@ pub(super) async fn nodes(client: &Client, to: &mut Observed) -> Result<(), Erro
         }
         all.push(node);
     }
-    look_at(client, first, to).await?;
+    read_nodes(client, first, to).await?;
     let sets = to.members.values().filter(|seen| seen.set.is_some());
     let many = sets.count() > usize::try_from(to.spec.replicas).unwrap_or_default();
     if many || to.nodes.values().any(|node| node.cordoned) {
-        look_at(client, all, to).await?;
+        read_nodes(client, all, to).await?;
     }
     Ok(())
 }
 
-async fn look_at(client: &Client, names: Vec<String>, to: &mut Observed) -> Result<(), Error> {
+async fn read_nodes(client: &Client, names: Vec<String>, to: &mut Observed) -> Result<(), Error> {
     for name in names {
         if to.nodes.contains_key(&name) {
             continue;
@@ -69,9 +68,9 @@ async fn look_at(client: &Client, names: Vec<String>, to: &mut Observed) -> Resu
         let seen = match found {
             Some(node) => NodeSeen {
                 gone: false,
-                ready: readiness(&node).is_some_and(|told| told.status == "True"),
+                ready: readiness(&node).is_some_and(|condition| condition.status == "True"),
                 since: readiness(&node)
-                    .and_then(|told| told.last_transition_time.as_ref())
+                    .and_then(|condition| condition.last_transition_time.as_ref())
                     .map(|time| time.0),
                 cordoned: node
                     .spec
@@ -89,8 +88,10 @@ async fn look_at(client: &Client, names: Vec<String>, to: &mut Observed) -> Resu
     Ok(())
 }
 
-/// What is told of whether a node is ready.
+/// The node's condition `Ready`.
 fn readiness(node: &Node) -> Option<&NodeCondition> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|told| told.type_ == "Ready")
+    conditions
+        .iter()
+        .find(|condition| condition.type_ == "Ready")
 }

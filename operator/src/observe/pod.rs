@@ -1,94 +1,93 @@
-//! Pods: whether they run, and what keeps them from it.
+//! The state of pods, and why they do not run.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
 use record::Termination;
 use serde_json::Value;
 
-use crate::{clause, desired::Made, names};
+use crate::{clause, desired::TemplateId, names};
 
 use super::{Set, Target, annotation, member::is_serving};
 
-/// The server's container. Others may stand beside it, and before it in lists: tools add theirs to every pod.
+/// The name of the server's container. Tools may inject sidecars, which can come before it in lists.
 pub const SERVER: &str = "cairn";
-/// Signals that end a server from outside or by a fault, by the exit codes that they leave.
+/// Signals that kill a server, by the resulting exit code.
 const SIGNALS: [(i32, &str); 5] = [
     (134, "SIGABRT"),
     (135, "SIGBUS"),
-    (137, "SIGKILL, as when its node is out of memory"),
+    (137, "SIGKILL; its node may be out of memory"),
     (139, "SIGSEGV"),
     (143, "SIGTERM"),
 ];
-/// What Kubernetes says of a container that was ended since it took more memory than it may.
+/// Kubernetes' reason for a container that was killed for exceeding its memory limit.
 pub const OUT_OF_MEMORY: &str = "OOMKilled";
-/// Exit code of a server that cannot read its flags, as etcd's.
+/// Exit code of a server that cannot parse its flags, as in etcd.
 const USAGE: u8 = 2;
-/// What a server logs before it ends by a flag whose value it does not take, as etcd's. Its exit code
-/// is that of many other ends.
+/// What a server logs before it exits because of an invalid flag value, as in etcd. Many other failures have the same
+/// exit code.
 const FLAGS_REFUSED: &str = "failed to verify flags";
-/// Reason of a [`PodSeen::refused`] whose server does not take its flags.
+/// Reason in [`PodSeen::refused`]: the server rejects its flags.
 pub const INVALID_FLAGS: &str = "InvalidFlags";
-/// Reason of a [`PodSeen::refused`] whose disk is empty and must not be.
+/// Reason in [`PodSeen::refused`]: the volume is empty but should have data.
 pub const DATA_LOST: &str = "DataLost";
-/// Reason of a [`PodSeen::refused`] whose disk gives back something else than was written.
+/// Reason in [`PodSeen::refused`]: the data on the volume are corrupt.
 pub const DATA_DAMAGED: &str = "DataDamaged";
-/// Reason of a [`PodSeen::refused`] whose disk is another member's.
+/// Reason in [`PodSeen::refused`]: the volume belongs to another member.
 pub const FOREIGN_DATA: &str = "ForeignData";
-/// Reason of a [`PodSeen::refused`] whose disk answers with errors.
+/// Reason in [`PodSeen::refused`]: the volume returns I/O errors.
 pub const DISK_FAILED: &str = "DiskFailed";
-/// Restarts after which a damaged member counts as such also while it serves.
+/// Number of restarts after which a member with damaged data counts as damaged even while it is ready.
 const DAMAGED_RESTARTS: i32 = 3;
-/// Condition of a pod whose disks are mounted and whose network is there.
+/// Condition of a pod whose volumes are mounted and whose network is set up.
 const PREPARED: &str = "PodReadyToStartContainers";
-/// How much of what a container said last is told.
-const LAST_LINES: usize = 3;
-/// See [`LAST_LINES`].
-const LAST_CHARS: usize = 300;
+/// Maximum number of lines that are reported from the end of a container's log.
+const MAX_LOG_LINES: usize = 3;
+/// Maximum number of characters that are reported of those lines.
+const MAX_LOG_CHARS: usize = 300;
 
 /// A pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodSeen {
     /// This version of it.
     pub target: Target,
-    /// The node that it stands on.
+    /// Its node.
     pub node: Option<String>,
     /// Its address.
     pub ip: Option<String>,
-    /// When it was made.
+    /// When it was created.
     pub created: Option<Timestamp>,
     /// Whether its container runs.
     pub running: bool,
     /// Whether it is ready.
     pub ready: bool,
-    /// Since when it is, or is not.
+    /// When its readiness last changed.
     pub since: Option<Timestamp>,
-    /// Whether its node called its server ready last, and is not heard of any more.
+    /// Whether its node is unreachable, and last reported the server's container as ready.
     pub unheard: bool,
-    /// What it was made from.
-    pub made: Made,
-    /// Since when its StatefulSet makes such ones; `None` where an older operator told it to.
+    /// Identifies its template.
+    pub made: TemplateId,
+    /// When its template was written; `None` if an older operator wrote it.
     pub made_since: Option<Timestamp>,
     /// Whether it is being deleted.
     pub deleting: bool,
-    /// When it was to have ended, if it is being deleted.
+    /// Its deletion timestamp: the end of its grace period.
     pub ends_at: Option<Timestamp>,
-    /// The record that it was told of.
+    /// The bootstrap record in its annotation.
     pub record: Option<String>,
-    /// Whether it bears the label of those that serve.
+    /// Whether it has the label that the client Service selects.
     pub serving: bool,
-    /// Why its server refused to start, last.
+    /// Why its server last refused to start.
     pub refused: Option<Termination>,
-    /// What Kubernetes says that keeps it from running.
+    /// Why it does not run, according to Kubernetes.
     pub trouble: Option<String>,
-    /// How its server ended last, when it runs again.
+    /// How its server last terminated, while the restarted server is not ready yet.
     pub last_end: Option<String>,
-    /// Since when its node has yet to get it ready for containers: its disk, its files or its network are
-    /// not there.
+    /// Since when it has not been ready to start containers: its volumes or its network are not set up.
     pub unprepared: Option<Timestamp>,
 }
 
 impl PodSeen {
-    /// The first operator noted the hash on the StatefulSet alone, whose template it never changed.
+    /// The first operator version stored the hash only on the StatefulSet, and never changed the template.
     pub(super) fn take_hash(&mut self, set: Option<&Set>) {
         if let Some(set) = set.filter(|set| self.made.is_older() && set.made.is_older()) {
             self.made.spec.clone_from(&set.made.spec);
@@ -99,8 +98,8 @@ impl PodSeen {
 pub(crate) fn pod_seen(pod: &Pod) -> PodSeen {
     let status = pod.status.clone().unwrap_or_default();
     let conditions = status.conditions.as_deref().unwrap_or_default();
-    let condition = |name| conditions.iter().find(|told| told.type_ == name);
-    let told = condition("Ready");
+    let condition = |name| conditions.iter().find(|found| found.type_ == name);
+    let readiness = condition("Ready");
     let container = server(status.container_statuses.as_deref().unwrap_or_default());
     let state = container.and_then(|container| container.state.as_ref());
     let ended = state
@@ -112,16 +111,17 @@ pub(crate) fn pod_seen(pod: &Pod) -> PodSeen {
     let restarts = container.map_or(0, |container| container.restart_count);
     let running = state.is_some_and(|state| state.running.is_some());
     let refused = ended.as_ref().and_then(refusal);
-    let ready = told.is_some_and(|condition| condition.status == "True");
-    // One that no node takes has nothing to say of being ready.
-    let since = told.or_else(|| condition("PodScheduled"));
-    let since = since.and_then(|condition| condition.last_transition_time.as_ref());
+    let ready = readiness.is_some_and(|condition| condition.status == "True");
+    // An unscheduled pod has no condition `Ready`.
+    let since = readiness
+        .or_else(|| condition("PodScheduled"))
+        .and_then(|condition| condition.last_transition_time.as_ref());
     let started = state.and_then(|state| Some(state.running.as_ref()?.started_at.as_ref()?.0));
-    // How it ended before it was ready last says nothing of now.
+    // A termination before the pod was last ready is irrelevant.
     let again = running && !ready && started >= since.map(|time| time.0);
     let last_end = ended.as_ref().filter(|_| again).map(end);
-    let prepared = condition(PREPARED).filter(|told| told.status == "False" && !running);
-    let unprepared = prepared.and_then(|told| told.last_transition_time.as_ref());
+    let prepared = condition(PREPARED).filter(|found| found.status == "False" && !running);
+    let unprepared = prepared.and_then(|found| found.last_transition_time.as_ref());
     PodSeen {
         target: Target::of(&pod.metadata),
         node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
@@ -130,17 +130,17 @@ pub(crate) fn pod_seen(pod: &Pod) -> PodSeen {
         running,
         ready,
         since: since.map(|time| time.0),
-        // Kubernetes takes back that the pod is ready, and leaves what the node said of the container.
+        // For an unreachable node, Kubernetes resets the pod's readiness but keeps the container status.
         unheard: !ready && container.is_some_and(|container| container.ready),
-        made: Made::read(pod.metadata.annotations.as_ref()),
+        made: TemplateId::read(pod.metadata.annotations.as_ref()),
         made_since: annotation(&pod.metadata, names::TEMPLATE_SINCE)
             .and_then(|since| since.parse().ok()),
         deleting: pod.metadata.deletion_timestamp.is_some(),
         ends_at: pod.metadata.deletion_timestamp.as_ref().map(|end| end.0),
         record: annotation(&pod.metadata, names::RECORD),
         serving: is_serving(Some(&pod.metadata)),
-        // What made the server refuse may be undone: once it runs ready again it is past. But damage
-        // stays, and ends it whenever it is read.
+        // The cause of a refusal may have been fixed, so it is dropped once the pod is ready. Damage remains, and
+        // terminates the server whenever it is read.
         refused: refused.filter(|refused| {
             let damaged = refused.reason == DATA_DAMAGED && restarts >= DAMAGED_RESTARTS;
             !ready || damaged
@@ -151,7 +151,7 @@ pub(crate) fn pod_seen(pod: &Pod) -> PodSeen {
     }
 }
 
-/// How a pod ended that runs once: with its result, or with why it failed.
+/// The result or the error of a task's pod; `None` until it has terminated.
 pub(crate) fn task_end(pod: &Pod) -> Option<Result<String, String>> {
     let status = pod.status.as_ref()?;
     let container = server(status.container_statuses.as_deref().unwrap_or_default());
@@ -166,27 +166,27 @@ pub(crate) fn task_end(pod: &Pod) -> Option<Result<String, String>> {
     }
 }
 
-/// The trouble of a pod that backs up or restores, whose resources are in another field than those of members.
+/// Adapts a pod's problem to a backup or restore pod, whose resources are set in another field of the spec.
 pub(crate) fn trouble_of_backup(trouble: &str) -> String {
     trouble.replace("spec.pod.resources", "spec.backup.resources")
 }
 
-/// Why a server does not start, when it says that another start does not help.
+/// Why a server refused to start, if its termination shows that a restart will not help.
 fn refusal(ended: &ContainerStateTerminated) -> Option<Termination> {
     let words = ended.message.as_deref().unwrap_or_default();
     let exit_code = u8::try_from(ended.exit_code).ok()?;
     let flags = match exit_code {
-        USAGE => Some(last_words(words)),
+        USAGE => Some(log_tail(words)),
         _ => {
             let last = words.lines().next_back().map(plain);
             last.filter(|last| last.starts_with(FLAGS_REFUSED))
         }
     };
-    if let Some(said) = flags {
-        let message = if said.is_empty() {
+    if let Some(text) = flags {
+        let message = if text.is_empty() {
             format!("exit code {exit_code}")
         } else {
-            said
+            text
         };
         return Some(Termination {
             reason: INVALID_FLAGS.to_owned(),
@@ -194,20 +194,22 @@ fn refusal(ended: &ContainerStateTerminated) -> Option<Termination> {
             exit_code,
         });
     }
-    let said: Option<Termination> = serde_json::from_str(words).ok();
-    let said = said.filter(|said| said.exit_code == exit_code)?;
-    let message = clause(&said.message);
-    Some(Termination { message, ..said })
+    let termination: Option<Termination> = serde_json::from_str(words).ok();
+    let termination = termination.filter(|termination| termination.exit_code == exit_code)?;
+    let message = clause(&termination.message);
+    Some(Termination {
+        message,
+        ..termination
+    })
 }
 
-/// What is told of the server's container.
+/// The status of the server's container.
 fn server(containers: &[ContainerStatus]) -> Option<&ContainerStatus> {
     let own = containers.iter().find(|container| container.name == SERVER);
     own.or(containers.first())
 }
 
-/// What Kubernetes says that keeps a pod from running, in a line: first of its server, then of what others have put
-/// beside it.
+/// Why a pod does not run, in one line. The server's container is checked first, then init containers and sidecars.
 fn trouble(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     let conditions = status.conditions.as_deref().unwrap_or_default().iter();
@@ -216,7 +218,7 @@ fn trouble(pod: &Pod) -> Option<String> {
     if let Some(condition) = unscheduled.next() {
         return Some(explained("not scheduled", condition.message.as_deref()));
     }
-    // As when its node evicts it, and then nothing is told of its containers.
+    // For example after a node-pressure eviction, which leaves no container statuses.
     if let (Some("Failed"), Some(reason)) = (status.phase.as_deref(), &status.reason) {
         return Some(explained(reason, status.message.as_deref()));
     }
@@ -231,7 +233,7 @@ fn trouble(pod: &Pod) -> Option<String> {
     others.find_map(|other| Some(format!("container {}: {}", other.name, stopped(other)?)))
 }
 
-/// What is wrong, and what Kubernetes says about it, if it says anything.
+/// Appends Kubernetes' message, if there is one, to the description of a problem.
 fn explained(what: &str, message: Option<&str>) -> String {
     match clause(message.unwrap_or_default()) {
         message if message.is_empty() => what.to_owned(),
@@ -239,14 +241,14 @@ fn explained(what: &str, message: Option<&str>) -> String {
     }
 }
 
-/// Whether a container has done what it was there for.
+/// Whether a container has completed successfully.
 fn is_done(container: &ContainerStatus) -> bool {
     let state = container.state.as_ref();
     let ended = state.and_then(|state| state.terminated.as_ref());
     ended.is_some_and(|ended| ended.exit_code == 0)
 }
 
-/// Why a container does not run, unless it is about to.
+/// Why a container does not run; `None` if it runs or is starting.
 fn stopped(container: &ContainerStatus) -> Option<String> {
     let state = container.state.as_ref()?;
     let Some(waiting) = &state.waiting else {
@@ -256,9 +258,9 @@ fn stopped(container: &ContainerStatus) -> Option<String> {
     if matches!(reason, "" | "ContainerCreating" | "PodInitializing") {
         return None;
     }
-    // Its text counts seconds: a status that shows it would be written all the time.
+    // The back-off message contains a changing duration, which would cause constant status updates.
     let message = match reason {
-        "CrashLoopBackOff" => Some("its container ends again and again"),
+        "CrashLoopBackOff" => Some("its container keeps exiting"),
         _ => waiting.message.as_deref(),
     };
     let last = container.last_state.as_ref();
@@ -268,29 +270,29 @@ fn stopped(container: &ContainerStatus) -> Option<String> {
     Some(explained(reason, message) + &ended)
 }
 
-/// How a container ended: its exit code, what that means, and what it said last.
+/// Describes a container's termination: the exit code, its meaning, and the last log lines.
 fn end(ended: &ContainerStateTerminated) -> String {
     let code = ended.exit_code;
     if ended.reason.as_deref() == Some(OUT_OF_MEMORY) {
         return format!(
-            "exit code {code}: out of memory ({OUT_OF_MEMORY}); give it more in spec.pod.resources"
+            "exit code {code}: out of memory ({OUT_OF_MEMORY}); raise the memory limit in spec.pod.resources"
         );
     }
     let mut signals = SIGNALS.iter();
     let signal = signals.find(|(of, _)| *of == code);
     let signal = signal.map_or_else(String::new, |(_, name)| format!(" ({name})"));
-    let words = last_words(ended.message.as_deref().unwrap_or_default());
-    let said = if words.is_empty() { "" } else { ": " };
-    format!("exit code {code}{signal}{said}{words}")
+    let words = log_tail(ended.message.as_deref().unwrap_or_default());
+    let separator = if words.is_empty() { "" } else { ": " };
+    format!("exit code {code}{signal}{separator}{words}")
 }
 
-/// What a container said last, in a line: of log lines only their message and error, since times
-/// would differ at each end.
-fn last_words(log: &str) -> String {
+/// Joins a container's last log lines. Only the message and error of a JSON line are kept, because timestamps would
+/// differ at each termination.
+fn log_tail(log: &str) -> String {
     let lines = log.lines().map(str::trim).filter(|line| !line.is_empty());
     let lines: Vec<String> = lines.map(|line| clause(&plain(line))).collect();
-    let last = &lines[lines.len().saturating_sub(LAST_LINES)..];
-    let text: String = last.join("; ").chars().take(LAST_CHARS).collect();
+    let last = &lines[lines.len().saturating_sub(MAX_LOG_LINES)..];
+    let text: String = last.join("; ").chars().take(MAX_LOG_CHARS).collect();
     clause(&text)
 }
 
@@ -298,9 +300,9 @@ fn plain(line: &str) -> String {
     let Ok(Value::Object(fields)) = serde_json::from_str(line) else {
         return line.to_owned();
     };
-    let said = ["msg", "message", "error"].map(|key| fields.get(key).and_then(Value::as_str));
-    let said: Vec<&str> = said.into_iter().flatten().collect();
-    said.join(": ")
+    let parts = ["msg", "message", "error"].map(|key| fields.get(key).and_then(Value::as_str));
+    let parts: Vec<&str> = parts.into_iter().flatten().collect();
+    parts.join(": ")
 }
 
 #[cfg(test)]
@@ -341,28 +343,28 @@ mod tests {
         let first = set(json!({}));
         assert_eq!(first.made.spec, "old");
         assert_eq!(hash_of_pod(&first), "old");
-        // The template was changed since, and the pod was not made from it.
+        // The template has changed since the pod was created.
         let changed = set(json!({ names::SPEC_HASH: "new", names::TEMPLATE_HASH: "all" }));
         assert_eq!(changed.made.spec, "new");
         assert_eq!(hash_of_pod(&changed), "");
     }
 
     #[test]
-    fn what_a_server_said_last_is_told_without_times() {
+    fn last_log_lines_are_reported_without_timestamps() {
         let log = "{\"ts\":\"12:00\",\"msg\":\"opening\"}\n\n\
                    {\"ts\":\"12:01\",\"msg\":\"no disk\",\"error\":\"I/O error\"}\n";
         let seen = crashed(1, log);
         assert_eq!(
             seen.trouble.unwrap(),
-            "CrashLoopBackOff: its container ends again and again, last with exit code 1: opening; \
+            "CrashLoopBackOff: its container keeps exiting, last with exit code 1: opening; \
              no disk: I/O error"
         );
         assert_eq!(seen.refused, None);
-        assert!(last_words(&"ä\n".repeat(9000)).chars().count() <= LAST_CHARS);
-        assert!(last_words("no disk.\nit ends.\n") == "no disk; it ends");
+        assert!(log_tail(&"ä\n".repeat(9000)).chars().count() <= MAX_LOG_CHARS);
+        assert!(log_tail("no disk.\nit ends.\n") == "no disk; it ends");
     }
 
-    /// A pod with a sidecar whose name comes first, which runs.
+    /// A pod with a running sidecar that is listed before the server.
     fn accompanied(server: &Value) -> PodSeen {
         let status = |name: &str, state: &Value| {
             let ready = state["running"].is_object();
@@ -381,14 +383,14 @@ mod tests {
     #[test]
     fn how_a_server_ended_is_named_also_beside_a_sidecar() {
         let own = json!({ "reason": "DataLost", "message": "no data.", "exitCode": 64 });
-        for (ended, told) in [
+        for (ended, expected) in [
             (
                 json!({ "exitCode": 137, "reason": OUT_OF_MEMORY }),
-                "ended with exit code 137: out of memory (OOMKilled); give it more in spec.pod.resources",
+                "ended with exit code 137: out of memory (OOMKilled); raise the memory limit in spec.pod.resources",
             ),
             (
                 json!({ "exitCode": 137, "reason": "Error" }),
-                "ended with exit code 137 (SIGKILL, as when its node is out of memory)",
+                "ended with exit code 137 (SIGKILL; its node may be out of memory)",
             ),
             (
                 json!({ "exitCode": 139 }),
@@ -400,7 +402,7 @@ mod tests {
             ),
         ] {
             let seen = accompanied(&json!({ "terminated": ended }));
-            assert_eq!(seen.trouble.as_deref(), Some(told));
+            assert_eq!(seen.trouble.as_deref(), Some(expected));
             assert!(!seen.running && seen.last_end.is_none());
         }
         let refused = json!({ "exitCode": 64, "message": own.to_string() });
@@ -415,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn how_a_server_ended_last_is_told_until_it_is_ready_again() {
+    fn the_last_termination_is_reported_until_the_pod_is_ready() {
         let last_end = |ready: &str, since: &str| {
             let ended = json!({ "exitCode": 137, "reason": OUT_OF_MEMORY });
             let pod = json!({
@@ -431,10 +433,10 @@ mod tests {
             });
             pod_seen(&serde_json::from_value(pod).unwrap()).last_end
         };
-        let told = last_end("False", "2026-01-01T12:00:00Z").unwrap();
-        assert!(told.contains("out of memory"), "{told}");
+        let message = last_end("False", "2026-01-01T12:00:00Z").unwrap();
+        assert!(message.contains("out of memory"), "{message}");
         assert_eq!(last_end("True", "2026-01-01T12:00:09Z"), None);
-        // Something else has happened since.
+        // The pod has been ready since that termination.
         assert_eq!(last_end("False", "2026-01-03T00:00:00Z"), None);
     }
 
@@ -455,7 +457,7 @@ mod tests {
         let waits = json!({ "waiting": { "reason": "PodInitializing" } });
         let fails = json!({ "terminated": { "exitCode": 1 } });
         let done = json!({ "terminated": { "exitCode": 0 } });
-        for (status, told) in [
+        for (status, expected) in [
             (
                 json!({ "containerStatuses": [status("agent", pull), runs()] }),
                 Some("container agent: ImagePullBackOff: no such image"),
@@ -477,7 +479,7 @@ mod tests {
                 Some("not scheduled"),
             ),
         ] {
-            assert_eq!(trouble(status).as_deref(), told);
+            assert_eq!(trouble(status).as_deref(), expected);
         }
     }
 
@@ -501,7 +503,7 @@ mod tests {
         assert_eq!(crashed(64, &own).refused.unwrap().reason, "DataLost");
         let damaged = json!({ "reason": "DataDamaged", "message": "bad", "exitCode": 68 });
         assert!(crashed(68, &damaged.to_string()).refused.is_some());
-        // One that ended with another code than it says did not say it.
+        // A termination message that does not match the exit code is ignored.
         assert_eq!(crashed(65, &own).refused, None);
     }
 }

@@ -1,4 +1,4 @@
-//! How certificates are made and handed out: the steps of [`Step`], each one call.
+//! Executes each certificate [`Step`], with one call.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +7,8 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     Error,
-    act::{Hands, Outcome, of},
-    desired::Wanted,
+    act::{Executor, Outcome, with_preconditions},
+    desired::Desired,
     etcd::Etcd,
     names::{CERTIFICATES, CERTIFICATES_SHOWN, ROTATE_CA, SINCE, WANTED},
     observe::{Observed, Target},
@@ -25,9 +25,9 @@ use super::{
 
 /// Kubernetes' type of a Secret with a certificate and its key.
 const PAIR: &str = "kubernetes.io/tls";
-/// Common name of what applications show. With authentication switched on it is their user.
+/// Common name of the client certificate for applications. With authentication enabled it is their user name.
 const CLIENT: &str = "client";
-/// What a CA's Secret may hold.
+/// All files that a CA's Secret may hold.
 const AUTHORITY_FILES: [&str; 5] = ["tls.crt", "tls.key", "next.crt", "next.key", "old.crt"];
 
 fn joined<'a>(certificates: impl IntoIterator<Item = &'a Certificate>) -> String {
@@ -38,7 +38,7 @@ fn file(name: &str, text: impl Into<String>) -> (String, String) {
     (name.to_owned(), text.into())
 }
 
-/// A change of a Secret's data: those of `all` that are not among the files go.
+/// A merge patch for a Secret's data. It writes `files`, and deletes the other entries in `all`.
 fn change(files: &Files, all: &[&str]) -> Value {
     let gone = all.iter().map(|name| ((*name).to_owned(), Value::Null));
     let mut fields: Map<String, Value> = gone.collect();
@@ -48,7 +48,7 @@ fn change(files: &Files, all: &[&str]) -> Value {
 }
 
 fn lost(side: Side) -> Error {
-    Error::Certificate(format!("the key of the {} CA is not there", side.name()))
+    Error::Certificate(format!("the key of the {} CA is missing", side.name()))
 }
 
 fn authority(seen: &Observed, side: Side) -> Result<&Authority, Error> {
@@ -60,12 +60,12 @@ fn issuer(seen: &Observed, side: Side) -> Result<&Issuer, Error> {
     current.ok_or_else(|| lost(side))
 }
 
-impl<E: Etcd> Hands<'_, E> {
-    /// Does one step.
+impl<E: Etcd> Executor<'_, E> {
+    /// Executes one step.
     pub(crate) async fn certify(
         &self,
         seen: &Observed,
-        wanted: &Wanted<'_>,
+        desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
         match step {
@@ -84,7 +84,7 @@ impl<E: Etcd> Hands<'_, E> {
                 if !believed.is_empty() {
                     files.extend([file("old.crt", joined(believed))]);
                 }
-                self.found(seen, wanted, *side, replaces.as_ref(), &files)
+                self.create_authority(seen, desired, *side, replaces.as_ref(), &files)
                     .await
             }
             Step::Prepare { side, authority } => {
@@ -95,7 +95,7 @@ impl<E: Etcd> Hands<'_, E> {
                 ]);
                 let asked = seen.pki.asked.as_ref();
                 self.rotate(
-                    "make a new CA",
+                    "create the next CA",
                     seen,
                     *side,
                     authority,
@@ -106,47 +106,52 @@ impl<E: Etcd> Hands<'_, E> {
             Step::Switch { side, authority } => {
                 let files = switched(seen, *side)?;
                 let change = (change(&files, &AUTHORITY_FILES), None);
-                self.rotate("let the new CA sign", seen, *side, authority, change)
+                self.rotate("switch to the next CA", seen, *side, authority, change)
                     .await
             }
             Step::Forget { side, authority } => {
                 let change = (json!({ "old.crt": null }), None);
-                self.rotate("forget the CA before", seen, *side, authority, change)
+                self.rotate("remove the previous CA", seen, *side, authority, change)
                     .await
             }
             Step::Certify { member, replaces } => {
                 let files = leaves(self.mint, seen, *member)?;
                 let Some(replaces) = replaces else {
-                    let secret = wanted.certificates(*member, &files)?;
+                    let secret = desired.certificates(*member, &files)?;
                     return self.create("Secret", seen, secret).await;
                 };
                 let notes = json!({ "annotations": { WANTED: digest(&data(&files)) } });
                 let change = json!({ "metadata": notes, "data": data(&files) });
                 let name = seen.names.certificates(*member);
-                self.merge::<Secret>("renew certificates", seen, &name, of(replaces, change))
-                    .await
+                self.merge::<Secret>(
+                    "renew certificates",
+                    seen,
+                    &name,
+                    with_preconditions(replaces, change),
+                )
+                .await
             }
-            other => self.hand_out(seen, wanted, other).await,
+            other => self.distribute(seen, desired, other).await,
         }
     }
 
-    /// The steps in which nothing is signed that members show.
-    async fn hand_out(
+    /// Executes the steps that change neither a CA nor a member's certificates.
+    async fn distribute(
         &self,
         seen: &Observed,
-        wanted: &Wanted<'_>,
+        desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
         let names = &seen.names;
         match step {
             Step::Publish { replaces, trust } => match replaces {
-                None => self.create("ConfigMap", seen, wanted.trust(trust)?).await,
+                None => self.create("ConfigMap", seen, desired.trust(trust)?).await,
                 Some(target) => {
                     let notes = json!({ "annotations": since(trust) });
                     let change = json!({ "metadata": notes, "data": bundles(trust) });
-                    let change = of(target, change);
+                    let change = with_preconditions(target, change);
                     let name = names.trust();
-                    self.merge::<ConfigMap>("write the public bundle", seen, &name, change)
+                    self.merge::<ConfigMap>("write the CA bundle", seen, &name, change)
                         .await
                 }
             },
@@ -163,14 +168,14 @@ impl<E: Etcd> Hands<'_, E> {
                 let notes = BTreeMap::from([(SINCE, since.to_string())]);
                 match replaces {
                     None => {
-                        let secret = wanted.secret(name, PAIR, &notes, &files)?;
+                        let secret = desired.secret(name, PAIR, &notes, &files)?;
                         self.create("Secret", seen, secret).await
                     }
                     Some(target) => {
                         let notes = json!({ "annotations": notes });
                         let change = json!({ "metadata": notes, "data": data(&files) });
-                        let change = of(target, change);
-                        let action = "renew what clients need";
+                        let change = with_preconditions(target, change);
+                        let action = "update the client Secret";
                         self.merge::<Secret>(action, seen, &name, change).await
                     }
                 }
@@ -180,7 +185,7 @@ impl<E: Etcd> Hands<'_, E> {
                 let given = given.ok_or_else(|| lost(Side::Client))?;
                 self.write_pair(
                     seen,
-                    wanted,
+                    desired,
                     names.caller_secret(),
                     replaces.as_ref(),
                     &given.caller,
@@ -191,7 +196,7 @@ impl<E: Etcd> Hands<'_, E> {
                 let replaces = seen.pki.archiver.as_ref().map(|(target, _)| target);
                 self.write_pair(
                     seen,
-                    wanted,
+                    desired,
                     names.archiver_secret(),
                     replaces,
                     &for_archiver(self.mint, seen)?,
@@ -220,17 +225,17 @@ impl<E: Etcd> Hands<'_, E> {
     async fn write_pair(
         &self,
         seen: &Observed,
-        wanted: &Wanted<'_>,
+        desired: &Desired<'_>,
         name: String,
         replaces: Option<&Target>,
         Pair { certificates, key }: &Pair,
     ) -> Result<Outcome, Error> {
         let files = Files::from([file("tls.crt", certificates), file("tls.key", &key.0)]);
         let Some(target) = replaces else {
-            let secret = wanted.secret(name, PAIR, &BTreeMap::new(), &files)?;
+            let secret = desired.secret(name, PAIR, &BTreeMap::new(), &files)?;
             return self.create("Secret", seen, secret).await;
         };
-        let change = of(target, json!({ "data": data(&files) }));
+        let change = with_preconditions(target, json!({ "data": data(&files) }));
         self.merge::<Secret>(&format!("update the Secret {name}"), seen, &name, change)
             .await
     }
@@ -243,14 +248,14 @@ impl<E: Etcd> Hands<'_, E> {
         notes: Value,
     ) -> Result<Outcome, Error> {
         let change = json!({ "metadata": { "uid": pod, "annotations": notes } });
-        self.merge::<Pod>("touch the pod", seen, &seen.names.pod(member), change)
+        self.merge::<Pod>("annotate the pod", seen, &seen.names.pod(member), change)
             .await
     }
 
-    async fn found(
+    async fn create_authority(
         &self,
         seen: &Observed,
-        wanted: &Wanted<'_>,
+        desired: &Desired<'_>,
         side: Side,
         replaces: Option<&Target>,
         files: &Files,
@@ -265,11 +270,11 @@ impl<E: Etcd> Hands<'_, E> {
         let mut notes = BTreeMap::from([(SINCE, seen.now.to_string())]);
         notes.extend(asked.map(|asked| (ROTATE_CA, asked.clone())));
         let name = seen.names.authority(side);
-        let secret = wanted.secret(name, "Opaque", &notes, files)?;
+        let secret = desired.secret(name, "Opaque", &notes, files)?;
         self.create("Secret", seen, secret).await
     }
 
-    /// Changes a CA's Secret, and notes when, and which request is heeded by it.
+    /// Patches a CA's Secret, and records the time and the rotation request that this handles.
     async fn rotate(
         &self,
         action: &str,
@@ -284,12 +289,12 @@ impl<E: Etcd> Hands<'_, E> {
         }
         let change = json!({ "metadata": { "annotations": notes }, "data": data });
         let name = seen.names.authority(side);
-        self.merge::<Secret>(action, seen, &name, of(authority, change))
+        self.merge::<Secret>(action, seen, &name, with_preconditions(authority, change))
             .await
     }
 }
 
-/// A CA's files when the next one signs. The key of the one before is thrown away.
+/// A CA's files after the next CA has become the signer. The previous CA's key is discarded.
 fn switched(seen: &Observed, side: Side) -> Result<Files, Error> {
     let authority = authority(seen, side)?;
     let next = authority.next.as_ref().ok_or_else(|| lost(side))?;
@@ -305,7 +310,7 @@ fn switched(seen: &Observed, side: Side) -> Result<Files, Error> {
     Ok(files)
 }
 
-/// A member's own files: what it shows on either side, and who signed that.
+/// The files of a member's Secret: for each side the certificate, its key and its CAs.
 fn leaves(mint: &Mint, seen: &Observed, member: i64) -> Result<Files, Error> {
     let mut files = Files::new();
     for side in Side::ALL {
@@ -319,12 +324,12 @@ fn leaves(mint: &Mint, seen: &Observed, member: i64) -> Result<Files, Error> {
     Ok(files)
 }
 
-/// What a member is to show on one side, and the CAs of it.
+/// A member's certificate and key for one side, and their CAs.
 fn leaf(mint: &Mint, seen: &Observed, member: i64, side: Side) -> Result<(Pair, String), Error> {
     let (names, pki) = (&seen.names, &seen.pki);
-    let renewing = pki.renews(side, member);
+    let renewing = pki.renewing_issuer(side, member);
     if !pki.can_certify(side, member) && renewing.is_none() {
-        // The other side's must not expire for it.
+        // Keep the current certificate, so that the other side is still renewed before it expires.
         let own = pki.members.get(&member).ok_or_else(|| lost(side))?;
         let pair = own.pairs.get(&side).ok_or_else(|| lost(side))?;
         let issuers = own.issuers.get(&side).into_iter().flatten();
@@ -356,7 +361,7 @@ fn next_name(seen: &Observed) -> Option<&String> {
     next.map(|next| &next.certificate.name)
 }
 
-/// What clients need. While nobody can sign they keep what they show, and learn whom to believe.
+/// The files of the client Secret. While no CA can sign, only the CA bundle is updated.
 fn for_clients(mint: &Mint, seen: &Observed, by_next: bool) -> Result<Files, Error> {
     let trusted = seen.pki.trusted_by_clients();
     let trusted = trusted.ok_or_else(|| lost(Side::Client))?;

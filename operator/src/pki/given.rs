@@ -1,5 +1,5 @@
-//! Certificates from elsewhere: looked at before any member gets them. What is wrong with them is told,
-//! and members go on with those that they have.
+//! Validates external certificates before any member gets them. Problems are reported, and members keep their current
+//! certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,20 +20,20 @@ use super::{
 
 /// Files of a certificate and its key.
 const PAIR: &[&str] = &["tls.crt", "tls.key"];
-/// The file with CAs.
+/// The file of a CA bundle.
 const BUNDLE: &[&str] = &["ca.crt"];
 
-/// A certificate, with those that lead to its CA behind it, and its key, in PEM form.
+/// A certificate chain and its key, in PEM form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pair {
-    /// The certificates.
+    /// The chain, leaf first.
     pub certificates: String,
-    /// The key of the first one.
+    /// The key of the leaf.
     pub key: Key,
 }
 
 impl Pair {
-    /// What a Secret has of it.
+    /// Reads it from a Secret's data.
     pub(super) fn of(data: &Data) -> Self {
         Self {
             certificates: text(data, "tls.crt"),
@@ -41,7 +41,8 @@ impl Pair {
         }
     }
 
-    /// Whether members that believe these CAs take it from the operator: without it nobody looks after them.
+    /// Checks that members with these CAs accept it as the operator's client certificate. Otherwise the operator cannot
+    /// manage them.
     fn check_caller(&self, trusted: &str) -> Result<(), String> {
         let Self { certificates, key } = self;
         let checked = tls::check_client(trusted, certificates, &key.0);
@@ -49,7 +50,7 @@ impl Pair {
     }
 }
 
-/// What is wrong with a certificate, without the place where there is none.
+/// Describes a certificate error without the file path, because there is no file.
 fn problem(error: &tls::Error) -> String {
     match error {
         tls::Error::Unusable { what, problem, .. } => format!("{what}: {problem}"),
@@ -57,35 +58,35 @@ fn problem(error: &tls::Error) -> String {
     }
 }
 
-/// What is given for one side.
+/// The external certificates of one side.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Given {
-    /// The Secret with what members show.
+pub struct ExternalCertificates {
+    /// The name of the Secret with the members' certificate.
     pub secret: String,
-    /// What members show.
+    /// The certificate that members present.
     pub shown: Pair,
-    /// Whom they believe, in PEM form.
+    /// The CA bundle, in PEM form.
     pub trusted: String,
-    /// What the operator shows to them.
+    /// The operator's client certificate.
     pub caller: Pair,
-    /// Whether clients that use the cluster's own Secret are still to learn to believe its CAs.
+    /// Whether clients that use the cluster's client Secret still need time to load these CAs.
     pub is_early: bool,
-    /// Members that the certificate does not name. They cannot show it; the others can.
+    /// Members that the certificate is not valid for. The other members can use it.
     pub unnamed: BTreeSet<i64>,
-    /// What is wrong with it for all: a reason and a message.
+    /// A problem that affects all members: a reason and a message.
     pub problem: Option<(&'static str, String)>,
 }
 
-impl Given {
-    /// The certificate that members show.
+impl ExternalCertificates {
+    /// The leaf certificate that members present.
     pub fn certificate(&self) -> Option<Certificate> {
         Certificate::read(&self.shown.certificates)
             .into_iter()
             .next()
     }
 
-    /// Finds out which of these members can use it under their names, and whether it is good for the Service,
-    /// if clients come by it.
+    /// Checks for which of these members the certificate is valid, and on the client side whether it is valid for the
+    /// Service.
     fn check(&mut self, members: &BTreeMap<i64, String>, service: Option<String>) {
         if self.problem.is_some() {
             return;
@@ -93,16 +94,16 @@ impl Given {
         if let Some(own) = self.certificate() {
             let unnamed = members.iter().filter(|(_, host)| !own.is_for(host));
             self.unnamed = unnamed.map(|(number, _)| *number).collect();
-            let nobody = !members.is_empty() && self.unnamed.len() == members.len();
-            if nobody || service.as_ref().is_some_and(|host| !own.is_for(host)) {
-                // All of them: whoever adds one would only be told of the next.
+            let names_no_member = !members.is_empty() && self.unnamed.len() == members.len();
+            if names_no_member || service.as_ref().is_some_and(|host| !own.is_for(host)) {
+                // Report all missing names at once, so that a user need not add them one by one.
                 let hosts = members.values().chain(&service);
                 let missing: Vec<&str> = hosts
                     .filter(|host| !own.is_for(host))
                     .map(String::as_str)
                     .collect();
                 let message = format!(
-                    "the certificate in the Secret {} is not for {}",
+                    "the certificate in the Secret {} is not valid for {}",
                     self.secret,
                     missing.join(", ")
                 );
@@ -119,23 +120,24 @@ impl Given {
             hosts.filter_map(|host| tls::check(&self.trusted, certificates, &key.0, host).err());
         if let Some(error) = wrong.next() {
             let problem = problem(&error);
-            let message = format!("what is in the Secret {}: {problem}", self.secret);
+            let message = format!("the Secret {} is not usable: {problem}", self.secret);
             self.problem = Some(("CertificateUnusable", message));
         } else if let Err(error) = self.caller.check_caller(&self.trusted) {
-            let message = format!("members would not take what the operator shows: {error}");
+            let message =
+                format!("members would reject the operator's client certificate: {error}");
             self.problem = Some(("CertificateUnusable", message));
         }
     }
 }
 
-/// Reads what the spec names, and looks at it for the members that there are and those to come.
+/// Reads the Secrets that the spec names, and validates them for the current members and the next ones.
 pub(crate) async fn take(client: &Client, to: &mut Observed) -> Result<(), Error> {
     if !to.names.cover().has_certificates() {
         return Ok(());
     }
     let mut numbers: Vec<i64> = to.members.keys().copied().collect();
     let asked = usize::try_from(to.spec.replicas).unwrap_or_default();
-    // They join by twos.
+    // Two members join at once.
     let next = to.status.next_member..to.status.next_member.saturating_add(2);
     numbers.extend(next.take(asked.saturating_sub(numbers.len())));
     let hosts = numbers
@@ -147,7 +149,8 @@ pub(crate) async fn take(client: &Client, to: &mut Observed) -> Result<(), Error
         if let Some(mut given) = given(client, &to.names, &to.spec.tls, side).await? {
             given.check(&hosts, (side == Side::Client).then(|| service.clone()));
             let clients = to.pki.clients.as_ref().filter(|_| side == Side::Client);
-            given.is_early = clients.is_some_and(|clients| !clients.know(&given.trusted, to.now));
+            given.is_early =
+                clients.is_some_and(|clients| !clients.have_loaded(&given.trusted, to.now));
             to.pki.given.insert(side, given);
         }
     }
@@ -163,7 +166,7 @@ async fn given(
     names: &Names,
     tls: &Tls,
     side: Side,
-) -> Result<Option<Given>, Error> {
+) -> Result<Option<ExternalCertificates>, Error> {
     let [shown, trusted, caller] = match (side, &tls.client.secret_ref, &tls.peer.secret_ref) {
         (Side::Client, Some(secrets), _) => [
             &secrets.server,
@@ -185,7 +188,7 @@ async fn given(
         }
         files.push(data);
     }
-    Ok(Some(Given {
+    Ok(Some(ExternalCertificates {
         secret: shown.clone(),
         shown: Pair::of(&files[0]),
         trusted: text(&files[1], "ca.crt"),

@@ -1,4 +1,4 @@
-//! What Secrets, the public bundle and pods say, as a part of the picture.
+//! Reads the certificate state from Secrets, the CA bundles and pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 
 use crate::{
-    desired::Made,
+    desired::TemplateId,
     etcd::Etcd,
     names::{
         CERTIFICATES, CERTIFICATES_SHOWN, CLIENTS_TRUST, LEAKED_CA, Names, ROTATE_CA, SINCE, WANTED,
@@ -25,15 +25,15 @@ use crate::{
 };
 
 use super::{
-    Authority, BY_DEFAULT, Caller, Certificate, Cover, ForClients, Issuer, Key, Leaves, Pki, Pod,
-    Shown, Side, Trust,
+    Authority, BY_DEFAULT, Caller, Certificate, ClientSecret, Issuer, Key, MemberCertificates, Pki,
+    Pod, Shown, Side, TlsMode, Trust,
     given::Pair,
     mint,
     objects::{VOLUME, digest},
     reach::Reach,
 };
 
-/// What a Secret holds.
+/// The data of a Secret.
 pub(super) type Data = BTreeMap<String, ByteString>;
 
 pub(super) fn text(data: &Data, key: &str) -> String {
@@ -42,22 +42,26 @@ pub(super) fn text(data: &Data, key: &str) -> String {
 }
 
 impl Names {
-    /// Finds out whether members are called by TLS, and whether they take both: as was latched; else
-    /// by what their pods take, and those to come; else that the cluster has CAs, which are made before
-    /// there are any; else by what its spec asks for, if it is new.
+    /// Determines the TLS mode from the first of these sources that exists:
+    ///
+    /// 1. The status.
+    /// 2. The pods and pod templates.
+    /// 3. The cluster's CAs, which are created before any pod.
+    /// 4. The spec, if the cluster is new.
     pub fn take_cover(
         &mut self,
         (spec, status): (&EtcdClusterSpec, &EtcdClusterStatus),
-        covers: &[Cover],
+        covers: &[TlsMode],
         has_secrets: bool,
         is_new: bool,
     ) {
         (self.secure, self.both) = match &status.tls {
             Some(latched) => (latched.enabled, takes_both(latched)),
-            // Where some take only one of the two, that is how all can be called.
-            None if !covers.is_empty() => {
-                (covers.contains(&Cover::Tls), covers.contains(&Cover::Both))
-            }
+            // If some pods accept only one kind of connection, all pods are called that way.
+            None if !covers.is_empty() => (
+                covers.contains(&TlsMode::Tls),
+                covers.contains(&TlsMode::Both),
+            ),
             None => {
                 let asked = is_new && spec.tls.enabled.unwrap_or(BY_DEFAULT);
                 (has_secrets || asked, false)
@@ -71,18 +75,18 @@ fn takes_both(latched: &TlsStatus) -> bool {
     matches!(change, Some(TlsChange::Preparing | TlsChange::ChangingOver))
 }
 
-/// What the ports of a pod take. Older operators did not note it, and knew two of the three.
-pub fn cover(metadata: Option<&ObjectMeta>, pod: Option<&PodSpec>) -> Cover {
-    let made = Made::read(metadata.and_then(|metadata| metadata.annotations.as_ref()));
+/// The TLS mode of a pod. Older operators did not record it, and had no mode `Both`.
+pub fn cover(metadata: Option<&ObjectMeta>, pod: Option<&PodSpec>) -> TlsMode {
+    let made = TemplateId::read(metadata.and_then(|metadata| metadata.annotations.as_ref()));
     let volumes = pod.and_then(|pod| pod.volumes.as_deref());
     let mut volumes = volumes.unwrap_or_default().iter();
     let mounts = volumes.any(|volume| volume.name == VOLUME);
     made.cover
-        .unwrap_or(if mounts { Cover::Tls } else { Cover::Plain })
+        .unwrap_or(if mounts { TlsMode::Tls } else { TlsMode::Plain })
 }
 
 impl Pki {
-    /// Takes in a Secret of the cluster.
+    /// Records a Secret of the cluster.
     pub fn take_secret(&mut self, names: &Names, secret: &Secret) {
         let name = secret.name_any();
         let data = secret.data.clone().unwrap_or_default();
@@ -94,10 +98,10 @@ impl Pki {
         } else if name == names.client_secret() {
             let certificate = Certificate::read(&text(&data, "tls.crt"));
             let certificate = certificate.into_iter().next();
-            self.clients = Some(ForClients {
+            self.clients = Some(ClientSecret {
                 target,
                 certificate: certificate
-                    .filter(|certificate| mint::belongs(certificate, &text(&data, "tls.key"))),
+                    .filter(|certificate| mint::is_key_of(certificate, &text(&data, "tls.key"))),
                 trusted: text(&data, "ca.crt"),
                 since: since(&secret.metadata),
             });
@@ -112,7 +116,7 @@ impl Pki {
         }
     }
 
-    /// Takes in a ConfigMap of the cluster.
+    /// Records the ConfigMap with the CA bundles, and ignores any other.
     pub fn take_trust(&mut self, names: &Names, map: &ConfigMap) {
         if map.name_any() != names.trust() {
             return;
@@ -130,17 +134,17 @@ impl Pki {
         });
     }
 
-    /// Takes in a member's pod.
+    /// Records the certificate annotations of a member's pod.
     pub fn take_pod(&mut self, number: i64, pod: &ObjectMeta) {
         let pod = Pod {
-            told: annotation(pod, CERTIFICATES),
+            announced: annotation(pod, CERTIFICATES),
             noted: annotation(pod, CERTIFICATES_SHOWN),
             shown: None,
         };
         self.pods.insert(number, pod);
     }
 
-    /// Takes in what members show.
+    /// Records the certificates that members use.
     pub fn take_shown(&mut self, shown: Vec<(i64, Option<Shown>)>) {
         for (number, shown) in shown {
             if let Some(pod) = self.pods.get_mut(&number) {
@@ -149,13 +153,16 @@ impl Pki {
         }
     }
 
-    /// Takes in the cluster's object.
+    /// Records the certificate annotations of the EtcdCluster.
     pub fn take_cluster(&mut self, cluster: &ObjectMeta) {
         let names = |key: &str| -> BTreeSet<String> {
-            let said = annotation(cluster, key).unwrap_or_default();
-            let names = said.split(',').map(str::trim);
-            let names = names.filter(|name| !name.is_empty());
-            names.map(str::to_owned).collect()
+            let annotated = annotation(cluster, key).unwrap_or_default();
+            annotated
+                .split(',')
+                .map(str::trim)
+                .filter(|name| !name.is_empty())
+                .map(str::to_owned)
+                .collect()
         };
         self.asked = annotation(cluster, ROTATE_CA);
         self.clients_trust = names(CLIENTS_TRUST);
@@ -175,7 +182,7 @@ fn authority(target: Target, metadata: &ObjectMeta, data: &Data) -> Authority {
     let current = issuer("tls");
     let mut old = Certificate::read(&text(data, "old.crt"));
     if current.is_none() {
-        // Its key is gone: it signs nothing any more, and what it signed is still in use.
+        // The key is lost, so this CA cannot sign. Its certificates are still in use.
         old.extend(Certificate::read(&text(data, "tls.crt")));
     }
     Authority {
@@ -184,11 +191,11 @@ fn authority(target: Target, metadata: &ObjectMeta, data: &Data) -> Authority {
         next: issuer("next"),
         old,
         since: since(metadata),
-        heeded: annotation(metadata, ROTATE_CA),
+        handled_request: annotation(metadata, ROTATE_CA),
     }
 }
 
-fn leaves(target: Target, metadata: &ObjectMeta, data: &Data) -> Leaves {
+fn leaves(target: Target, metadata: &ObjectMeta, data: &Data) -> MemberCertificates {
     let whole = annotation(metadata, WANTED) == Some(digest(data));
     let leaf = |side: Side| {
         let found = Certificate::read(&text(data, &format!("{}.crt", side.leaf())));
@@ -199,7 +206,7 @@ fn leaves(target: Target, metadata: &ObjectMeta, data: &Data) -> Leaves {
         key: Key(text(data, &format!("{}.key", side.leaf()))),
     };
     let issuers = Side::ALL.map(|side| (side, Certificate::read(&text(data, side.bundle()))));
-    Leaves {
+    MemberCertificates {
         target,
         client: leaf(Side::Client),
         peer: leaf(Side::Peer),
@@ -209,7 +216,7 @@ fn leaves(target: Target, metadata: &ObjectMeta, data: &Data) -> Leaves {
 }
 
 impl Observed {
-    /// How this cluster's members are reached.
+    /// The connection settings for this cluster's members.
     pub fn reach(&self) -> Reach {
         if !self.names.cover().has_certificates() {
             return Reach::default();
@@ -227,7 +234,8 @@ impl Observed {
     }
 }
 
-/// What members show, unless it stands on their pods that they show what they are to.
+/// Fetches the certificates that members use. A member is not queried if its pod's annotation already confirms the
+/// expected ones.
 pub async fn shown<E: Etcd>(etcd: &E, of: &Observed) -> Vec<(i64, Option<Shown>)> {
     let asked = of.callable().filter_map(|(number, address, limit)| {
         let pod = of.pki.pods.get(&number)?;
@@ -241,7 +249,7 @@ pub async fn shown<E: Etcd>(etcd: &E, of: &Observed) -> Vec<(i64, Option<Shown>)
         Some(async move {
             let shown = match known {
                 Some(known) => Some(known),
-                None => bounded(etcd.shows(address, limit)).await.ok(),
+                None => bounded(etcd.fetch_certificates(address, limit)).await.ok(),
             };
             (number, shown)
         })

@@ -1,4 +1,4 @@
-//! Making CAs and certificates. Keys are random and times are the caller's.
+//! Generates CAs and certificates. Keys are random, and the caller supplies the time.
 
 use std::{collections::BTreeSet, time::SystemTime};
 
@@ -13,49 +13,49 @@ use crate::Error;
 
 use super::{Certificate, Issuer, Key, Side};
 
-/// How long a CA is good.
+/// The lifetime of a CA.
 pub const AUTHORITY_LIFE: SignedDuration = SignedDuration::from_hours(10 * 365 * 24);
-/// How long what it signs is good.
+/// The lifetime of a leaf certificate.
 pub const LEAF_LIFE: SignedDuration = SignedDuration::from_hours(90 * 24);
-/// How long the operator's own certificates are good, which never leave its memory.
+/// The lifetime of the operator's own certificates, which never leave its memory.
 pub const OWN_LIFE: SignedDuration = SignedDuration::from_hours(1);
-/// For clocks that are behind.
-const EARLIER: SignedDuration = SignedDuration::from_mins(10);
+/// Certificates are backdated by this much, for clocks that are behind.
+const BACKDATE: SignedDuration = SignedDuration::from_mins(10);
 
-/// Who may show a certificate.
+/// The extended key usage of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// Who is called, and also who calls: members do both.
+    /// Server and client authentication: members need both.
     Member,
-    /// Who calls.
+    /// Client authentication.
     Client,
 }
 
-/// What is to be made.
+/// A request for a certificate.
 #[derive(Clone, Copy, Debug)]
 pub enum Order<'a> {
     /// A CA.
     Authority(Side),
-    /// What a member or a client shows.
+    /// A certificate for a member or a client.
     Leaf {
-        /// Who signs it.
+        /// The signing CA.
         issuer: &'a Issuer,
         /// Its common name.
         name: &'a str,
-        /// Host names and addresses that it is good for.
+        /// The host names and IP addresses that it is valid for.
         hosts: &'a BTreeSet<String>,
-        /// Who may show it.
+        /// Its extended key usage.
         r#use: Use,
     },
 }
 
-/// Makes what is ordered at a time, as [`mint`] does.
+/// A function that generates a certificate at a given time, like [`mint`].
 pub type Mint = Box<dyn Fn(Order<'_>, Timestamp) -> Result<Minted, Error> + Send + Sync>;
 
-/// Makes a CA, or a certificate for [`LEAF_LIFE`].
+/// Generates a CA, or a certificate that is valid for [`LEAF_LIFE`].
 ///
 /// # Errors
-/// A host is no name and no address, or the cryptographic library refuses.
+/// A host is neither a DNS name nor an IP address, or the cryptographic library fails.
 pub fn mint(order: Order<'_>, now: Timestamp) -> Result<Minted, Error> {
     match order {
         Order::Authority(side) => authority(side, now),
@@ -88,7 +88,7 @@ fn named(name: &str) -> DistinguishedName {
 }
 
 fn lasting(params: &mut CertificateParams, now: Timestamp, until: Timestamp) {
-    let from = now.checked_sub(EARLIER).unwrap_or(now);
+    let from = now.checked_sub(BACKDATE).unwrap_or(now);
     params.not_before = SystemTime::from(from).into();
     params.not_after = SystemTime::from(until).into();
 }
@@ -97,10 +97,10 @@ fn after(now: Timestamp, life: SignedDuration) -> Timestamp {
     now.checked_add(life).unwrap_or(Timestamp::MAX)
 }
 
-/// Makes a CA with a name that no other one has.
+/// Generates a CA with a unique name.
 ///
 /// # Errors
-/// The cryptographic library refuses.
+/// The cryptographic library fails.
 pub fn authority(side: Side, now: Timestamp) -> Result<Minted, Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let mut params = CertificateParams::default();
@@ -116,10 +116,10 @@ pub fn authority(side: Side, now: Timestamp) -> Result<Minted, Error> {
 }
 
 impl Issuer {
-    /// A CA with its key; `None` when either is none or they do not belong together.
+    /// Parses a CA and its key; `None` if either is invalid or they do not match.
     pub fn read(certificate: &str, key: &str) -> Option<Self> {
         let certificate = Certificate::read(certificate).into_iter().next()?;
-        belongs(&certificate, key).then(|| Self {
+        is_key_of(&certificate, key).then(|| Self {
             certificate,
             key: Key(key.to_owned()),
         })
@@ -128,7 +128,7 @@ impl Issuer {
     /// Signs a certificate. It does not outlive the CA.
     ///
     /// # Errors
-    /// A host is no name and no address, or the cryptographic library refuses.
+    /// A host is neither a DNS name nor an IP address, or the cryptographic library fails.
     pub fn sign(
         &self,
         name: &str,
@@ -166,8 +166,8 @@ impl Issuer {
     }
 }
 
-/// Whether a key in PEM form is that of a certificate.
-pub fn belongs(certificate: &Certificate, key: &str) -> bool {
+/// Whether a key in PEM form matches a certificate.
+pub fn is_key_of(certificate: &Certificate, key: &str) -> bool {
     let key = KeyPair::from_pem(key);
     key.is_ok_and(|key| certificate.has_key(key.public_key_raw()))
 }

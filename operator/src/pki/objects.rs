@@ -1,4 +1,4 @@
-//! The objects that hold certificates, as they are to be, and where a pod finds them.
+//! Builds the objects that hold certificates, and the volume, mount and flags with which a pod uses them.
 
 use std::collections::BTreeMap;
 
@@ -11,31 +11,31 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     Error,
-    desired::{Wanted, object},
+    desired::{Desired, object},
     names::{SINCE, WANTED},
 };
 
 use super::{Side, Trust};
 
-/// The volume of a pod with its certificates.
+/// The name of a pod's certificate volume.
 pub(crate) const VOLUME: &str = "certificates";
-/// Where it is mounted. Whole, without subPath: a file mounted alone is never refreshed.
+/// Its mount path. No subPath is used: the kubelet never refreshes a file that is mounted alone.
 const FOLDER: &str = "/certificates";
-/// Who may read the files: the server's user, by its group.
+/// The server's user reads the files through its group.
 const MODE: i32 = 0o440;
 
-/// Texts by the names of their files.
+/// File contents by file name.
 pub(crate) type Files = BTreeMap<String, String>;
 
 pub(crate) fn data(files: &Files) -> BTreeMap<String, ByteString> {
-    let files = files.iter();
     files
+        .iter()
         .map(|(name, text)| (name.clone(), ByteString(text.clone().into_bytes())))
         .collect()
 }
 
-/// A hash of all files that we write into a member's Secret: it tells whether somebody changed one
-/// by hand. What others add is theirs.
+/// A hash of the files that the operator writes into a member's Secret, to detect manual edits. Entries that others add
+/// are ignored.
 pub(crate) fn digest(data: &BTreeMap<String, ByteString>) -> String {
     let own = |name: &str| {
         let stem = name.strip_suffix(".crt").or(name.strip_suffix(".key"));
@@ -53,8 +53,8 @@ pub(crate) fn digest(data: &BTreeMap<String, ByteString>) -> String {
     hex::encode(&hash.finalize()[..8])
 }
 
-impl Wanted<'_> {
-    /// A Secret of the cluster. It goes with it.
+impl Desired<'_> {
+    /// A Secret that the cluster owns.
     pub(crate) fn secret(
         &self,
         name: String,
@@ -70,29 +70,29 @@ impl Wanted<'_> {
         )
     }
 
-    /// A member's certificates.
+    /// The Secret with a member's certificates.
     pub(crate) fn certificates(&self, number: i64, files: &Files) -> Result<Secret, Error> {
         let annotations = BTreeMap::from([(WANTED, digest(&data(files)))]);
         let name = self.names.certificates(number);
         self.secret(name, "Opaque", &annotations, files)
     }
 
-    /// The public bundle.
+    /// The ConfigMap with the CA bundles.
     pub(crate) fn trust(&self, trust: &Trust) -> Result<ConfigMap, Error> {
         let mut metadata = self.metadata(self.names.trust(), &self.names.labels());
         metadata["annotations"] = since(trust);
         object(
-            "the public bundle",
+            "the CA bundle",
             json!({ "metadata": metadata, "data": bundles(trust) }),
         )
     }
 
-    /// The volume with a member's own certificates and the public bundle.
+    /// The projected volume with a member's certificates and the CA bundles.
     pub(crate) fn certificates_volume(&self, number: i64) -> Value {
-        let own = Side::ALL.map(Side::leaf);
-        let own = own.map(|leaf| ["crt", "key"].map(|end| format!("{leaf}.{end}")));
-        let own = own.into_iter().flatten();
-        let own: Vec<Value> = own
+        let own: Vec<Value> = Side::ALL
+            .into_iter()
+            .map(Side::leaf)
+            .flat_map(|leaf| ["crt", "key"].map(|end| format!("{leaf}.{end}")))
             .map(|file| json!({ "key": file, "path": file }))
             .collect();
         let secret = json!({ "name": self.names.certificates(number), "items": own });
@@ -106,14 +106,13 @@ impl Wanted<'_> {
         })
     }
 
-    /// Where the server's container finds it.
+    /// The mount of that volume in the server's container.
     pub(crate) fn certificates_mount(&self) -> Value {
         json!({ "name": VOLUME, "mountPath": FOLDER, "readOnly": true })
     }
 
-    /// The flags by which a server speaks TLS and asks everybody for a certificate. Which address a
-    /// peer's certificate comes from is not looked at: that needs DNS both ways, which lags behind
-    /// pods, and nobody else has a certificate of the CA among members.
+    /// The server's flags for mutual TLS. A peer's address is not checked against its certificate. That would need
+    /// forward and reverse DNS, which lag behind pods, and only members have certificates of the peer CA.
     pub(crate) fn certificates_flags(&self) -> Vec<String> {
         let file = |flag: &str, name: &str| format!("--{flag}={FOLDER}/{name}");
         vec![
@@ -130,13 +129,13 @@ impl Wanted<'_> {
     }
 }
 
-/// The annotations of the public bundle.
+/// The annotations of the ConfigMap with the CA bundles.
 pub(crate) fn since(trust: &Trust) -> Value {
     let since = trust.since.map(|since| (SINCE, since.to_string()));
     json!(since.into_iter().collect::<BTreeMap<&str, String>>())
 }
 
-/// What the public bundle holds.
+/// The data of the ConfigMap with the CA bundles.
 pub(crate) fn bundles(trust: &Trust) -> Files {
     let files = Side::ALL.map(|side| (side.bundle().to_owned(), trust.of(side).to_owned()));
     files.into()

@@ -1,5 +1,5 @@
-//! Calls of members that speak TLS: at a pod's address, under the pod's name, with a certificate of
-//! the operator's own that is made for the purpose and never leaves memory.
+//! Connections to members. With TLS the operator connects to a pod's IP and verifies the pod's DNS name. It presents a
+//! client certificate that it generates itself and keeps only in memory.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -33,43 +33,42 @@ use super::{
     mint::{OWN_LIFE, Use},
 };
 
-/// Common name of what the operator shows: with authentication switched on etcd takes it for the
-/// user who may do everything.
+/// Common name of the operator's client certificate. With authentication enabled, etcd treats it as the user `root`.
 pub(super) const ROOT: &str = "root";
-/// The longest page of metrics that is read.
+/// Maximum size of a metrics page.
 const MAX_PAGE_BYTES: usize = 8 << 20;
-/// How long a connection to a member may take.
-const CONNECT: Duration = Duration::from_secs(3);
-/// The metric that says whom a member believes.
+/// Timeout for connecting to a member.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The metric with the hash of a member's CA bundle.
 const BUNDLE: &str = "cairn_tls_bundle_info{";
 
-/// How the members of one cluster are reached: plainly, unless they speak TLS.
+/// The connection settings for the members of one cluster. The default is without TLS.
 #[derive(Clone, Debug, Default)]
 pub struct Reach {
     secure: Option<Arc<Secure>>,
-    /// Whether they are called plainly although some of them have certificates already, or still.
+    /// Whether members are called without TLS although some have certificates, while TLS is switched on or off.
     plainly: bool,
 }
 
 #[derive(Debug)]
 struct Secure {
-    /// Members' names by their pods' addresses.
+    /// Members' DNS names by pod IP.
     hosts: BTreeMap<String, String>,
     client: Signers,
     peer: Signers,
 }
 
-/// Who signs our certificates for one side.
+/// The sources of the operator's client certificate for one side.
 #[derive(Debug, Default)]
 struct Signers {
-    /// Whom to believe, in PEM form.
+    /// The CA bundle, in PEM form.
     trusted: String,
-    /// A certificate from elsewhere, if it would do: the newest.
+    /// The newest usable external certificate.
     given: Option<Pair>,
-    /// One that all believe when our own CA is gone.
+    /// An external certificate that all members accept. It is used when the cluster has no CA of its own.
     taken: Option<Pair>,
     current: Option<Issuer>,
-    /// The newest: who takes a certificate of it believes it.
+    /// The newest CA. A member that accepts its certificate trusts it.
     newest: Option<Issuer>,
 }
 
@@ -77,11 +76,11 @@ impl Signers {
     fn of(pki: &Pki, side: Side) -> Self {
         let trusted = pki.bundle(side).unwrap_or_default();
         if let Some(given) = pki.given.get(&side) {
-            // Also those whose certificates members show until they have new ones.
+            // Also trust the published CAs: members present their certificates until they get new ones.
             let published = pki.trust.as_ref().map(|trust| trust.of(side));
             let own = pki.authority(side);
             let own = own.and_then(|authority| authority.current.clone());
-            // Those that are given may have changed before members can, which then take only the last one.
+            // External certificates may change before members can follow. Members then accept only the previous one.
             let last = pki.caller.as_ref().filter(|_| side == Side::Client);
             let last = last.and_then(|caller| caller.pair.as_ref());
             let alone = own.is_none().then_some(&given.caller);
@@ -113,7 +112,7 @@ impl Signers {
 }
 
 impl Reach {
-    /// Members that have certificates, with their names by their pods' addresses.
+    /// Settings for members with certificates. `hosts` has their DNS names by pod IP.
     pub fn new(hosts: BTreeMap<String, String>, pki: &Pki) -> Self {
         let secure = Secure {
             hosts,
@@ -126,7 +125,7 @@ impl Reach {
         }
     }
 
-    /// The same members, called without TLS: not all of them speak it.
+    /// The same settings without TLS, because not all members accept it.
     pub fn plainly(self) -> Self {
         Self {
             plainly: true,
@@ -134,12 +133,12 @@ impl Reach {
         }
     }
 
-    /// Whether members are called by TLS.
+    /// Whether members are called with TLS.
     pub fn is_secure(&self) -> bool {
         self.secure.is_some() && !self.plainly
     }
 
-    /// The name of the CA that signs what one side is shown: the one that signs now, or the newest.
+    /// The name of the CA that signs the operator's certificate for one side: the current CA, or the newest.
     pub fn issuer(&self, side: Side, newest: bool) -> Option<String> {
         let signers = self.secure.as_ref()?.signers(side);
         if let Some(given) = signers.given(newest) {
@@ -161,7 +160,7 @@ impl Secure {
 }
 
 impl Signers {
-    /// What is shown as it is.
+    /// The external certificate to present, if any.
     fn given(&self, newest: bool) -> Option<&Pair> {
         if newest {
             self.given.as_ref()
@@ -179,7 +178,7 @@ impl Signers {
     }
 }
 
-/// Where members listen.
+/// The ports that members listen on.
 #[derive(Clone, Copy, Debug)]
 pub struct Ports {
     /// For clients.
@@ -201,23 +200,23 @@ impl Default for Ports {
     }
 }
 
-/// Calls members, plainly or with certificates that it makes. Clones share them.
+/// Connects to members, without TLS or with certificates that it generates. Clones share these certificates.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer {
     ports: Ports,
     reach: Reach,
-    made: Arc<Mutex<HashMap<String, Made>>>,
+    configs: Arc<Mutex<HashMap<String, CachedConfig>>>,
 }
 
 #[derive(Clone, Debug)]
-struct Made {
+struct CachedConfig {
     config: Arc<ClientConfig>,
     until: Timestamp,
 }
 
-impl Made {
-    /// Whether it is still to be shown. What has more time left than a new one was made by a clock that was
-    /// ahead, and members do not take it yet.
+impl CachedConfig {
+    /// Whether it can still be used. One with more time left than a new one was created with a clock that was ahead,
+    /// and members do not accept it yet.
     fn is_fresh(&self, now: Timestamp) -> bool {
         let left = self.until.duration_since(now);
         left.is_positive() && left <= OWN_LIFE / 2
@@ -225,7 +224,7 @@ impl Made {
 }
 
 impl Dialer {
-    /// For members that listen elsewhere than those of Kubernetes.
+    /// A dialer for members that listen on other ports than the default ones.
     pub fn on(ports: Ports) -> Self {
         Self {
             ports,
@@ -233,17 +232,16 @@ impl Dialer {
         }
     }
 
-    /// The same for the members of one cluster.
+    /// Returns a dialer with the connection settings of one cluster.
     pub fn reaching(&self, reach: &Reach) -> Self {
         Self {
             ports: self.ports,
             reach: reach.clone(),
-            made: Arc::clone(&self.made),
+            configs: Arc::clone(&self.configs),
         }
     }
 
-    /// What is shown to one side, and whom it is believed from. Made anew when half of its life is
-    /// over.
+    /// The TLS client configuration for one side. A generated certificate is renewed after half of its lifetime.
     fn config(
         &self,
         secure: &Secure,
@@ -256,17 +254,17 @@ impl Dialer {
             return config.map_err(|error| error.to_string());
         }
         let Some(issuer) = signers.issuer(newest) else {
-            return Err("there is no CA that could sign a certificate for it".to_owned());
+            return Err("no CA is available to sign the operator's client certificate".to_owned());
         };
         let now = Timestamp::now();
-        // Names of CAs are unique.
+        // CA names are unique.
         let names = Certificate::read(&signers.trusted).into_iter();
         let names: Vec<String> = names.map(|trusted| trusted.sha256()).collect();
         let key = format!("{} {}", issuer.certificate.sha256(), names.join(" "));
-        let mut made = self.made.lock();
-        made.retain(|_, made| made.is_fresh(now));
-        if let Some(made) = made.get(&key) {
-            return Ok(Arc::clone(&made.config));
+        let mut configs = self.configs.lock();
+        configs.retain(|_, cached| cached.is_fresh(now));
+        if let Some(cached) = configs.get(&key) {
+            return Ok(Arc::clone(&cached.config));
         }
         let minted = issuer
             .sign(ROOT, &BTreeSet::new(), Use::Client, now, OWN_LIFE)
@@ -274,18 +272,18 @@ impl Dialer {
         let config = tls::client_config(&signers.trusted, &minted.certificate, &minted.key)
             .map_err(|error| error.to_string())?;
         let until = now.checked_add(OWN_LIFE / 2).unwrap_or(now);
-        let new = Made {
+        let new = CachedConfig {
             config: Arc::clone(&config),
             until,
         };
-        made.insert(key, new);
+        configs.insert(key, new);
         Ok(config)
     }
 
-    /// A connection to a member's client port.
+    /// Connects to a member's client port.
     ///
     /// # Errors
-    /// It cannot be made, in a line with the address.
+    /// The connection failed. The message is one line and includes the address.
     pub async fn channel(&self, address: &str, limit: Duration) -> Result<Channel, String> {
         let failed = |error: String| format!("{address}: {error}");
         let host = if address.contains(':') {
@@ -296,7 +294,7 @@ impl Dialer {
         let port = self.ports.client;
         let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"));
         let endpoint = endpoint.map_err(|error| failed(error.to_string()))?;
-        let endpoint = endpoint.connect_timeout(CONNECT).timeout(limit);
+        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(limit);
         let secure = self.reach.secure.as_ref();
         let Some(secure) = secure.filter(|_| self.reach.is_secure()) else {
             let connected = endpoint.connect().await;
@@ -321,29 +319,33 @@ impl Dialer {
         .await
     }
 
-    /// What a member shows: whom it believes by its own word, and its certificates as they are seen
-    /// by who shows it one of the newest CA. Each port has this long to answer; one that does not
-    /// shows no certificate.
+    /// Fetches the hashes of a member's CA bundles from its metrics. Fetches the hashes of its certificates by
+    /// connecting with a client certificate of the newest CA. `limit` applies to each port; a port that does not
+    /// respond has an empty certificate hash.
     ///
     /// # Errors
-    /// It does not say whom it believes.
-    pub async fn shows(&self, address: &str, limit: Duration) -> Result<Shown, String> {
+    /// The member does not report its CA bundles.
+    pub async fn fetch_certificates(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> Result<Shown, String> {
         let Some(secure) = &self.reach.secure else {
-            return Err("it does not speak TLS".to_owned());
+            return Err("the member does not use TLS".to_owned());
         };
         let page = self.metrics_page(address, "/metrics", limit).await?;
         let mut shown = Shown {
-            client: said(&page, Side::Client),
-            peer: said(&page, Side::Peer),
+            client: bundle_hash(&page, Side::Client),
+            peer: bundle_hash(&page, Side::Peer),
         };
         if shown == Shown::default() {
-            return Err("it does not say yet whom it believes".to_owned());
+            return Err("the member does not report its CA bundles yet".to_owned());
         }
         let seen = async |side: Side, port: u16| {
             let certificate = self.certificate(secure, address, side, port);
             within(limit, certificate).await.unwrap_or_default()
         };
-        // At once: a member that waits for others serves peers and leaves clients waiting.
+        // Concurrently, because a member that waits for the others serves peers but leaves clients waiting.
         (shown.client.certificate, shown.peer.certificate) = join(
             seen(Side::Client, self.ports.client),
             seen(Side::Peer, self.ports.peer),
@@ -352,8 +354,8 @@ impl Dialer {
         Ok(shown)
     }
 
-    /// The hash of the certificate that a port shows, once it has answered: only then has it taken
-    /// ours.
+    /// The hash of the certificate that a port presents. A request is sent first, because only a response proves that
+    /// the member accepted our certificate.
     async fn certificate(
         &self,
         secure: &Secure,
@@ -369,7 +371,7 @@ impl Dialer {
         let stream = stream.map_err(|error| error.to_string())?;
         let shown = stream.get_ref().1.peer_certificates();
         let shown = shown.and_then(<[_]>::first).and_then(Certificate::of);
-        let shown = shown.ok_or("it shows no certificate")?;
+        let shown = shown.ok_or("the member presents no certificate")?;
         page(stream, &host, "/version").await?;
         Ok(shown.sha256())
     }
@@ -397,7 +399,7 @@ async fn connect(address: &str, port: u16) -> Result<TcpStream, String> {
     connected.map_err(|error| error.to_string())
 }
 
-/// Reads a page over a connection that is not used again.
+/// Reads a page over a single-use connection.
 async fn page<S>(stream: S, host: &str, path: &str) -> Result<String, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -422,7 +424,7 @@ where
             Err(format!("{path} answers {status}"))
         }
     };
-    // When the connection ends the answer does too, with what came of it.
+    // When the connection ends, the response future completes too, with its own result.
     let connection = async {
         let _ = connection.await;
         std::future::pending::<()>().await;
@@ -433,8 +435,8 @@ where
     }
 }
 
-/// What a page of metrics says of the CAs of one side.
-fn said(page: &str, side: Side) -> Port {
+/// Extracts the hash of one side's CA bundle from a metrics page.
+fn bundle_hash(page: &str, side: Side) -> Port {
     let listener = format!("listener=\"{}\"", side.name());
     let mut lines = page.lines().filter_map(|line| line.strip_prefix(BUNDLE));
     let line = lines.find(|labels| labels.contains(&listener));
@@ -445,10 +447,10 @@ fn said(page: &str, side: Side) -> Port {
     }
 }
 
-/// A channel whose connection goes to an address, and must be with who has the name.
+/// Opens a TLS channel to an address, and verifies the server's certificate against `name`.
 ///
 /// # Errors
-/// It cannot be made.
+/// The connection failed.
 pub async fn secured(
     endpoint: Endpoint,
     address: (String, u16),
@@ -481,11 +483,11 @@ async fn handshake(
         let connecting = tls::explained(connector.connect(name, stream));
         connecting.await.map_err(std::io::Error::other)
     };
-    let connected = tokio::time::timeout(CONNECT, connect).await;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
     connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
 }
 
-/// What is at the bottom of an error: those above only say that there is one.
+/// The root cause of an error. The outer errors carry no information.
 fn root_of(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {

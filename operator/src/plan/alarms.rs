@@ -1,53 +1,57 @@
-//! Alarms: while one stands no member takes writes, so they come before all else.
+//! Clearing alarms. An active alarm blocks all writes, so it comes before membership changes and updates.
 //!
-//! NOSPACE: history is given up, then each member gives back what its database does not use, the
-//! leader last and after it has handed over, and the alarm is taken back when all are well below the quota. What is full of keys
-//! stays full: nobody but its user can say which may go. CORRUPT: whose keys are not those of most is
-//! replaced (see `repair.rs`), and the alarm taken back then. That goes first: until then no server gives up history.
+//! - NOSPACE: the operator compacts the history and defragments each member, the leader last and after a leadership
+//!   transfer. It disarms the alarm when all databases are clearly below the quota. A database that is full of live
+//!   keys stays full: only its user can decide which to delete.
+//! - CORRUPT: a member whose data differs from the majority's is replaced (see `repair.rs`), and then the alarm is
+//!   disarmed. This comes first, because no server compacts until then.
 
 use std::{cmp::Reverse, time::Duration};
 
 use crds::{EtcdClusterStatus, cluster::RepairMode, quantity, status::Reclaimed};
 use k8s_openapi::apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time};
 
-use crate::etcd::{Alarm, AlarmKind, Answer};
+use crate::etcd::{Alarm, AlarmKind, StatusReport};
 
-use super::{Because, Facts, Step, Verdict, defrag::turn_of, leave::hand_over, operation::after};
+use super::{
+    Because, Facts, Step, Verdict, defrag::defragment_step, leave::transfer_leadership,
+    operation::after,
+};
 
-/// Of the quota, in hundredths: the alarm is taken back when no database is larger.
-const LOW_PERCENT: u64 = 90;
-/// Of the quota, in hundredths: what a defragmentation must give back to be worth it.
-const WORTH_PERCENT: u64 = 2;
-/// What etcd takes for the quota when it is told none.
+/// The alarm is disarmed when all databases are below this percentage of the quota.
+const DISARM_BELOW_PERCENT: u64 = 90;
+/// A member is defragmented only if that reclaims more than this percentage of the quota.
+const MIN_RECLAIM_PERCENT: u64 = 2;
+/// etcd's default quota, in bytes.
 const DEFAULT_QUOTA: u64 = 2 << 30;
-/// How long after the first try space is looked for again.
-const AGAIN: Duration = Duration::from_secs(600);
-/// How long history takes to be gone. Before that nobody knows how full a database is.
-const SETTLING: Duration = Duration::from_secs(60);
-/// How long the alarm may be taken back. A member whose disk is nearly full raises it again.
-const DISARMING: Duration = Duration::from_secs(60);
+/// How long after an attempt to reclaim space the next one begins.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
+/// How long a compaction may take. Until it ends, the size in use of a database is unknown.
+const COMPACTION_TIME: Duration = Duration::from_secs(60);
+/// For how long the operator keeps disarming the alarm. A member whose disk is nearly full raises it again.
+const DISARM_PERIOD: Duration = Duration::from_secs(60);
 
-/// What is done about alarms.
-pub(super) fn alarms(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+/// The next step to clear the active alarms.
+pub(super) fn clear_alarms(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let seen = facts.seen;
     seen.list.as_ref()?;
-    if facts.differ() {
-        return corrupt(facts);
+    if facts.has_corrupt_alarm() {
+        return clear_corrupt_alarm(facts);
     }
     let full = |alarm: &&Alarm| alarm.kind == AlarmKind::NoSpace;
     let alarm = seen.alarms.iter().find(full)?;
-    no_space(facts, status, *alarm)
+    clear_no_space_alarm(facts, status, *alarm)
 }
 
-fn corrupt(facts: &Facts<'_>) -> Option<Verdict> {
-    let mut voters = facts.voting();
-    // Whoever is wrong has to leave first.
-    if voters.any(|number| facts.corrupt(number)) {
+fn clear_corrupt_alarm(facts: &Facts<'_>) -> Option<Verdict> {
+    let mut voters = facts.voter_numbers();
+    // The corrupt member must be removed first.
+    if voters.any(|number| facts.is_corrupt(number)) {
         return None;
     }
-    let alarm = facts.seen.suspicions().next()?;
-    // The only one that is left was not named, or it would be the wrong one.
-    if facts.agreed().is_some() || facts.voters.len() == 1 {
+    let alarm = facts.seen.corrupt_alarms().next()?;
+    // If only one voter is left, the alarm did not name it, or it would count as corrupt above.
+    if facts.majority_hash().is_some() || facts.voters.len() == 1 {
         let message = "the remaining members have the same data: disarming the alarm";
         let step = Step::Disarm(alarm);
         return Some(Verdict::working(step, "ClearingAlarms", message));
@@ -65,7 +69,11 @@ fn corrupt(facts: &Facts<'_>) -> Option<Verdict> {
     ))
 }
 
-fn no_space(facts: &Facts<'_>, status: &mut EtcdClusterStatus, alarm: Alarm) -> Option<Verdict> {
+fn clear_no_space_alarm(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+    alarm: Alarm,
+) -> Option<Verdict> {
     let seen = facts.seen;
     let stalled = |message: &str| Some(Verdict::stalled("NoSpace", message));
     let working = |step, message: &str| Some(Verdict::working(step, "ReclaimingSpace", message));
@@ -76,8 +84,8 @@ fn no_space(facts: &Facts<'_>, status: &mut EtcdClusterStatus, alarm: Alarm) -> 
              alarm disarm')",
         );
     }
-    let fresh = |reclaimed: &Reclaimed| seen.now < after(reclaimed.since.0, AGAIN);
-    let members: Vec<(i64, &Answer)> = members(facts);
+    let fresh = |reclaimed: &Reclaimed| seen.now < after(reclaimed.since.0, RECLAIM_INTERVAL);
+    let members: Vec<(i64, &StatusReport)> = responding_voters(facts);
     let revision = members.iter().map(|(_, answer)| answer.revision).max()?;
     let reclaimed = status.reclaimed.take().filter(fresh);
     let reclaimed = status.reclaimed.insert(reclaimed.unwrap_or(Reclaimed {
@@ -85,7 +93,7 @@ fn no_space(facts: &Facts<'_>, status: &mut EtcdClusterStatus, alarm: Alarm) -> 
         since: Time(seen.now),
         disarmed_at: None,
     }));
-    // What was seen is about the revision that stood in the status then.
+    // `seen.compacted` refers to the revision that was in the status when it was observed.
     let same = |before: &&Reclaimed| before.revision == reclaimed.revision;
     let known = seen.status.reclaimed.as_ref().filter(same);
     match known.and(seen.compacted) {
@@ -101,26 +109,26 @@ fn no_space(facts: &Facts<'_>, status: &mut EtcdClusterStatus, alarm: Alarm) -> 
             );
         }
     }
-    let limit = |answer: &Answer, percent: u64| {
+    let limit = |answer: &StatusReport, percent: u64| {
         let quota = Some(answer.db_quota).filter(|quota| *quota > 0);
         quota.unwrap_or(DEFAULT_QUOTA) / 100 * percent
     };
-    let is_large = |answer: &Answer| answer.db_size >= limit(answer, LOW_PERCENT);
-    let gives = |answer: &Answer| {
+    let is_large = |answer: &StatusReport| answer.db_size >= limit(answer, DISARM_BELOW_PERCENT);
+    let can_reclaim = |answer: &StatusReport| {
         let free = answer.db_size.saturating_sub(answer.db_in_use);
-        free > limit(answer, WORTH_PERCENT)
+        free > limit(answer, MIN_RECLAIM_PERCENT)
     };
     let large = members.iter().find(|(_, answer)| is_large(answer));
     if let Some((member, _)) = members
         .iter()
-        .find(|(_, answer)| is_large(answer) && gives(answer))
+        .find(|(_, answer)| is_large(answer) && can_reclaim(answer))
     {
         return working(
-            turn(facts, *member)?,
+            reclaim_space(facts, *member)?,
             &format!("defragmenting {}", seen.names.member(*member)),
         );
     }
-    if large.is_some() && seen.now < after(reclaimed.since.0, SETTLING) {
+    if large.is_some() && seen.now < after(reclaimed.since.0, COMPACTION_TIME) {
         return working(Step::Wait, "waiting for the compaction to finish");
     }
     if large.is_some() {
@@ -131,7 +139,7 @@ fn no_space(facts: &Facts<'_>, status: &mut EtcdClusterStatus, alarm: Alarm) -> 
         );
     }
     let since = reclaimed.disarmed_at.get_or_insert(Time(seen.now));
-    if seen.now < after(since.0, DISARMING) {
+    if seen.now < after(since.0, DISARM_PERIOD) {
         working(
             Step::Disarm(alarm),
             "there is space again: disarming the alarm",
@@ -144,22 +152,27 @@ fn no_space(facts: &Facts<'_>, status: &mut EtcdClusterStatus, alarm: Alarm) -> 
     }
 }
 
-/// Why no pod is made from the spec as it is now: the databases exceed its quota already, and the first member
-/// that had it would end all writes.
-pub(super) fn tight(facts: &Facts<'_>) -> Option<Because> {
+/// Reports a reduced quota that the databases already exceed. No pod is created with it, because the first such member
+/// would block all writes.
+pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<Because> {
     let seen = facts.seen;
-    let quota = seen.spec.etcd.quota_backend_bytes.as_ref();
-    let quota = quota.and_then(quantity::bytes).unwrap_or(DEFAULT_QUOTA);
-    // One that is full as it stands is told by its alarm.
+    let quota = seen
+        .spec
+        .etcd
+        .quota_backend_bytes
+        .as_ref()
+        .and_then(quantity::bytes)
+        .unwrap_or(DEFAULT_QUOTA);
+    // If the quota is not being reduced, the NOSPACE alarm reports a full database.
     let mut sets = seen.members.values().filter_map(|seen| seen.set.as_ref());
     if !sets.any(|set| set.quota.unwrap_or(DEFAULT_QUOTA) > quota) {
         return None;
     }
     let members = seen.members.keys();
     let sizes = members.filter_map(|number| Some(facts.answer(*number)?.db_size));
-    // Who ends for want of memory says nothing, and is not to come back with it either.
-    let told = || quantity::bytes(&Quantity(seen.status.db_size.clone()?));
-    let largest = sizes.max().or_else(told)?;
+    // A member that ran out of memory reports no size, but must not restart with that quota either.
+    let stored = || quantity::bytes(&Quantity(seen.status.db_size.clone()?));
+    let largest = sizes.max().or_else(stored)?;
     (largest >= quota).then(|| {
         let message = format!(
             "spec.etcd.quotaBackendBytes is {}, but the members' databases have {}: writes would be refused, so the \
@@ -171,24 +184,26 @@ pub(super) fn tight(facts: &Facts<'_>) -> Option<Because> {
     })
 }
 
-/// Lets a member give back space, once another one leads. It answers meanwhile, and nobody writes, so nobody has
-/// to be there in its place: as long as one of three is away no other is to spare.
-fn turn(facts: &Facts<'_>, number: i64) -> Option<Step> {
+/// Defragments a member, after a leadership transfer if it is the leader. The others need not have a quorum without it,
+/// because it still responds and the alarm blocks writes anyway. With one of three members down, that check would never
+/// pass.
+fn reclaim_space(facts: &Facts<'_>, number: i64) -> Option<Step> {
     let seen = facts.seen.members.get(&number)?;
-    if facts.voters.len() > 1 && facts.leads(number) {
-        return Some(hand_over(facts, number, seen).unwrap_or(Step::Wait));
+    if facts.voters.len() > 1 && facts.is_leader(number) {
+        return Some(transfer_leadership(facts, number, seen).unwrap_or(Step::Wait));
     }
-    turn_of(number, seen)
+    defragment_step(number, seen)
 }
 
-/// Voters that answer, the leader last. Learners refuse to be defragmented.
-fn members<'a>(facts: &Facts<'a>) -> Vec<(i64, &'a Answer)> {
+/// The voters that respond, the leader last. Learners refuse to be defragmented.
+fn responding_voters<'a>(facts: &Facts<'a>) -> Vec<(i64, &'a StatusReport)> {
     let all = facts.seen.members.iter();
-    let answered = all.filter_map(|(number, seen)| {
-        let answer = seen.answer.as_ref()?.as_ref().ok()?;
-        facts.votes(*number).then_some((*number, answer))
-    });
-    let mut answered: Vec<_> = answered.collect();
-    answered.sort_by_key(|(number, _)| (facts.leads(*number), Reverse(*number)));
+    let mut answered: Vec<_> = all
+        .filter_map(|(number, seen)| {
+            let answer = seen.answer.as_ref()?.as_ref().ok()?;
+            facts.is_voter(*number).then_some((*number, answer))
+        })
+        .collect();
+    answered.sort_by_key(|(number, _)| (facts.is_leader(*number), Reverse(*number)));
     answered
 }

@@ -11,7 +11,7 @@ use record::backup::{BaseInfo, MAX_REPORTED_BASES};
 use serde_json::json;
 
 use super::{
-    Because, Facts, Step, Verdict, backup_status::stored_time, grow::running, later,
+    Because, Facts, Step, Verdict, backup_status::stored_time, grow::running_pod, later,
     operation::after, restore, version::is_upgrade,
 };
 use crate::{
@@ -34,11 +34,11 @@ const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// Takes the next step that has not just failed.
 pub(super) fn maintain_backups(facts: &Facts<'_>) -> Option<Verdict> {
-    later::first(facts, due(facts).map(Step::from)).map(Verdict::waiting)
+    later::first_not_deferred(facts, due_steps(facts).map(Step::from)).map(Verdict::waiting)
 }
 
 /// All steps that are due, the most urgent first.
-pub(super) fn due(facts: &Facts<'_>) -> impl Iterator<Item = BackupStep> {
+pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = BackupStep> {
     let rules: &[fn(&Facts<'_>) -> Option<BackupStep>] = match facts.seen.backups.unreadable {
         Some(_) => &[set_finalizer],
         None => &[
@@ -79,8 +79,8 @@ fn set_finalizer(facts: &Facts<'_>) -> Option<BackupStep> {
     (is_needed != has_finalizer(facts)).then_some(BackupStep::SetFinalizer(is_needed))
 }
 
-/// Takes a last base of a deleted cluster. It gives up as soon as that cannot succeed: in a namespace that is being deleted
-/// the members end, and new pods are refused.
+/// Takes a last base of a deleted cluster. It gives up as soon as that cannot succeed: in a terminating namespace the
+/// members stop, and new pods are refused.
 pub(super) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
     let seen = facts.seen;
     let deleted = seen.backups.deleted.filter(|_| has_finalizer(facts))?;
@@ -92,9 +92,9 @@ pub(super) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
         || seen
             .members
             .values()
-            .all(|member| running(member).is_none())
+            .all(|member| running_pod(member).is_none())
         || seen
-            .put_off
+            .deferred
             .get(start.name())
             .is_some_and(|failed| failed.refused.is_some())
         || task.is_some_and(|task| task.result::<BaseInfo>(seen.now).is_some());

@@ -1,4 +1,4 @@
-//! What the status of a cluster says of its backups.
+//! The status of a cluster's backups: `status.backup` and the condition BackupHealthy.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use record::backup::Reason;
 
-use super::{Because, Facts, backup::due, operation::after};
+use super::{Because, Facts, backup::due_steps, operation::after};
 use crate::{backup::Location, clause, observe::trouble_of_backup};
 
 /// Minimum time between two writes of the status for values that change all the time.
@@ -24,7 +24,7 @@ pub(super) fn stored_time(millis: i64) -> Option<Time> {
 pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
     let (seen, before) = (facts.seen, facts.seen.status.backup.clone());
     let Some(spec) = &seen.spec.backup else {
-        // By it the next pass knows that an archiver is left.
+        // It stays so that the next reconciliation knows that an archiver is left.
         return before.filter(|_| seen.backups.archiver.is_some());
     };
     let archive = Location::of_backup(&seen.names, spec).to_string();
@@ -108,7 +108,7 @@ fn problem(facts: &Facts<'_>) -> Option<Because> {
     if let Some(missing) = &backups.missing_secret {
         return Some(Because::new("SecretMissing", missing));
     }
-    if let Some(failed) = due(facts).find_map(|step| seen.put_off.get(step.name())) {
+    if let Some(failed) = due_steps(facts).find_map(|step| seen.deferred.get(step.name())) {
         return Some(Because::new(
             failed.refused.unwrap_or("RequestFailed"),
             &failed.message,

@@ -1,4 +1,5 @@
-//! How a member begins: its objects, its record, and the very first one of a cluster.
+//! Creating a member: its objects, its bootstrap record, and the first member of a cluster. Also reports pods that do
+//! not start.
 
 use std::time::Duration;
 
@@ -6,40 +7,41 @@ use crds::{cluster::AntiAffinity, status::OperationType};
 use record::{Action, Record};
 use sha2::{Digest, Sha256};
 
-use crate::{names::REPLACE, observe::Seen};
+use crate::{names::REPLACE, observe::MemberSeen};
 
 use super::{
     Because, Facts, Step, Verdict, hex,
     leave::is_cordoned,
     operation::after,
-    repair::{flags, is_given_room, undone},
-    roll::{shuts_out, unmade},
-    storage::{cramped, is_outdated},
+    repair::{flags_location, gets_freed_node, how_to_cancel},
+    roll::{blocks_operator, pod_creation_failure},
+    storage::{needs_recreation, sizes_too_small},
 };
 
-/// How long a pod may wait for a node before somebody is told: one may be on its way.
-const ROOM: Duration = Duration::from_secs(300);
-/// What the scheduler says of nodes on which other pods keep one out.
+/// How long a pod may be unschedulable before that is reported: a node may be being provisioned.
+const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(300);
+/// The word in the scheduler's message when pod anti-affinity excludes nodes.
 const ANTI_AFFINITY: &str = "anti-affinity";
-/// How long a pod may be in trouble on its node before somebody is told: a registry may be away, and tools that
-/// wait for a cluster give up when they read it.
-const TROUBLE: Duration = Duration::from_secs(180);
+/// How long a scheduled pod may fail to start before that is reported. A registry may be down for a moment, and tools
+/// that wait for a cluster give up when it is stalled.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Record, claim, StatefulSet, in this order: no pod may ever see a disk without a record.
-pub(super) fn parts(facts: &Facts<'_>, number: i64) -> Option<Step> {
-    let nothing = Seen::default();
+/// Creates the bootstrap record, the PVC and the StatefulSet, in this order: no pod may ever see a volume without a
+/// record.
+pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
+    let nothing = MemberSeen::default();
     let seen = facts.seen.members.get(&number).unwrap_or(&nothing);
-    if let Some(step) = anew(facts, number, seen) {
+    if let Some(step) = recreate_pending_volume(facts, number, seen) {
         return Some(step);
     }
     if seen.set.is_some() {
         return None;
     }
-    // What it would be made with ends all writes, or does not hold its data.
-    if cramped(facts).is_some() {
+    // The spec's quota would block all writes, or its volume size would not hold the data.
+    if sizes_too_small(facts).is_some() {
         return Some(Step::Wait);
     }
-    let Some(said) = seen.said() else {
+    let Some(stored) = seen.bootstrap_record() else {
         return Some(match &seen.record {
             None => Step::Hold(number),
             Some(unreadable) => Step::WriteRecord {
@@ -51,25 +53,26 @@ pub(super) fn parts(facts: &Facts<'_>, number: i64) -> Option<Step> {
         });
     };
     Some(match &seen.volume {
-        None if said.action == Action::Hold => Step::CreateVolume(number),
-        // Its disk is lost: no empty one takes its place.
+        None if stored.action == Action::Hold => Step::CreateVolume(number),
+        // Its volume is lost, and must not be replaced by an empty one.
         None => Step::Wait,
-        // The next one has its name.
+        // The next PVC needs the same name.
         Some(volume) if volume.deleting && volume.pending => Step::Wait,
-        // Its certificates come as soon as a CA can sign them.
-        Some(_) if !facts.certified(number) => Step::Wait,
+        // Its certificates are issued as soon as a CA can sign them.
+        Some(_) if !facts.has_certificates(number) => Step::Wait,
         Some(_) => Step::CreateSet(number),
     })
 }
 
-/// Takes away the claim of a member that could not begin, since no disk came to it, when the spec asks for
-/// another one now. First what would make pods for it: they would wait for the next claim as for this one,
-/// and a claim that has a pod is there until that ends. A disk that comes meanwhile changes the claim, and
-/// the API server refuses to delete another version than was seen.
-fn anew(facts: &Facts<'_>, member: i64, seen: &Seen) -> Option<Step> {
+/// Deletes the Pending PVC of a member that never started, if the spec now has another size or StorageClass.
+///
+/// The StatefulSet is deleted first, because a PVC is not deleted while a pod uses it, and new pods would wait for the
+/// next PVC. If a volume is bound meanwhile, the PVC's resource version changes, and the API server refuses the
+/// deletion.
+fn recreate_pending_volume(facts: &Facts<'_>, member: i64, seen: &MemberSeen) -> Option<Step> {
     let volume = seen.volume.as_ref()?;
-    let held = seen.said()?.action == Action::Hold && facts.listed(member).is_none();
-    if !held || !is_outdated(facts, volume) {
+    let held = seen.bootstrap_record()?.action == Action::Hold && facts.listed(member).is_none();
+    if !held || !needs_recreation(facts, volume) {
         return None;
     }
     Some(match &seen.set {
@@ -96,36 +99,41 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
         ))
     };
     if facts.cluster_id.is_some() {
-        let settled = facts.seen.members.get(&number).and_then(Seen::said);
+        let settled = facts
+            .seen
+            .members
+            .get(&number)
+            .and_then(MemberSeen::bootstrap_record);
         return if settled.is_some_and(|record| record.action == Action::Run) {
             None
         } else {
             working(Step::Wait, "waiting until the new cluster is healthy")
         };
     }
-    if let Some(step) = parts(facts, number) {
+    if let Some(step) = create_objects(facts, number) {
         return working(step, "creating the first member");
     }
     let seen = facts.seen.members.get(&number)?;
     let Some(pod) = seen.pod.as_ref().filter(|pod| !pod.deleting) else {
         return working(Step::Wait, "waiting for its pod");
     };
-    let armed = seen.said().filter(|record| record.action == Action::New);
+    let armed = seen
+        .bootstrap_record()
+        .filter(|record| record.action == Action::New);
     if armed.is_some_and(|record| record.member_pod_uid.as_ref() == Some(&pod.target.uid)) {
-        return working(Step::Wait, "founding the cluster");
+        return working(Step::Wait, "bootstrapping the cluster");
     }
     let volume = seen.volume.as_ref()?;
-    // Until it comes the spec may ask for another one, for which this record would not be renewed.
+    // A Pending PVC may still be recreated for a changed spec, and the record would not be rewritten for the new PVC.
     if volume.pending {
         return working(Step::Wait, "waiting for its volume");
     }
-    if let Some(refused) = other_disk(&member, seen, &volume.target.uid) {
+    if let Some(refused) = refuse_replaced_volume(&member, seen, &volume.target.uid) {
         return Some(refused);
     }
-    // A record that says more than this was written for a cluster that exists.
-    let founds =
-        matches!(seen.said(), Some(record) if matches!(record.action, Action::Hold | Action::New));
-    // Neither does a disk that was of one, though others that are left may name another.
+    // Any other action was written for a cluster that exists.
+    let founds = matches!(seen.bootstrap_record(), Some(record) if matches!(record.action, Action::Hold | Action::New));
+    // A PVC with a cluster ID never bootstraps either, even if other remaining PVCs have another ID.
     if facts.seen.members.len() > 1 || !founds || volume.cluster_id.is_some() {
         return Some(Verdict::stalled(
             "AdoptionRequired",
@@ -143,28 +151,28 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
             volume_uid: Some(volume.target.uid.clone()),
             replaces: seen.record.as_ref().map(|record| record.target.clone()),
         },
-        "creating the cluster with its pod",
+        "allowing its pod to bootstrap the cluster",
     )
 }
 
-/// What the scheduler says of a pod that no node has taken for long.
-fn homeless<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a str> {
+/// The scheduler's message for a pod that has been unschedulable for [`SCHEDULING_TIMEOUT`].
+fn scheduling_failure<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a str> {
     let pod = facts.seen.members.get(&number)?.pod.as_ref();
     let pod = pod.filter(|pod| !pod.deleting && pod.node.is_none())?;
-    let late = after(pod.since?, ROOM) <= facts.seen.now;
+    let late = after(pod.since?, SCHEDULING_TIMEOUT) <= facts.seen.now;
     pod.trouble.as_deref().filter(|_| late)
 }
 
-/// Whether no node has taken a pod for long since on some of them other members keep it out.
-pub(super) fn is_crowded_out(facts: &Facts<'_>, number: i64) -> bool {
-    homeless(facts, number).is_some_and(|trouble| trouble.contains(ANTI_AFFINITY))
+/// Whether a pod has long been unschedulable, on some nodes because of its anti-affinity to other members.
+pub(super) fn is_blocked_by_anti_affinity(facts: &Facts<'_>, number: i64) -> bool {
+    scheduling_failure(facts, number).is_some_and(|trouble| trouble.contains(ANTI_AFFINITY))
 }
 
-/// That a node is cordoned, and a member cannot be evicted from it as long as another one is not ready: whoever drains it
-/// waits for ever. That other one may have stood there as well, and wait for the node itself.
-pub(super) fn undrained(facts: &Facts<'_>) -> Option<Because> {
+/// Reports a drain that would wait for ever: a member on a cordoned node cannot be evicted while another member is not
+/// ready. That other member may itself be waiting for the cordoned node.
+pub(super) fn blocked_drain(facts: &Facts<'_>) -> Option<Because> {
     let (seen, names) = (facts.seen, &facts.seen.names);
-    let is_ready = |seen: &Seen| {
+    let is_ready = |seen: &MemberSeen| {
         let pod = seen.pod.as_ref();
         pod.is_some_and(|pod| pod.ready && !pod.deleting)
     };
@@ -178,11 +186,11 @@ pub(super) fn undrained(facts: &Facts<'_>) -> Option<Because> {
         members.find(|(number, seen)| is_ready(seen) && is_cordoned(facts, **number))?;
     let is_late = |number: &i64| {
         let down = facts
-            .told(*number)
-            .and_then(|told| told.down_since.as_ref());
-        down.is_some_and(|down| after(down.0, ROOM) <= seen.now)
+            .last_status(*number)
+            .and_then(|last| last.down_since.as_ref());
+        down.is_some_and(|down| after(down.0, SCHEDULING_TIMEOUT) <= seen.now)
     };
-    let missing = facts.voting().find(is_late)?;
+    let missing = facts.voter_numbers().find(is_late)?;
     let (member, missing) = (names.member(*number), names.member(missing));
     let message = format!(
         "node {} is cordoned, but member {member} cannot be evicted: {missing} is not ready, and the remaining members \
@@ -195,12 +203,11 @@ pub(super) fn undrained(facts: &Facts<'_>) -> Option<Because> {
     Some(Because::new("DrainBlocked", message))
 }
 
-/// Who has to act for a pod that no node takes: nothing waits for it but its own member, so that nothing else
-/// would tell.
-pub(super) fn unscheduled(facts: &Facts<'_>) -> Option<Because> {
+/// Reports an unschedulable pod. Only its own member waits for it, so no other rule would report it.
+pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<Because> {
     let mut waiting = facts.seen.members.keys().filter_map(|number| {
-        let trouble = homeless(facts, *number)?;
-        (!is_given_room(facts, *number)).then_some((*number, trouble))
+        let trouble = scheduling_failure(facts, *number)?;
+        (!gets_freed_node(facts, *number)).then_some((*number, trouble))
     });
     let (number, trouble) = waiting.next()?;
     let member = facts.seen.names.member(number);
@@ -209,7 +216,7 @@ pub(super) fn unscheduled(facts: &Facts<'_>) -> Option<Because> {
     let succeeds = operation.is_some_and(|operation| {
         operation.r#type == OperationType::Replace && operation.partner == Some(number)
     });
-    if required && succeeds && is_crowded_out(facts, number) {
+    if required && succeeds && is_blocked_by_anti_affinity(facts, number) {
         let message = format!(
             "the pod of member {member} is {trouble}. It needs a node without another member, since \
              spec.pod.antiAffinity is Required: add a node, or set spec.pod.antiAffinity to Preferred. The operator \
@@ -217,11 +224,10 @@ pub(super) fn unscheduled(facts: &Facts<'_>) -> Option<Because> {
         );
         return Some(Because::new("PodUnschedulable", message));
     }
-    // Were another one restarted, this pod could take its place on its node.
-    let rest = if facts.seen.list.is_some() && !facts.votes(number) {
-        let undone = undone(facts, number);
-        let undone =
-            undone.unwrap_or_else(|| format!("set spec.replicas back to {}", facts.voters.len()));
+    // If another member were restarted, this pod could take its node.
+    let rest = if facts.seen.list.is_some() && !facts.is_voter(number) {
+        let undone = how_to_cancel(facts, number)
+            .unwrap_or_else(|| format!("set spec.replicas back to {}", facts.voters.len()));
         format!("until then changes of the spec are not rolled out. To roll them out now, {undone}")
     } else {
         "everything else continues".to_owned()
@@ -233,9 +239,9 @@ pub(super) fn unscheduled(facts: &Facts<'_>) -> Option<Because> {
     Some(Because::new("PodUnschedulable", message))
 }
 
-/// The same of a pod that stands on a node and does not run there, as without its image. Who is replaced for what
-/// its server says, or since its node is away, needs nobody.
-pub(super) fn unstarted(facts: &Facts<'_>) -> Option<Because> {
+/// Reports a pod that is scheduled but does not run, for example because its image cannot be pulled. It skips members
+/// that the operator repairs itself: those whose server refused to start or whose node is unreachable.
+pub(super) fn pod_not_running(facts: &Facts<'_>) -> Option<Because> {
     let members = facts.seen.members.iter();
     let mut waiting = members.filter_map(|(number, seen)| {
         let pod = seen
@@ -243,8 +249,8 @@ pub(super) fn unstarted(facts: &Facts<'_>) -> Option<Because> {
             .as_ref()
             .filter(|pod| !pod.deleting && !pod.ready)?;
         let trouble = pod.trouble.as_ref().filter(|_| pod.node.is_some())?;
-        let helped = pod.refused.is_some() || facts.away(*number).is_some();
-        let late = after(pod.since?, TROUBLE) <= facts.seen.now;
+        let helped = pod.refused.is_some() || facts.unreachable_reason(*number).is_some();
+        let late = after(pod.since?, START_TIMEOUT) <= facts.seen.now;
         (late && !helped).then_some((*number, trouble))
     });
     let (number, trouble) = waiting.next()?;
@@ -256,14 +262,14 @@ pub(super) fn unstarted(facts: &Facts<'_>) -> Option<Because> {
     Some(Because::new("PodNotRunning", message))
 }
 
-/// The same of a member that lets in everybody but the operator.
-pub(super) fn unreached(facts: &Facts<'_>) -> Option<Because> {
+/// Reports a member that is ready but does not respond to the operator.
+pub(super) fn unresponsive_member(facts: &Facts<'_>) -> Option<Because> {
     let mut members = facts.seen.members.iter();
-    let (number, _) = members.find(|(number, seen)| shuts_out(facts, **number, seen))?;
+    let (number, _) = members.find(|(number, seen)| blocks_operator(facts, **number, seen))?;
     let own = if facts.seen.spec.etcd.extra_args.is_empty() {
         String::new()
     } else {
-        format!(", or {}", flags(facts))
+        format!(", or {}", flags_location(facts))
     };
     let message = format!(
         "the pod of member {} is ready, but does not answer the operator. Check what blocks the connection, such as a \
@@ -273,18 +279,22 @@ pub(super) fn unreached(facts: &Facts<'_>) -> Option<Because> {
     Some(Because::new("MemberOutOfReach", message))
 }
 
-/// The same of a pod that Kubernetes does not make.
-pub(super) fn podless(facts: &Facts<'_>) -> Option<Because> {
+/// Reports a member for which Kubernetes creates no pod.
+pub(super) fn missing_pod(facts: &Facts<'_>) -> Option<Because> {
     let mut members = facts.seen.members.iter();
-    let (number, why) =
-        members.find_map(|(number, seen)| Some((*number, unmade(facts, *number, seen)?)))?;
+    let (number, why) = members
+        .find_map(|(number, seen)| Some((*number, pod_creation_failure(facts, *number, seen)?)))?;
     let message = format!("member {}: {why}", facts.seen.names.member(number));
     Some(Because::new("PodNotMade", message))
 }
 
-/// A record that was written for one disk is never renewed for another: the first may hold what the
-/// second lacks.
-pub(super) fn other_disk(member: &str, seen: &Seen, volume_uid: &str) -> Option<Verdict> {
+/// Refuses to rewrite a record for another PVC than it was written for: the first PVC may hold data that the second
+/// lacks.
+pub(super) fn refuse_replaced_volume(
+    member: &str,
+    seen: &MemberSeen,
+    volume_uid: &str,
+) -> Option<Verdict> {
     let written = seen.record.as_ref()?.volume_uid.as_ref()?;
     (written != volume_uid).then(|| {
         Verdict::stalled(
@@ -297,7 +307,7 @@ pub(super) fn other_disk(member: &str, seen: &Seen, volume_uid: &str) -> Option<
     })
 }
 
-/// All members with their URLs, as `--initial-cluster` has them.
+/// All members with their peer URLs, in the format of `--initial-cluster`.
 fn initial_cluster(facts: &Facts<'_>) -> String {
     let mut members: Vec<String> = Vec::new();
     for member in facts.voters.iter().chain(&facts.learners) {
@@ -315,8 +325,8 @@ fn initial_cluster(facts: &Facts<'_>) -> String {
     members.join(",")
 }
 
-/// The record by which a member joins: for one pod, and for the list as it is now. With another list
-/// it is another record.
+/// The record with which a member joins. It is valid for one pod and the current member list; another list gives
+/// another record ID.
 pub(super) fn join_record(facts: &Facts<'_>, number: i64, pod_uid: &str) -> Record {
     let mut join = record(facts, number, Action::Join, Some(pod_uid));
     join.initial_cluster = initial_cluster(facts);
@@ -327,7 +337,8 @@ pub(super) fn join_record(facts: &Facts<'_>, number: i64, pod_uid: &str) -> Reco
     join
 }
 
-/// A record. Its ID says all that makes it another: a write whose answer was lost is the same again.
+/// Builds a bootstrap record. Its ID depends only on what distinguishes it, so repeating a write whose response was
+/// lost is idempotent.
 pub fn record(facts: &Facts<'_>, number: i64, action: Action, pod_uid: Option<&str>) -> Record {
     let names = &facts.seen.names;
     let member = names.member(number);

@@ -1,10 +1,12 @@
-//! Certificates: who signs, what members show, and how one CA follows another.
+//! Certificates: creating CAs, publishing the CA bundle, and issuing and renewing certificates.
 //!
-//! What a member shows is believed by all others before it shows it. So a new CA is first announced,
-//! signs when every member was seen to believe it, and takes the place of the one before when
-//! nobody shows anything of that one any more (`rotation.rs`). Where this stands is in the CAs' own Secrets.
+//! All members must trust a certificate before one presents it. So a new CA is first added to the bundle, and signs
+//! only when every member was seen to trust it. The old CA is dropped when none of its certificates is in use
+//! (`rotation.rs`). The state of a rotation is stored in the CAs' Secrets.
+//!
+//! External certificates are those that the user provides in `spec.tls` (`Pki::given`).
 
-// It lies beside this file, as all of the planner does.
+// All files of the planner are in one folder.
 #[path = "rotation.rs"]
 mod rotation;
 
@@ -19,50 +21,54 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
     names::{CLIENTS_TRUST, Names},
-    observe::Seen,
-    pki::{Authority, Certificate, Cover, Leaves, Shown, Side, Step, Trust, given::Given, hosts},
+    observe::MemberSeen,
+    pki::{
+        Authority, Certificate, MemberCertificates, Shown, Side, Step, TlsMode, Trust,
+        given::ExternalCertificates, hosts,
+    },
 };
 
-use self::rotation::{ClientsWait, awaited_clients, is_held_for_clients, rotate};
+use self::rotation::{ClientsWait, active_clients_wait, is_held_for_clients, rotate};
 
-use super::{Because, Facts, later::is_put_off, operation::after, tls};
+use super::{Because, Facts, later::is_deferred, operation::after, tls};
 
-/// CAs that may be believed beside the one that signs. With more a further change waits.
+/// The maximum number of old CAs that are trusted beside the signing one. At this number a further rotation waits.
 const MAX_OLD: usize = 3;
 
-type Look = fn(&Facts<'_>) -> Option<Step>;
+type Check = fn(&Facts<'_>) -> Option<Step>;
 
-/// The next thing that is to be done about certificates.
-pub(super) fn certificates(facts: &Facts<'_>) -> Option<Step> {
-    first(facts, due(facts))
+/// The next step for certificates.
+pub(super) fn next_certificate_step(facts: &Facts<'_>) -> Option<Step> {
+    first_not_deferred(facts, due_steps(facts))
 }
 
-/// All that is to be done about them now, also what is put off. What others rest on goes first.
-pub(super) fn due(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let looks: &[Look] = if facts.seen.names.cover().has_certificates() {
+/// All steps that are due for certificates, including deferred ones. Prerequisites come first.
+pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
+    let checks: &[Check] = if facts.seen.names.cover().has_certificates() {
         &[
-            found,
-            publish,
-            certify,
-            prove,
-            equip,
-            keep,
+            create_ca,
+            publish_bundle,
+            issue_certificates,
+            track_reload,
+            write_client_secret,
+            save_operator_certificate,
             certify_archiver,
             |facts| rotate(facts, Side::Client),
             |facts| rotate(facts, Side::Peer),
-            needless,
+            delete_unused,
         ]
     } else {
-        &[certify_archiver, needless]
+        &[certify_archiver, delete_unused]
     };
-    looks.iter().filter_map(|look| look(facts))
+    checks.iter().filter_map(|check| check(facts))
 }
 
-/// The first of these steps that is not put off. Whom members are to believe comes before all that they show.
-fn first(facts: &Facts<'_>, steps: impl Iterator<Item = Step>) -> Option<Step> {
+/// The first of these steps that is not deferred. A deferred change of a CA or the CA bundle blocks all later steps,
+/// because trust must come before certificates.
+fn first_not_deferred(facts: &Facts<'_>, steps: impl Iterator<Item = Step>) -> Option<Step> {
     for step in steps {
         match step {
-            _ if !is_put_off(facts, &step.key()) => return Some(step),
+            _ if !is_deferred(facts, &step.key()) => return Some(step),
             Step::Found { .. } | Step::Publish { .. } => return None,
             _ => {}
         }
@@ -70,46 +76,54 @@ fn first(facts: &Facts<'_>, steps: impl Iterator<Item = Step>) -> Option<Step> {
     None
 }
 
-/// Takes away what nobody uses any more.
-pub(super) fn needless(facts: &Facts<'_>) -> Option<Step> {
+/// Deletes Secrets, and the CA bundle, that are no longer used.
+pub(super) fn delete_unused(facts: &Facts<'_>) -> Option<Step> {
     if facts.seen.names.cover().has_certificates() {
-        discard(facts)
+        delete_superseded(facts)
     } else {
-        clear(facts)
+        delete_all(facts)
     }
 }
 
-/// The same of a cluster that is to be left alone: what members and clients show is kept good, since it
-/// would expire, and so is whom they believe. They take new files without a restart.
-pub(super) fn renew(facts: &Facts<'_>) -> Option<Step> {
+/// The next step while reconciliation is suspended. Certificates are still renewed, because they would expire, and the
+/// CA bundle is kept up to date. Members reload both without a restart.
+pub(super) fn renew_certificates(facts: &Facts<'_>) -> Option<Step> {
     if !facts.seen.names.cover().has_certificates() {
         return None;
     }
-    let looks: [Look; 6] = [publish, certify, prove, equip, keep, certify_archiver];
-    first(facts, looks.iter().filter_map(|look| look(facts)))
+    let checks: [Check; 6] = [
+        publish_bundle,
+        issue_certificates,
+        track_reload,
+        write_client_secret,
+        save_operator_certificate,
+        certify_archiver,
+    ];
+    first_not_deferred(facts, checks.iter().filter_map(|check| check(facts)))
 }
 
-/// A CA for each side. One that takes the place of a lost one, or of one from elsewhere, signs nothing until
-/// all believe it.
-fn found(facts: &Facts<'_>) -> Option<Step> {
+/// Creates the client CA and the peer CA. A CA that replaces a lost or external one signs nothing until all members
+/// trust it.
+fn create_ca(facts: &Facts<'_>) -> Option<Step> {
     let pki = &facts.seen.pki;
-    let own = Side::ALL.into_iter();
-    let mut own = own.filter(|side| !pki.given.contains_key(side));
+    let mut own = Side::ALL
+        .into_iter()
+        .filter(|side| !pki.given.contains_key(side));
     let side = own.find(|side| {
         let authority = pki.authority(*side);
         authority.is_none_or(|authority| {
             let signs = authority.current.is_some() || authority.next.is_some();
-            !signs || has_strangers(facts, *side, authority)
+            !signs || has_external_issuers(facts, *side, authority)
         })
     })?;
-    let believed = pki.survivors(side);
+    let believed = pki.known_authorities(side);
     let sets = facts
         .seen
         .members
         .values()
         .filter_map(|seen| seen.set.as_ref());
     let mut covers = sets.map(|set| facts.seen.names.cover_of(&set.made));
-    let begun = covers.any(Cover::has_certificates);
+    let begun = covers.any(TlsMode::has_certificates);
     Some(Step::Found {
         side,
         replaces: pki
@@ -120,24 +134,28 @@ fn found(facts: &Facts<'_>) -> Option<Step> {
     })
 }
 
-/// Whether members have certificates from elsewhere, whose CAs they believe and our own knows nothing of: those
-/// were to take its place, and somebody has changed his mind. Nobody forgets them before all have others.
-fn has_strangers(facts: &Facts<'_>, side: Side, authority: &Authority) -> bool {
+/// Whether members have external certificates whose CAs are in the bundle but not in the operator's CA Secret. This
+/// happens when a switch to external certificates is reverted. Those CAs stay trusted until all members have other
+/// certificates.
+fn has_external_issuers(facts: &Facts<'_>, side: Side, authority: &Authority) -> bool {
     let pki = &facts.seen.pki;
     let published = pki.trust.as_ref().map(|trust| trust.of(side));
-    let mut strange = Certificate::read(published.unwrap_or_default());
-    strange.retain(|certificate| !authority.believed().contains(&certificate));
+    let mut external = Certificate::read(published.unwrap_or_default());
+    external.retain(|certificate| !authority.trusted().contains(&certificate));
     let leaves = pki.members.values();
     let mut issuers = leaves
         .filter_map(|leaves| leaves.issuers.get(&side))
         .flatten();
-    issuers.any(|issuer| strange.contains(issuer))
+    issuers.any(|issuer| external.contains(issuer))
 }
 
-/// Whom members are to believe. When certificates come from elsewhere, nobody is forgotten whose a
-/// member may still show, or for some time a client, and nothing changes while they would not do: with other
-/// CAs than those of what members show nobody takes anybody any more. Otherwise the CA's own steps see to that.
-fn publish(facts: &Facts<'_>) -> Option<Step> {
+/// Publishes the CA bundle that members trust. For the operator's own CAs, the steps of a rotation determine its
+/// content.
+///
+/// With external certificates, a CA stays in the bundle while a member may present one of its certificates, and for a
+/// grace period for clients. The bundle does not change while the external certificates are unusable: members keep
+/// their old certificates, and would refuse each other with other CAs.
+fn publish_bundle(facts: &Facts<'_>) -> Option<Step> {
     let pki = &facts.seen.pki;
     let bundle = |side: Side| {
         let wanted = pki.bundle(side)?;
@@ -145,7 +163,7 @@ fn publish(facts: &Facts<'_>) -> Option<Step> {
         let published = trust.map(|trust| trust.of(side)).unwrap_or_default();
         let given = pki.given.get(&side);
         if given.is_some_and(|given| given.problem.is_some()) {
-            let survivors = pki.survivors(side);
+            let survivors = pki.known_authorities(side);
             return Some(if Certificate::read(published).is_empty() {
                 survivors.iter().map(Certificate::pem).collect()
             } else {
@@ -153,8 +171,9 @@ fn publish(facts: &Facts<'_>) -> Option<Step> {
             });
         }
         let since = trust.and_then(|trust| trust.since);
-        let late = since.is_none_or(|since| is_over(facts, side, since));
-        let free = late && !has_own(facts, side) && is_kept(facts, side);
+        let late = since.is_none_or(|since| is_grace_over(facts, side, since));
+        let free =
+            late && !has_own_secrets(facts, side) && is_operator_certificate_saved(facts, side);
         let over = || free && is_reissued(facts, side);
         if given.is_none() || over() {
             return Some(wanted);
@@ -183,39 +202,39 @@ fn publish(facts: &Facts<'_>) -> Option<Step> {
     })
 }
 
-/// How much of a hurry there is.
+/// How urgent a renewal is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Due {
-    /// After the others have taken theirs.
+enum Urgency {
+    /// After the other members have loaded their new certificates.
     Soon,
     Now,
 }
 
-/// Certificates for members before their pods are made, and new ones when their time has come. One
-/// member after the other, as long as there is time: what is wrong with a new one shows at one.
-fn certify(facts: &Facts<'_>) -> Option<Step> {
-    let (due, step) = uncertified(facts)?;
-    let well = facts.all_voters_healthy() && unproven(facts).is_none();
-    if due == Due::Soon && !well {
+/// Issues a member's certificates before its pod is created, and renews them when due. Unless it is urgent, one member
+/// is renewed at a time, so that a bad certificate affects only one.
+fn issue_certificates(facts: &Facts<'_>) -> Option<Step> {
+    let (due, step) = most_urgent_renewal(facts)?;
+    let healthy = facts.all_voters_healthy() && member_awaiting_reload(facts).is_none();
+    if due == Urgency::Soon && !healthy {
         return None;
     }
     Some(step)
 }
 
-/// The step for the member that needs certificates first. One whose step is put off keeps no other from its own.
-fn uncertified(facts: &Facts<'_>) -> Option<(Due, Step)> {
+/// The step for the member that needs certificates most urgently. A member whose step is deferred does not block the
+/// others.
+fn most_urgent_renewal(facts: &Facts<'_>) -> Option<(Urgency, Step)> {
     let pki = &facts.seen.pki;
-    let needs = |seen: &Seen| {
+    let needs = |seen: &MemberSeen| {
         let volume = seen.volume.as_ref();
         seen.set.is_some() || volume.is_some_and(|volume| !volume.deleting)
     };
-    let members = facts.seen.members.iter();
-    let members = members.filter(|(_, seen)| needs(seen));
+    let members = facts.seen.members.iter().filter(|(_, seen)| needs(seen));
     let due = members.filter_map(|(number, _)| {
         let leaves = pki.members.get(number);
         let due = match leaves {
-            Some(leaves) => renewal(facts, *number, leaves)?,
-            None if Side::ALL.iter().all(|side| pki.can_certify(*side, *number)) => Due::Now,
+            Some(leaves) => renewal_urgency(facts, *number, leaves)?,
+            None if Side::ALL.iter().all(|side| pki.can_certify(*side, *number)) => Urgency::Now,
             None => return None,
         };
         let step = Step::Certify {
@@ -224,12 +243,12 @@ fn uncertified(facts: &Facts<'_>) -> Option<(Due, Step)> {
         };
         Some((due, step))
     });
-    due.min_by_key(|(due, step)| (is_put_off(facts, &step.key()), Reverse(*due)))
+    due.min_by_key(|(due, step)| (is_deferred(facts, &step.key()), Reverse(*due)))
 }
 
-/// Whether a member needs new certificates. What is wrong on one side, where it keeps those that it has,
-/// lets none expire on the other.
-fn renewal(facts: &Facts<'_>, number: i64, leaves: &Leaves) -> Option<Due> {
+/// How urgently a member needs new certificates, if it does. If one side (client or peer) cannot be issued, the member
+/// keeps that certificate, and the other side is still renewed.
+fn renewal_urgency(facts: &Facts<'_>, number: i64, leaves: &MemberCertificates) -> Option<Urgency> {
     let seen = facts.seen;
     let can = |side: &Side| seen.pki.can_certify(*side, number);
     let mut kept = Side::ALL.into_iter().filter(|side| !can(side));
@@ -240,23 +259,23 @@ fn renewal(facts: &Facts<'_>, number: i64, leaves: &Leaves) -> Option<Due> {
     let more = &seen.spec.tls.client.extra_sans;
     let one = |side: Side| {
         let Some(own) = leaves.of(side) else {
-            return Some(Due::Now);
+            return Some(Urgency::Now);
         };
         let age = || {
-            if own.last_call() <= seen.now || own.is_early(seen.now) {
-                Some(Due::Now)
+            if own.urgent_renewal() <= seen.now || own.is_early(seen.now) {
+                Some(Urgency::Now)
             } else if own.renewal() <= seen.now {
-                Some(Due::Soon)
+                Some(Urgency::Soon)
             } else {
                 None
             }
         };
         if !can(&side) {
-            return seen.pki.renews(side, number).and_then(|_| age());
+            return seen.pki.renewing_issuer(side, number).and_then(|_| age());
         }
         if let Some(given) = seen.pki.given.get(&side) {
-            let late = own.last_call() <= seen.now && is_announced(facts, side);
-            let due = if late { Due::Now } else { Due::Soon };
+            let late = own.urgent_renewal() <= seen.now && is_bundle_loaded(facts, side);
+            let due = if late { Urgency::Now } else { Urgency::Soon };
             return (given.certificate().as_ref() != Some(own)).then_some(due);
         }
         let issuer = signer(seen.pki.authority(side)?)?;
@@ -266,18 +285,18 @@ fn renewal(facts: &Facts<'_>, number: i64, leaves: &Leaves) -> Option<Due> {
         }
         let fits = own.issuer == issuer.name
             && own.hosts == hosts(&seen.names, number, side, domain, more);
-        age().or((!fits).then_some(Due::Soon))
+        age().or((!fits).then_some(Urgency::Soon))
     };
     Side::ALL.into_iter().filter_map(one).max()
 }
 
-/// Whether no member says that it believes others than it is to. One that does not answer is not waited for.
-fn is_announced(facts: &Facts<'_>, side: Side) -> bool {
+/// Whether every responding member reports the current CA bundle. Members that do not respond are not waited for.
+fn is_bundle_loaded(facts: &Facts<'_>, side: Side) -> bool {
     let trust = facts.seen.pki.trust.as_ref();
     let bundle = trust.map(|trust| trust.sha256(side));
-    running(facts).all(|number| {
-        let said = shown(facts, number).map(|shown| &shown.of(side).bundle);
-        said.is_none_or(|said| Some(said) == bundle.as_ref())
+    members_with_running_pod(facts).all(|number| {
+        let reported = loaded_files(facts, number).map(|shown| &shown.of(side).bundle);
+        reported.is_none_or(|reported| Some(reported) == bundle.as_ref())
     })
 }
 
@@ -286,8 +305,8 @@ fn signer(authority: &Authority) -> Option<&Certificate> {
     current.map(|issuer| &issuer.certificate)
 }
 
-/// Members whose server runs, by what Kubernetes says.
-fn running(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
+/// Members whose pod runs and is not terminating.
+fn members_with_running_pod(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
     let members = facts.seen.members.iter();
     let running = members.filter(|(_, seen)| {
         let pod = seen.pod.as_ref();
@@ -296,47 +315,47 @@ fn running(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
     running.map(|(number, _)| *number)
 }
 
-fn shown<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a Shown> {
+fn loaded_files<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a Shown> {
     facts.seen.pki.pods.get(&number)?.shown.as_ref()
 }
 
-/// A member that shows something else than it is to.
-fn unproven(facts: &Facts<'_>) -> Option<i64> {
+/// A member that has not loaded its current certificates or CA bundle yet.
+fn member_awaiting_reload(facts: &Facts<'_>) -> Option<i64> {
     let other = |number: &i64| {
-        let shown = shown(facts, *number);
+        let shown = loaded_files(facts, *number);
         shown.is_some() && shown != facts.seen.pki.expected(*number).as_ref()
     };
-    running(facts).find(other)
+    members_with_running_pod(facts).find(other)
 }
 
-/// Pods are told of new files, and it is noted on them that they have taken them.
-fn prove(facts: &Facts<'_>) -> Option<Step> {
-    running(facts).find_map(|member| {
+/// Annotates pods so that they get new files at once, and again when they have loaded them.
+fn track_reload(facts: &Facts<'_>) -> Option<Step> {
+    members_with_running_pod(facts).find_map(|member| {
         let pki = &facts.seen.pki;
         let (pod, expected) = (pki.pods.get(&member)?, pki.expected(member)?);
-        let is = pod.shown.as_ref()? == &expected;
+        let is_loaded = pod.shown.as_ref()? == &expected;
         let shown = expected.to_string();
         let uid = facts.seen.members.get(&member)?.pod.as_ref()?;
         let uid = uid.target.uid.clone();
-        match is {
-            true if pod.noted.as_ref() != Some(&shown) => Some(Step::Note {
+        if is_loaded {
+            (pod.noted.as_ref() != Some(&shown)).then_some(Step::Note {
                 member,
                 pod: uid,
                 shown,
-            }),
-            false if pod.told.as_ref() != Some(&shown) => Some(Step::Tell {
+            })
+        } else {
+            (pod.announced.as_ref() != Some(&shown)).then_some(Step::Tell {
                 member,
                 pod: uid,
                 shown,
-            }),
-            _ => None,
+            })
         }
     })
 }
 
-/// What clients need, once there is something to connect to. When certificates come from elsewhere nobody
-/// new is to use it, and who does learns whom to believe for as long as it is there.
-fn equip(facts: &Facts<'_>) -> Option<Step> {
+/// Writes the client Secret, once the cluster exists. With external certificates the Secret is not created, but an
+/// existing one still gets the current CA bundle.
+fn write_client_secret(facts: &Facts<'_>) -> Option<Step> {
     let seen = facts.seen;
     seen.status.cluster_id.as_ref()?;
     let given = seen.pki.given.contains_key(&Side::Client);
@@ -352,11 +371,12 @@ fn equip(facts: &Facts<'_>) -> Option<Step> {
     let own = clients.certificate.as_ref();
     let next = seen.pki.client.as_ref().and_then(|own| own.next.as_ref());
     let next = next.map(|next| &next.certificate);
-    // A client that reads its files once gets all of the new CA by one restart, long before members show anything of it.
-    // A member that goes down after that changes nothing: it reads its files anew when it starts.
+    // A client that reads its files once then needs only one restart to get the new CA and its certificate, long before
+    // members present that CA. A member that goes down afterwards changes nothing, because it rereads its files when it
+    // starts.
     let successor = next.filter(|next| {
         let begun = own.is_some_and(|own| own.issuer == next.name);
-        let trusted = || everybody(facts, |number| believes(facts, Side::Client, number));
+        let trusted = || all_members(facts, |number| trusts_bundle(facts, Side::Client, number));
         signer.is_some() && !given && (begun || trusted())
     });
     let renew = successor.or(signer).is_some_and(|signer| {
@@ -364,7 +384,7 @@ fn equip(facts: &Facts<'_>) -> Option<Step> {
             own.issuer != signer.name || own.renewal() <= seen.now || own.is_early(seen.now)
         })
     });
-    // Older operators did not note since when clients know whom to believe.
+    // Older operators did not record since when the Secret has its CA bundle.
     let unnoted = (given || next.is_some()) && clients.since.is_none();
     (renew || unnoted || clients.trusted != trusted).then(|| Step::Equip {
         replaces: Some(clients.target.clone()),
@@ -372,13 +392,14 @@ fn equip(facts: &Facts<'_>) -> Option<Step> {
     })
 }
 
-/// What the operator shows of certificates from elsewhere, as soon as members take it. Its Secret may change
-/// before theirs does, or go: they then go on with what they have, and take only the one before.
-fn keep(facts: &Facts<'_>) -> Option<Step> {
+/// Saves a copy of the operator's external client certificate once members accept it. The user's Secret for it may
+/// change before the members' does, or be deleted. Members then keep their files, and accept only the earlier
+/// certificate.
+fn save_operator_certificate(facts: &Facts<'_>) -> Option<Step> {
     let pki = &facts.seen.pki;
     let given = pki.given.get(&Side::Client)?;
     let taken = given.problem.is_none() && is_reissued(facts, Side::Client);
-    (taken && !is_kept(facts, Side::Client)).then(|| Step::Keep {
+    (taken && !is_operator_certificate_saved(facts, Side::Client)).then(|| Step::Keep {
         replaces: pki.caller.as_ref().map(|caller| caller.target.clone()),
     })
 }
@@ -406,55 +427,59 @@ fn certify_archiver(facts: &Facts<'_>) -> Option<Step> {
     (!is_current).then_some(Step::CertifyArchiver)
 }
 
-/// Whether what the operator shows is the newest that was given.
-fn is_kept(facts: &Facts<'_>, side: Side) -> bool {
+/// Whether the saved copy of the operator's external client certificate is up to date.
+fn is_operator_certificate_saved(facts: &Facts<'_>, side: Side) -> bool {
     let pki = &facts.seen.pki;
     let given = pki.given.get(&side).filter(|_| side == Side::Client);
     let kept = pki.caller.as_ref().and_then(|caller| caller.pair.as_ref());
     given.is_none_or(|given| kept == Some(&given.caller))
 }
 
-/// How long those that have copies of a CA's certificate, or of one that it signed, may take to replace them.
-fn grace(facts: &Facts<'_>, side: Side) -> Duration {
+/// How long clients get to replace their copies of a CA certificate, or of a certificate that it signed. Peers need no
+/// grace period.
+fn grace_period(facts: &Facts<'_>, side: Side) -> Duration {
     match side {
         Side::Client => duration::of(&facts.seen.spec.tls.client.bundle_grace).unwrap_or_default(),
         Side::Peer => Duration::ZERO,
     }
 }
 
-/// Whether who had copies of a CA, that was replaced at a time, has had long enough.
-fn is_over(facts: &Facts<'_>, side: Side, since: Timestamp) -> bool {
-    after(since, grace(facts, side)) <= facts.seen.now
+/// Whether the grace period is over for a CA that was replaced at `since`.
+fn is_grace_over(facts: &Facts<'_>, side: Side, since: Timestamp) -> bool {
+    after(since, grace_period(facts, side)) <= facts.seen.now
 }
 
-/// Whether something is true of all members of the cluster and of all that may soon be. One that is
-/// down is not known.
-fn everybody(facts: &Facts<'_>, test: impl Fn(i64) -> bool) -> bool {
-    let listed = facts.voters.iter().chain(&facts.learners);
-    let mut listed = listed.map(|member| facts.number(member));
+/// Whether `test` holds for all members in etcd's member list, and for all other running ones, which may join soon.
+/// Nothing is known about a member that is down.
+fn all_members(facts: &Facts<'_>, test: impl Fn(i64) -> bool) -> bool {
+    let mut listed = facts
+        .voters
+        .iter()
+        .chain(&facts.learners)
+        .map(|member| facts.number(member));
     facts.seen.list.is_some()
         && listed.all(|number| number.is_some_and(&test))
-        && running(facts).all(&test)
+        && members_with_running_pod(facts).all(&test)
 }
 
-/// Whether a member was seen to believe all that it is to, and to take a certificate of the newest CA.
-fn believes(facts: &Facts<'_>, side: Side, number: i64) -> bool {
+/// Whether a member was seen to have the current CA bundle and to accept a certificate of the newest CA.
+fn trusts_bundle(facts: &Facts<'_>, side: Side, number: i64) -> bool {
     let bundle = facts
         .seen
         .pki
         .trust
         .as_ref()
         .map(|trust| trust.sha256(side));
-    shown(facts, number).is_some_and(|shown| {
+    loaded_files(facts, number).is_some_and(|shown| {
         let port = shown.of(side);
         !port.certificate.is_empty() && Some(&port.bundle) == bundle.as_ref()
     })
 }
 
-/// Whether all that is in use was signed by the CA that signs now, or is what was given.
+/// Whether all certificates in use are signed by the current CA, or are the current external ones.
 fn is_reissued(facts: &Facts<'_>, side: Side) -> bool {
     let pki = &facts.seen.pki;
-    let given = pki.given.get(&side).map(Given::certificate);
+    let given = pki.given.get(&side).map(ExternalCertificates::certificate);
     let signer = pki.authority(side).and_then(signer);
     let by_it = |certificate: Option<&Certificate>| match (certificate, &given, signer) {
         (Some(own), Some(given), _) => Some(own) == given.as_ref(),
@@ -465,49 +490,57 @@ fn is_reissued(facts: &Facts<'_>, side: Side) -> bool {
     let clients = clients.is_none_or(|clients| by_it(clients.certificate.as_ref()));
     (side == Side::Peer || clients)
         && pki.members.values().all(|leaves| by_it(leaves.of(side)))
-        && all_show(facts)
+        && have_all_reloaded(facts)
 }
 
-/// Whether something is left that certificates from elsewhere take the place of: as long as there is a Secret for
-/// clients, what they show is believed, and as long as there is our own CA, what the operator shows.
-fn has_own(facts: &Facts<'_>, side: Side) -> bool {
+/// Whether a Secret is left that external certificates replace. Clients' certificates stay trusted while the client
+/// Secret exists, and the operator's certificate while its own CA exists.
+fn has_own_secrets(facts: &Facts<'_>, side: Side) -> bool {
     let pki = &facts.seen.pki;
     let clients = side == Side::Client && pki.clients.is_some();
     clients || pki.authority(side).is_some()
 }
 
-/// Whether members still believe a CA that is given no longer.
-fn has_older(facts: &Facts<'_>, side: Side, given: &Given) -> bool {
+/// Whether the CA bundle still has a CA that the external bundle no longer has.
+fn trusts_former_ca(facts: &Facts<'_>, side: Side, given: &ExternalCertificates) -> bool {
     let trust = facts.seen.pki.trust.as_ref().map(|trust| trust.of(side));
-    let believed = Certificate::read(trust.unwrap_or_default());
+    let trusted_cas = Certificate::read(trust.unwrap_or_default());
     let known = Certificate::read(&given.trusted);
-    believed.iter().any(|believed| !known.contains(believed))
+    trusted_cas.iter().any(|ca| !known.contains(ca))
 }
 
-/// Secrets of members of which nothing else is left, and those in whose place others are used. Clients
-/// have some time to change over.
-fn discard(facts: &Facts<'_>) -> Option<Step> {
+/// Deletes the Secrets of members that have no other objects left, and Secrets that were superseded. The client Secret
+/// is kept for the grace period.
+fn delete_superseded(facts: &Facts<'_>) -> Option<Step> {
     let (names, pki) = (&facts.seen.names, &facts.seen.pki);
-    let gone = pki.members.iter().filter(|(number, _)| {
-        let seen = facts.seen.members.get(number);
-        let pod = seen.is_some_and(|seen| seen.pod.is_some());
-        !pod && !facts.traces(**number) && facts.listed(**number).is_none()
-    });
-    let gone = gone.map(|(number, leaves)| (names.certificates(*number), &leaves.target));
-    let replaced = pki.given.keys().filter(|side| is_reissued(facts, **side));
-    let replaced = replaced.flat_map(|side| {
-        let authority = pki.authority(*side);
-        let clients = pki.clients.as_ref().filter(|clients| {
-            let since = clients.since.filter(|_| *side == Side::Client);
-            since.is_some_and(|since| is_over(facts, *side, since))
+    let gone = pki
+        .members
+        .iter()
+        .filter(|(number, _)| {
+            let seen = facts.seen.members.get(number);
+            let pod = seen.is_some_and(|seen| seen.pod.is_some());
+            !pod && !facts.has_objects(**number) && facts.listed(**number).is_none()
+        })
+        .map(|(number, leaves)| (names.certificates(*number), &leaves.target));
+    let replaced = pki
+        .given
+        .keys()
+        .filter(|side| is_reissued(facts, **side))
+        .flat_map(|side| {
+            let authority = pki.authority(*side);
+            let clients = pki.clients.as_ref().filter(|clients| {
+                let since = clients.since.filter(|_| *side == Side::Client);
+                since.is_some_and(|since| is_grace_over(facts, *side, since))
+            });
+            let authority = authority.map(|own| (names.authority(*side), &own.target));
+            let clients = clients.map(|own| (names.client_secret(), &own.target));
+            authority.into_iter().chain(clients)
         });
-        let authority = authority.map(|own| (names.authority(*side), &own.target));
-        let clients = clients.map(|own| (names.client_secret(), &own.target));
-        authority.into_iter().chain(clients)
-    });
-    let unused = pki.caller.as_ref();
-    let unused = unused.filter(|_| !pki.given.contains_key(&Side::Client));
-    let unused = unused.map(|own| (names.caller_secret(), &own.target));
+    let unused = pki
+        .caller
+        .as_ref()
+        .filter(|_| !pki.given.contains_key(&Side::Client))
+        .map(|own| (names.caller_secret(), &own.target));
     let (name, secret) = gone.chain(replaced).chain(unused).next()?;
     Some(Step::Discard {
         name,
@@ -515,23 +548,29 @@ fn discard(facts: &Facts<'_>) -> Option<Step> {
     })
 }
 
-/// What a cluster that has left TLS no longer needs.
-fn clear(facts: &Facts<'_>) -> Option<Step> {
+/// Deletes the Secrets and the CA bundle after TLS is disabled.
+fn delete_all(facts: &Facts<'_>) -> Option<Step> {
     let (names, pki) = (&facts.seen.names, &facts.seen.pki);
     let mut members = facts.seen.members.values();
-    if members.any(|seen| covers(names, seen).any(Cover::has_certificates)) {
+    if members.any(|seen| tls_modes(names, seen).any(TlsMode::has_certificates)) {
         return None;
     }
     let authorities = Side::ALL.into_iter().filter_map(|side| {
         let authority = pki.authority(side)?;
         Some((names.authority(side), &authority.target))
     });
-    let clients = pki.clients.iter();
-    let clients = clients.map(|own| (names.client_secret(), &own.target));
-    let members = pki.members.iter();
-    let members = members.map(|(number, own)| (names.certificates(*number), &own.target));
-    let caller = pki.caller.iter();
-    let caller = caller.map(|own| (names.caller_secret(), &own.target));
+    let clients = pki
+        .clients
+        .iter()
+        .map(|own| (names.client_secret(), &own.target));
+    let members = pki
+        .members
+        .iter()
+        .map(|(number, own)| (names.certificates(*number), &own.target));
+    let caller = pki
+        .caller
+        .iter()
+        .map(|own| (names.caller_secret(), &own.target));
     let mut secrets = authorities.chain(clients).chain(caller).chain(members);
     if let Some((name, secret)) = secrets.next() {
         let secret = secret.clone();
@@ -541,32 +580,32 @@ fn clear(facts: &Facts<'_>) -> Option<Step> {
     trust.map(|trust| Step::Unpublish(trust.target.clone()))
 }
 
-/// What the ports of a member's pod take, and those of its next one.
-pub(super) fn covers(names: &Names, seen: &Seen) -> impl Iterator<Item = Cover> {
+/// The TLS modes of a member's pod template and pod.
+pub(super) fn tls_modes(names: &Names, seen: &MemberSeen) -> impl Iterator<Item = TlsMode> {
     let set = seen.set.as_ref().map(|set| &set.made);
     let pod = seen.pod.as_ref().map(|pod| &pod.made);
     let made = set.into_iter().chain(pod);
     made.map(|made| names.cover_of(made))
 }
 
-/// Whether all members show what they are to, and so believe each other.
-pub(super) fn all_show(facts: &Facts<'_>) -> bool {
-    everybody(facts, |number| {
+/// Whether all members have loaded their current certificates and CA bundle, and so trust each other.
+pub(super) fn have_all_reloaded(facts: &Facts<'_>) -> bool {
+    all_members(facts, |number| {
         let expected = facts.seen.pki.expected(number);
-        expected.is_some() && shown(facts, number) == expected.as_ref()
+        expected.is_some() && loaded_files(facts, number) == expected.as_ref()
     })
 }
 
-/// Whether a member is still to take new files, which no watch tells of.
-pub(super) fn is_pending(facts: &Facts<'_>) -> bool {
-    facts.seen.names.cover().has_certificates() && unproven(facts).is_some()
+/// Whether a member has yet to load new files. No watch reports that, so the operator must poll.
+pub(super) fn is_reload_pending(facts: &Facts<'_>) -> bool {
+    facts.seen.names.cover().has_certificates() && member_awaiting_reload(facts).is_some()
 }
 
-/// What is told of certificates.
+/// Computes `status.tls`.
 pub(super) fn status(facts: &Facts<'_>) -> TlsStatus {
     let seen = facts.seen;
     let (enabled, change) = (seen.names.secure, tls::stage(facts));
-    let clients_said = tls::said_before(facts);
+    let clients_said = tls::stale_confirmation(facts);
     if !seen.names.cover().has_certificates() {
         return TlsStatus {
             enabled,
@@ -599,7 +638,7 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
         return Some(AuthorityStatus {
             not_after: Time(trusted.until),
             name: trusted.name,
-            rotation: if !has_own(facts, side) && !has_older(facts, side, given) {
+            rotation: if !has_own_secrets(facts, side) && !trusts_former_ca(facts, side, given) {
                 None
             } else if given.is_early {
                 Some(Rotation::Announcing)
@@ -615,7 +654,7 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
     let authority = facts.seen.pki.authority(side)?;
     let next = authority.next.as_ref().map(|issuer| &issuer.certificate);
     let certificate = signer(authority).or(next)?;
-    let wait = awaited_clients(facts).filter(|_| side == Side::Client);
+    let wait = active_clients_wait(facts).filter(|_| side == Side::Client);
     Some(AuthorityStatus {
         name: certificate.name.clone(),
         not_after: Time(certificate.until),
@@ -635,8 +674,8 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
     })
 }
 
-/// Members that a certificate from elsewhere is not good for.
-fn unnamed(facts: &Facts<'_>) -> Option<Because> {
+/// Reports members whose host names an external certificate does not cover.
+fn uncovered_members(facts: &Facts<'_>) -> Option<Because> {
     let mut given = facts.seen.pki.given.values();
     let given = given.find(|given| !given.unnamed.is_empty())?;
     let hosts = given
@@ -652,14 +691,16 @@ fn unnamed(facts: &Facts<'_>) -> Option<Because> {
     Some(Because::new("SANMismatch", message))
 }
 
-/// Names by which clients are to come, and that a certificate from elsewhere is not good for. Members use it all
-/// the same: others come by the names that it has.
-fn unmet(facts: &Facts<'_>) -> Option<Because> {
+/// Reports names in `extraSANs` that the external certificate does not cover. Members still use it, because other
+/// clients connect by the names that it has.
+fn uncovered_sans(facts: &Facts<'_>) -> Option<Because> {
     let given = facts.seen.pki.given.get(&Side::Client)?;
     let own = given.certificate()?;
     let more = facts.seen.spec.tls.client.extra_sans.iter();
-    let missing = more.filter(|host| !own.is_for(host));
-    let missing: Vec<&str> = missing.map(String::as_str).collect();
+    let missing: Vec<&str> = more
+        .filter(|host| !own.is_for(host))
+        .map(String::as_str)
+        .collect();
     let message = format!(
         "the certificate in the Secret {} is not valid for {}, which spec.tls.client.extraSANs lists. Members use it, \
          but clients that connect by these names refuse it",
@@ -669,7 +710,7 @@ fn unmet(facts: &Facts<'_>) -> Option<Because> {
     (!missing.is_empty()).then(|| Because::new("SANMismatch", message))
 }
 
-/// The condition that certificates are good and in use.
+/// The condition TLSReady: whether certificates are valid and in use.
 pub fn condition(facts: &Facts<'_>) -> (bool, Because) {
     let seen = facts.seen;
     if !seen.names.cover().has_certificates() {
@@ -689,7 +730,7 @@ pub fn condition(facts: &Facts<'_>) -> (bool, Because) {
         );
         return (false, Because::new(reason, message));
     }
-    if let Some(because) = unnamed(facts).or_else(|| unmet(facts)) {
+    if let Some(because) = uncovered_members(facts).or_else(|| uncovered_sans(facts)) {
         return (false, because);
     }
     let own = |side: &Side| !seen.pki.given.contains_key(side);
@@ -707,7 +748,7 @@ pub fn condition(facts: &Facts<'_>) -> (bool, Because) {
         );
         return (false, Because::new("CAKeyLost", message));
     }
-    if let Some(number) = unproven(facts) {
+    if let Some(number) = member_awaiting_reload(facts) {
         let member = seen.names.member(number);
         let message = format!("waiting until member {member} uses its new certificates");
         return (false, Because::new("MembersReload", message));
@@ -716,12 +757,12 @@ pub fn condition(facts: &Facts<'_>) -> (bool, Because) {
         return (false, because);
     }
     let rotating = Side::ALL.into_iter().find(|side| {
-        let told = authority_status(facts, *side);
-        told.is_some_and(|told| told.rotation.is_some())
+        let status = authority_status(facts, *side);
+        status.is_some_and(|status| status.rotation.is_some())
     });
     match rotating {
         Some(side) => {
-            let message = match awaited_clients(facts) {
+            let message = match active_clients_wait(facts) {
                 Some(ClientsWait { ca, until }) => format!(
                     "the client CA is being replaced. Many clients read ca.crt only when they start, so members use \
                      certificates of the old CA until {until}. Restart these clients before that time. When all \

@@ -1,8 +1,7 @@
-//! How members give back the space that nothing uses: one after the other, the leader last and after
-//! it has handed over, and only while all are well.
+//! Defragmentation: one member at a time, only while all are healthy, the leader last and after a leadership transfer.
 //!
-//! A run goes over all members, or over those for which the rule holds. Who has had its turn says its
-//! claim, so a lost status or a dead operator costs a member another turn at most, which is no harm.
+//! A run covers all members, or those that match `spec.defrag.rule`. Each PVC records when its member was last
+//! defragmented. So a lost status or a killed operator costs at most one harmless extra defragmentation of a member.
 
 use std::time::Duration;
 
@@ -14,60 +13,60 @@ use crds::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::{names::DEFRAGMENT, observe::Seen, report, schedule::Schedule};
+use crate::{names::DEFRAGMENT, observe::MemberSeen, report, schedule::Schedule};
 
 use super::{
     Facts, Step, Verdict,
-    leave::hand_over,
-    operation::{after, begin, operate},
+    leave::transfer_leadership,
+    operation::{after, new_operation, run_operation},
 };
 
-/// A run that could not begin this long after its time is left out: what is meant for the night must
-/// not come at noon.
-const LATE: Duration = Duration::from_secs(3600);
-/// How long after the last run the rule may begin one.
-const RULE_PAUSE: Duration = Duration::from_secs(3600);
-/// A run that takes longer ends with the members that it has reached.
-const RUN_LIMIT: Duration = Duration::from_secs(3 * 3600);
-/// Runs that the status keeps.
-const HISTORY: usize = 10;
+/// A scheduled run is skipped if it cannot begin within this time: one that is meant for the night must not run at
+/// noon.
+const MAX_START_DELAY: Duration = Duration::from_secs(3600);
+/// The minimum time between the last run and one that `spec.defrag.rule` begins.
+const MIN_RULE_INTERVAL: Duration = Duration::from_secs(3600);
+/// After this time a run ends, and the remaining members are skipped.
+const MAX_RUN_TIME: Duration = Duration::from_secs(3 * 3600);
+/// The maximum number of runs in the status.
+const MAX_HISTORY: usize = 10;
 
-/// Begins a run when one is due, and gives the next member its turn.
+/// Begins a run when one is due, and defragments the next member.
 pub(super) fn defragment(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     if facts.cluster_id.is_none() || facts.seen.list.is_none() {
         return None;
     }
-    let mut told = status.defrag.take().unwrap_or_default();
-    let unreadable = follow_schedule(facts, &mut told).err();
-    if let Some(run) = &mut told.run {
-        // The clock went back: nobody would have had its turn until that time has come again.
+    let mut state = status.defrag.take().unwrap_or_default();
+    let unreadable = follow_schedule(facts, &mut state).err();
+    if let Some(run) = &mut state.run {
+        // If the clock was set back, no member would count as defragmented until it reaches the start time again.
         run.started_at.0 = run.started_at.0.min(facts.seen.now);
     }
-    end(facts, &mut told);
-    if told.run.is_none() && report::all_ready(facts) {
-        told.run = due(facts, &mut told).map(|cause| DefragRun {
+    finish_run(facts, &mut state);
+    if state.run.is_none() && report::all_ready(facts) {
+        state.run = due_cause(facts, &mut state).map(|cause| DefragRun {
             cause,
             started_at: Time(facts.seen.now),
             ended_at: None,
-            size_before: largest(facts),
+            size_before: largest_db_size(facts),
             size_after: None,
             message: None,
         });
     }
-    let turn = turn(facts, &told).zip(told.run.clone());
-    status.defrag = Some(told).filter(|told| *told != DefragStatus::default());
-    if let Some((member, run)) = turn {
-        let mut operation = begin(facts.seen, OperationType::Defragment, member, None);
+    let next = next_member(facts, &state).zip(state.run.clone());
+    status.defrag = Some(state).filter(|state| *state != DefragStatus::default());
+    if let Some((member, run)) = next {
+        let mut operation = new_operation(facts.seen, OperationType::Defragment, member, None);
         operation.id = format!("{}-{}", operation.id, run.started_at.0.as_second());
         status.operation = Some(operation);
-        return operate(facts, status);
+        return run_operation(facts, status);
     }
     unreadable
         .map(|error| Verdict::stalled("InvalidSchedule", format!("{error}. Correct spec.defrag")))
 }
 
-/// The next step of the member whose turn it is.
-pub(super) fn give_back(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
+/// The next step for the member that is being defragmented.
+pub(super) fn defragment_member(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
     let member = facts.seen.names.member(number);
     let working = |step, message: &str| {
@@ -75,17 +74,17 @@ pub(super) fn give_back(facts: &Facts<'_>, operation: &Operation) -> Option<Verd
         Some(Verdict::working(step, "Defragmenting", message))
     };
     let seen = facts.seen.members.get(&number)?;
-    if facts.leads(number) && facts.voters.len() > 1 {
-        return match hand_over(facts, number, seen) {
+    if facts.is_leader(number) && facts.voters.len() > 1 {
+        return match transfer_leadership(facts, number, seen) {
             Some(step) => working(step, "transferring leadership before the defragmentation"),
             None => working(Step::Wait, "waiting for a member that can become leader"),
         };
     }
-    working(turn_of(number, seen)?, "defragmenting")
+    working(defragment_step(number, seen)?, "defragmenting")
 }
 
-/// Has a member give back the space that nothing uses.
-pub(super) fn turn_of(member: i64, seen: &Seen) -> Option<Step> {
+/// The step that defragments a member.
+pub(super) fn defragment_step(member: i64, seen: &MemberSeen) -> Option<Step> {
     Some(Step::Defragment {
         member,
         address: seen.pod.as_ref()?.ip.clone()?,
@@ -93,107 +92,113 @@ pub(super) fn turn_of(member: i64, seen: &Seen) -> Option<Step> {
     })
 }
 
-/// Whether it is still this member's turn.
-pub(super) fn is_meant(
+/// Whether the operation's member is still the next one to defragment.
+pub(super) fn is_needed(
     facts: &Facts<'_>,
     status: &EtcdClusterStatus,
     operation: &Operation,
 ) -> bool {
-    let told = status.defrag.as_ref();
-    told.and_then(|told| turn(facts, told)) == Some(operation.member)
+    let state = status.defrag.as_ref();
+    state.and_then(|state| next_member(facts, state)) == Some(operation.member)
 }
 
-/// Who is next in the run under way: followers first, by number.
-fn turn(facts: &Facts<'_>, told: &DefragStatus) -> Option<i64> {
-    let run = told.run.as_ref()?;
+/// The next member of the current run: followers first, by number.
+fn next_member(facts: &Facts<'_>, state: &DefragStatus) -> Option<i64> {
+    let run = state.run.as_ref()?;
     let now = facts.seen.now;
-    let is_on = run.started_at.0 <= now && now < after(run.started_at.0, RUN_LIMIT);
+    let is_on = run.started_at.0 <= now && now < after(run.started_at.0, MAX_RUN_TIME);
     if !is_on || !report::all_ready(facts) {
         return None;
     }
-    let left = left(facts, run).into_iter();
-    left.min_by_key(|number| (facts.leads(*number), *number))
+    let left = remaining_members(facts, run).into_iter();
+    left.min_by_key(|number| (facts.is_leader(*number), *number))
 }
 
-/// Members that the run has yet to reach.
-fn left(facts: &Facts<'_>, run: &DefragRun) -> Vec<i64> {
+/// The members that the run has not defragmented yet.
+fn remaining_members(facts: &Facts<'_>, run: &DefragRun) -> Vec<i64> {
     let volume = |number: &i64| facts.seen.members.get(number)?.volume.as_ref();
     let had_its_turn = |number: &i64| {
         let last = volume(number).and_then(|volume| volume.defragmented);
         last.is_some_and(|last| last >= run.started_at.0)
     };
-    let voters = facts.voting();
+    let voters = facts.voter_numbers();
     let left = voters.filter(|number| !had_its_turn(number));
-    left.filter(|number| run.cause != DefragCause::Rule || is_worth_it(facts, *number))
+    left.filter(|number| run.cause != DefragCause::Rule || matches_rule(facts, *number))
         .collect()
 }
 
-/// Ends the run when all have had their turn, or when it takes too long.
-fn end(facts: &Facts<'_>, told: &mut DefragStatus) {
-    let Some(run) = &told.run else { return };
+/// Ends the run when all its members are defragmented, or when it takes too long.
+fn finish_run(facts: &Facts<'_>, state: &mut DefragStatus) {
+    let Some(run) = &state.run else { return };
     let now = facts.seen.now;
-    let left = left(facts, run);
+    let left = remaining_members(facts, run);
     let done = left.is_empty() && report::all_ready(facts);
-    if !done && now < after(run.started_at.0, RUN_LIMIT) {
+    if !done && now < after(run.started_at.0, MAX_RUN_TIME) {
         return;
     }
-    let names = left.iter().map(|number| facts.seen.names.member(*number));
-    let names: Vec<String> = names.collect();
+    let names: Vec<String> = left
+        .iter()
+        .map(|number| facts.seen.names.member(*number))
+        .collect();
     let message = (!done).then(|| {
         format!(
             "it took too long; not defragmented: {}",
-            match names.is_empty() {
-                true => "no member, and the cluster was not healthy at the end".to_owned(),
-                false => names.join(", "),
+            if names.is_empty() {
+                "no member, and the cluster was not healthy at the end".to_owned()
+            } else {
+                names.join(", ")
             }
         )
     });
     let ended = DefragRun {
         ended_at: Some(Time(now)),
-        size_after: largest(facts),
+        size_after: largest_db_size(facts),
         message,
         ..run.clone()
     };
-    told.run = None;
-    note(told, ended);
+    state.run = None;
+    record_run(state, ended);
 }
 
-fn note(told: &mut DefragStatus, ended: DefragRun) {
-    told.history.insert(0, ended);
-    told.history.truncate(HISTORY);
+fn record_run(state: &mut DefragStatus, ended: DefragRun) {
+    state.history.insert(0, ended);
+    state.history.truncate(MAX_HISTORY);
 }
 
-fn largest(facts: &Facts<'_>) -> Option<String> {
-    let voters = facts.voting();
+fn largest_db_size(facts: &Facts<'_>) -> Option<String> {
+    let voters = facts.voter_numbers();
     let sizes = voters.filter_map(|voter| Some(facts.answer(voter)?.db_size));
     sizes.max().map(quantity::rounded)
 }
 
-/// Keeps the time of the next run. One whose time has long passed is left out.
-fn follow_schedule(facts: &Facts<'_>, told: &mut DefragStatus) -> Result<(), String> {
+/// Updates the time of the next scheduled run. A run that is too late is skipped.
+fn follow_schedule(facts: &Facts<'_>, state: &mut DefragStatus) -> Result<(), String> {
     let spec = facts.seen.spec.defrag.as_ref();
     let Some(cron) = spec.and_then(|spec| spec.schedule.as_deref()) else {
-        (told.schedule, told.next_run_time) = (None, None);
+        (state.schedule, state.next_run_time) = (None, None);
         return Ok(());
     };
     let zone = spec.and_then(|spec| spec.time_zone.as_deref());
     let own = format!("{cron} {}", zone.unwrap_or("UTC"));
     let now = facts.seen.now;
-    let next = told.next_run_time.as_ref().map(|next| next.0);
-    let next = next.filter(|_| told.schedule.as_ref() == Some(&own));
+    let next = state
+        .next_run_time
+        .as_ref()
+        .map(|next| next.0)
+        .filter(|_| state.schedule.as_ref() == Some(&own));
     let come = next.filter(|next| *next <= now);
-    if come.is_some_and(|come| now <= after(come, LATE)) {
+    if come.is_some_and(|come| now <= after(come, MAX_START_DELAY)) {
         return Ok(());
     }
-    // Also when there is one: it may have been found by a clock that was ahead, and would not come for long.
+    // Recompute it even if it is set: a clock that was ahead may have put it far into the future.
     let following = Schedule::read(cron, zone).map(|schedule| schedule.after(now));
-    told.schedule = following.is_ok().then_some(own);
-    told.next_run_time = following.clone().ok().flatten().map(Time);
+    state.schedule = following.is_ok().then_some(own);
+    state.next_run_time = following.clone().ok().flatten().map(Time);
     if let Some(missed) = come {
         let message =
             "skipped: for an hour the cluster was not healthy, or no operator was running";
-        note(
-            told,
+        record_run(
+            state,
             DefragRun {
                 cause: DefragCause::Schedule,
                 started_at: Time(missed),
@@ -207,36 +212,45 @@ fn follow_schedule(facts: &Facts<'_>, told: &mut DefragStatus) -> Result<(), Str
     following.map(|_| ())
 }
 
-/// Whether a run is to begin now, and for what.
-fn due(facts: &Facts<'_>, told: &mut DefragStatus) -> Option<DefragCause> {
+/// The cause of a run that is due now, if any.
+fn due_cause(facts: &Facts<'_>, state: &mut DefragStatus) -> Option<DefragCause> {
     let now = facts.seen.now;
     let asked = facts.seen.annotations.get(DEFRAGMENT);
-    if told.request.as_ref() != asked {
-        told.request = asked.cloned();
+    if state.request.as_ref() != asked {
+        state.request = asked.cloned();
         if asked.is_some() {
             return Some(DefragCause::Annotation);
         }
     }
-    let next = told.next_run_time.as_ref().map(|next| next.0);
+    let next = state.next_run_time.as_ref().map(|next| next.0);
     if next.is_some_and(|next| next <= now) {
-        // The following one is looked for in the same pass.
-        told.next_run_time = None;
-        let _ = follow_schedule(facts, told);
+        // Schedule the following run in the same reconciliation.
+        state.next_run_time = None;
+        let _ = follow_schedule(facts, state);
         return Some(DefragCause::Schedule);
     }
-    let last = told.history.iter().filter_map(|run| run.ended_at.as_ref());
-    let last = last.map(|ended| ended.0).max();
-    let rested = last.is_none_or(|last| after(last, RULE_PAUSE) <= now);
-    let voters = facts.voting();
-    let mut voters = voters.filter(|number| is_worth_it(facts, *number));
-    let may = rested && facts.seen.maintenance.lets();
+    let last = state
+        .history
+        .iter()
+        .filter_map(|run| run.ended_at.as_ref())
+        .map(|ended| ended.0)
+        .max();
+    let rested = last.is_none_or(|last| after(last, MIN_RULE_INTERVAL) <= now);
+    let mut voters = facts
+        .voter_numbers()
+        .filter(|number| matches_rule(facts, *number));
+    let may = rested && facts.seen.maintenance.is_allowed();
     (may && voters.next().is_some()).then_some(DefragCause::Rule)
 }
 
-/// Whether the rule holds for a member.
-fn is_worth_it(facts: &Facts<'_>, number: i64) -> bool {
-    let rule = facts.seen.spec.defrag.as_ref();
-    let rule = rule.and_then(|defrag: &Defrag| defrag.rule.as_ref());
+/// Whether a member matches `spec.defrag.rule`.
+fn matches_rule(facts: &Facts<'_>, number: i64) -> bool {
+    let rule = facts
+        .seen
+        .spec
+        .defrag
+        .as_ref()
+        .and_then(|defrag: &Defrag| defrag.rule.as_ref());
     let (Some(rule), Some(answer)) = (rule, facts.answer(number)) else {
         return false;
     };

@@ -1,4 +1,4 @@
-//! What a picture comes to.
+//! Facts derived from the observed state: membership, health and quorum.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,34 +13,34 @@ use jiff::Timestamp;
 use record::Action;
 
 use crate::{
-    etcd::{ALARM, Alarm, AlarmKind, Answer, Hash, Member, NAMELESS},
-    observe::{DATA_LOST, Observed, Seen},
+    etcd::{ALARM, Alarm, AlarmKind, Hash, Member, StatusReport, USER_EMPTY},
+    observe::{DATA_LOST, MemberSeen, Observed},
 };
 
-use super::{grow::running, hex, operation::after};
+use super::{grow::running_pod, hex, operation::after};
 
 /// The smallest majority.
 pub fn quorum(members: usize) -> usize {
     members / 2 + 1
 }
 
-/// What the picture comes to.
+/// The observed state of a cluster, with the queries that the rules share.
 #[derive(Clone, Debug)]
 pub struct Facts<'a> {
-    /// The picture.
+    /// The observed state.
     pub seen: &'a Observed,
-    /// The cluster's ID as it is latched or can be from what outlived the status.
+    /// The etcd cluster ID: from the status or, if that was lost, from PVCs and members.
     pub cluster_id: Option<String>,
-    /// Voting members of etcd's list.
+    /// The voting members in etcd's member list.
     pub voters: Vec<&'a Member>,
-    /// Members without a vote.
+    /// The learners in etcd's member list.
     pub learners: Vec<&'a Member>,
-    /// The numbers of those that are ours, by etcd's IDs.
+    /// The numbers of the members that the operator manages, by etcd member ID.
     numbers: BTreeMap<u64, i64>,
 }
 
 impl<'a> Facts<'a> {
-    /// What a picture comes to.
+    /// Derives the facts from the observed state.
     pub fn of(seen: &'a Observed) -> Self {
         let list = seen.list.as_deref().unwrap_or_default();
         let (learners, voters) = list.iter().partition(|member| member.learner);
@@ -49,76 +49,83 @@ impl<'a> Facts<'a> {
             .next_cluster_id()
             .or(seen.status.cluster_id.as_ref());
         Self {
-            cluster_id: latched.cloned().or_else(|| survived_id(seen)),
+            cluster_id: latched.cloned().or_else(|| recover_cluster_id(seen)),
             seen,
             voters,
             learners,
-            numbers: numbers(seen, list),
+            numbers: member_numbers(seen, list),
         }
     }
 
-    /// The number of one of etcd's members, if it is one of ours.
+    /// The number of an etcd member, if the operator manages it.
     pub fn number(&self, member: &Member) -> Option<i64> {
         self.numbers.get(&member.id).copied()
     }
 
-    /// Members' names, for messages.
-    pub fn named(&self, numbers: impl IntoIterator<Item = i64>) -> String {
-        let names = numbers.into_iter();
-        let names = names.map(|number| self.seen.names.member(number));
+    /// The members' names, separated by commas, for messages.
+    pub fn names_of(&self, numbers: impl IntoIterator<Item = i64>) -> String {
+        let names = numbers
+            .into_iter()
+            .map(|number| self.seen.names.member(number));
         names.collect::<Vec<String>>().join(", ")
     }
 
-    /// A member's line in etcd's list.
+    /// A member's entry in etcd's member list.
     pub fn listed(&self, number: i64) -> Option<&'a Member> {
         let all = self.voters.iter().chain(&self.learners);
         all.copied()
             .find(|member| self.number(member) == Some(number))
     }
 
-    /// The numbers of the voters that are ours.
-    pub fn voting(&self) -> impl Iterator<Item = i64> {
+    /// The numbers of the voters that the operator manages.
+    pub fn voter_numbers(&self) -> impl Iterator<Item = i64> {
         self.voters.iter().filter_map(|voter| self.number(voter))
     }
 
-    /// The numbers of all of etcd's members that are ours, those without a vote last.
-    pub fn enlisted(&self) -> impl Iterator<Item = i64> {
+    /// The numbers of all managed members in etcd's member list, learners last.
+    pub fn listed_numbers(&self) -> impl Iterator<Item = i64> {
         let all = self.voters.iter().chain(&self.learners);
         all.filter_map(|member| self.number(member))
     }
 
-    /// Whether a member has been part of the cluster: it has said its name.
-    pub fn started(&self, number: i64) -> bool {
+    /// Whether a member has ever started in the cluster: etcd's member list has its name.
+    pub fn has_started(&self, number: i64) -> bool {
         self.listed(number)
             .is_some_and(|member| !member.name.is_empty())
     }
 
-    /// Whether a member answers, knows a leader and complains of nothing. An alarm is told by all
-    /// members, whoever it is about: one that is full is a good member, a corrupt one is not. Neither is one
-    /// that is told to stop: it answers until its StatefulSet's controller has heard of that.
-    pub fn healthy(&self, number: i64) -> bool {
-        let set = self.seen.members.get(&number);
-        let set = set.and_then(|seen| seen.set.as_ref());
-        let answer = self.answer(number);
-        let answer = answer.filter(|_| set.is_none_or(|set| !set.stopped));
+    /// Whether a member responds, has a leader and reports no error.
+    ///
+    /// Alarms do not count as errors, because every member reports the alarms of all. So a full member is healthy, but
+    /// a corrupt one is not. A member whose StatefulSet is scaled to zero is unhealthy, although it responds until the
+    /// StatefulSet controller acts.
+    pub fn is_healthy(&self, number: i64) -> bool {
+        let set = self
+            .seen
+            .members
+            .get(&number)
+            .and_then(|seen| seen.set.as_ref());
+        let answer = self
+            .answer(number)
+            .filter(|_| set.is_none_or(|set| !set.stopped));
         answer.is_some_and(|answer| {
             let alarm = |error: &String| error.contains(ALARM);
-            answer.leader != 0 && answer.errors.iter().all(alarm) && !self.corrupt(number)
+            answer.leader != 0 && answer.errors.iter().all(alarm) && !self.is_corrupt(number)
         })
     }
 
-    /// Whether an alarm says that members' keys differ. Who joins then might be given wrong ones.
-    pub fn differ(&self) -> bool {
-        self.seen.suspicions().next().is_some()
+    /// Whether a CORRUPT alarm is active. A member that joins then could receive corrupt data.
+    pub fn has_corrupt_alarm(&self) -> bool {
+        self.seen.corrupt_alarms().next().is_some()
     }
 
-    /// Whether a voter's keys are not those that most have. Nobody is suspected before an alarm says
-    /// that some differ, and whom it names is checked: a corrupt leader names the others.
-    pub fn corrupt(&self, number: i64) -> bool {
-        if !self.differ() || !self.votes(number) {
+    /// Whether a voter's data differs from the majority's. This needs an active CORRUPT alarm. The member that the
+    /// alarm names is verified by hashes, because a corrupt leader accuses the others.
+    pub fn is_corrupt(&self, number: i64) -> bool {
+        if !self.has_corrupt_alarm() || !self.is_voter(number) {
             return false;
         }
-        // Its keys were summed up when that began, which takes long.
+        // Hashes were compared when its replacement began, and hashing takes long.
         let operation = self.seen.status.operation.as_ref();
         if operation.and_then(Operation::lost) == Some(number) {
             return true;
@@ -128,11 +135,11 @@ impl<'a> Facts<'a> {
             let member = member.id;
             self.seen.alarms.contains(&Alarm { kind, member })
         });
-        match (self.agreed(), self.seen.hashes.get(&number)) {
-            // One that is behind says nothing yet.
+        match (self.majority_hash(), self.seen.hashes.get(&number)) {
+            // The hash of a lagging member proves nothing yet.
             (Some(most), Some(own)) => own.revision >= most.revision && *own != most,
             (Some(_), None) => named,
-            // Somebody may have said that the other one was wrong.
+            // A user may have named the other member as the corrupt one.
             (None, _) => {
                 let replace = &self.seen.replace;
                 let chosen = !replace.is_empty() && !replace.contains(&number);
@@ -141,253 +148,273 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// The sum of keys that a quorum of several voters has.
-    pub fn agreed(&self) -> Option<Hash> {
-        let voters = self.voting();
-        let hashes = voters.filter_map(|number| self.seen.hashes.get(&number));
-        let hashes: Vec<&Hash> = hashes.collect();
+    /// The key hash that a quorum of voters shares. At least two voters must share it.
+    pub fn majority_hash(&self) -> Option<Hash> {
+        let voters = self.voter_numbers();
+        let hashes: Vec<&Hash> = voters
+            .filter_map(|number| self.seen.hashes.get(&number))
+            .collect();
         let least = quorum(self.voters.len()).max(2);
         let same = |hash: &&&Hash| hashes.iter().filter(|other| *other == *hash).count() >= least;
         hashes.iter().find(same).map(|hash| **hash)
     }
 
-    /// Whether a member answers at all, if only that it does not know who asks.
-    pub fn answers(&self, number: i64) -> bool {
-        self.answer(number).is_some() || self.refuses(number)
+    /// Whether a member responds at all, even if only with an authentication error.
+    pub fn responds(&self, number: i64) -> bool {
+        self.answer(number).is_some() || self.refuses_operator(number)
     }
 
-    /// Whether a member has authentication on, and the operator has no certificate that says who it is.
-    pub fn refuses(&self, number: i64) -> bool {
+    /// Whether a member rejects the operator: authentication is enabled, and no certificate names the operator's user.
+    pub fn refuses_operator(&self, number: i64) -> bool {
         let seen = self.seen.members.get(&number);
         let answer = seen.and_then(|seen| seen.answer.as_ref());
         answer.is_some_and(|answer| {
             let refused = answer.as_ref().err();
-            refused.is_some_and(|error| error.contains(NAMELESS))
+            refused.is_some_and(|error| error.contains(USER_EMPTY))
         })
     }
 
-    /// Members of etcd's list that are not of this cluster's making. Nobody here knows how they are.
-    pub fn outsiders(&self) -> impl Iterator<Item = &'a Member> {
+    /// Members in etcd's member list that the operator did not add. Their health is unknown.
+    pub fn unknown_members(&self) -> impl Iterator<Item = &'a Member> {
         let all = self.voters.iter().chain(&self.learners).copied();
         all.filter(|member| self.number(member).is_none())
     }
 
-    /// Whether more of our members vote than are asked for. Nobody leaves because others were let in.
-    pub fn too_many(&self) -> bool {
-        self.voting().count() > self.target()
+    /// Whether there are more managed voters than `spec.replicas`. Unknown members never cause a scale-in.
+    pub fn has_too_many_voters(&self) -> bool {
+        self.voter_numbers().count() > self.desired_voters()
     }
 
     /// How many voters are healthy.
     pub fn healthy_voters(&self) -> usize {
-        let voters = self.voting();
-        voters.filter(|number| self.healthy(*number)).count()
+        let voters = self.voter_numbers();
+        voters.filter(|number| self.is_healthy(*number)).count()
     }
 
-    /// Whether every voter is healthy, and there is one.
+    /// Whether there is at least one voter, all voters are healthy, and no CORRUPT alarm is active.
     pub fn all_voters_healthy(&self) -> bool {
         let all = self.healthy_voters() == self.voters.len();
-        all && !self.voters.is_empty() && !self.differ()
+        all && !self.voters.is_empty() && !self.has_corrupt_alarm()
     }
 
-    /// Whether all voters but one are healthy.
+    /// Whether all voters other than this member are healthy.
     pub fn others_healthy(&self, number: i64) -> bool {
-        let own = self.votes(number) && self.healthy(number);
-        let others = self.voters.len() - usize::from(self.votes(number));
+        let own = self.is_voter(number) && self.is_healthy(number);
+        let others = self.voters.len() - usize::from(self.is_voter(number));
         self.healthy_voters() - usize::from(own) == others
     }
 
-    /// Whether etcd lets one more member in, also one without a vote: a quorum of as many as there
-    /// would be must be connected.
+    /// Whether etcd accepts another member. Even for a learner, a quorum of the enlarged cluster must be connected.
     pub fn may_add(&self) -> bool {
         let voters = self.voters.len();
-        !self.differ() && (voters == 1 || self.healthy_voters() >= quorum(voters + 1))
+        !self.has_corrupt_alarm() && (voters == 1 || self.healthy_voters() >= quorum(voters + 1))
     }
 
-    /// Whether a member may join for the size that is asked for. To an even number of voters one may also while another
-    /// one is unwell: their quorum stays as it is, and survives one failure more.
+    /// Whether a member may join to reach `spec.replicas`. With an even number of voters it may also join while one is
+    /// unhealthy: the quorum stays the same, and the cluster tolerates one more failure.
     pub fn may_join(&self) -> bool {
         let even = self.voters.len().is_multiple_of(2);
         self.all_voters_healthy() || (even && self.may_add())
     }
 
-    /// How many members the spec asks for.
-    pub fn target(&self) -> usize {
+    /// The desired number of members, `spec.replicas`.
+    pub fn desired_voters(&self) -> usize {
         usize::try_from(self.seen.spec.replicas).unwrap_or_default()
     }
 
     /// How many voters are missing.
-    pub fn wanted(&self) -> usize {
-        self.target().saturating_sub(self.voters.len())
+    pub fn missing_voters(&self) -> usize {
+        self.desired_voters().saturating_sub(self.voters.len())
     }
 
-    /// How many members join together: two, or the one that makes an even number odd again. An
-    /// even number of voters costs one more and survives no more failures.
-    pub fn batch(&self) -> usize {
+    /// How many members join together: two, or one if the number of voters is even. An even number costs one more voter
+    /// and tolerates no more failures.
+    pub fn join_batch_size(&self) -> usize {
         match self.voters.len() % 2 {
-            1 => self.wanted().min(2),
-            _ => self.wanted().min(1),
+            1 => self.missing_voters().min(2),
+            _ => self.missing_voters().min(1),
         }
     }
 
-    /// Whether a member votes.
-    pub fn votes(&self, number: i64) -> bool {
+    /// Whether a member is a voter in etcd's member list.
+    pub fn is_voter(&self, number: i64) -> bool {
         self.listed(number).is_some_and(|member| !member.learner)
     }
 
-    /// What was told of a member last.
-    pub fn told(&self, number: i64) -> Option<&'a MemberStatus> {
+    /// A member's entry in the last written status.
+    pub fn last_status(&self, number: i64) -> Option<&'a MemberStatus> {
         let name = self.seen.names.member(number);
-        let mut told = self.seen.status.members.iter();
-        told.find(|member| member.name == name)
+        let mut last = self.seen.status.members.iter();
+        last.find(|member| member.name == name)
     }
 
-    /// Whether a member voted when that was seen last.
-    pub fn voted(&self, number: i64) -> bool {
-        let told = self.told(number).map(|told| told.role);
-        matches!(told, Some(Role::Leader | Role::Voter))
+    /// Whether a member was a voter according to the last written status.
+    pub fn was_voter(&self, number: i64) -> bool {
+        let last = self.last_status(number).map(|last| last.role);
+        matches!(last, Some(Role::Leader | Role::Voter))
     }
 
-    /// The members that were told to run for good: without a list nobody knows better who votes.
-    pub fn settled(&self) -> Vec<i64> {
-        let runs = |seen: &Seen| seen.said().map(|record| record.action) == Some(Action::Run);
+    /// The members whose bootstrap record says `run`. Without etcd's member list this is the best estimate of the
+    /// voters.
+    pub fn established_members(&self) -> Vec<i64> {
+        let runs = |seen: &MemberSeen| {
+            seen.bootstrap_record().map(|record| record.action) == Some(Action::Run)
+        };
         let settled = self.seen.members.iter().filter(|(_, seen)| runs(seen));
         settled.map(|(number, _)| *number).collect()
     }
 
-    /// What a member said of itself.
-    pub(super) fn answer(&self, number: i64) -> Option<&'a Answer> {
+    /// A member's response to the status request.
+    pub(super) fn answer(&self, number: i64) -> Option<&'a StatusReport> {
         let seen = self.seen.members.get(&number)?;
         seen.answer.as_ref()?.as_ref().ok()
     }
 
-    /// Whether a member says that it is of another cluster than the one that is known.
-    pub fn foreign(&self, number: i64) -> bool {
-        let said = self.answer(number).map(|answer| answer.cluster_id);
-        let said = said.filter(|id| *id != 0).map(hex);
+    /// Whether a member reports another cluster ID than the known one.
+    pub fn is_foreign(&self, number: i64) -> bool {
+        let said = self
+            .answer(number)
+            .map(|answer| answer.cluster_id)
+            .filter(|id| *id != 0)
+            .map(hex);
         said.is_some() && self.cluster_id.is_some() && said != self.cluster_id
     }
 
-    /// Whether a member leads, by its own word.
-    pub fn leads(&self, number: i64) -> bool {
+    /// Whether a member reports itself as the leader.
+    pub fn is_leader(&self, number: i64) -> bool {
         let own = self.listed(number).map(|member| member.id);
         own.is_some() && self.answer(number).map(|answer| answer.leader) == own
     }
 
-    /// Whether a learner is healthy and has nearly all that the voters have.
-    pub fn caught_up(&self, number: i64) -> bool {
-        self.healthy(number) && self.is_level(number)
+    /// Whether a learner is healthy and has nearly all of the voters' log.
+    pub fn is_caught_up(&self, number: i64) -> bool {
+        self.is_healthy(number) && self.has_recent_log(number)
     }
 
-    /// Whether a member has nearly all that the voters have, by etcd's measure.
-    pub fn is_level(&self, number: i64) -> bool {
-        let voters = self.voting();
+    /// Whether a member's raft index is at least 90% of the voters' highest, which is etcd's criterion for promotion.
+    pub fn has_recent_log(&self, number: i64) -> bool {
+        let voters = self.voter_numbers();
         let indexes = voters.filter_map(|voter| Some(self.answer(voter)?.raft_index));
         let leader = u128::from(indexes.max().unwrap_or_default());
         let own = self.answer(number).map(|answer| answer.raft_index);
         own.is_some_and(|own| u128::from(own) * 10 >= leader * 9)
     }
 
-    /// Whether somebody has said whose keys are wrong, and one whose keys are right is there.
-    fn is_decided(&self) -> bool {
+    /// Whether a user has named a voter as corrupt, and another voter is healthy.
+    fn has_user_named_corrupt(&self) -> bool {
         let named = |number: &i64| self.seen.replace.contains(number);
-        let mut right = self.voting().filter(|number| !named(number));
-        right.any(|number| self.healthy(number)) && self.voting().any(|number| named(&number))
+        let mut right = self.voter_numbers().filter(|number| !named(number));
+        right.any(|number| self.is_healthy(number))
+            && self.voter_numbers().any(|number| named(&number))
     }
 
-    /// Whether the others have a quorum without this voter, and are all well unless it is the one
-    /// that is not. While keys differ, only who has wrong ones leaves: the others decide which are
-    /// right. Once people have done that, one that is away may leave first.
+    /// Whether this voter can be removed. The others must have a quorum without it and, if it serves, must all be
+    /// healthy.
+    ///
+    /// During a CORRUPT alarm only a corrupt member is removed, because the others determine which data is right. Once
+    /// a user has named the corrupt member, an unhealthy one may be removed first.
     pub fn can_spare(&self, number: i64) -> bool {
-        let own = self.healthy(number);
-        let wrong = self.corrupt(number) || self.seen.replace.contains(&number);
-        if self.differ() && !wrong && (own || !self.is_decided()) {
+        let own = self.is_healthy(number);
+        let wrong = self.is_corrupt(number) || self.seen.replace.contains(&number);
+        if self.has_corrupt_alarm() && !wrong && (own || !self.has_user_named_corrupt()) {
             return false;
         }
         let others = self.voters.len().saturating_sub(1);
         let healthy = self.healthy_voters().saturating_sub(usize::from(own));
-        // With wrong keys nobody is served.
-        let serves = own && !self.differ();
+        // During a CORRUPT alarm no member serves clients.
+        let serves = own && !self.has_corrupt_alarm();
         others > 0 && healthy >= quorum(others) && (!serves || healthy == others)
     }
 
-    /// Whether the others are a quorum while this voter is away for a moment.
+    /// Whether the others keep a quorum while this voter is down for a moment.
     pub fn can_pause(&self, number: i64) -> bool {
-        let own = self.votes(number) && self.healthy(number);
+        let own = self.is_voter(number) && self.is_healthy(number);
         self.healthy_voters() - usize::from(own) >= quorum(self.voters.len())
     }
 
-    /// Whether a member has the certificates that its pod mounts, if it needs any.
-    pub fn certified(&self, number: i64) -> bool {
+    /// Whether the certificates that a member's pod mounts exist, or it needs none.
+    pub fn has_certificates(&self, number: i64) -> bool {
         !self.seen.names.cover().has_certificates() || self.seen.pki.members.contains_key(&number)
     }
 
-    /// Whether anything of a member is there but a pod that ends.
-    pub fn traces(&self, number: i64) -> bool {
+    /// Whether a member has a StatefulSet, a bootstrap record or a PVC. A terminating pod alone does not count.
+    pub fn has_objects(&self, number: i64) -> bool {
         let seen = self.seen.members.get(&number);
         seen.is_some_and(|seen| {
             seen.set.is_some() || seen.record.is_some() || seen.volume.is_some()
         })
     }
 
-    /// Whether the cluster has removed a member for good: it was told that it is of the cluster,
-    /// and is not in the list, which was read after that.
-    pub fn removed(&self, number: i64) -> bool {
+    /// Whether a member was removed from etcd. Its bootstrap record says that it belongs to the cluster, but the member
+    /// list, which was read after the record, lacks it.
+    pub fn is_removed(&self, number: i64) -> bool {
         let seen = self.seen.members.get(&number);
-        let said = seen.and_then(Seen::said).map(|record| record.action);
+        let action = seen
+            .and_then(MemberSeen::bootstrap_record)
+            .map(|record| record.action);
         self.seen.list.is_some()
             && self.cluster_id.is_some()
-            && matches!(said, Some(Action::Run | Action::Join | Action::ForceNew))
+            && matches!(action, Some(Action::Run | Action::Join | Action::ForceNew))
             && self.listed(number).is_none()
     }
 
-    /// Members that were told to go on alone, while anything of the others is left.
-    pub fn forced(&self) -> impl Iterator<Item = i64> {
-        let forced = |seen: &Seen| {
-            let said = seen.said().map(|record| record.action);
-            said == Some(Action::ForceNew)
+    /// Members whose bootstrap record says `force-new`. It says so while any object of a discarded member is left.
+    pub fn forced_members(&self) -> impl Iterator<Item = i64> {
+        let forced = |seen: &MemberSeen| {
+            let action = seen.bootstrap_record().map(|record| record.action);
+            action == Some(Action::ForceNew)
         };
         let members = self.seen.members.iter();
         members.filter_map(move |(number, seen)| forced(seen).then_some(*number))
     }
 
-    /// Members that exist and do not vote yet: first who has what the others have, then whose pod runs, then
-    /// the lowest number.
-    pub fn pending(&self) -> Vec<i64> {
-        let learners = self.learners.iter();
-        let learners = learners.filter_map(|learner| self.number(learner));
+    /// Members that exist and are not voters yet. Those that have caught up come first, then those with a running pod,
+    /// then the lowest number.
+    pub fn pending_members(&self) -> Vec<i64> {
+        let learners = self
+            .learners
+            .iter()
+            .filter_map(|learner| self.number(learner));
         let known = self.seen.members.keys().copied();
         let all: BTreeSet<i64> = known
-            .filter(|number| self.traces(*number))
+            .filter(|number| self.has_objects(*number))
             .chain(learners)
             .collect();
-        let pending = all.into_iter();
-        let pending = pending.filter(|number| !self.votes(*number) && !self.removed(*number));
-        let mut pending: Vec<i64> = pending.collect();
-        let runs = |number| self.seen.members.get(&number).and_then(running).is_some();
-        pending.sort_by_key(|number| (!self.caught_up(*number), !runs(*number)));
+        let mut pending: Vec<i64> = all
+            .into_iter()
+            .filter(|number| !self.is_voter(*number) && !self.is_removed(*number))
+            .collect();
+        let runs = |number| {
+            self.seen
+                .members
+                .get(&number)
+                .and_then(running_pod)
+                .is_some()
+        };
+        pending.sort_by_key(|number| (!self.is_caught_up(*number), !runs(*number)));
         pending
     }
 
-    /// What says that a member is out of reach, and that more than its process is the reason.
-    pub fn away(&self, number: i64) -> Option<String> {
-        self.node_away(number)
-            .or_else(|| self.late(number, Duration::ZERO))
-            .or_else(|| self.unprepared(number))
+    /// Why a member is unreachable, if the cause is its node, pod or volume attachment rather than its process.
+    pub fn unreachable_reason(&self, number: i64) -> Option<String> {
+        self.node_problem(number)
+            .or_else(|| self.stuck_terminating(number, Duration::ZERO))
+            .or_else(|| self.stuck_attaching(number))
     }
 
-    /// Since when a member's node is out of reach, or its pod was to have ended, as far as anybody says.
-    pub fn away_since(&self, number: i64) -> Option<Timestamp> {
-        if self.node_away(number).is_some() {
-            let node = self.told(number)?.node.as_ref()?;
+    /// Since when a member's node is unreachable, or when its pod should have terminated, if known.
+    pub fn unreachable_since(&self, number: i64) -> Option<Timestamp> {
+        if self.node_problem(number).is_some() {
+            let node = self.last_status(number)?.node.as_ref()?;
             return self.seen.nodes.get(node)?.since;
         }
         self.seen.members.get(&number)?.pod.as_ref()?.ends_at
     }
 
-    /// What says that a member's node is out of reach.
-    pub fn node_away(&self, number: i64) -> Option<String> {
+    /// A message if a member's node is gone or not ready.
+    pub fn node_problem(&self, number: i64) -> Option<String> {
         let member = self.seen.names.member(number);
-        let name = self.told(number)?.node.as_ref()?;
+        let name = self.last_status(number)?.node.as_ref()?;
         let node = self.seen.nodes.get(name)?;
         if node.gone {
             Some(format!("the node {name} of member {member} is gone"))
@@ -398,17 +425,17 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// That a member's pod is there so long after it was to have ended.
-    pub fn late(&self, number: i64, patience: Duration) -> Option<String> {
+    /// A message if a member's pod still exists `patience` after it should have terminated.
+    pub fn stuck_terminating(&self, number: i64, patience: Duration) -> Option<String> {
         let pod = self.seen.members.get(&number)?.pod.as_ref()?;
         let late = after(pod.ends_at?, patience) < self.seen.now;
         let member = self.seen.names.member(number);
         late.then(|| format!("the pod of member {member} does not terminate"))
     }
 
-    /// That a member's node has not got its pod ready for containers for so long that its disk, which it
-    /// waits for, may never come.
-    fn unprepared(&self, number: i64) -> Option<String> {
+    /// A message if a member's pod has waited for its sandbox for longer than `unreachableTimeout`. Its volume may
+    /// never attach.
+    fn stuck_attaching(&self, number: i64) -> Option<String> {
         let pod = self.seen.members.get(&number)?.pod.as_ref()?;
         let patience = duration::of(&self.seen.spec.repair.unreachable_timeout)?;
         let over = after(pod.unprepared?, patience) <= self.seen.now;
@@ -416,15 +443,14 @@ impl<'a> Facts<'a> {
         over.then(|| format!("the volume of member {member} cannot be attached to its node"))
     }
 
-    /// Whether a member's data are gone: its claim or what is behind it is, or the server found the disk
-    /// empty.
-    pub fn lost(&self, number: i64) -> bool {
+    /// Whether a member's data is lost: its PVC or volume is gone, or the server found the volume empty.
+    pub fn has_lost_data(&self, number: i64) -> bool {
         let Some(seen) = self.seen.members.get(&number) else {
-            // One of etcd's list of which nothing is left here.
+            // It is in etcd's member list, but has no Kubernetes objects left.
             return self.listed(number).is_some();
         };
         let began = seen
-            .said()
+            .bootstrap_record()
             .is_some_and(|record| record.action != Action::Hold);
         let volume = seen.volume.as_ref();
         let volume = volume.is_none_or(|volume| volume.deleting || volume.lost)
@@ -434,55 +460,59 @@ impl<'a> Facts<'a> {
     }
 }
 
-/// Which of etcd's members are ours: those with a URL of ours, and those that had one until somebody changed it.
-fn numbers(seen: &Observed, list: &[Member]) -> BTreeMap<u64, i64> {
-    let called = list
+/// Maps etcd member IDs to member numbers. A member is recognized by its peer URL or, if a user changed that, by its ID
+/// or name.
+fn member_numbers(seen: &Observed, list: &[Member]) -> BTreeMap<u64, i64> {
+    let by_url = list
         .iter()
-        .filter_map(|line| Some((line.id, seen.names.number_called(&line.peer_urls)?)));
-    let mut numbers: BTreeMap<u64, i64> = called.collect();
-    for line in list {
+        .filter_map(|entry| Some((entry.id, seen.names.number_called(&entry.peer_urls)?)));
+    let mut numbers: BTreeMap<u64, i64> = by_url.collect();
+    for entry in list {
         let known: BTreeSet<i64> = numbers.values().copied().collect();
         let mut others = seen.members.iter();
         let own = others.find(|(number, member)| {
-            !known.contains(number) && is_line_of(seen, **number, member, line)
+            !known.contains(number) && is_entry_of(seen, **number, member, entry)
         });
         if let Some((number, _)) = own {
-            numbers.entry(line.id).or_insert(*number);
+            numbers.entry(entry.id).or_insert(*number);
         }
     }
     numbers
 }
 
-/// Whether a member is the one of a line that has none of its URLs. Its ID says so, if that was noted. Otherwise its
-/// name does, which an outsider may bear as well: so not of one that has yet to join.
-fn is_line_of(seen: &Observed, number: i64, member: &Seen, line: &Member) -> bool {
+/// Whether an entry of the member list is this member, although it has none of its URLs. The member ID decides, if the
+/// status has it. Otherwise the name decides, except for a member that has yet to join: an unknown member can have the
+/// same name.
+fn is_entry_of(seen: &Observed, number: i64, member: &MemberSeen, entry: &Member) -> bool {
     let name = seen.names.member(number);
-    let mut told = seen.status.members.iter();
-    let told = told.find(|told| told.name == name);
-    match told.and_then(|told| told.member_id.as_ref()) {
-        Some(id) => *id == hex(line.id),
+    let mut last = seen.status.members.iter();
+    let last = last.find(|last| last.name == name);
+    match last.and_then(|last| last.member_id.as_ref()) {
+        Some(id) => *id == hex(entry.id),
         None => {
-            let held = member.said().map(|said| said.action) == Some(Action::Hold);
-            line.name == name && !held
+            let held = member.bootstrap_record().map(|record| record.action) == Some(Action::Hold);
+            entry.name == name && !held
         }
     }
 }
 
-/// The ID that claims or members still know when the status was lost.
-fn survived_id(seen: &Observed) -> Option<String> {
+/// Recovers the cluster ID from PVCs and members after the status was lost. All of them must agree.
+fn recover_cluster_id(seen: &Observed) -> Option<String> {
     let noted = seen
         .members
         .values()
         .filter_map(|seen| seen.volume.as_ref()?.cluster_id.clone());
-    let retired = seen.retired.values();
-    let retired = retired.filter_map(|volume| volume.cluster_id.clone());
+    let retired = seen
+        .retired
+        .values()
+        .filter_map(|volume| volume.cluster_id.clone());
     let mut noted: Vec<String> = noted.chain(retired).collect();
     let answered = seen
         .members
         .iter()
         .filter(|(number, _)| !seen.backups.is_staged(**number))
         .filter_map(|(_, seen)| seen.answer.as_ref()?.as_ref().ok());
-    // A member that has not yet elected a leader, itself, has founded nothing that lasts.
+    // The cluster ID of a first member is not durable until it has elected itself leader.
     let answered = answered.filter(|answer| answer.leader != 0 && answer.cluster_id != 0);
     noted.extend(answered.map(|answer| hex(answer.cluster_id)));
     noted.sort();

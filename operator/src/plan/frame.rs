@@ -1,79 +1,82 @@
-//! What is around the members: services and the budget, and what stands in their way.
+//! The objects that all members share (Services, NetworkPolicy, PodDisruptionBudget), name conflicts, adoption of PVCs,
+//! and cluster ID mismatches.
 
 use crds::status::Operation;
 
 use crate::{
     names::{ADOPT, CLUSTER_UID},
-    observe::{Foreign, Seen},
+    observe::{Foreign, MemberSeen},
     report,
 };
 
 use super::{
     Because, Facts, Step, Verdict,
-    grow::running,
+    grow::running_pod,
     later,
-    leave::{is_going, leaving, unserve},
+    leave::{is_removed_next, leaving_member, remove_from_service},
     quorum,
-    recover::has_begun,
-    still::is_asleep,
+    recover::may_have_data,
+    still::is_hibernated,
 };
 
-/// Kinds of all that a cluster has beside its disks.
+/// The kinds of all objects of a cluster except its PVCs, for `kubectl delete`.
 const KINDS: &str = "statefulset,service,configmap,secret,poddisruptionbudget,networkpolicy";
 
 /// Whether a member has a pod, or may have had one.
-fn is_here(seen: &Seen) -> bool {
-    seen.set.is_some() || seen.pod.is_some() || has_begun(seen)
+fn is_deployed(seen: &MemberSeen) -> bool {
+    seen.set.is_some() || seen.pod.is_some() || may_have_data(seen)
 }
 
-/// Whether the cluster runs, and is not only a name with disks that may be its own.
-fn runs(facts: &Facts<'_>) -> bool {
-    facts.cluster_id.is_some() && facts.seen.members.values().any(is_here)
+/// Whether the cluster has an ID and deployed members, rather than only PVCs that it may adopt.
+fn has_deployed_members(facts: &Facts<'_>) -> bool {
+    facts.cluster_id.is_some() && facts.seen.members.values().any(is_deployed)
 }
 
-/// Whether it is known how the cluster speaks: of one that is taken over it is when its disks are ours.
-pub(super) fn is_known(facts: &Facts<'_>) -> bool {
-    facts.seen.foreign.is_empty() || runs(facts)
+/// Whether it is known if the cluster uses TLS. For an adopted cluster that is known once its PVCs are adopted.
+pub(super) fn is_tls_mode_known(facts: &Facts<'_>) -> bool {
+    facts.seen.foreign.is_empty() || has_deployed_members(facts)
 }
 
-/// Objects of others whose names the cluster needs. One that runs needs those of its members and of what is around
-/// them: a disk that somebody brought back beside them is told by the step that wants its name, should one come.
-fn obstacles<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Foreign> {
+/// Foreign objects whose names the cluster needs. A deployed cluster needs only the names of its members and shared
+/// objects. If a user restores another PVC beside them, the step that needs its name reports the conflict, if there
+/// ever is one.
+fn conflicting_objects<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Foreign> {
     let (names, members) = (&facts.seen.names, &facts.seen.members);
     let is_free = |other: &Foreign| {
-        let number = names.number(&other.name);
-        let number = number.or_else(|| names.number_of_certificates(&other.name));
-        number.is_some_and(|number| !members.get(&number).is_some_and(is_here))
+        let number = names
+            .number(&other.name)
+            .or_else(|| names.number_of_certificates(&other.name));
+        number.is_some_and(|number| !members.get(&number).is_some_and(is_deployed))
     };
-    let runs = runs(facts);
+    let runs = has_deployed_members(facts);
     let foreign = facts.seen.foreign.iter();
     foreign.filter(move |other| !(runs && is_free(other)))
 }
 
-/// Whether it is a disk of an earlier cluster of this name.
-fn is_disk(other: &Foreign) -> bool {
+/// Whether it is a PVC of an earlier cluster with this name.
+fn is_earlier_volume(other: &Foreign) -> bool {
     other.kind == "PersistentVolumeClaim" && !other.cluster_uid.is_empty()
 }
 
-/// Objects of this name that are another cluster's. Nothing is ever taken over, but for disks when somebody asks
-/// for it.
+/// Handles objects that have the cluster's names but do not belong to it. Only PVCs are ever adopted, and only when an
+/// annotation requests it.
 pub(super) fn resolve_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
-    if let Some(going) = obstacles(facts).find(|other| other.goes) {
+    if let Some(terminating) = conflicting_objects(facts).find(|other| other.goes) {
         let message = format!(
             "waiting until {} {} of an earlier cluster with this name is deleted",
-            going.kind, going.name
+            terminating.kind, terminating.name
         );
         return Some(Verdict::working(Step::Wait, "AwaitingRemoval", message));
     }
-    if let Some(other) = obstacles(facts).find(|other| !is_disk(other)) {
-        return Some(conflict(facts, other));
+    if let Some(other) = conflicting_objects(facts).find(|other| !is_earlier_volume(other)) {
+        return Some(report_conflict(facts, other));
     }
-    if let Some(adopted) = adopt(facts) {
+    if let Some(adopted) = adopt_volume(facts) {
         return Some(adopted);
     }
-    let disks: Vec<&Foreign> = obstacles(facts).collect();
-    let uid = &disks.first()?.cluster_uid;
-    let names: Vec<&str> = disks.iter().map(|disk| disk.name.as_str()).collect();
+    let volumes: Vec<&Foreign> = conflicting_objects(facts).collect();
+    let uid = &volumes.first()?.cluster_uid;
+    let names: Vec<&str> = volumes.iter().map(|volume| volume.name.as_str()).collect();
     Some(Verdict::stalled(
         "AdoptionRequired",
         format!(
@@ -85,11 +88,11 @@ pub(super) fn resolve_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
     ))
 }
 
-/// What nobody takes away unless somebody is told to.
-fn conflict(facts: &Facts<'_>, other: &Foreign) -> Verdict {
+/// Reports a conflict that only a user can resolve.
+fn report_conflict(facts: &Facts<'_>, other: &Foreign) -> Verdict {
     let (kind, name, uid) = (other.kind, &other.name, &other.cluster_uid);
     let own = &facts.seen.names;
-    // Of what is labelled as our own a command for all would delete the cluster.
+    // If the object has this cluster's UID label, a deletion by label would delete the cluster itself.
     let message = if uid.is_empty() || *uid == own.uid {
         format!(
             "{kind} {name} has a name that this cluster needs, but does not belong to it. It was not changed. Delete \
@@ -106,14 +109,14 @@ fn conflict(facts: &Facts<'_>, other: &Foreign) -> Verdict {
     Verdict::stalled("NameConflict", message)
 }
 
-/// The next claim that is taken over, when somebody asks for it. Members are made for them when all are:
-/// each finds the others by the list on its disk.
-fn adopt(facts: &Facts<'_>) -> Option<Verdict> {
+/// Adopts the next PVC, if an annotation requests it. Members are created only when all PVCs are adopted, because each
+/// finds the others by the member list on its volume.
+fn adopt_volume(facts: &Facts<'_>) -> Option<Verdict> {
     let seen = facts.seen;
     let asked = seen.annotations.get(ADOPT).filter(|uid| !uid.is_empty())?;
     let mut foreign = seen.foreign.iter();
-    let claim =
-        foreign.find(|other| is_disk(other) && !other.goes && other.cluster_uid == *asked)?;
+    let claim = foreign
+        .find(|other| is_earlier_volume(other) && !other.goes && other.cluster_uid == *asked)?;
     let same = |id: &String| facts.cluster_id.as_ref().is_none_or(|own| own == id);
     if !claim.cluster_id.iter().all(same) {
         return None;
@@ -127,9 +130,9 @@ fn adopt(facts: &Facts<'_>) -> Option<Verdict> {
     Some(Verdict::working(step, "Adopting", message))
 }
 
-/// That members name another cluster than the latched one.
-pub(super) fn mismatch(facts: &Facts<'_>) -> Option<Because> {
-    let odd = report::odd_members(facts);
+/// Reports members whose cluster ID differs from the one in the status.
+pub(super) fn cluster_id_mismatch(facts: &Facts<'_>) -> Option<Because> {
+    let odd = report::cluster_id_mismatches(facts);
     let message = format!(
         "{}; the cluster's ID is {}. Nothing is changed until all members report the same ID: restore the right \
          volumes",
@@ -142,11 +145,12 @@ pub(super) fn mismatch(facts: &Facts<'_>) -> Option<Because> {
     (!odd.is_empty()).then(|| Because::new("ClusterIDMismatch", message))
 }
 
-/// Clients are led away from such members, and nothing else may be changed.
+/// Removes members with another cluster ID from the client Service, and blocks all other changes.
 pub(super) fn isolate_foreign_members(facts: &Facts<'_>) -> Option<Verdict> {
-    let Because { reason, message } = mismatch(facts)?;
+    let Because { reason, message } = cluster_id_mismatch(facts)?;
     for (number, seen) in &facts.seen.members {
-        if let Some(step) = unserve(*number, seen).filter(|_| facts.foreign(*number)) {
+        if let Some(step) = remove_from_service(*number, seen).filter(|_| facts.is_foreign(*number))
+        {
             let member = facts.seen.names.member(*number);
             let message =
                 format!("{member} belongs to another cluster: removing it from the client Service");
@@ -156,22 +160,22 @@ pub(super) fn isolate_foreign_members(facts: &Facts<'_>) -> Option<Verdict> {
     Some(Verdict::stalled(reason, message))
 }
 
-/// What is around the members: first how they find each other, and the budget.
+/// Creates or updates the shared objects, the headless Service and the PodDisruptionBudget first.
 pub(super) fn maintain_shared_objects(facts: &Facts<'_>) -> Option<Verdict> {
-    let step = around(facts).find(|step| !may_wait(facts, step))?;
+    let step = shared_object_steps(facts).find(|step| !is_skipped(facts, step))?;
     let message = "updating Services and PodDisruptionBudget";
     Some(Verdict::working(step, "Arranging", message))
 }
 
-/// Whether a step that failed is put off. The budget's is only when as many pods stay as are needed, or when
-/// it is refused for good: otherwise another member waits for it.
-fn may_wait(facts: &Facts<'_>, step: &Step) -> bool {
+/// Whether a failed step is skipped for now. A step for the PodDisruptionBudget is skipped only if the current budget
+/// keeps enough pods, or if the request is permanently refused. Otherwise membership changes wait for it.
+fn is_skipped(facts: &Facts<'_>, step: &Step) -> bool {
     let enough = |least: i32| {
         let budget = facts.seen.budget.as_ref();
         budget.is_some_and(|budget| budget.min_available >= least)
     };
-    let put_off = later::is_put_off(facts, step.name());
-    put_off
+    let deferred = later::is_deferred(facts, step.name());
+    deferred
         && match step {
             Step::CreateBudget(least) | Step::ApplyBudget(least) => {
                 enough(*least) || later::refusal(facts, step).is_some()
@@ -180,18 +184,18 @@ fn may_wait(facts: &Facts<'_>, step: &Step) -> bool {
         }
 }
 
-/// All that is to change around the members.
-pub(super) fn around(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
+/// All steps that are due for the shared objects.
+pub(super) fn shared_object_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     let steps = [
-        peer_service(facts),
-        budget(facts),
-        network_policy(facts),
-        client_service(facts),
+        peer_service_step(facts),
+        budget_step(facts),
+        network_policy_step(facts),
+        client_service_step(facts),
     ];
     steps.into_iter().flatten()
 }
 
-fn peer_service(facts: &Facts<'_>) -> Option<Step> {
+fn peer_service_step(facts: &Facts<'_>) -> Option<Step> {
     match facts.seen.peer_service {
         None => Some(Step::CreatePeerService),
         Some(false) => Some(Step::ApplyPeerService),
@@ -199,7 +203,7 @@ fn peer_service(facts: &Facts<'_>) -> Option<Step> {
     }
 }
 
-fn network_policy(facts: &Facts<'_>) -> Option<Step> {
+fn network_policy_step(facts: &Facts<'_>) -> Option<Step> {
     let guarded = facts.seen.spec.network_policy.enabled;
     match &facts.seen.network_policy {
         None if guarded => Some(Step::CreateNetworkPolicy),
@@ -209,7 +213,7 @@ fn network_policy(facts: &Facts<'_>) -> Option<Step> {
     }
 }
 
-fn client_service(facts: &Facts<'_>) -> Option<Step> {
+fn client_service_step(facts: &Facts<'_>) -> Option<Step> {
     let mut sets = facts.seen.members.values();
     let serving = sets.any(|seen| seen.set.as_ref().is_some_and(|set| set.serving));
     match facts.seen.client_service {
@@ -219,50 +223,56 @@ fn client_service(facts: &Facts<'_>) -> Option<Step> {
     }
 }
 
-/// Members that have left etcd's list, or do so next, and whose pods are ready: these are among those that the budget
-/// counts, and none of a quorum.
-fn parting(facts: &Facts<'_>) -> Vec<i64> {
-    let leaving = leaving(&facts.seen.status);
+/// Members with a ready pod that are removed from etcd, or will be by the next step. The PodDisruptionBudget counts
+/// their pods, but they add nothing to the quorum.
+fn ready_leaving_members(facts: &Facts<'_>) -> Vec<i64> {
+    let leaving = leaving_member(&facts.seen.status);
     let members = facts.seen.members.iter();
-    let parting = members.filter(|(number, seen)| {
+    let leaving_pods = members.filter(|(number, seen)| {
         let pod = seen.pod.as_ref();
         let counts = pod.is_some_and(|pod| pod.ready && !pod.deleting);
-        let goes = Some(**number) == leaving && is_going(facts, **number, seen);
-        counts && (goes || facts.removed(**number))
+        let goes = Some(**number) == leaving && is_removed_next(facts, **number, seen);
+        counts && (goes || facts.is_removed(**number))
     });
-    parting.map(|(number, _)| *number).collect()
+    leaving_pods.map(|(number, _)| *number).collect()
 }
 
-/// Enough pods stay for a quorum of those that vote, and of those that may soon: so it rises before a member
-/// is given its vote and falls after one has gone. Votes are given when all that join run. Until then one of two
-/// may wait for room for ever, and no other pod could be evicted to make it. Who leaves counts for the budget until its
-/// pod ends: an eviction would take one that votes in its place.
-fn budget(facts: &Facts<'_>) -> Option<Step> {
+/// Keeps `minAvailable` at a quorum of the current and imminent voters. So it rises before a promotion and falls after
+/// a removal.
+///
+/// Joining members count once all their pods run, since none is promoted earlier. Before that, one of two pods may stay
+/// unschedulable, and a higher budget would block the eviction that frees a node. A leaving member raises the budget
+/// until its pod terminates: otherwise a voter could be evicted in its place.
+fn budget_step(facts: &Facts<'_>) -> Option<Step> {
     let seen = facts.seen;
-    if is_asleep(facts) {
+    if is_hibernated(facts) {
         let budget = seen.budget.as_ref();
         return budget.map(|budget| Step::DeleteBudget(budget.target.clone()));
     }
-    // Without the list, what was true last time, and at least those who were told to run, and are asked for:
-    // whoever wipes the status lets nobody drain what may be a quorum.
+    // Without the member list, use the last status, but at least the members with a `run` record and `spec.replicas`. A
+    // wiped status must not allow a drain that breaks the quorum.
     let live = if seen.list.is_some() {
         facts.voters.len()
     } else {
-        let told = usize::try_from(seen.status.replicas).unwrap_or_default();
-        told.max(facts.settled().len()).max(facts.target())
+        let reported = usize::try_from(seen.status.replicas).unwrap_or_default();
+        reported
+            .max(facts.established_members().len())
+            .max(facts.desired_voters())
     };
     let operation = seen.status.operation.iter();
     let members = operation.flat_map(Operation::joining);
-    let coming: Vec<i64> = members.filter(|number| !facts.votes(*number)).collect();
-    let runs = |number: &i64| seen.members.get(number).and_then(running).is_some();
+    let coming: Vec<i64> = members.filter(|number| !facts.is_voter(*number)).collect();
+    let runs = |number: &i64| seen.members.get(number).and_then(running_pod).is_some();
     let most = if coming.iter().all(runs) {
         live + coming.len()
     } else {
         live
     };
-    let parting = parting(facts);
-    let leaving = parting.iter().filter(|number| facts.votes(**number));
-    let least = quorum(most - leaving.count()) + parting.len();
+    let leaving_pods = ready_leaving_members(facts);
+    let leaving = leaving_pods
+        .iter()
+        .filter(|number| facts.is_voter(**number));
+    let least = quorum(most - leaving.count()) + leaving_pods.len();
     let wanted = i32::try_from(least).unwrap_or(i32::MAX);
     match &seen.budget {
         Some(budget) if most <= 1 => Some(Step::DeleteBudget(budget.target.clone())),

@@ -1,5 +1,5 @@
-//! How members are added: two at once, and given their votes one right after the other, so that the
-//! cluster has an even number of them for a moment only.
+//! Adding members. Two join together and are promoted one right after the other, so the number of voters is even only
+//! for a moment.
 
 use crds::{
     EtcdClusterStatus,
@@ -10,27 +10,27 @@ use record::Action;
 
 use crate::{
     desired::MAX_LEARNERS,
-    observe::{PodSeen, Seen},
+    observe::{MemberSeen, PodSeen},
 };
 
 use super::{
     Facts, Step, Verdict,
-    begin::{join_record, other_disk, parts},
-    operation::{after, begin, may_try, next_try, operate},
+    begin::{create_objects, join_record, refuse_replaced_volume},
+    operation::{after, backoff_end, is_backoff_over, new_operation, run_operation},
 };
 
-/// How long the first of two waits for the second one's pod. A member that joins must know all
-/// others, so one that is added while another joins makes that one begin again.
-const TOGETHER: SignedDuration = SignedDuration::from_mins(1);
+/// How long the first of two joining members waits for the second one's pod. A joining member must know all others, so
+/// adding another member meanwhile makes it start over.
+const PARTNER_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
 
-/// The next step of members that join; `None` when all of them vote.
-pub(super) fn join(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
+/// The next step for the joining members; `None` when all are voters.
+pub(super) fn join_members(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let mut waiting = None;
     for number in operation.joining() {
         let Some(verdict) = join_one(facts, operation, number) else {
             continue;
         };
-        // While one has to wait the other may go on.
+        // While one waits, the other may continue.
         if verdict.step != Step::Wait {
             return Some(verdict);
         }
@@ -50,8 +50,8 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
             format!("{member}: {message}"),
         ))
     };
-    // Whose place it takes may be the one that is not well.
-    let well = if replaces {
+    // The member that it replaces may be unhealthy.
+    let others_ok = if replaces {
         facts.others_healthy(operation.member) && facts.may_add()
     } else {
         facts.may_join()
@@ -59,19 +59,19 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     if facts.seen.list.is_none() {
         return working(Step::Wait, "waiting for a quorum of healthy members");
     }
-    if let Some(step) = parts(facts, number) {
+    if let Some(step) = create_objects(facts, number) {
         return working(step, "creating the member's objects");
     }
     let seen = facts.seen.members.get(&number)?;
-    // Only a pod that runs is added to the list: one that never starts would count there.
-    let Some(pod) = running(seen) else {
+    // A member is added to etcd only when its pod runs: one that never starts would still count in the member list.
+    let Some(pod) = running_pod(seen) else {
         return working(Step::Wait, "waiting for its pod");
     };
     let partner = operation.joining().find(|other| *other != number);
-    let partner = partner.filter(|partner| !facts.votes(*partner));
+    let partner = partner.filter(|partner| !facts.is_voter(*partner));
     let Some(listed) = facts.listed(number) else {
-        let alone = partner.is_some_and(|partner| is_awaited(facts, operation, partner));
-        let free = facts.learners.len() < MAX_LEARNERS && well;
+        let alone = partner.is_some_and(|partner| is_partner_awaited(facts, operation, partner));
+        let free = facts.learners.len() < MAX_LEARNERS && others_ok;
         return match (alone, free) {
             (true, _) => working(
                 Step::Wait,
@@ -82,23 +82,23 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         };
     };
     let settled = seen
-        .said()
+        .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
     if !listed.name.is_empty() {
         if !listed.learner && settled {
             return None;
         }
-        if !(settled && facts.healthy(number) && well) {
+        if !(settled && facts.is_healthy(number) && others_ok) {
             return working(Step::Wait, "waiting until it is healthy");
         }
-        let ready = |number: i64| facts.started(number) && facts.caught_up(number);
+        let ready = |number: i64| facts.has_started(number) && facts.is_caught_up(number);
         if !ready(number) {
-            return working(Step::Wait, "it catches up");
+            return working(Step::Wait, "waiting until it has caught up with the leader");
         }
         if partner.is_some_and(|partner| !ready(partner)) {
             return working(Step::Wait, "waiting for the member that joins with it");
         }
-        if !replaces && partner.is_none() && facts.batch() > 1 {
+        if !replaces && partner.is_none() && facts.join_batch_size() > 1 {
             let message = "waiting until another member can join, since two are promoted together";
             return working(Step::Wait, message);
         }
@@ -109,19 +109,19 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         return working(step, "promoting it to a voter");
     }
     let volume = seen.volume.as_ref()?;
-    if let Some(refused) = other_disk(&member, seen, &volume.target.uid) {
+    if let Some(refused) = refuse_replaced_volume(&member, seen, &volume.target.uid) {
         return Some(refused);
     }
     let join = join_record(facts, number, &pod.target.uid);
     if seen
-        .said()
+        .bootstrap_record()
         .is_some_and(|said| said.record_id == join.record_id)
     {
         return working(Step::Wait, "joining the cluster");
     }
     let comes_too = partner.is_some_and(|partner| {
         let seen = facts.seen.members.get(&partner);
-        facts.listed(partner).is_none() && seen.and_then(running).is_some()
+        facts.listed(partner).is_none() && seen.and_then(running_pod).is_some()
     });
     if comes_too {
         return working(
@@ -135,32 +135,37 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         volume_uid: Some(volume.target.uid.clone()),
         replaces: seen.record.as_ref().map(|record| record.target.clone()),
     };
-    working(step, "joining the cluster with its pod")
+    working(step, "allowing its pod to join the cluster")
 }
 
-/// A member's pod, when it runs.
-pub(super) fn running(seen: &Seen) -> Option<&PodSeen> {
+/// A member's pod, if it runs and is not terminating.
+pub(super) fn running_pod(seen: &MemberSeen) -> Option<&PodSeen> {
     let pod = seen.pod.as_ref();
     pod.filter(|pod| !pod.deleting && pod.running)
 }
 
-/// Whether the pod of the other one is still waited for.
-fn is_awaited(facts: &Facts<'_>, operation: &Operation, partner: i64) -> bool {
+/// Whether the operation still waits for the partner's pod.
+fn is_partner_awaited(facts: &Facts<'_>, operation: &Operation, partner: i64) -> bool {
     let seen = facts.seen.members.get(&partner);
-    let until = after(operation.started_at.0, TOGETHER.unsigned_abs());
-    seen.and_then(running).is_none() && facts.seen.now < until
+    let until = after(operation.started_at.0, PARTNER_TIMEOUT.unsigned_abs());
+    seen.and_then(running_pod).is_none() && facts.seen.now < until
 }
 
-/// Begins to add the member that one who has left makes room for, while another one waits to be replaced.
-pub(super) fn refill(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    let free = facts.may_join() && facts.outsiders().next().is_none() && may_try(facts, status);
+/// Begins to add a missing member while the replacement of another one has to wait.
+pub(super) fn add_missing_member(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+) -> Option<Verdict> {
+    let free = facts.may_join()
+        && facts.unknown_members().next().is_none()
+        && is_backoff_over(facts, status);
     free.then(|| scale_out(facts, status)).flatten()
 }
 
-/// Begins to add members, when there are too few and those that there are let them in.
+/// Begins to add members if there are fewer than `spec.replicas` and the cluster is healthy enough.
 pub(super) fn scale_out(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let seen = facts.seen;
-    if seen.list.is_none() || facts.wanted() == 0 {
+    if seen.list.is_none() || facts.missing_voters() == 0 {
         return None;
     }
     if !facts.may_join() || !facts.learners.is_empty() {
@@ -168,7 +173,7 @@ pub(super) fn scale_out(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Op
         return Some(Verdict::working(Step::Wait, "Growing", message));
     }
     if let Some(abandoned) = &status.abandoned {
-        let until = next_try(abandoned);
+        let until = backoff_end(abandoned);
         if seen.now < until {
             let message = format!(
                 "{} learners in a row were not promoted to voters in time; the next attempt is after {until}",
@@ -178,7 +183,7 @@ pub(super) fn scale_out(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Op
         }
     }
     let member = status.next_member;
-    let partner = (facts.batch() > 1).then(|| member.saturating_add(1));
-    status.operation = Some(begin(seen, OperationType::Grow, member, partner));
-    operate(facts, status)
+    let partner = (facts.join_batch_size() > 1).then(|| member.saturating_add(1));
+    status.operation = Some(new_operation(seen, OperationType::Grow, member, partner));
+    run_operation(facts, status)
 }

@@ -1,38 +1,39 @@
-//! What hardly anything else rests on: who reaches the members, their certificates, what becomes of their
-//! claims, and what their pods are made from. Such a step that fails is put off, so that members are repaired
-//! and restarted meanwhile, and tried again some time later.
+//! Deferred steps. Little depends on Services, NetworkPolicies, certificates, changes of PVCs and pod templates. When
+//! such a step fails it is retried after a backoff, and repairs and restarts continue meanwhile.
 
 use super::{
     Because, Facts, Step, Verdict, certificates,
-    frame::around,
-    leave::disused,
-    storage::{claims, endangered},
+    frame::shared_object_steps,
+    leave::expired_volume_steps,
+    storage::{retention_steps, volume_steps},
     upkeep::missing_sets,
 };
 
-/// The first of these steps that is not put off.
-pub(super) fn first(facts: &Facts<'_>, mut steps: impl Iterator<Item = Step>) -> Option<Step> {
-    steps.find(|step| !is_put_off(facts, &step.key()))
+/// The first of these steps that is not deferred.
+pub(super) fn first_not_deferred(
+    facts: &Facts<'_>,
+    mut steps: impl Iterator<Item = Step>,
+) -> Option<Step> {
+    steps.find(|step| !is_deferred(facts, &step.key()))
 }
 
-/// Whether the step of this key has failed, and its time has not come again.
-pub(super) fn is_put_off(facts: &Facts<'_>, step: &str) -> bool {
-    let put_off = facts.seen.put_off.get(step);
-    put_off.is_some_and(|put_off| facts.seen.now < put_off.until)
+/// Whether the step with this key has failed and its backoff is not over.
+pub(super) fn is_deferred(facts: &Facts<'_>, step: &str) -> bool {
+    let deferred = facts.seen.deferred.get(step);
+    deferred.is_some_and(|deferred| facts.seen.now < deferred.until)
 }
 
 /// How often in a row a step has failed.
-pub(super) fn failures(facts: &Facts<'_>, step: &Step) -> usize {
-    let put_off = facts.seen.put_off.get(step.key().as_ref());
-    put_off.map_or(0, |put_off| {
-        usize::try_from(put_off.attempts).unwrap_or(usize::MAX)
+pub(super) fn failure_count(facts: &Facts<'_>, step: &Step) -> usize {
+    let deferred = facts.seen.deferred.get(step.key().as_ref());
+    deferred.map_or(0, |deferred| {
+        usize::try_from(deferred.attempts).unwrap_or(usize::MAX)
     })
 }
 
-/// Why somebody has to act before a step can be done: it was refused for good. That holds also while it
-/// is tried again.
+/// Reports a step that is refused until a user acts. It stays reported during retries.
 pub(super) fn refusal(facts: &Facts<'_>, step: &Step) -> Option<Because> {
-    let put_off = facts.seen.put_off.get(step.key().as_ref())?;
+    let deferred = facts.seen.deferred.get(step.key().as_ref())?;
     let what = match step {
         // The cluster is ready without backups. BackupHealthy reports it.
         Step::Backup(_) => return None,
@@ -51,46 +52,48 @@ pub(super) fn refusal(facts: &Facts<'_>, step: &Step) -> Option<Because> {
     };
     let message = format!(
         "{}. {what}. Everything else continues, and this is retried every few minutes",
-        put_off.message
+        deferred.message
     );
-    Some(Because::new(put_off.refused?, message))
+    Some(Because::new(deferred.refused?, message))
 }
 
-/// The same of certificates, whatever else is done meanwhile.
-pub(super) fn uncertified(facts: &Facts<'_>) -> Option<Because> {
-    let mut due = certificates::due(facts).map(Step::Certificates);
+/// Reports a refused step for certificates, whichever rule decided.
+pub(super) fn certificate_refusal(facts: &Facts<'_>) -> Option<Because> {
+    let mut due = certificates::due_steps(facts).map(Step::Certificates);
     due.find_map(|step| refusal(facts, &step))
 }
 
-/// The same of claims that the spec keeps, and that would be deleted with the cluster.
-pub(super) fn unkept(facts: &Facts<'_>) -> Option<Because> {
-    endangered(facts).find_map(|step| refusal(facts, &step))
+/// Reports a refused step that would keep a PVC from being deleted with the cluster.
+pub(super) fn retention_refusal(facts: &Facts<'_>) -> Option<Because> {
+    retention_steps(facts).find_map(|step| refusal(facts, &step))
 }
 
-/// What is told of a step that is put off.
-pub(super) fn told(facts: &Facts<'_>, step: &Step) -> Option<Verdict> {
-    if !is_put_off(facts, &step.key()) {
+/// The verdict that reports a deferred step.
+pub(super) fn report_deferred(facts: &Facts<'_>, step: &Step) -> Option<Verdict> {
+    if !is_deferred(facts, &step.key()) {
         return None;
     }
     Some(match refusal(facts, step) {
         Some(because) => Verdict::stalled(because.reason, because.message),
         None => {
-            let message = &facts.seen.put_off.get(step.key().as_ref())?.message;
+            let message = &facts.seen.deferred.get(step.key().as_ref())?.message;
             let message = format!("{message}; retrying soon");
             Verdict::working(Step::Wait, "RequestFailed", message)
         }
     })
 }
 
-/// Says what is put off, when nothing else is to be done.
+/// Reports deferred steps when nothing else is due.
 pub(super) fn report_failed_requests(facts: &Facts<'_>) -> Option<Verdict> {
-    // It may be why there is no quorum.
-    let set = missing_sets(facts, None).find_map(|step| told(facts, &step));
+    // A missing StatefulSet may be why there is no quorum.
+    let set = missing_sets(facts, None).find_map(|step| report_deferred(facts, &step));
     set.or_else(|| {
         facts.seen.list.as_ref()?;
-        let needless = certificates::needless(facts).map(Step::Certificates);
-        let left = disused(facts).chain(needless);
-        let mut steps = around(facts).chain(claims(facts)).chain(left);
-        steps.find_map(|step| told(facts, &step))
+        let needless = certificates::delete_unused(facts).map(Step::Certificates);
+        let left = expired_volume_steps(facts).chain(needless);
+        let mut steps = shared_object_steps(facts)
+            .chain(volume_steps(facts))
+            .chain(left);
+        steps.find_map(|step| report_deferred(facts, &step))
     })
 }

@@ -1,4 +1,5 @@
-//! How a member leaves: its clients, its lead, its place in etcd's list, its objects, its disk.
+//! Removing a member: from the client Service, from leadership and from etcd's member list, then its objects and its
+//! PVC.
 
 use std::cmp::Reverse;
 
@@ -9,17 +10,17 @@ use crds::{
     status::{Operation, OperationType},
 };
 
-use crate::observe::{FOREIGN_DATA, NodeSeen, Seen, Volume};
+use crate::observe::{FOREIGN_DATA, MemberSeen, NodeSeen, Volume};
 
 use super::{
     Facts, Step, Verdict, hex, later,
-    operation::{after, begin, operate},
+    operation::{after, new_operation, run_operation},
     restore::RETIRED_BY_RESTORE,
 };
 
-/// The next step of a member that leaves; `None` when nothing is left of it but its pod's end and
-/// its disk, which is kept or deleted by the rules of retired ones.
-pub(super) fn leave(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
+/// The next step in removing a member. `None` when only its terminating pod and its retired PVC are left; the retention
+/// policy decides about the PVC.
+pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
     let member = facts.seen.names.member(number);
     let reason = match operation.r#type {
@@ -37,18 +38,18 @@ pub(super) fn leave(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict>
     if facts.seen.list.is_none() {
         return working(Step::Wait, "waiting for a quorum of healthy members");
     }
-    let nothing = Seen::default();
+    let nothing = MemberSeen::default();
     let seen = facts.seen.members.get(&number).unwrap_or(&nothing);
     if let Some(listed) = facts.listed(number) {
-        if facts.votes(number) && !facts.can_spare(number) {
+        if facts.is_voter(number) && !facts.can_spare(number) {
             let message = "waiting until enough other members are healthy to remove it";
             return working(Step::Wait, message);
         }
-        if let Some(step) = unserve(number, seen) {
+        if let Some(step) = remove_from_service(number, seen) {
             return working(step, "removing it from the client Service");
         }
-        if facts.votes(number) && facts.leads(number) {
-            return match hand_over(facts, number, seen) {
+        if facts.is_voter(number) && facts.is_leader(number) {
+            return match transfer_leadership(facts, number, seen) {
                 Some(step) => working(step, "transferring leadership"),
                 None => working(Step::Wait, "waiting for a member that can become leader"),
             };
@@ -59,8 +60,8 @@ pub(super) fn leave(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict>
         };
         return working(step, "removing it from etcd's member list");
     }
-    if let Some(volume) = seen.volume.as_ref().filter(|_| is_foreign(seen)) {
-        // As long as its pod says so: the disk is never deleted for us.
+    if let Some(volume) = seen.volume.as_ref().filter(|_| has_foreign_data(seen)) {
+        // Record this while the pod still reports it: the operator never deletes such a PVC.
         let step = Step::RetireVolume {
             member: number,
             volume: volume.target.clone(),
@@ -80,8 +81,8 @@ pub(super) fn leave(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict>
         return working(step, "deleting its pod");
     }
     if let Some(volume) = &seen.volume {
-        // What was given up with a quorum may know what nobody else does: such disks are kept.
-        let by = match facts.forced().next() {
+        // Members discarded in a quorum recovery may have writes that no other member has, so their PVCs are kept.
+        let by = match facts.forced_members().next() {
             Some(_) => OperationType::Recover,
             None => operation.r#type,
         };
@@ -90,7 +91,7 @@ pub(super) fn leave(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict>
             volume: volume.target.clone(),
             by: by.name(),
         };
-        return working(step, "deleting its PVC, which is no longer used");
+        return working(step, "marking its PVC as retired");
     }
     let record = seen.record.as_ref()?;
     let step = Step::DeleteRecord {
@@ -100,44 +101,44 @@ pub(super) fn leave(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict>
     working(step, "deleting its bootstrap record")
 }
 
-/// The member that the operation in flight lets go.
-pub fn leaving(status: &EtcdClusterStatus) -> Option<i64> {
+/// The member that the operation in progress removes.
+pub fn leaving_member(status: &EtcdClusterStatus) -> Option<i64> {
     let operation = status.operation.as_ref()?;
     operation.r#type.removes().then_some(operation.member)
 }
 
-/// Members whose pods are about to end for good: new ones may take their places.
-pub fn departing(facts: &Facts<'_>) -> Vec<i64> {
-    let leaving = leaving(&facts.seen.status);
+/// Members whose pods are about to terminate permanently. New pods may be scheduled on their nodes.
+pub fn departing_members(facts: &Facts<'_>) -> Vec<i64> {
+    let leaving = leaving_member(&facts.seen.status);
     let members = facts.seen.members.keys().copied();
     members
         .filter(|number| {
-            Some(*number) == leaving || facts.removed(*number) || !facts.traces(*number)
+            Some(*number) == leaving || facts.is_removed(*number) || !facts.has_objects(*number)
         })
         .collect()
 }
 
-/// The same, once nobody needs it. As long as it votes there may be no quorum without it, which would have to let it
-/// go: until there is one it is looked after like all others.
-pub(super) fn dispensable(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<i64> {
-    leaving(status).filter(|number| facts.seen.list.is_some() || !facts.voted(*number))
+/// The leaving member, unless it may be needed. Its removal needs a quorum, which may need its vote. So while there is
+/// no quorum, a leaving voter is maintained like any other member.
+pub(super) fn dispensable_member(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<i64> {
+    leaving_member(status).filter(|number| facts.seen.list.is_some() || !facts.was_voter(*number))
 }
 
-/// Whether a voter that leaves is taken out of etcd's list next.
-pub(super) fn is_going(facts: &Facts<'_>, number: i64, seen: &Seen) -> bool {
-    let free = facts.votes(number) && facts.can_spare(number);
-    free && unserve(number, seen).is_none() && !facts.leads(number)
+/// Whether the next step for a leaving voter is its removal from etcd's member list.
+pub(super) fn is_removed_next(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> bool {
+    let free = facts.is_voter(number) && facts.can_spare(number);
+    free && remove_from_service(number, seen).is_none() && !facts.is_leader(number)
 }
 
-/// Whether the server said that the disk holds another member's data.
-fn is_foreign(seen: &Seen) -> bool {
+/// Whether the server reported that the volume holds another member's data.
+fn has_foreign_data(seen: &MemberSeen) -> bool {
     let refused = seen.pod.as_ref().and_then(|pod| pod.refused.as_ref());
     refused.is_some_and(|refused| refused.reason == FOREIGN_DATA)
 }
 
-/// Clients first: what they ask while it leaves would fail. The template before the pod, so that
-/// one that comes back meanwhile is not born with the label.
-pub(super) fn unserve(number: i64, seen: &Seen) -> Option<Step> {
+/// Removes a member from the client Service, because requests would fail while it leaves. The template is changed
+/// before the pod, so that a pod that is recreated meanwhile does not get the label.
+pub(super) fn remove_from_service(number: i64, seen: &MemberSeen) -> Option<Step> {
     if let Some(set) = seen.set.as_ref().filter(|set| set.serving && !set.deleting) {
         return Some(Step::UnserveSet {
             member: number,
@@ -152,122 +153,130 @@ pub(super) fn unserve(number: i64, seen: &Seen) -> Option<Step> {
     })
 }
 
-/// A leader that is just removed leaves the others without one until they notice.
-pub(super) fn hand_over(facts: &Facts<'_>, number: i64, seen: &Seen) -> Option<Step> {
-    offer(facts, number, seen, heirs(facts, number))
+/// Transfers leadership away from a member. Otherwise the others would have no leader until their election timeout.
+pub(super) fn transfer_leadership(
+    facts: &Facts<'_>,
+    number: i64,
+    seen: &MemberSeen,
+) -> Option<Step> {
+    transfer_to_best(facts, number, seen, transferees(facts, number))
 }
 
-/// Has a member give the lead to the best of these heirs, and after each try that failed to the next one. Such a
-/// try stops all writes for a moment, so there is a while between two.
-fn offer(
+/// Transfers leadership to the best candidate, and to the next one after each failed attempt. An attempt blocks all
+/// writes for a moment, so there is a backoff between attempts.
+fn transfer_to_best(
     facts: &Facts<'_>,
     member: i64,
-    seen: &Seen,
-    heirs: impl Iterator<Item = (i64, u64)>,
+    seen: &MemberSeen,
+    candidates: impl Iterator<Item = (i64, u64)>,
 ) -> Option<Step> {
-    let mut heirs: Vec<(i64, u64)> = heirs.collect();
-    heirs.sort_by_key(|(other, _)| (is_cordoned(facts, *other), lag(facts, *other)));
+    let mut candidates: Vec<(i64, u64)> = candidates.collect();
+    candidates.sort_by_key(|(other, _)| (is_cordoned(facts, *other), lag(facts, *other)));
     let leader = seen.pod.as_ref()?.ip.as_ref()?;
-    let offer = |(_, to): &(i64, u64)| Step::MoveLeader {
+    let transfer = |(_, to): &(i64, u64)| Step::MoveLeader {
         member,
         leader: leader.clone(),
         to: *to,
     };
-    let failed = later::failures(facts, &offer(heirs.first()?)) % heirs.len();
-    let step = heirs.get(failed).map(offer);
-    step.filter(|step| !later::is_put_off(facts, &step.key()))
+    let failed = later::failure_count(facts, &transfer(candidates.first()?)) % candidates.len();
+    let step = candidates.get(failed).map(transfer);
+    step.filter(|step| !later::is_deferred(facts, &step.key()))
 }
 
-/// Voters that can lead in place of another, with etcd's IDs of them.
-fn heirs(facts: &Facts<'_>, number: i64) -> impl Iterator<Item = (i64, u64)> {
-    let voters = facts.voters.iter();
-    let voters = voters.filter_map(|voter| Some((facts.number(voter)?, voter.id)));
-    voters.filter(move |(other, _)| *other != number && facts.healthy(*other))
+/// The other healthy voters, which can become leader, with their etcd member IDs.
+fn transferees(facts: &Facts<'_>, number: i64) -> impl Iterator<Item = (i64, u64)> {
+    let voters = facts
+        .voters
+        .iter()
+        .filter_map(|voter| Some((facts.number(voter)?, voter.id)));
+    voters.filter(move |(other, _)| *other != number && facts.is_healthy(*other))
 }
 
-/// Orders heirs: who has most of the log takes the lead soonest, and nobody can write until then.
+/// The sort key of transferees. The one with the longest log becomes leader soonest, and writes are blocked until then.
 fn lag(facts: &Facts<'_>, number: i64) -> Reverse<u64> {
     let answer = facts.answer(number);
     Reverse(answer.map_or(0, |answer| answer.raft_index))
 }
 
-/// The node that a member's pod stands on.
-pub(super) fn node<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a NodeSeen> {
+/// The node of a member's pod.
+pub(super) fn node_of<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a NodeSeen> {
     let seen = facts.seen;
     let pod = seen.members.get(&number)?.pod.as_ref()?;
     seen.nodes.get(pod.node.as_ref()?)
 }
 
 pub(super) fn is_cordoned(facts: &Facts<'_>, number: i64) -> bool {
-    node(facts, number).is_some_and(|node| node.cordoned)
+    node_of(facts, number).is_some_and(|node| node.cordoned)
 }
 
-/// Leads the lead away from a node that is about to be emptied, to one that is not: clients then
-/// do not notice the eviction.
+/// Transfers leadership from a cordoned node to one that is not, so that clients do not notice the eviction.
 pub(super) fn move_leadership(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
     facts.seen.list.as_ref()?;
-    let leader = facts.voting().find(|number| facts.leads(*number))?;
+    let leader = facts
+        .voter_numbers()
+        .find(|number| facts.is_leader(*number))?;
     if !is_cordoned(facts, leader) {
         return None;
     }
-    // Who hands the lead over in an operation is not to get it back from here.
+    // The member of the current operation must not get leadership back from this rule.
     let busy = status.operation.as_ref().map(|operation| operation.member);
     let stays = |number: i64| Some(number) != busy && !is_cordoned(facts, number);
-    let heirs = heirs(facts, leader).filter(|(other, _)| stays(*other));
-    let step = offer(facts, leader, facts.seen.members.get(&leader)?, heirs)?;
+    let candidates = transferees(facts, leader).filter(|(other, _)| stays(*other));
+    let step = transfer_to_best(facts, leader, facts.seen.members.get(&leader)?, candidates)?;
     let member = facts.seen.names.member(leader);
     let message = format!("{member}: its node is cordoned, so leadership is transferred");
     Some(Verdict::working(step, "VacatingNode", message))
 }
 
-/// Says which members etcd's list has that nobody here has added. They count in every quorum, so nobody
-/// leaves or joins before somebody has said what they are for.
+/// Reports members in etcd's member list that the operator did not add. They count towards the quorum, so scaling waits
+/// until a user removes them.
 pub(super) fn report_unknown_members(facts: &Facts<'_>) -> Option<Verdict> {
-    let lines = facts.outsiders();
-    let lines = lines.map(|line| format!("{} at {}", hex(line.id), line.peer_urls.join(", ")));
-    let lines: Vec<String> = lines.collect();
-    (!lines.is_empty()).then(|| {
+    let entries: Vec<String> = facts
+        .unknown_members()
+        .map(|entry| format!("{} at {}", hex(entry.id), entry.peer_urls.join(", ")))
+        .collect();
+    (!entries.is_empty()).then(|| {
         let message = format!(
             "etcd's member list has members that the operator did not add: {}. No member is added or removed until you \
              remove them ('etcdctl member remove <id>')",
-            lines.join("; ")
+            entries.join("; ")
         );
         Verdict::stalled("UnknownMember", message)
     })
 }
 
-/// Begins to remove a member, when there are too many.
+/// Begins to remove a member if there are more than `spec.replicas`.
 pub(super) fn scale_in(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let seen = facts.seen;
-    if seen.list.is_none() || !facts.too_many() {
+    if seen.list.is_none() || !facts.has_too_many_voters() {
         return None;
     }
-    let victim = victim(facts)?;
-    if seen.fenced.contains(&victim) {
-        let name = seen.names.member(victim);
+    let candidate = scale_in_candidate(facts)?;
+    if seen.fenced.contains(&candidate) {
+        let name = seen.names.member(candidate);
         let message = format!(
             "scale-in waits until {name} is no longer fenced, since its volume may be deleted with it"
         );
         return Some(Verdict::working(Step::Wait, "Shrinking", message));
     }
-    if !facts.can_spare(victim) {
+    if !facts.can_spare(candidate) {
         let message = "scale-in waits until enough other members are healthy";
         return Some(Verdict::working(Step::Wait, "Shrinking", message));
     }
-    status.operation = Some(begin(seen, OperationType::Shrink, victim, None));
-    operate(facts, status)
+    status.operation = Some(new_operation(seen, OperationType::Shrink, candidate, None));
+    run_operation(facts, status)
 }
 
-/// Who leaves first: who is corrupt, who is unhealthy, whom somebody wants to go, who stands on a node that is being
-/// emptied, who stands where most do, the youngest; the leader last.
-pub(super) fn victim(facts: &Facts<'_>) -> Option<i64> {
+/// The voter to remove first. In order of precedence it is: corrupt, unhealthy, not the leader, named in the replace
+/// annotation, on a cordoned node, in the zone with the most voters, the newest.
+pub(super) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
     let seen = facts.seen;
-    let voters: Vec<i64> = facts.voting().collect();
+    let voters: Vec<i64> = facts.voter_numbers().collect();
     let neighbours = |number: i64| {
-        let zone = |number| node(facts, number).and_then(|node| node.zone.as_ref());
+        let zone = |number| node_of(facts, number).and_then(|node| node.zone.as_ref());
         let own = zone(number);
         let same = voters
             .iter()
@@ -276,9 +285,9 @@ pub(super) fn victim(facts: &Facts<'_>) -> Option<i64> {
     };
     voters.iter().copied().min_by_key(|number| {
         (
-            !facts.corrupt(*number),
-            facts.healthy(*number),
-            facts.leads(*number),
+            !facts.is_corrupt(*number),
+            facts.is_healthy(*number),
+            facts.is_leader(*number),
             !seen.replace.contains(number),
             !is_cordoned(facts, *number),
             Reverse(neighbours(*number)),
@@ -287,34 +296,34 @@ pub(super) fn victim(facts: &Facts<'_>) -> Option<i64> {
     })
 }
 
-/// Retired disks whose time has come, as steps that delete them.
-pub(super) fn disused(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
+/// Steps that delete the retired PVCs whose retention is over.
+pub(super) fn expired_volume_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     let retired = facts.seen.retired.iter();
-    let due = retired.filter(|(_, volume)| !volume.deleting && is_due(facts, volume));
+    let due = retired.filter(|(_, volume)| !volume.deleting && is_retention_over(facts, volume));
     due.map(|(member, volume)| Step::DeleteVolume {
         member: *member,
         volume: volume.target.clone(),
     })
 }
 
-/// Deletes retired disks.
+/// Deletes retired PVCs.
 pub(super) fn delete_retired_volumes(facts: &Facts<'_>) -> Option<Verdict> {
-    let step = later::first(facts, disused(facts))?;
+    let step = later::first_not_deferred(facts, expired_volume_steps(facts))?;
     let message = "the PVC of a removed member is being deleted";
     Some(Verdict::working(step, "Arranging", message))
 }
 
-fn is_due(facts: &Facts<'_>, volume: &Volume) -> bool {
+fn is_retention_over(facts: &Facts<'_>, volume: &Volume) -> bool {
     let retain = &facts.seen.spec.storage.retain;
     let by = |r#type: OperationType| volume.retired_by.as_deref() == Some(r#type.name());
     if by(OperationType::Shrink) {
         return retain.on_scale_down == RetainPolicy::Delete;
     }
-    // It never voted: nothing on it that the others do not have.
+    // It was never a voter, so it has no data that the others lack.
     if by(OperationType::Abandon) {
         return true;
     }
-    // What we do not know how to judge stays.
+    // A PVC with an unknown reason or retention is kept.
     let kept = duration::of(&retain.on_replace);
     let until = volume
         .retired_at

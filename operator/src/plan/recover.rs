@@ -1,18 +1,19 @@
-//! A quorum that is lost for good: one member goes on alone with what it has, and the cluster grows
-//! again from there. Only people can decide that, since what others alone know is given up.
+//! Recovery from a permanent loss of quorum. One member continues alone with its data, and the cluster scales out from
+//! it. Only a user can decide that, because writes that only the other members have are lost.
 //!
-//! They say so in the annotation `cairn.dev/recover-quorum`: `{"from": "db-0", "discard": ["db-1", "db-2"]}`.
-//! While a quorum is there it asks for nothing, and what stood there then never does later: the next
-//! moment without a leader would be taken for the loss.
+//! The user sets the annotation `cairn.dev/recover-quorum`: `{"from": "db-0", "discard": ["db-1", "db-2"]}`. A value
+//! that was seen while the cluster had a quorum is ignored until it is removed and set again. Otherwise the next leader
+//! election would trigger a recovery.
 //!
-//! An annotation that was refused stands there for as long as it takes to mend the nodes. So whoever has its data
-//! and may run has time to start first: with a quorum of those nobody is given up.
+//! A refused annotation may stay while nodes are repaired. So members that have their data and can run get time to
+//! start first. If they form a quorum, no member is discarded.
 //!
-//! Two halves of a cluster that both take writes are the danger. So all others are stopped first, and
-//! their pods gone; one that nobody can prove to have ended needs `acceptSplitRisk`. Up to there the
-//! annotation can be taken back, and all start again. Then the survivor is stopped, its record says
-//! `force-new`, and it starts. From that record on there is no way back: it stays until nothing is left
-//! of the others, and as long as it is there none of them is started. Their disks are kept.
+//! The danger is a split brain, in which two parts of the cluster accept writes. The steps are:
+//!
+//! 1. All other members are stopped, and their pods must be gone. A pod whose termination cannot be confirmed needs
+//!    `acceptSplitRisk`. Up to here, removing the annotation starts all members again.
+//! 2. The survivor is stopped, its record is set to `force-new`, and it starts. This cannot be undone.
+//! 3. That record stays until no object of the others is left, and keeps them from being started. Their PVCs are kept.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,31 +29,31 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     names::RECOVER,
-    observe::{PodSeen, Seen},
+    observe::{MemberSeen, PodSeen},
 };
 
 use super::{
     Because, Facts, Step, Verdict,
     begin::record,
-    leave::unserve,
-    operation::{after, begin},
+    leave::remove_from_service,
+    operation::{after, new_operation},
     quorum,
-    repair::lost,
-    still::scale,
+    repair::data_loss,
+    still::scale_set,
 };
 
-/// What to write.
-const FORM: &str = r#"{"from":"<member>","discard":["<member>","<member>"]}"#;
-/// A survivor that is not ready for so long has something against it; one that runs and knows no
-/// leader did not see its record when it started; one that is there so long after its end may never end.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How long a member with its data may take to start, from when its node is there.
-const START: Duration = Duration::from_secs(300);
+/// The annotation's format, for messages.
+const FORMAT: &str = r#"{"from":"<member>","discard":["<member>","<member>"]}"#;
+/// After this time a survivor that is not ready has failed, and one without a leader did not see its record when it
+/// started. A pod that exists this long after it should have terminated may never terminate.
+const POD_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a member with data may take to start after its node is ready.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Members are numbered on from the highest that is given up. One beyond this is a slip.
+/// New members are numbered after the highest discarded one. A number above this one is taken for a typo.
 const MAX_NUMBER: i64 = 99_999;
 
-/// What the annotation holds.
+/// The content of the annotation.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Request {
@@ -62,51 +63,51 @@ struct Request {
     accept_split_risk: Option<String>,
 }
 
-/// Who goes on.
-struct Order {
+/// A validated request: which member survives.
+struct Recovery {
     from: i64,
-    /// Whether others may still run somewhere.
+    /// Whether the user accepts that other members may still run.
     accepted: bool,
-    /// The highest number of a member that is given up by name.
+    /// The highest member number that the request names.
     highest: i64,
 }
 
-/// Keeps what has to be known of a quorum when it is lost, and which annotations are over.
-pub(super) fn remember(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
+/// Stores in the status the last log entry seen before a quorum was lost, and the annotation value to ignore.
+pub(super) fn record_recovery_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let seen = facts.seen;
-    let mut told = status.recovery.take().unwrap_or_default();
+    let mut state = status.recovery.take().unwrap_or_default();
     let asked = seen.annotations.get(RECOVER);
     if asked.is_none() {
-        told.request = None;
+        state.request = None;
     }
     if seen.list.is_some() {
-        told.request = asked.map(|text| hash(text));
-        told.last_seen = None;
-    } else if told.last_seen.is_none() && !seen.spec.hibernated {
-        told.last_seen.clone_from(&seen.last_seen);
+        state.request = asked.map(|text| hash(text));
+        state.last_seen = None;
+    } else if state.last_seen.is_none() && !seen.spec.hibernated {
+        state.last_seen.clone_from(&seen.last_seen);
     }
-    status.recovery = Some(told).filter(|told| *told != RecoveryStatus::default());
+    status.recovery = Some(state).filter(|state| *state != RecoveryStatus::default());
 }
 
 fn hash(text: &str) -> String {
     ::hex::encode(&Sha256::digest(text.as_bytes())[..8])
 }
 
-/// What is asked for while no quorum answers.
-fn asked(facts: &Facts<'_>) -> Option<Result<Order, String>> {
+/// The requested recovery or the reason for refusing it, while there is no quorum.
+fn requested_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, String>> {
     let seen = facts.seen;
     let lost = seen.list.is_none() && facts.cluster_id.is_some() && !seen.spec.hibernated;
-    lost.then(|| order(facts)).flatten()
+    lost.then(|| current_recovery(facts)).flatten()
 }
 
-/// Lets a member go on alone when no quorum answers and somebody asks for it.
+/// Lets one member continue alone, if there is no quorum and the annotation requests it.
 pub(super) fn recover_quorum(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let seen = facts.seen;
-    let order = match asked(facts) {
-        Some(Ok(order)) => order,
-        // Nobody may start again who was given up.
-        Some(Err(_)) if facts.forced().next().is_some() => return refuse_recovery(facts),
-        // All go on as if nobody had asked.
+    let recovery = match requested_recovery(facts) {
+        Some(Ok(recovery)) => recovery,
+        // Discarded members must not be started again by later rules.
+        Some(Err(_)) if facts.forced_members().next().is_some() => return refuse_recovery(facts),
+        // Continue as if there were no request.
         _ => {
             let over = |known: &mut Operation| known.r#type == OperationType::Recover;
             status.operation.take_if(over);
@@ -115,34 +116,34 @@ pub(super) fn recover_quorum(facts: &Facts<'_>, status: &mut EtcdClusterStatus) 
     };
     let known = status.operation.as_ref();
     let known = known.filter(|known| known.r#type == OperationType::Recover);
-    if known.is_none_or(|known| known.member != order.from) {
-        // Their names do not come back, also when nothing is left here that bears them.
-        status.next_member = status.next_member.max(order.highest + 1);
-        let mut operation = begin(seen, OperationType::Recover, order.from, None);
+    if known.is_none_or(|known| known.member != recovery.from) {
+        // The names of discarded members are never reused, even if none of their objects is left.
+        status.next_member = status.next_member.max(recovery.highest + 1);
+        let mut operation = new_operation(seen, OperationType::Recover, recovery.from, None);
         operation.id = format!("{}-{}", operation.id, status.next_member);
         status.operation = Some(operation);
         let silent = LogEntry {
-            member: seen.names.member(order.from),
+            member: seen.names.member(recovery.from),
             term: 0,
             index: 0,
             seen_at: Time(seen.now),
         };
-        let told = status.recovery.get_or_insert_default();
-        told.survivor = Some(seen.entry(order.from).unwrap_or(silent));
+        let state = status.recovery.get_or_insert_default();
+        state.survivor = Some(seen.entry(recovery.from).unwrap_or(silent));
     }
-    Some(next(facts, status, &order))
+    Some(next_step(facts, status, &recovery))
 }
 
-/// Why nobody is given up although somebody asks for it.
+/// Reports why a requested recovery is refused.
 pub(super) fn refuse_recovery(facts: &Facts<'_>) -> Option<Verdict> {
-    let why = asked(facts)?.err()?;
+    let why = requested_recovery(facts)?.err()?;
     Some(Verdict::stalled(
         "RecoveryRefused",
         format!("the annotation {RECOVER} is refused: {why}"),
     ))
 }
 
-/// A quorum answers, and the annotation still wants to give up members of it.
+/// Reports an annotation that would discard a member although the cluster has a quorum.
 pub(super) fn report_stale_recovery(facts: &Facts<'_>) -> Option<Verdict> {
     let seen = facts.seen;
     seen.list.as_ref()?;
@@ -161,23 +162,23 @@ pub(super) fn report_stale_recovery(facts: &Facts<'_>) -> Option<Verdict> {
     Some(Verdict::stalled("RecoveryRefused", message))
 }
 
-/// Whether the annotation is from a time when a quorum was there.
-fn is_over(facts: &Facts<'_>, text: &str) -> bool {
-    let told = facts.seen.status.recovery.as_ref();
-    told.is_some_and(|told| told.request.as_ref() == Some(&hash(text)))
+/// Whether the annotation was already set while the cluster had a quorum.
+fn is_stale(facts: &Facts<'_>, text: &str) -> bool {
+    let state = facts.seen.status.recovery.as_ref();
+    state.is_some_and(|state| state.request.as_ref() == Some(&hash(text)))
 }
 
-/// What the annotation says; when it is gone and a member was already told to go on alone, that
-/// one does.
-fn order(facts: &Facts<'_>) -> Option<Result<Order, String>> {
+/// Reads the request from the annotation. Without one, a member whose record already says `force-new` continues its
+/// recovery.
+fn current_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, String>> {
     let asked = facts.seen.annotations.get(RECOVER);
-    if let Some(text) = asked.filter(|text| !is_over(facts, text)) {
-        return Some(read(facts, text));
+    if let Some(text) = asked.filter(|text| !is_stale(facts, text)) {
+        return Some(parse_request(facts, text));
     }
-    let mut forced = facts.forced();
+    let mut forced = facts.forced_members();
     let from = forced.next()?;
     Some(match forced.next() {
-        None => Ok(Order {
+        None => Ok(Recovery {
             from,
             accepted: true,
             highest: from,
@@ -188,10 +189,10 @@ fn order(facts: &Facts<'_>) -> Option<Result<Order, String>> {
     })
 }
 
-fn read(facts: &Facts<'_>, text: &str) -> Result<Order, String> {
+fn parse_request(facts: &Facts<'_>, text: &str) -> Result<Recovery, String> {
     let seen = facts.seen;
     let request: Request = serde_json::from_str(text).map_err(|error| {
-        format!("the annotation {RECOVER} is invalid ({error}): its format is {FORM}")
+        format!("the annotation {RECOVER} is invalid ({error}): its format is {FORMAT}")
     })?;
     let cluster = &seen.names.cluster;
     let risk = request.accept_split_risk.as_ref();
@@ -200,52 +201,54 @@ fn read(facts: &Facts<'_>, text: &str) -> Result<Order, String> {
             "acceptSplitRisk in the annotation {RECOVER} must be the cluster's name, {cluster}, or absent"
         ));
     }
-    let from = survivor(facts, &request.from)?;
-    let numbers = request.discard.iter();
-    let numbers = numbers.filter_map(|name| seen.names.number(name));
-    let order = Order {
+    let from = check_survivor(facts, &request.from)?;
+    let numbers = request
+        .discard
+        .iter()
+        .filter_map(|name| seen.names.number(name));
+    let recovery = Recovery {
         from,
         accepted: risk.is_some(),
         highest: numbers
             .filter(|number| *number <= MAX_NUMBER)
             .fold(from, i64::max),
     };
-    // Who was told to go on alone does: what is left to say is whether another one should.
-    if said(facts, from) != Some(Action::ForceNew) {
-        enough_run(facts, &request, from)?;
-        all_are_named(facts, &request, from)?;
-        none_may_start(facts, &request, from)?;
+    // These checks are for choosing a survivor. One whose record already says `force-new` is not checked again.
+    if record_action(facts, from) != Some(Action::ForceNew) {
+        check_no_quorum_runs(facts, &request, from)?;
+        check_all_named(facts, &request, from)?;
+        check_no_quorum_may_start(facts, &request, from)?;
     }
-    let mut others = others(facts, from).map(|(number, _)| number);
-    match others.find_map(|number| cannot_end(facts, number)) {
-        Some(why) if !order.accepted => Err(format!(
+    let mut others = other_members(facts, from).map(|(number, _)| number);
+    match others.find_map(|number| unconfirmed_termination(facts, number)) {
+        Some(why) if !recovery.accepted => Err(format!(
             "{why}, so its pod may still run and accept writes. If the node is shut down for good, taint it ('kubectl \
              taint node <node> node.kubernetes.io/out-of-service=nodeshutdown:NoExecute'); {}",
-            accept(facts)
+            split_risk_hint(facts)
         )),
-        _ => Ok(order),
+        _ => Ok(recovery),
     }
 }
 
-fn accept(facts: &Facts<'_>) -> String {
+fn split_risk_hint(facts: &Facts<'_>) -> String {
     format!(
         "to continue without that certainty, add \"acceptSplitRisk\":\"{}\" to the annotation {RECOVER}",
         facts.seen.names.cluster
     )
 }
 
-/// The member that is to go on, if it can.
-fn survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
+/// The number of the named survivor, or why it cannot be the survivor.
+fn check_survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
     let seen = facts.seen;
     let number = seen.names.number(name);
-    let number = number.filter(|number| seen.members.get(number).is_some_and(has_begun));
+    let number = number.filter(|number| seen.members.get(number).is_some_and(may_have_data));
     let Some(number) = number else {
         return Err(format!(
             "from in the annotation {RECOVER} names {name:?}, which is not a member with data. Members with data: {}",
-            facts.named(seen.members.keys().copied())
+            facts.names_of(seen.members.keys().copied())
         ));
     };
-    let learner = facts.told(number).map(|told| told.role) == Some(Role::Learner);
+    let learner = facts.last_status(number).map(|last| last.role) == Some(Role::Learner);
     let unfit = if seen.fenced.contains(&number) {
         Some(format!(
             "member {name} is fenced: remove the annotation {}",
@@ -256,9 +259,9 @@ fn survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
             "member {name} is a learner, and may lack any write"
         ))
     } else {
-        lost(facts, number)
+        data_loss(facts, number)
             .map(|because| because.message)
-            .or_else(|| cannot_end(facts, number))
+            .or_else(|| unconfirmed_termination(facts, number))
     };
     match unfit {
         Some(why) => Err(format!(
@@ -268,10 +271,13 @@ fn survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
     }
 }
 
-/// Members that run are about to elect a leader, or do not reach each other, or we do not reach them.
-/// None of it is a reason to give any of them up.
-fn enough_run(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
-    let (run, all) = (running(facts).count(), all(facts, request, from));
+/// Refuses the recovery if a quorum of members runs. They are electing a leader, or the network separates them from
+/// each other or from the operator. None of this justifies discarding a member.
+fn check_no_quorum_runs(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
+    let (run, all) = (
+        live_members(facts).count(),
+        member_count(facts, request, from),
+    );
     if run >= quorum(all) && all > 1 {
         Err(format!(
             "{run} of {all} members run, which is a quorum: they elect a leader soon. If they do not, check the \
@@ -282,58 +288,67 @@ fn enough_run(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), Str
     }
 }
 
-/// How many members the cluster has, as far as anybody knows.
-fn all(facts: &Facts<'_>, request: &Request, from: i64) -> usize {
-    // Those of which nothing was left to take over count as well: the others search for a leader in vain.
-    let counts = is_taken_over(facts) && (is_under_way(facts, from) || bereft(facts).is_some());
+/// The number of members of the cluster, as far as it is known.
+fn member_count(facts: &Facts<'_>, request: &Request, from: i64) -> usize {
+    // After an adoption, members whose PVCs are missing count too: the others cannot elect a leader without them.
+    let counts =
+        is_adopted(facts) && (is_in_progress(facts, from) || missing_members(facts).is_some());
     let names: BTreeSet<&String> = request.discard.iter().collect();
     let missing = names.into_iter().filter(|name| is_missing(facts, name));
     let missing = if counts { missing.count() } else { 0 };
-    facts.settled().len() + missing
+    facts.established_members().len() + missing
 }
 
-/// Members that run, or are said to.
-fn running(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
+/// Members that respond, or whose pod is ready on a reachable node.
+fn live_members(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
     let serves = |number: i64| {
         let seen = facts.seen.members.get(&number);
         let pod = seen.and_then(|seen| seen.pod.as_ref());
-        pod.is_some_and(|pod| pod.ready && !pod.deleting) && cannot_end(facts, number).is_none()
+        pod.is_some_and(|pod| pod.ready && !pod.deleting)
+            && unconfirmed_termination(facts, number).is_none()
     };
-    let settled = facts.settled().into_iter();
-    settled.filter(move |number| facts.answers(*number) || serves(*number))
+    let settled = facts.established_members().into_iter();
+    settled.filter(move |number| facts.responds(*number) || serves(*number))
 }
 
-/// With members that are about to start there may be a quorum soon: they have time for it first.
-fn none_may_start(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
-    // Whom we have stopped for it had that time before, and nobody starts again who was given up.
-    if is_under_way(facts, from) || facts.forced().next().is_some() {
+/// Refuses the recovery while members that are about to start could form a quorum.
+fn check_no_quorum_may_start(
+    facts: &Facts<'_>,
+    request: &Request,
+    from: i64,
+) -> Result<(), String> {
+    // Members that were stopped for this recovery had their time before, and discarded members never start again.
+    if is_in_progress(facts, from) || facts.forced_members().next().is_some() {
         return Ok(());
     }
-    let run: Vec<i64> = running(facts).collect();
-    let idle = facts.settled().into_iter();
-    let idle = idle.filter(|number| !run.contains(number));
+    let run: Vec<i64> = live_members(facts).collect();
+    let idle = facts
+        .established_members()
+        .into_iter()
+        .filter(|number| !run.contains(number));
     let coming: Vec<i64> = idle.filter(|number| may_start(facts, *number)).collect();
-    let all = all(facts, request, from);
+    let all = member_count(facts, request, from);
     if run.len() + coming.len() >= quorum(all) && all > 1 {
         Err(format!(
             "{} may still start, and then there is a quorum. The annotation takes effect if they have not started a \
              few minutes after their nodes are ready",
-            facts.named(coming)
+            facts.names_of(coming)
         ))
     } else {
         Ok(())
     }
 }
 
-/// Whether a member that does not run has its data and a node, and has not had the time that it may take to start.
+/// Whether a member that is down may still start: it has its data, its node is not known to be down, and its time to
+/// start is not over.
 fn may_start(facts: &Facts<'_>, number: i64) -> bool {
     let Some(seen) = facts.seen.members.get(&number) else {
         return false;
     };
-    if facts.seen.fenced.contains(&number) || lost(facts, number).is_some() {
+    if facts.seen.fenced.contains(&number) || data_loss(facts, number).is_some() {
         return false;
     }
-    // It stood still, and is started once nobody gives it up.
+    // It is stopped, and will be started unless it is discarded.
     if seen.set.as_ref().is_some_and(|set| set.stopped) {
         return true;
     }
@@ -341,43 +356,48 @@ fn may_start(facts: &Facts<'_>, number: i64) -> bool {
         since.is_some_and(|since| after(since, patience) > facts.seen.now)
     };
     let Some(pod) = &seen.pod else {
-        return within(seen.podless, PATIENCE);
+        return within(seen.pod_missing_since, POD_TIMEOUT);
     };
     let Some(node) = &pod.node else {
-        return within(pod.since, PATIENCE);
+        return within(pod.since, POD_TIMEOUT);
     };
     let node = facts.seen.nodes.get(node);
     let there = node.is_none_or(|node| node.ready && !node.gone);
-    // Of a pod that was there when its node went away Kubernetes says nothing new when that one is back.
+    // When a node returns, Kubernetes does not update the timestamps of the pods that were on it.
     let since = node.and_then(|node| node.since);
-    there && within(since.max(pod.since).max(pod.ends_at), START)
+    there && within(since.max(pod.since).max(pod.ends_at), START_TIMEOUT)
 }
 
-/// Whether the disks are those of an earlier cluster of the name.
-fn is_taken_over(facts: &Facts<'_>) -> bool {
+/// Whether the PVCs were adopted from an earlier cluster with the same name.
+fn is_adopted(facts: &Facts<'_>) -> bool {
     facts.seen.names.identity != facts.seen.names.uid
 }
 
-/// Whether others are being stopped already, for this member to go on.
-fn is_under_way(facts: &Facts<'_>, from: i64) -> bool {
+/// Whether a recovery from this member is already in progress.
+fn is_in_progress(facts: &Facts<'_>, from: i64) -> bool {
     let operation = facts.seen.status.operation.as_ref();
     operation.is_some_and(|operation| {
         operation.r#type == OperationType::Recover && operation.member == from
     })
 }
 
-/// Whether a name is that of a member of which nothing is left here.
+/// Whether a name is that of a member that has no objects left.
 fn is_missing(facts: &Facts<'_>, name: &str) -> bool {
     let number = facts.seen.names.number(name);
     number.is_some_and(|number| !facts.seen.members.contains_key(&number))
 }
 
-/// All that are given up are named, but for those that answer and have nothing more.
-fn all_are_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
+/// Checks that `discard` names all other members, except those that respond and have no more log than the survivor.
+fn check_all_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
     let seen = facts.seen;
-    let others: Vec<i64> = others(facts, from).map(|(number, _)| number).collect();
-    let discarded = request.discard.iter();
-    let discarded: Vec<Option<i64>> = discarded.map(|name| seen.names.number(name)).collect();
+    let others: Vec<i64> = other_members(facts, from)
+        .map(|(number, _)| number)
+        .collect();
+    let discarded: Vec<Option<i64>> = request
+        .discard
+        .iter()
+        .map(|name| seen.names.number(name))
+        .collect();
     let unknown = |name: &String| {
         let number = seen.names.number(name);
         !is_missing(facts, name) && number.is_none_or(|number| !others.contains(&number))
@@ -385,7 +405,7 @@ fn all_are_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), 
     if let Some(name) = request.discard.iter().find(|name| unknown(name)) {
         return Err(format!(
             "discard in the annotation {RECOVER} names {name:?}, which is not one of the other members ({})",
-            facts.named(others)
+            facts.names_of(others)
         ));
     }
     let own = seen.entry(from).map(|entry| (entry.term, entry.index));
@@ -393,77 +413,86 @@ fn all_are_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), 
         let entry = seen.entry(number).map(|entry| (entry.term, entry.index));
         entry.is_some() && entry <= own
     };
-    // Those that we have stopped for it answered then.
-    let under_way = is_under_way(facts, from);
+    // Members that were stopped for this recovery passed the check when it began.
+    let under_way = is_in_progress(facts, from);
     let stopped = |number: i64| {
         let set = seen.members.get(&number).and_then(|seen| seen.set.as_ref());
         under_way && set.is_none_or(|set| set.stopped) && !seen.fenced.contains(&number)
     };
-    let unnamed = others.iter().copied().filter(|number| {
-        !discarded.contains(&Some(*number)) && !adds_nothing(*number) && !stopped(*number)
-    });
-    let unnamed: Vec<i64> = unnamed.collect();
+    let unnamed: Vec<i64> = others
+        .iter()
+        .copied()
+        .filter(|number| {
+            !discarded.contains(&Some(*number)) && !adds_nothing(*number) && !stopped(*number)
+        })
+        .collect();
     if unnamed.is_empty() {
         Ok(())
     } else {
         Err(format!(
             "discard in the annotation {RECOVER} must also name {}: writes that only they have are lost",
-            facts.named(unnamed)
+            facts.names_of(unnamed)
         ))
     }
 }
 
-fn said(facts: &Facts<'_>, number: i64) -> Option<Action> {
+fn record_action(facts: &Facts<'_>, number: i64) -> Option<Action> {
     let seen = facts.seen.members.get(&number)?;
-    seen.said().map(|record| record.action)
+    seen.bootstrap_record().map(|record| record.action)
 }
 
-/// Whether a member may have data of the cluster. The others join later as if nothing had been.
-pub(super) fn has_begun(seen: &Seen) -> bool {
-    let said = seen.said().map(|record| record.action);
-    !matches!(said, None | Some(Action::Hold))
+/// Whether a member may have data of the cluster. Members without data are not discarded, and join later.
+pub(super) fn may_have_data(seen: &MemberSeen) -> bool {
+    let action = seen.bootstrap_record().map(|record| record.action);
+    !matches!(action, None | Some(Action::Hold))
 }
 
-/// All members that may have data but the one that goes on.
-fn others<'a>(facts: &Facts<'a>, from: i64) -> impl Iterator<Item = (i64, &'a Seen)> {
+/// All members that may have data, except the survivor.
+fn other_members<'a>(facts: &Facts<'a>, from: i64) -> impl Iterator<Item = (i64, &'a MemberSeen)> {
     let members = facts.seen.members.iter();
-    let others = members.filter(move |(number, seen)| **number != from && has_begun(seen));
+    let others = members.filter(move |(number, seen)| **number != from && may_have_data(seen));
     others.map(|(number, seen)| (*number, seen))
 }
 
-/// Why nobody can say that a member's pod has ended when it is told to.
-fn cannot_end(facts: &Facts<'_>, number: i64) -> Option<String> {
+/// Why the termination of a member's pod cannot be confirmed, if it cannot.
+fn unconfirmed_termination(facts: &Facts<'_>, number: i64) -> Option<String> {
     let pod = facts.seen.members.get(&number)?.pod.as_ref()?;
-    // One without a node has never run.
+    // An unscheduled pod has never run.
     pod.node.as_ref()?;
-    facts.node_away(number)
+    facts.node_problem(number)
 }
 
-/// The next step: the others first, then the one that goes on.
-fn next(facts: &Facts<'_>, status: &EtcdClusterStatus, order: &Order) -> Verdict {
-    let from = order.from;
+/// The next step of a recovery: first stop the others, then restart the survivor.
+fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery) -> Verdict {
+    let from = recovery.from;
     let name = |number| facts.seen.names.member(number);
     let working = |step, message: String| Verdict::working(step, "RecoveringQuorum", message);
-    for (number, seen) in others(facts, from) {
-        if let Some(step) = lead_away(number, seen) {
+    for (number, seen) in other_members(facts, from) {
+        if let Some(step) = isolate_member(number, seen) {
             let message = format!("{}: removing it from the client Service", name(number));
             return working(step, message);
         }
-        if let Some(step) = scale(number, seen, true) {
+        if let Some(step) = scale_set(number, seen, true) {
             return working(
                 step,
                 format!("{}: discarding and stopping it", name(number)),
             );
         }
     }
-    let mut left = others(facts, from).filter(|(_, seen)| !has_ended(seen));
-    let late = |number| facts.late(number, PATIENCE);
-    let may_run_on = |number| cannot_end(facts, number).is_some() || late(number).is_some();
-    let awaited = left.find(|(number, _)| !(order.accepted && may_run_on(*number)));
+    let mut left = other_members(facts, from).filter(|(_, seen)| !is_terminated(seen));
+    let late = |number| facts.stuck_terminating(number, POD_TIMEOUT);
+    let may_run_on =
+        |number| unconfirmed_termination(facts, number).is_some() || late(number).is_some();
+    let awaited = left.find(|(number, _)| !(recovery.accepted && may_run_on(*number)));
     if let Some((number, _)) = awaited {
         let why = late(number)
-            .map(|why| format!("; {why}, and may still accept writes: {}", accept(facts)));
-        let why = why.unwrap_or_default();
+            .map(|why| {
+                format!(
+                    "; {why}, and may still accept writes: {}",
+                    split_risk_hint(facts)
+                )
+            })
+            .unwrap_or_default();
         let message = format!(
             "{}: waiting until its pod has terminated{why}",
             name(number)
@@ -472,19 +501,19 @@ fn next(facts: &Facts<'_>, status: &EtcdClusterStatus, order: &Order) -> Verdict
     }
     let survivor = name(from);
     let working = |step, message: &str| working(step, format!("{survivor}: {message}"));
-    let nothing = Seen::default();
+    let nothing = MemberSeen::default();
     let seen = facts.seen.members.get(&from).unwrap_or(&nothing);
-    if said(facts, from) != Some(Action::ForceNew) {
+    if record_action(facts, from) != Some(Action::ForceNew) {
         // It reads its record when it starts.
-        if let Some(step) = scale(from, seen, true) {
+        if let Some(step) = scale_set(from, seen, true) {
             return working(step, "stopping it, to continue alone");
         }
-        if !has_ended(seen) {
+        if !is_terminated(seen) {
             return working(Step::Wait, "waiting until its pod has terminated");
         }
         let mut force = record(facts, from, Action::ForceNew, None);
-        // The same for as long as this recovery takes, since it is done once for each ID; another one
-        // for the next, as members have come in between.
+        // The server executes `force-new` once for each record ID. `next_member` is constant during this recovery, and
+        // differs for the next, because members join in between.
         force.record_id = format!("{}-{}", force.record_id, status.next_member);
         let step = Step::WriteRecord {
             member: from,
@@ -496,13 +525,13 @@ fn next(facts: &Facts<'_>, status: &EtcdClusterStatus, order: &Order) -> Verdict
     }
     let start = match seen.set {
         None => Some(Step::CreateSet(from)),
-        Some(_) => scale(from, seen, false),
+        Some(_) => scale_set(from, seen, false),
     };
     if let Some(step) = start {
-        return working(step, "it starts as the only member");
+        return working(step, "starting its pod as the only member");
     }
     let pod = seen.pod.as_ref().filter(|pod| !pod.deleting);
-    if let Some(why) = pod.and_then(|pod| failure(facts, pod)) {
+    if let Some(why) = pod.and_then(|pod| start_failure(facts, pod)) {
         let message = format!(
             "member {survivor} was chosen to continue alone, but does not start: {why}. Fix it, or name another member \
              in the annotation {RECOVER}"
@@ -511,7 +540,7 @@ fn next(facts: &Facts<'_>, status: &EtcdClusterStatus, order: &Order) -> Verdict
     }
     let leaderless = facts.answer(from).is_some_and(|answer| answer.leader == 0);
     if pod.is_some_and(|pod| leaderless && is_late(facts, pod))
-        && let Some(step) = scale(from, seen, true)
+        && let Some(step) = scale_set(from, seen, true)
     {
         return working(step, "it did not read its bootstrap record; restarting it");
     }
@@ -519,25 +548,25 @@ fn next(facts: &Facts<'_>, status: &EtcdClusterStatus, order: &Order) -> Verdict
 }
 
 /// Whether a member has no pod and gets none.
-fn has_ended(seen: &Seen) -> bool {
+fn is_terminated(seen: &MemberSeen) -> bool {
     seen.pod.is_none() && seen.set.as_ref().is_none_or(|set| set.idle)
 }
 
 fn is_late(facts: &Facts<'_>, pod: &PodSeen) -> bool {
-    let over = |since| after(since, PATIENCE) < facts.seen.now;
+    let over = |since| after(since, POD_TIMEOUT) < facts.seen.now;
     pod.since.is_some_and(over)
 }
 
-fn failure(facts: &Facts<'_>, pod: &PodSeen) -> Option<String> {
+fn start_failure(facts: &Facts<'_>, pod: &PodSeen) -> Option<String> {
     let refused = pod.refused.as_ref().map(|refused| refused.message.clone());
     let trouble = pod.trouble.clone().filter(|_| is_late(facts, pod));
     refused.or(trouble)
 }
 
-/// Also from one whose pod does not end: it may still run, and clients reach it.
-fn lead_away(number: i64, seen: &Seen) -> Option<Step> {
+/// Removes a member from the client Service, even if its pod is terminating: it may still run and be reachable.
+fn isolate_member(number: i64, seen: &MemberSeen) -> Option<Step> {
     let pod = seen.pod.as_ref().filter(|pod| pod.serving);
-    unserve(number, seen).or_else(|| {
+    remove_from_service(number, seen).or_else(|| {
         Some(Step::UnservePod {
             member: number,
             pod: pod?.target.uid.clone(),
@@ -545,15 +574,19 @@ fn lead_away(number: i64, seen: &Seen) -> Option<Step> {
     })
 }
 
-/// What was lost with the quorum, as far as anybody knows, and who does not notice it by itself.
-pub fn recovered(status: &EtcdClusterStatus) -> Option<String> {
-    let told = status.recovery.as_ref()?;
-    let survivor = told.survivor.as_ref()?;
+/// The message of the event for a recovery: which log entries may be lost, and which clients must be restarted.
+pub fn recovery_message(status: &EtcdClusterStatus) -> Option<String> {
+    let state = status.recovery.as_ref()?;
+    let survivor = state.survivor.as_ref()?;
     let has = match survivor.index {
         0 => "its last entry is unknown".to_owned(),
         index => format!("it has entry {index} of term {}", survivor.term),
     };
-    let most = told.last_seen.as_ref().map(most).unwrap_or_default();
+    let most = state
+        .last_seen
+        .as_ref()
+        .map(describe_last_entry)
+        .unwrap_or_default();
     Some(format!(
         "member {} continues alone; {has}{most}. If entries are lost, restart all clients that watch or cache once it \
          serves: revisions that they have seen are used again for other writes",
@@ -561,41 +594,45 @@ pub fn recovered(status: &EtcdClusterStatus) -> Option<String> {
     ))
 }
 
-fn most(last: &LogEntry) -> String {
+fn describe_last_entry(last: &LogEntry) -> String {
     format!(
         "; the last entry seen before the failure is entry {} of term {}, at {} on member {}",
         last.index, last.term, last.seen_at.0, last.member
     )
 }
 
-/// What members that answer have, and what was seen last: who goes on should have the most.
-fn known(facts: &Facts<'_>) -> String {
+/// The last log entries of the responding members, and the last one seen with a quorum, for messages. The survivor
+/// should have the longest log.
+fn describe_logs(facts: &Facts<'_>) -> String {
     let members = facts.seen.members.keys();
-    let entries = members.filter_map(|number| facts.seen.entry(*number));
-    let entries = entries.map(|entry| {
-        format!(
-            "; {} has entry {} of term {}",
-            entry.member, entry.index, entry.term
-        )
-    });
-    let told = facts.seen.status.recovery.as_ref();
-    let last = told.and_then(|told| told.last_seen.as_ref());
-    let last = last.map(most).unwrap_or_default();
+    let entries = members
+        .filter_map(|number| facts.seen.entry(*number))
+        .map(|entry| {
+            format!(
+                "; {} has entry {} of term {}",
+                entry.member, entry.index, entry.term
+            )
+        });
+    let state = facts.seen.status.recovery.as_ref();
+    let last = state
+        .and_then(|state| state.last_seen.as_ref())
+        .map(describe_last_entry)
+        .unwrap_or_default();
     entries.collect::<String>() + &last
 }
 
-/// That so many members are gone or away that no quorum is left.
+/// Reports that too many members are lost, fenced or unreachable for a quorum.
 pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
-    let settled = facts.settled();
+    let settled = facts.established_members();
     let gone = |number: &i64| -> Option<(bool, String)> {
         if facts.seen.fenced.contains(number) {
             let member = facts.seen.names.member(*number);
             return Some((false, format!("member {member} is fenced")));
         }
-        if let Some(Because { message, .. }) = lost(facts, *number) {
+        if let Some(Because { message, .. }) = data_loss(facts, *number) {
             return Some((true, message));
         }
-        Some((false, facts.away(*number)?))
+        Some((false, facts.unreachable_reason(*number)?))
     };
     let gone: Vec<(bool, String)> = settled.iter().filter_map(gone).collect();
     let left = settled.len() - gone.len();
@@ -620,16 +657,16 @@ pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
          volumes are not changed{}{}",
         what.join("; "),
         settled.len(),
-        known(facts),
-        set_anew(facts)
+        describe_logs(facts),
+        stale_annotation_hint(facts)
     );
     Some(Verdict::stalled("QuorumLost", message))
 }
 
-/// What is said of an annotation from before.
-fn set_anew(facts: &Facts<'_>) -> String {
+/// A sentence about a stale annotation, for messages; empty if there is none.
+fn stale_annotation_hint(facts: &Facts<'_>) -> String {
     let annotation = facts.seen.annotations.get(RECOVER);
-    if annotation.is_some_and(|text| is_over(facts, text)) {
+    if annotation.is_some_and(|text| is_stale(facts, text)) {
         format!(
             ". The annotation {RECOVER} is older than this failure and is ignored: remove it, and set it again some \
              seconds later"
@@ -639,13 +676,13 @@ fn set_anew(facts: &Facts<'_>) -> String {
     }
 }
 
-/// That the members that are there run and find no leader: the cluster had more, and nothing is left of them,
-/// as when only some disks of a deleted one are taken over. Of several members that are all which there
-/// ever were, the network between them is the reason, and nobody is lost.
-pub(super) fn bereft(facts: &Facts<'_>) -> Option<Verdict> {
+/// Reports that all existing members run but find no leader, because other members have no objects left. This happens
+/// when only some PVCs of a deleted cluster are adopted. If several members were not adopted, none is missing, and the
+/// cause is a network partition.
+pub(super) fn missing_members(facts: &Facts<'_>) -> Option<Verdict> {
     let seen = facts.seen;
     facts.cluster_id.as_ref()?;
-    let settled = facts.settled();
+    let settled = facts.established_members();
     let searches = |number: &i64| {
         let pod = seen.members.get(number).and_then(|seen| seen.pod.as_ref());
         let leaderless = facts
@@ -654,7 +691,7 @@ pub(super) fn bereft(facts: &Facts<'_>) -> Option<Verdict> {
         leaderless && pod.is_some_and(|pod| !pod.deleting && is_late(facts, pod))
     };
     if settled.is_empty()
-        || (settled.len() > 1 && !is_taken_over(facts))
+        || (settled.len() > 1 && !is_adopted(facts))
         || !settled.iter().all(searches)
     {
         return None;
@@ -664,9 +701,9 @@ pub(super) fn bereft(facts: &Facts<'_>) -> Option<Verdict> {
          missing. Restore those volumes. If they are lost for good, continue with the data of one member, or restore \
          the cluster from a snapshot (documentation: 'Recover from a lost quorum'). The remaining volumes are not \
          changed{}{}",
-        facts.named(settled),
-        known(facts),
-        set_anew(facts)
+        facts.names_of(settled),
+        describe_logs(facts),
+        stale_annotation_hint(facts)
     );
     Some(Verdict::stalled("QuorumLost", message))
 }

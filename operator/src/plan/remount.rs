@@ -1,8 +1,8 @@
-//! Members whose disks answer with errors.
+//! Remounting volumes that have I/O errors.
 //!
-//! Starts of a container keep the mount that does not work: of a network's disk that was attached anew, of a
-//! file system that takes no writes since the device failed. So after a while another pod is made, which mounts
-//! the disk anew. Should that not help, the member is replaced as one that is away (see `repair.rs`).
+//! A restarted container keeps the broken mount, such as that of a reattached network volume, or of a file system that
+//! became read-only after a device failure. So after a grace period the pod is recreated, which mounts the volume
+//! again. If that does not help, the member is replaced like an unreachable one (see `repair.rs`).
 
 use std::time::Duration;
 
@@ -10,29 +10,29 @@ use crds::duration;
 
 use crate::observe::DISK_FAILED;
 
-use super::{Facts, Step, Verdict, operation::after, roll::is_cut_off};
+use super::{Facts, Step, Verdict, operation::after, roll::is_node_unreachable};
 
-/// What a member said when it ended by its disk.
-pub(super) fn failed<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a str> {
+/// The termination message of a member that exited because of an I/O error.
+pub(super) fn disk_error<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a str> {
     let pod = facts.seen.members.get(&number)?.pod.as_ref()?;
     let refused = pod.refused.as_ref().filter(|_| !pod.ready);
     let refused = refused.filter(|refused| refused.reason == DISK_FAILED);
     refused.map(|refused| refused.message.as_str())
 }
 
-/// Ends the pod of a member whose disk fails, once each time that it goes down: one that was made since then has
-/// mounted it anew.
+/// Deletes the pod of a member whose volume fails, once per outage: a pod that was created since then has already
+/// remounted it.
 pub(super) fn remount_volumes(facts: &Facts<'_>) -> Option<Verdict> {
     let grace = duration::of(&facts.seen.spec.repair.disk_grace);
     let grace = grace.unwrap_or(Duration::MAX);
     let mut members = facts.seen.members.iter();
     let (member, step) = members.find_map(|(number, seen)| {
-        failed(facts, *number)?;
-        // Whoever is to end there does so when its node is back.
-        if is_cut_off(facts, *number, seen) {
+        disk_error(facts, *number)?;
+        // A pod on an unreachable node would terminate only when the node is back.
+        if is_node_unreachable(facts, *number, seen) {
             return None;
         }
-        let down = facts.told(*number)?.down_since.as_ref()?.0;
+        let down = facts.last_status(*number)?.down_since.as_ref()?.0;
         let pod = seen.pod.as_ref().filter(|pod| !pod.deleting)?;
         let is_old = pod.created.is_some_and(|created| created <= down);
         let step = Step::DeletePod {

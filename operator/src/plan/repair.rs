@@ -1,27 +1,32 @@
-//! Members that need help: who is replaced, when, and in which order.
+//! Replacing members: which ones, when, and in which order.
 //!
-//! A dead voter counts in the quorum. Of 3 members with one dead, 2 must live and 2 do; without it,
-//! 2 of 2. Of 5 with one dead, 3 must live and 4 do; without it, 3 of 4. So of an odd number the
-//! removal of a dead member costs no tolerance: it only takes away the chance that this very member
-//! comes back. Of an even number (one more votes already, or one of two dead has left) it gains
-//! some: of 6 with one dead, 4 must live and 5 do; without it, 3 of 5. From this follows the order:
+//! A dead voter counts towards the quorum:
 //!
-//! - Who cannot come back, since its disk is lost, leaves at once. Nothing is needed in its place
-//!   before, not even room for one more pod. The next one then joins as in any growth.
-//! - Who may come back (its node is away) or still serves (somebody wants it to go) stays until the
-//!   pod of its successor runs: without room for that one nothing is changed. Where etcd lets one
-//!   add, it stays until that one votes. etcd asks for a quorum of one more to be connected: 4 of 5
-//!   will do, of 3 all must be. So of 3 with one away that one leaves before its successor is added.
-//! - Who serves does not leave before all are there that are asked for: of 3 with one lost that one is
-//!   succeeded first.
+//! | voters | alive | quorum | quorum without the dead voter |
+//! |---|---|---|---|
+//! | 3 | 2 | 2 | 2 of 2 |
+//! | 5 | 4 | 3 | 3 of 4 |
+//! | 6 | 5 | 4 | 3 of 5 |
 //!
-//! - Where no two may share a node, and there are as many nodes as members, the pod of a successor never runs like that.
-//!   After a while the member that it replaces is stopped, so that its node is free. It keeps its volume and its vote until
-//!   the successor's pod runs, and starts again when that one is given up. Where the others are no quorum without it, only
-//!   another node helps.
+//! With an odd number of voters, removing a dead member costs no fault tolerance, only the chance that this member
+//! recovers. With an even number (a successor already votes, or one of two dead members was removed) it gains
+//! tolerance. The order follows from this:
 //!
-//! One is replaced at a time, only while the others are a quorum without it, and so many in an hour.
-//! No pod is ever deleted by force: one that still runs somewhere finds that it was removed.
+//! - A member whose data is lost is removed at once. That needs no successor, and no capacity for another pod. The next
+//!   member then joins as in a scale-out.
+//! - A member that may recover (its node is unreachable) or still serves (a user requested its replacement) stays until
+//!   its successor's pod runs. If that pod cannot be scheduled, nothing is changed.
+//! - If etcd accepts the addition, that member stays until the successor is a voter. etcd requires a connected quorum
+//!   of the enlarged cluster: 4 of 5 members, but all of 3. So of 3 members an unreachable one is removed before its
+//!   successor is added.
+//! - A serving member is not removed while members are missing: of 3 with one lost, the lost one is replaced first.
+//! - With required anti-affinity and as many nodes as members, the successor's pod is never scheduled. After a while
+//!   the old member is stopped to free its node. It keeps its volume and its vote until the successor's pod runs, and
+//!   starts again if the successor is abandoned. If the others have no quorum without it, only another node helps.
+//!
+//! One member is replaced at a time, only while the others have a quorum without it, and at most
+//! `spec.repair.maxPerHour` in an hour. No pod is ever force-deleted: one that still runs somewhere finds that it was
+//! removed.
 
 use std::time::Duration;
 
@@ -40,101 +45,113 @@ use crate::{
 
 use super::{
     Because, Facts, Step, Verdict,
-    begin::{is_crowded_out, parts},
-    grow::{join, refill, running},
-    leave::{hand_over, is_cordoned, leave, unserve},
-    operation::{after, begin, may_try, operate},
-    recover::{bereft, lost_quorum},
+    begin::{create_objects, is_blocked_by_anti_affinity},
+    grow::{add_missing_member, join_members, running_pod},
+    leave::{is_cordoned, remove_from_service, remove_member, transfer_leadership},
+    operation::{after, is_backoff_over, new_operation, run_operation},
+    recover::{lost_quorum, missing_members},
     remount,
-    roll::{held, is_behind},
-    still::scale,
-    storage::{cramped, misfit},
+    roll::{hold_reason, needs_update},
+    still::scale_set,
+    storage::{sizes_too_small, volume_mismatch},
 };
 
-/// How long a successor for which a member was stopped may need until it runs, from when it waited for a node, or had one.
-const MOVE: Duration = Duration::from_secs(900);
-/// Within which time replacements are counted.
+/// How long a successor may take to run after the old member was stopped for it. It counts from when the pod began to
+/// wait for a node, or got one.
+const SUCCESSOR_START_TIMEOUT: Duration = Duration::from_secs(900);
+/// The period in which replacements are counted for `spec.repair.maxPerHour`.
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 
 /// Why a member is to be replaced.
 struct Cause {
-    /// How sure it is that it does not come back.
+    /// How likely the member is to recover.
     kind: Kind,
     /// What happened.
     because: Because,
 }
 
-/// Most urgent first.
+/// The kinds of causes, the most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    /// Its data are wrong: while an alarm says so, nobody can write.
+    /// Its data is corrupt, and the alarm blocks all writes.
     Corrupt,
-    /// Its data are gone for good.
+    /// Its data is permanently lost.
     Lost,
-    /// It may come back.
-    Away,
-    /// It serves, and somebody wants it to go.
-    Unwanted,
-    /// It serves, and the spec asks for another disk than its own.
-    Misfit,
+    /// It is unreachable, and may recover.
+    Unreachable,
+    /// It serves, but a user requested its replacement or deleted its PVC.
+    Requested,
+    /// It serves, but its PVC does not match the spec.
+    VolumeMismatch,
 }
 
 impl Kind {
-    /// Whether its successor comes before it leaves.
-    fn is_succeeded(self) -> bool {
-        matches!(self, Self::Away | Self::Unwanted | Self::Misfit)
+    /// Whether the successor is created before the member is removed.
+    fn needs_successor_first(self) -> bool {
+        matches!(
+            self,
+            Self::Unreachable | Self::Requested | Self::VolumeMismatch
+        )
     }
 }
 
-/// Why a member is to be replaced, if it is. One that somebody fenced is not: it is away because
-/// they asked for it, and what is on its disk is what they want to see.
-fn cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
+/// Why a member is to be replaced, if it is. A fenced member never is: a user stopped it on purpose, to inspect its
+/// volume.
+fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
     if facts.seen.fenced.contains(&number) {
         return None;
     }
     let member = facts.seen.names.member(number);
-    let told = |kind, reason, message| {
+    let caused = |kind, reason, message| {
         let because = Because::new(reason, message);
         Some(Cause { kind, because })
     };
     let asked = facts.seen.replace.contains(&number);
-    // While keys differ nobody is to learn them from one that somebody calls wrong.
-    if facts.corrupt(number) || (asked && facts.differ()) {
+    // During a CORRUPT alarm no member may get data from one that a user named for replacement.
+    if facts.is_corrupt(number) || (asked && facts.has_corrupt_alarm()) {
         let message = format!("the data of member {member} differs from the other members' data");
-        return told(Kind::Corrupt, "MemberCorrupt", message);
+        return caused(Kind::Corrupt, "MemberCorrupt", message);
     }
-    let healthy = facts.healthy(number);
-    if let Some(because) = lost(facts, number) {
-        // A claim that is being deleted stays as long as its pod: until then the member serves.
-        let kind = if healthy { Kind::Unwanted } else { Kind::Lost };
+    let healthy = facts.is_healthy(number);
+    if let Some(because) = data_loss(facts, number) {
+        // A terminating PVC exists as long as its pod, and the member serves until then.
+        let kind = if healthy { Kind::Requested } else { Kind::Lost };
         return Some(Cause { kind, because });
     }
     if asked {
-        let kind = if healthy { Kind::Unwanted } else { Kind::Away };
+        let kind = if healthy {
+            Kind::Requested
+        } else {
+            Kind::Unreachable
+        };
         let message = format!("member {member} is replaced because of an annotation");
-        return told(kind, "ReplacementAsked", message);
+        return caused(kind, "ReplacementAsked", message);
     }
-    if let Some(said) = remount::failed(facts, number).filter(|_| !healthy) {
-        let message = format!("the disk of member {member} fails: {said}");
-        return told(Kind::Away, DISK_FAILED, message);
+    if let Some(error) = remount::disk_error(facts, number).filter(|_| !healthy) {
+        let message = format!("the disk of member {member} fails: {error}");
+        return caused(Kind::Unreachable, DISK_FAILED, message);
     }
-    if let Some(message) = facts.away(number).filter(|_| !healthy) {
-        return told(Kind::Away, "MemberAway", message);
+    if let Some(message) = facts.unreachable_reason(number).filter(|_| !healthy) {
+        return caused(Kind::Unreachable, "MemberAway", message);
     }
-    told(Kind::Misfit, "ReplacingDisks", misfit(facts, number)?)
+    caused(
+        Kind::VolumeMismatch,
+        "ReplacingDisks",
+        volume_mismatch(facts, number)?,
+    )
 }
 
-/// What says that a member's data are gone for good, or of no use.
-pub(super) fn lost(facts: &Facts<'_>, number: i64) -> Option<Because> {
+/// Why a member's data is permanently lost or unusable, if it is.
+pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<Because> {
     let member = facts.seen.names.member(number);
     let seen = facts.seen.members.get(&number);
     let refused = seen.and_then(|seen| seen.pod.as_ref()?.refused.as_ref());
     let known = [DATA_LOST, DATA_DAMAGED, FOREIGN_DATA].into_iter();
-    let told = refused.and_then(|refused| {
+    let reported = refused.and_then(|refused| {
         let reason = known.into_iter().find(|known| refused.reason == *known)?;
         Some((reason, refused))
     });
-    if let Some((reason, refused)) = told {
+    if let Some((reason, refused)) = reported {
         let message = format!("member {member} does not start: {}", refused.message);
         return Some(Because::new(reason, message));
     }
@@ -142,57 +159,63 @@ pub(super) fn lost(facts: &Facts<'_>, number: i64) -> Option<Because> {
         "the PVC {member} or its volume is missing or being deleted, and with it the data of member {member}"
     );
     facts
-        .lost(number)
+        .has_lost_data(number)
         .then(|| Because::new("VolumeLost", message))
 }
 
-/// When a member may be replaced: some time after it was ready last. Who stood still before its node went
-/// away, as one whose node was emptied, has all of that time from then on.
+/// When a member may be replaced: a grace period after it was last ready. If it was already down when its node became
+/// unreachable, as after a drain, the period starts again then.
 fn due_at(facts: &Facts<'_>, number: i64, kind: Kind) -> Option<Timestamp> {
     let repair = &facts.seen.spec.repair;
     if facts.seen.replace.contains(&number) {
         return Some(facts.seen.now);
     }
     let grace = match kind {
-        Kind::Corrupt | Kind::Unwanted | Kind::Misfit => return Some(facts.seen.now),
+        Kind::Corrupt | Kind::Requested | Kind::VolumeMismatch => return Some(facts.seen.now),
         Kind::Lost => duration::of(&repair.disk_grace),
-        Kind::Away => duration::of(&repair.unreachable_timeout),
+        Kind::Unreachable => duration::of(&repair.unreachable_timeout),
     };
-    let down = facts.told(number)?.down_since.as_ref()?.0;
-    let away = facts.away_since(number).filter(|_| kind == Kind::Away);
+    let down = facts.last_status(number)?.down_since.as_ref()?.0;
+    let away = facts
+        .unreachable_since(number)
+        .filter(|_| kind == Kind::Unreachable);
     let since = away.map_or(down, |away| away.max(down));
     Some(after(since, grace.unwrap_or(Duration::MAX)))
 }
 
-/// The voters that need it, with why: who needs it most first, the leader last. While keys differ all wait for who
-/// can leave.
-fn broken(facts: &Facts<'_>) -> Vec<(i64, Cause)> {
-    let voters = facts.voting();
-    let broken = voters.filter_map(|number| Some((number, cause(facts, number)?)));
-    let mut broken: Vec<(i64, Cause)> = broken.collect();
+/// The voters to replace, with their causes: the most urgent first, the leader last. During a CORRUPT alarm those that
+/// can be removed come before all others.
+fn voters_to_replace(facts: &Facts<'_>) -> Vec<(i64, Cause)> {
+    let voters = facts.voter_numbers();
+    let mut broken: Vec<(i64, Cause)> = voters
+        .filter_map(|number| Some((number, replacement_cause(facts, number)?)))
+        .collect();
     broken.sort_by_key(|(number, cause)| {
-        let stays = facts.differ() && !facts.can_spare(*number);
-        (stays, cause.kind, facts.leads(*number), *number)
+        let stays = facts.has_corrupt_alarm() && !facts.can_spare(*number);
+        (stays, cause.kind, facts.is_leader(*number), *number)
     });
     broken
 }
 
-/// The member that was added for one that still votes, and votes itself. Whoever leaves now leaves it in its
-/// place.
-fn arrived(facts: &Facts<'_>) -> Option<i64> {
+/// The successor, if it is already a voter while the member that it replaces still is. It then takes the place of
+/// whichever member is removed next.
+fn promoted_successor(facts: &Facts<'_>) -> Option<i64> {
     let operation = facts.seen.status.operation.as_ref()?;
-    let replaces = operation.r#type == OperationType::Replace && facts.votes(operation.member);
-    let one_more = facts.voting().count() == facts.target() + 1;
+    let replaces = operation.r#type == OperationType::Replace && facts.is_voter(operation.member);
+    let one_more = facts.voter_numbers().count() == facts.desired_voters() + 1;
     let successor = operation.partner.filter(|_| replaces && one_more);
-    successor.filter(|successor| facts.votes(*successor))
+    successor.filter(|successor| facts.is_voter(*successor))
 }
 
-/// The replacement that begins now, or why there is none now. Who has to wait, for its time or for somebody's word, keeps
-/// nobody else from being replaced.
-fn next(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Result<Operation, Verdict>> {
+/// The replacement that begins now, or the reason why none does. A member that waits for its grace period or for a user
+/// does not block the replacement of another.
+fn next_replacement(
+    facts: &Facts<'_>,
+    status: &EtcdClusterStatus,
+) -> Option<Result<Operation, Verdict>> {
     facts.seen.list.as_ref()?;
-    let broken = broken(facts).into_iter();
-    let mut all = broken.map(|(number, cause)| replacement(facts, status, number, cause));
+    let broken = voters_to_replace(facts).into_iter();
+    let mut all = broken.map(|(number, cause)| plan_replacement(facts, status, number, cause));
     let begins = |one: &Option<Result<Operation, Verdict>>| matches!(one, Some(Ok(_)));
     let first = all.next()?;
     if begins(&first) {
@@ -202,19 +225,19 @@ fn next(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Result<Operatio
     }
 }
 
-/// The replacement of one of them, if it begins now.
-fn replacement(
+/// The replacement of one member if it begins now, or the reason why it waits.
+fn plan_replacement(
     facts: &Facts<'_>,
     status: &EtcdClusterStatus,
     number: i64,
     cause: Cause,
 ) -> Option<Result<Operation, Verdict>> {
     let seen = facts.seen;
-    let arrived = arrived(facts);
-    // When fewer are asked for, it is the first to leave. Who is corrupt does not wait for that: nobody can
-    // write as long as it is there.
-    let surplus = facts.too_many() && arrived.is_none();
-    let newest = arrived == Some(number) && facts.healthy(number);
+    let arrived = promoted_successor(facts);
+    // With too many voters, a scale-in removes this member first. A corrupt member does not wait for that, because it
+    // blocks all writes.
+    let surplus = facts.has_too_many_voters() && arrived.is_none();
+    let newest = arrived == Some(number) && facts.is_healthy(number);
     if cause.kind != Kind::Corrupt && (surplus || newest) {
         return None;
     }
@@ -224,12 +247,12 @@ fn replacement(
         let message = format!("{message}; {why}");
         Some(Err(Verdict::working(Step::Wait, reason, message)))
     };
-    let planned = cause.kind == Kind::Misfit;
-    if planned && held(facts, &[number]).is_some() {
+    let planned = cause.kind == Kind::VolumeMismatch;
+    if planned && hold_reason(facts, &[number]).is_some() {
         return None;
     }
-    // Those that are missing come first.
-    if matches!(cause.kind, Kind::Unwanted | Kind::Misfit) && facts.wanted() > 0 {
+    // Missing members are added first.
+    if matches!(cause.kind, Kind::Requested | Kind::VolumeMismatch) && facts.missing_voters() > 0 {
         return None;
     }
     let asked = planned || seen.replace.contains(&number);
@@ -252,51 +275,59 @@ fn replacement(
         Some(due) => return wait(format!("it is replaced after {due} unless it recovers")),
         None => return wait("it will be replaced unless it recovers".to_owned()),
     }
-    if !asked && let Some(until) = enough(facts, status) {
+    if !asked && let Some(until) = rate_limited_until(facts, status) {
         let many = seen.spec.repair.max_per_hour;
         return wait(format!(
             "{many} members were replaced within an hour; the next replacement is after {until}. Find the cause of the \
              failures"
         ));
     }
-    // Nobody joins while keys differ.
-    let succeeded = cause.kind.is_succeeded() && !facts.differ();
+    // No member joins during a CORRUPT alarm.
+    let succeeded = cause.kind.needs_successor_first() && !facts.has_corrupt_alarm();
     let all = succeeded && facts.all_voters_healthy();
     if !all && (planned || !facts.can_spare(number)) {
         return wait("it is replaced when enough other members are healthy".to_owned());
     }
-    if succeeded && arrived.is_none() && !may_try(facts, status) {
+    if succeeded && arrived.is_none() && !is_backoff_over(facts, status) {
         return wait("the last replacement did not join in time".to_owned());
     }
-    // One that has come for another one takes the place, or one that was on its way.
-    let coming = arrived.or_else(|| facts.pending().first().copied());
-    // Nothing is made for a new one then. That is told where nothing is in flight, and space given back.
-    if succeeded && coming.is_none() && cramped(facts).is_some() {
+    // Reuse the successor of another member, or a member that is already joining.
+    let coming = arrived.or_else(|| facts.pending_members().first().copied());
+    // No new member is created while the sizes are too small. With no operation in progress, `RefuseSmallSizes` reports
+    // that and reclaims space.
+    if succeeded && coming.is_none() && sizes_too_small(facts).is_some() {
         return None;
     }
     let successor = succeeded.then(|| coming.unwrap_or(status.next_member));
     let successor = successor.filter(|successor| *successor != number);
-    let begun = begin(seen, OperationType::Replace, number, successor);
+    let begun = new_operation(seen, OperationType::Replace, number, successor);
     Some(Ok(begun))
 }
 
-/// Until when no more are replaced, when there were many.
-fn enough(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Timestamp> {
-    let ends = status.replacements.iter();
-    let ends = ends.map(|begun| after(begun.0, HOUR.unsigned_abs()));
+/// When the next replacement is allowed, if `spec.repair.maxPerHour` is reached.
+fn rate_limited_until(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Timestamp> {
+    let ends = status
+        .replacements
+        .iter()
+        .map(|begun| after(begun.0, HOUR.unsigned_abs()));
     let mut ahead: Vec<Timestamp> = ends.filter(|end| *end > facts.seen.now).collect();
     ahead.sort_unstable();
     let most = usize::try_from(facts.seen.spec.repair.max_per_hour).unwrap_or(usize::MAX);
-    // When so many have become old that there is room for one.
+    // The time when enough replacements are older than an hour to allow another.
     let too_many = (ahead.len() + 1).checked_sub(most.max(1))?;
     ahead.get(too_many.checked_sub(1)?).copied()
 }
 
-/// Notes that the operator replaces a member by its own decision.
-pub(super) fn count(facts: &Facts<'_>, status: &mut EtcdClusterStatus, operation: &Operation) {
+/// Records a replacement for the rate limit, if the operator decided on it itself.
+pub(super) fn record_replacement(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+    operation: &Operation,
+) {
     let number = operation.member;
-    let planned = cause(facts, number).is_some_and(|cause| cause.kind == Kind::Misfit);
-    let own = facts.votes(number) && !planned && !facts.seen.replace.contains(&number);
+    let planned =
+        replacement_cause(facts, number).is_some_and(|cause| cause.kind == Kind::VolumeMismatch);
+    let own = facts.is_voter(number) && !planned && !facts.seen.replace.contains(&number);
     if operation.r#type == OperationType::Replace && own {
         let now = facts.seen.now;
         let recent = |begun: &Timestamp| after(*begun, HOUR.unsigned_abs()) > now;
@@ -306,58 +337,58 @@ pub(super) fn count(facts: &Facts<'_>, status: &mut EtcdClusterStatus, operation
 }
 
 /// The replacement that may begin now.
-pub(super) fn due(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
-    next(facts, status)?.ok()
+pub(super) fn due_replacement(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
+    next_replacement(facts, status)?.ok()
 }
 
-/// Whether a voter that is being replaced still has to be.
-pub(super) fn meant(facts: &Facts<'_>, operation: &Operation) -> bool {
-    let successor = operation.partner.filter(|partner| facts.votes(*partner));
-    let most = facts.target() + usize::from(successor.is_some());
-    // Whom nobody succeeds leaves first, however many are asked for.
-    let surplus = operation.partner.is_some() && facts.voting().count() > most;
-    // Who serves again after all has to have a successor, and the one that has come may make up for somebody else who
-    // has left meanwhile.
-    let serves = facts.healthy(operation.member) && !facts.differ();
+/// Whether the replacement of a voter is still needed.
+pub(super) fn is_needed(facts: &Facts<'_>, operation: &Operation) -> bool {
+    let successor = operation.partner.filter(|partner| facts.is_voter(*partner));
+    let most = facts.desired_voters() + usize::from(successor.is_some());
+    // A member without a successor is removed first, whatever `spec.replicas` is.
+    let surplus = operation.partner.is_some() && facts.voter_numbers().count() > most;
+    // A member that has recovered is removed only for a successor. That successor may be needed instead for another
+    // member that was removed meanwhile.
+    let serves = facts.is_healthy(operation.member) && !facts.has_corrupt_alarm();
     let alone = serves && operation.partner.is_none();
     let early = serves && facts.voters.len() < most;
-    // Whom somebody removed by hand never comes.
+    // A successor that a user removed from etcd never joins.
     let removed = operation
         .partner
-        .is_some_and(|partner| facts.removed(partner));
-    !alone && !early && !surplus && !removed && cause(facts, operation.member).is_some()
+        .is_some_and(|partner| facts.is_removed(partner));
+    !alone && !early && !surplus && !removed && replacement_cause(facts, operation.member).is_some()
 }
 
-/// Says why a member that is to be replaced is not, or not yet.
+/// Begins a replacement, or reports why it cannot begin yet.
 pub(super) fn replace_member(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    match next(facts, status)? {
-        Err(verdict) => Some(refill(facts, status).unwrap_or(verdict)),
+    match next_replacement(facts, status)? {
+        Err(verdict) => Some(add_missing_member(facts, status).unwrap_or(verdict)),
         Ok(begun) => {
-            count(facts, status, &begun);
+            record_replacement(facts, status, &begun);
             status.operation = Some(begun);
-            operate(facts, status)
+            run_operation(facts, status)
         }
     }
 }
 
-/// Whether an operation that may wait for long has to wait until another member is replaced.
-pub(super) fn goes_first(
+/// Whether the replacement of another member preempts this operation, which could wait for long.
+pub(super) fn is_preempted(
     facts: &Facts<'_>,
     status: &EtcdClusterStatus,
     operation: &Operation,
 ) -> bool {
-    let votes = facts.votes(operation.member);
+    let votes = facts.is_voter(operation.member);
     match operation.r#type {
         // It waits for all members to be healthy.
-        OperationType::Grow => due(facts, status).is_some(),
-        // There may be no room for the successor, which one that cannot come back does not need. And who
-        // serves does not leave before all others are healthy again.
+        OperationType::Grow => due_replacement(facts, status).is_some(),
+        // The successor may be unschedulable, while a member whose data is lost needs none. Also, a serving member is
+        // not removed until all others are healthy again.
         OperationType::Replace if votes && operation.partner.is_some() => {
-            let serves = facts.healthy(operation.member);
-            let other = due(facts, status);
+            let serves = facts.is_healthy(operation.member);
+            let other = due_replacement(facts, status);
             let other = other.filter(|other| other.member != operation.member);
             other.is_some_and(|other| {
-                other.partner.is_none() || (serves && !facts.healthy(other.member))
+                other.partner.is_none() || (serves && !facts.is_healthy(other.member))
             })
         }
         _ => false,
@@ -365,13 +396,13 @@ pub(super) fn goes_first(
 }
 
 /// The next step of a replacement; `None` when nothing is left of the old member.
-pub(super) fn replace(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
+pub(super) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
     let awaited = operation
         .partner
-        .filter(|partner| facts.votes(number) && !facts.votes(*partner));
+        .filter(|partner| facts.is_voter(number) && !facts.is_voter(*partner));
     let Some(successor) = awaited else {
-        return leave(facts, operation);
+        return remove_member(facts, operation);
     };
     let member = facts.seen.names.member(successor);
     let working = |step, message: &str| {
@@ -379,23 +410,23 @@ pub(super) fn replace(facts: &Facts<'_>, operation: &Operation) -> Option<Verdic
         Some(Verdict::working(step, "Replacing", message))
     };
     let odd = facts.voters.len() % 2 == 1;
-    let lost = cause(facts, number).is_some_and(|cause| cause.kind <= Kind::Lost);
-    if lost || (!odd && !facts.healthy(number)) {
-        return leave(facts, operation);
+    let lost = replacement_cause(facts, number).is_some_and(|cause| cause.kind <= Kind::Lost);
+    if lost || (!odd && !facts.is_healthy(number)) {
+        return remove_member(facts, operation);
     }
-    if let Some(verdict) = make_room(facts, number, successor) {
+    if let Some(verdict) = free_node(facts, number, successor) {
         return Some(verdict);
     }
-    // Of an even number only one that serves is left here: another voter costs nothing then.
+    // With an even number of voters only a serving member gets here, and another voter then costs no fault tolerance.
     if facts.may_add() && facts.others_healthy(number) {
-        let joins = join(facts, operation);
+        let joins = join_members(facts, operation);
         return joins.or_else(|| working(Step::Wait, "waiting for its objects"));
     }
-    if let Some(step) = parts(facts, successor) {
+    if let Some(step) = create_objects(facts, successor) {
         return working(step, "creating the member's objects");
     }
-    match facts.seen.members.get(&successor).and_then(running) {
-        Some(_) => leave(facts, operation),
+    match facts.seen.members.get(&successor).and_then(running_pod) {
+        Some(_) => remove_member(facts, operation),
         None => working(
             Step::Wait,
             "waiting for its pod before the old member is removed",
@@ -403,22 +434,24 @@ pub(super) fn replace(facts: &Facts<'_>, operation: &Operation) -> Option<Verdic
     }
 }
 
-/// Whether a member can leave its node to its successor, for which there is no other: the others serve on, and it could
-/// come back.
-fn can_make_room(facts: &Facts<'_>, number: i64) -> bool {
+/// Whether a member can be stopped to free its node for its successor: the others keep a quorum, and it could start
+/// there again.
+fn can_free_node(facts: &Facts<'_>, number: i64) -> bool {
     facts.all_voters_healthy() && facts.can_pause(number) && !is_cordoned(facts, number)
 }
 
-/// Stops a member whose successor waits for a node without another member.
-fn make_room(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> {
-    if !is_crowded_out(facts, successor) || !can_make_room(facts, number) {
+/// Stops a member whose successor is unschedulable because of anti-affinity.
+fn free_node(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> {
+    if !is_blocked_by_anti_affinity(facts, successor) || !can_free_node(facts, number) {
         return None;
     }
     let seen = facts.seen.members.get(&number)?;
-    let step = match unserve(number, seen) {
+    let step = match remove_from_service(number, seen) {
         Some(step) => step,
-        None if facts.leads(number) => hand_over(facts, number, seen).unwrap_or(Step::Wait),
-        None => scale(number, seen, true)?,
+        None if facts.is_leader(number) => {
+            transfer_leadership(facts, number, seen).unwrap_or(Step::Wait)
+        }
+        None => scale_set(number, seen, true)?,
     };
     let names = &facts.seen.names;
     let message = format!(
@@ -429,46 +462,50 @@ fn make_room(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> 
     Some(Verdict::working(step, "Replacing", message))
 }
 
-/// The member that was stopped, or is about to be, so that this successor finds a node.
-fn makes_room(facts: &Facts<'_>, successor: i64) -> Option<i64> {
+/// The member that was stopped, or is about to be, to free a node for this successor.
+fn member_freeing_node(facts: &Facts<'_>, successor: i64) -> Option<i64> {
     let operation = facts.seen.status.operation.as_ref()?;
     let replaces = operation.r#type == OperationType::Replace;
     let number = operation.member;
-    let own = replaces && operation.partner == Some(successor) && facts.votes(number);
+    let own = replaces && operation.partner == Some(successor) && facts.is_voter(number);
     let set = facts.seen.members.get(&number)?.set.as_ref();
-    let stopped = set.is_some_and(|set| set.stopped) && !facts.seen.is_still(number);
-    (own && (stopped || can_make_room(facts, number))).then_some(number)
+    let stopped = set.is_some_and(|set| set.stopped) && !facts.seen.should_stop(number);
+    (own && (stopped || can_free_node(facts, number))).then_some(number)
 }
 
-/// Whether nobody has to make room for a successor that other members keep out: the one that it replaces does.
-pub(super) fn is_given_room(facts: &Facts<'_>, successor: i64) -> bool {
-    is_crowded_out(facts, successor) && makes_room(facts, successor).is_some()
+/// Whether a successor that anti-affinity blocks gets the node of the member that it replaces. No user has to act then.
+pub(super) fn gets_freed_node(facts: &Facts<'_>, successor: i64) -> bool {
+    is_blocked_by_anti_affinity(facts, successor) && member_freeing_node(facts, successor).is_some()
 }
 
-/// Whether a member was stopped for a successor that does not run all the same: it is given up, and the member starts again.
-pub(super) fn is_room_wasted(facts: &Facts<'_>, successor: i64) -> bool {
-    let stands = |number: i64| {
-        let set = facts.seen.members.get(&number);
-        let set = set.and_then(|seen| seen.set.as_ref());
+/// Whether a successor does not run although a member was stopped for it. The successor is then abandoned, and the
+/// member starts again.
+pub(super) fn is_node_freed_in_vain(facts: &Facts<'_>, successor: i64) -> bool {
+    let is_stopped = |number: i64| {
+        let set = facts
+            .seen
+            .members
+            .get(&number)
+            .and_then(|seen| seen.set.as_ref());
         set.is_some_and(|set| set.stopped)
     };
     let seen = facts.seen.members.get(&successor);
     let pod = seen.and_then(|seen| seen.pod.as_ref());
     let since = pod.filter(|pod| !pod.running).and_then(|pod| pod.since);
-    let late = since.is_some_and(|since| after(since, MOVE) <= facts.seen.now);
-    late && makes_room(facts, successor).is_some_and(stands)
+    let late = since.is_some_and(|since| after(since, SUCCESSOR_START_TIMEOUT) <= facts.seen.now);
+    late && member_freeing_node(facts, successor).is_some_and(is_stopped)
 }
 
-/// Without what a successor that cannot come is not needed: the member that it is to replace stays then.
-pub(super) fn undone(facts: &Facts<'_>, successor: i64) -> Option<String> {
+/// How a user can cancel the replacement that needs this successor, for messages. The old member then stays.
+pub(super) fn how_to_cancel(facts: &Facts<'_>, successor: i64) -> Option<String> {
     let operation = facts.seen.status.operation.as_ref()?;
     let number = operation.member;
-    let replaces = operation.r#type == OperationType::Replace && facts.votes(number);
-    let cause =
-        cause(facts, number).filter(|_| replaces && operation.partner == Some(successor))?;
+    let replaces = operation.r#type == OperationType::Replace && facts.is_voter(number);
+    let cause = replacement_cause(facts, number)
+        .filter(|_| replaces && operation.partner == Some(successor))?;
     let member = facts.seen.names.member(number);
     Some(match cause.kind {
-        Kind::Misfit => "revert spec.storage".to_owned(),
+        Kind::VolumeMismatch => "revert spec.storage".to_owned(),
         _ if facts.seen.replace.contains(&number) => {
             format!("remove {member} from the annotation {REPLACE}")
         }
@@ -476,13 +513,13 @@ pub(super) fn undone(facts: &Facts<'_>, successor: i64) -> Option<String> {
     })
 }
 
-/// A member whose server does not take its flags. That holds up nobody else.
-pub(super) fn wrong_flags(facts: &Facts<'_>) -> Option<Because> {
+/// Reports a member whose server refuses its flags. This blocks no other member.
+pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<Because> {
     let mut members = facts.seen.members.iter();
     let (number, refused) = members.find_map(|(number, seen)| {
-        // One that was made from another spec than there is now is yet to take that on.
+        // A pod from an older spec is about to be updated anyway.
         let pod = seen.pod.as_ref();
-        let pod = pod.filter(|pod| !is_behind(facts, &pod.made))?;
+        let pod = pod.filter(|pod| !needs_update(facts, &pod.made))?;
         let refused = pod.refused.as_ref();
         let refused = refused.filter(|refused| refused.reason == INVALID_FLAGS)?;
         Some((*number, refused))
@@ -491,16 +528,22 @@ pub(super) fn wrong_flags(facts: &Facts<'_>) -> Option<Because> {
     let message = format!(
         "member {member} refuses its flags: {}. Correct {}: it then starts again. The other members keep running",
         refused.message,
-        flags(facts)
+        flags_location(facts)
     );
     Some(Because::new("InvalidExtraArgs", message))
 }
 
-/// Where the spec says the flags of members, with the names of those that are any: a server does not always name the one
+/// Names the part of the spec that has the members' flags, with all extra flags: a server does not always name the one
 /// that it refuses.
-pub(super) fn flags(facts: &Facts<'_>) -> String {
-    let names = facts.seen.spec.etcd.extra_args.iter();
-    let names: Vec<String> = names.map(|flag| format!("--{}", flag.name)).collect();
+pub(super) fn flags_location(facts: &Facts<'_>) -> String {
+    let names: Vec<String> = facts
+        .seen
+        .spec
+        .etcd
+        .extra_args
+        .iter()
+        .map(|flag| format!("--{}", flag.name))
+        .collect();
     if names.is_empty() {
         "spec.etcd".to_owned()
     } else {
@@ -508,9 +551,9 @@ pub(super) fn flags(facts: &Facts<'_>) -> String {
     }
 }
 
-/// What an annotation names and is no member: nobody is stopped or replaced for it. Of those that were
-/// replaced the name may stay.
-pub(super) fn misnamed(facts: &Facts<'_>) -> Option<Because> {
+/// Reports a name in the fence or replace annotation that is not a member, and so has no effect. The replace annotation
+/// may keep the names of former members.
+pub(super) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<Because> {
     let seen = facts.seen;
     seen.list.as_ref()?;
     let is_wrong = |key: &str, name: &str| {
@@ -527,28 +570,28 @@ pub(super) fn misnamed(facts: &Facts<'_>) -> Option<Because> {
     })?;
     let message = format!(
         "the annotation {key} names {name:?}, which is not a member. Members are {}. Correct or remove the annotation",
-        facts.named(seen.members.keys().copied())
+        facts.names_of(seen.members.keys().copied())
     );
     Some(Because::new("NoSuchMember", message))
 }
 
-/// What no replacement cures: nothing new is begun meanwhile.
+/// Reports a loss that no replacement can repair. No new operation begins meanwhile.
 pub(super) fn report_lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
-    // Without a quorum there is nobody to replace a member.
+    // A replacement needs a quorum.
     if facts.seen.list.is_some() && facts.cluster_id.is_some() {
         return None;
     }
-    let settled = facts.settled();
+    let settled = facts.established_members();
     if settled.len() > 1 && facts.cluster_id.is_some() {
-        return lost_quorum(facts).or_else(|| bereft(facts));
+        return lost_quorum(facts).or_else(|| missing_members(facts));
     }
     let concerns = |number: &i64| settled.is_empty() || settled.contains(number);
-    let known = facts.seen.members.keys();
-    let known = known.filter(|number| concerns(number));
-    let gone = known.filter_map(|number| lost(facts, *number));
-    let gone: Vec<Because> = gone.collect();
+    let known = facts.seen.members.keys().filter(|number| concerns(number));
+    let gone: Vec<Because> = known
+        .filter_map(|number| data_loss(facts, *number))
+        .collect();
     let Some(first) = gone.first() else {
-        return bereft(facts);
+        return missing_members(facts);
     };
     let what: Vec<&str> = gone
         .iter()

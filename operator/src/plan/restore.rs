@@ -27,7 +27,7 @@ use record::{
 use serde_json::json;
 
 use super::{
-    Facts, Step, Verdict, hex, later, operation::after, quorum, record, still::scale,
+    Facts, Step, Verdict, hex, later, operation::after, quorum, record, still::scale_set,
     version::refuse_version,
 };
 use crate::{
@@ -36,7 +36,7 @@ use crate::{
         requests::{NO_BACKUP, Request},
     },
     desired::hash,
-    observe::Seen,
+    observe::MemberSeen,
     pki::Side,
 };
 
@@ -58,7 +58,7 @@ pub(super) fn awaits_bootstrap(facts: &Facts<'_>) -> bool {
         && seen
             .members
             .keys()
-            .all(|number| seen.backups.is_staged(*number) || !facts.traces(*number));
+            .all(|number| seen.backups.is_staged(*number) || !facts.has_objects(*number));
     is_new && bootstrap_source(&seen.spec).is_some()
 }
 
@@ -87,7 +87,7 @@ pub(super) fn current_pod(facts: &Facts<'_>) -> Option<String> {
     }
 }
 
-/// All of a restore that happens beside the old cluster's ordinary life.
+/// The phases of a restore that run while the old cluster serves.
 pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
     let restore = Restore::in_progress(facts);
     if awaits_bootstrap(facts) && !facts.seen.spec.hibernated {
@@ -97,17 +97,22 @@ pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
         return None;
     }
     let own = restore.as_ref().and_then(Restore::prepare);
-    let others = facts.seen.backups.restores.iter().filter(|request| {
-        request.is_open()
-            && restore
-                .as_ref()
-                .is_none_or(|restore| restore.request != Some(request))
-    });
-    let others = others.filter_map(|request| admit(facts, request, restore.as_ref()));
-    later::first(facts, own.into_iter().chain(others)).map(Verdict::waiting)
+    let others = facts
+        .seen
+        .backups
+        .restores
+        .iter()
+        .filter(|request| {
+            request.is_open()
+                && restore
+                    .as_ref()
+                    .is_none_or(|restore| restore.request != Some(request))
+        })
+        .filter_map(|request| admit(facts, request, restore.as_ref()));
+    later::first_not_deferred(facts, own.into_iter().chain(others)).map(Verdict::waiting)
 }
 
-/// All of a restore during which no other rule may decide.
+/// The phases of a restore during which no other rule may decide.
 pub(super) fn switch_to_restored_member(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
@@ -125,16 +130,16 @@ pub(super) fn switch_to_restored_member(
             )
         }
         RestorePhase::Failed => (
-            remove_member(restore.staged.member, restore.member()?)?,
+            delete_member_objects(restore.staged.member, restore.member()?)?,
             restore.progress().failure.clone(),
         ),
         _ => return None,
     };
-    // After a failure it is found again, as when a status is lost.
+    // If the restore fails, the operation is rediscovered, as after a lost status.
     status.operation = None;
     let report = restore.report(restore.progress().phase, &message);
     Some(Verdict::working(
-        later::first(facts, report.into_iter()).unwrap_or(step),
+        later::first_not_deferred(facts, report.into_iter()).unwrap_or(step),
         "Restoring",
         message,
     ))
@@ -161,7 +166,7 @@ fn bootstrap(facts: &Facts<'_>, restore: Option<&Restore<'_>>) -> Verdict {
     let task = current_pod(facts).and_then(|pod| seen.backups.tasks.get(&pod));
     let failed = task.and_then(|task| task.result::<Restored>(seen.now)?.err());
     let refused = seen
-        .put_off
+        .deferred
         .get(step.name())
         .filter(|failed| failed.refused.is_some());
     if let Some(error) = failed.as_ref().or(refused.map(|refused| &refused.message)) {
@@ -210,7 +215,7 @@ fn begin(facts: &Facts<'_>, request: Option<&EtcdRestore>) -> Step {
     BackupStep::BeginRestore(member, progress).into()
 }
 
-/// Begins an EtcdRestore, or refuses it. `None` while a restore that has ended is cleared away.
+/// Begins an EtcdRestore, or refuses it. `None` while a finished restore is cleaned up.
 fn admit(facts: &Facts<'_>, request: &EtcdRestore, other: Option<&Restore<'_>>) -> Option<Step> {
     let seen = facts.seen;
     let created = request.creation_timestamp().map_or(seen.now, |time| time.0);
@@ -264,9 +269,9 @@ fn moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, String> {
     let mut backups = facts.seen.backups.requests.iter();
     let backup = backups
         .find(|backup| backup.name_any() == *name && backup.phase() == BackupPhase::Completed);
-    let status = backup.and_then(|backup| backup.status.clone());
-    let status =
-        status.ok_or_else(|| format!("this cluster has no completed EtcdBackup {name}"))?;
+    let status = backup
+        .and_then(|backup| backup.status.clone())
+        .ok_or_else(|| format!("this cluster has no completed EtcdBackup {name}"))?;
     Ok(Moment {
         index: status.index,
         history: status.history,
@@ -275,7 +280,7 @@ fn moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, String> {
 }
 
 /// Deletes the StatefulSet of a member, then its record.
-fn remove_member(member: i64, seen: &Seen) -> Option<Step> {
+fn delete_member_objects(member: i64, seen: &MemberSeen) -> Option<Step> {
     match &seen.set {
         Some(set) if set.deleting => Some(Step::Wait),
         Some(set) => Some(Step::DeleteSet {
@@ -303,7 +308,7 @@ impl<'a> Restore<'a> {
         let staged = backups.staged.as_ref()?;
         let is_over = staged.progress.phase == RestorePhase::Failed
             && staged.volume.deleting
-            && !facts.traces(staged.member);
+            && !facts.has_objects(staged.member);
         let request = backups
             .restores
             .iter()
@@ -319,11 +324,11 @@ impl<'a> Restore<'a> {
         &self.staged.progress
     }
 
-    fn member(&self) -> Option<&'a Seen> {
+    fn member(&self) -> Option<&'a MemberSeen> {
         self.facts.seen.members.get(&self.staged.member)
     }
 
-    fn old_members(&self) -> impl Iterator<Item = (i64, &'a Seen)> {
+    fn old_members(&self) -> impl Iterator<Item = (i64, &'a MemberSeen)> {
         let members = self
             .facts
             .seen
@@ -354,7 +359,7 @@ impl<'a> Restore<'a> {
         })
     }
 
-    /// Writes the status of the EtcdRestore, unless it is so already, or final.
+    /// Writes the status of the EtcdRestore, unless it is unchanged or final.
     fn report(&self, phase: RestorePhase, message: &str) -> Option<Step> {
         let (request, progress) = (
             self.request.filter(|request| request.is_open())?,
@@ -376,7 +381,7 @@ impl<'a> Restore<'a> {
         })
     }
 
-    /// Gives up, if the restore is no longer wanted or possible.
+    /// Fails the restore if it is no longer requested or possible.
     fn cancel(&self) -> Option<Step> {
         let (facts, progress, volume) = (self.facts, self.progress(), &self.staged.volume);
         let why = if volume.deleting || volume.lost {
@@ -503,7 +508,7 @@ impl<'a> Restore<'a> {
             .result(self.facts.seen.now)
     }
 
-    /// Starts the pod of this phase, and reports what holds it up.
+    /// Starts the pod of this phase, and reports what blocks it.
     fn await_task(&self, pod: &str, start: Option<BackupStep>, message: &str) -> Option<Step> {
         let (seen, progress) = (self.facts.seen, self.progress());
         if let Some(task) = seen.backups.tasks.get(pod) {
@@ -514,7 +519,7 @@ impl<'a> Restore<'a> {
         }
         let failed = start
             .as_ref()
-            .and_then(|start| seen.put_off.get(start.name()))
+            .and_then(|start| seen.deferred.get(start.name()))
             .map(|failed| &failed.message[..]);
         match failed {
             Some(error)
@@ -567,15 +572,18 @@ impl<'a> Restore<'a> {
         let delete = task.map(|task| BackupStep::DeleteTask(pod, task.pod.target.clone()).into());
         let stop = delete.or_else(|| {
             self.old_members()
-                .find_map(|(number, seen)| scale(number, seen, true))
+                .find_map(|(number, seen)| scale_set(number, seen, true))
         });
-        let alive = self.old_members().filter(|(_, seen)| {
-            seen.pod.is_some() || seen.set.as_ref().is_some_and(|set| !set.idle)
-        });
-        let alive: Vec<i64> = alive.map(|(number, _)| number).collect();
+        let alive: Vec<i64> = self
+            .old_members()
+            .filter(|(_, seen)| {
+                seen.pod.is_some() || seen.set.as_ref().is_some_and(|set| !set.idle)
+            })
+            .map(|(number, _)| number)
+            .collect();
         let are_stuck = alive
             .iter()
-            .all(|number| facts.late(*number, Duration::ZERO).is_some());
+            .all(|number| facts.stuck_terminating(*number, Duration::ZERO).is_some());
         let voters = usize::try_from(facts.seen.status.replicas).unwrap_or_default();
         let mut message = "stopping the old members".to_owned();
         let step = match stop {
@@ -588,7 +596,7 @@ impl<'a> Restore<'a> {
             None if are_stuck => {
                 message += &format!(
                     ": {} may still run and accept writes. Switch their nodes off and taint them as out-of-service",
-                    facts.named(alive)
+                    facts.names_of(alive)
                 );
                 Step::Wait
             }
@@ -609,7 +617,7 @@ impl<'a> Restore<'a> {
             .restored
             .as_ref()
             .map(|restored| &restored.cluster_id);
-        let serves = facts.healthy(member)
+        let serves = facts.is_healthy(member)
             && pod.is_some_and(|pod| pod.ready)
             && facts
                 .answer(member)
@@ -627,7 +635,7 @@ impl<'a> Restore<'a> {
         self.unless_overdue(step, message)
     }
 
-    /// The record says `run` from the start: should the volume be empty, no empty cluster is created.
+    /// The record says `run` from the start, so an empty volume never creates an empty cluster.
     fn create_member(&self) -> Option<Step> {
         let (member, seen) = (self.staged.member, self.member()?);
         if seen.record.is_none() {
@@ -639,7 +647,8 @@ impl<'a> Restore<'a> {
                 replaces: None,
             });
         }
-        (seen.set.is_none() && self.facts.certified(member)).then_some(Step::CreateSet(member))
+        (seen.set.is_none() && self.facts.has_certificates(member))
+            .then_some(Step::CreateSet(member))
     }
 
     fn cut_over(&self) -> Step {
@@ -658,8 +667,8 @@ impl<'a> Restore<'a> {
             Some(_) => RETIRED_BY_RESTORE,
             None => OperationType::Recover.name(),
         };
-        let retire = |(member, seen): (i64, &Seen)| {
-            remove_member(member, seen).or_else(|| {
+        let retire = |(member, seen): (i64, &MemberSeen)| {
+            delete_member_objects(member, seen).or_else(|| {
                 Some(Step::RetireVolume {
                     member,
                     volume: seen.volume.as_ref()?.target.clone(),

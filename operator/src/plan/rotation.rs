@@ -1,23 +1,26 @@
-//! How one CA follows another.
+//! CA rotation.
 //!
-//! The next CA is made (`Prepare`). Members and clients learn to trust it. It begins to sign (`Switch`), and members get
-//! certificates of it. When nothing shows a certificate of the CA before, that one is trusted no longer (`Forget`).
-//! Which step is next follows from the Secrets of CAs and clients alone, so an operator that is restarted goes on.
+//! 1. `Prepare` creates the next CA. Members and clients get it in their CA bundle.
+//! 2. `Switch` makes it the signing CA, and members get certificates from it.
+//! 3. `Forget` drops the old CA from the bundle when none of its certificates is in use.
 //!
-//! Many clients read `ca.crt` once, when they start; etcd's Go client is one of them. So members show clients
-//! certificates that the old `ca.crt` verifies, until `bundleGrace` after the client Secret got the new one. The CA
-//! before keeps its key for that time, and signs for new members, too. Clients get certificates of the new CA as soon as all
-//! members trust it, so one restart in that time is enough.
+//! The next step follows from the CA Secrets and the client Secret alone, so a restarted operator continues.
+//!
+//! Many clients, including etcd's Go client, read `ca.crt` only when they start. So members present certificates of the
+//! old CA until `bundleGrace` after the client Secret got the new one. The old CA keeps its key for that time, and also
+//! signs for new members. Clients get certificates of the new CA as soon as all members trust it, so one restart in
+//! that time is enough.
 
 use jiff::Timestamp;
 
-use crate::pki::{Certificate, Side, Step, have_learnt, mint::LEAF_LIFE};
+use crate::pki::{Certificate, Side, Step, is_reload_over, mint::LEAF_LIFE};
 
 use super::{
-    Facts, MAX_OLD, after, believes, everybody, grace, is_over, is_reissued, running, signer,
+    Facts, MAX_OLD, after, all_members, grace_period, is_grace_over, is_reissued,
+    members_with_running_pod, signer, trusts_bundle,
 };
 
-/// What a change of the CA for clients waits for.
+/// The time in which a rotation of the client CA waits for clients to restart.
 pub(super) struct ClientsWait {
     /// The name of the new CA.
     pub ca: String,
@@ -25,7 +28,7 @@ pub(super) struct ClientsWait {
     pub until: Timestamp,
 }
 
-/// The next step from one CA to the next.
+/// The next step of a CA rotation.
 pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
     let seen = facts.seen;
     if seen.pki.given.contains_key(&side) {
@@ -37,7 +40,7 @@ pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
     let has_leaked = |ca: &Certificate| seen.pki.leaked.contains(&ca.name);
     let next = authority.next.as_ref().map(|next| &next.certificate);
     if next.is_some_and(has_leaked) {
-        // It has signed nothing that is in use: another one takes its place.
+        // It has signed nothing that is in use, so it can simply be replaced.
         return Some(Step::Prepare {
             side,
             authority: target,
@@ -45,17 +48,18 @@ pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
     }
     let learnt = side == Side::Peer || is_known_to_clients(facts, since);
     let Some(current) = signer(authority) else {
-        // Nobody can be given a certificate until then, so who is down is not waited for: it reads
-        // its files anew when it starts. Nor is who has lost its own: kubelets bring nothing up to
-        // date of a volume that lacks a part. Nor whose own has expired: nobody takes it, so it can
-        // prove nothing, and it has none to lose.
-        let ready = running(facts).all(|number| match seen.pki.members.get(&number) {
-            Some(leaves) => {
-                let expired = leaves.of(side).is_some_and(|own| own.until <= seen.now);
-                expired || believes(facts, side, number)
-            }
-            None => true,
-        });
+        // No certificate can be issued until the switch, so it does not wait for a member that:
+        // - is down: it rereads its files when it starts;
+        // - has lost its Secret: the kubelet does not update a volume with a missing source;
+        // - has an expired certificate: it cannot prove its trust, and has nothing to lose.
+        let ready =
+            members_with_running_pod(facts).all(|number| match seen.pki.members.get(&number) {
+                Some(leaves) => {
+                    let expired = leaves.of(side).is_some_and(|own| own.until <= seen.now);
+                    expired || trusts_bundle(facts, side, number)
+                }
+                None => true,
+            });
         return (ready && learnt && next.is_some()).then_some(Step::Switch {
             side,
             authority: target,
@@ -63,16 +67,17 @@ pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
     };
     if next.is_some() {
         let waits = side == Side::Client && clients_wait(facts).is_some();
-        let ready = learnt && !waits && everybody(facts, |number| believes(facts, side, number));
+        let ready =
+            learnt && !waits && all_members(facts, |number| trusts_bundle(facts, side, number));
         return ready.then_some(Step::Switch {
             side,
             authority: target,
         });
     }
-    let asked = seen.pki.asked.is_some() && seen.pki.asked != authority.heeded;
-    // Age gives years for it; what is about to expire waits for no window.
-    let aged = current.renewal() <= seen.now && seen.maintenance.lets();
-    let due = asked || aged || current.last_call() <= seen.now;
+    let asked = seen.pki.asked.is_some() && seen.pki.asked != authority.handled_request;
+    // A rotation by age has years of slack, and waits for a maintenance window. A CA that is about to expire does not.
+    let aged = current.renewal() <= seen.now && seen.maintenance.is_allowed();
+    let due = asked || aged || current.urgent_renewal() <= seen.now;
     if has_leaked(current) || due && authority.old.len() < MAX_OLD {
         return Some(Step::Prepare {
             side,
@@ -82,25 +87,24 @@ pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
     if authority.old.is_empty() || !is_reissued(facts, side) {
         return None;
     }
-    // Whoever has the key of a leaked CA can call itself root: clients that still show a certificate of that CA
-    // have to read their new one.
+    // The key of a leaked CA allows access as root, so there is no grace period. Clients that still present a
+    // certificate of that CA must load their new one.
     let leaked = authority.old.iter().any(has_leaked);
-    (leaked || is_over(facts, side, since)).then_some(Step::Forget {
+    (leaked || is_grace_over(facts, side, since)).then_some(Step::Forget {
         side,
         authority: target,
     })
 }
 
-/// Whether clients had the time to learn of the CA that was made at this time. What counts is what lies in the
-/// Secret that they mount: it may have been refused, or written late. Once what a member shows has expired they
-/// have nothing to lose.
+/// Whether clients had time to get the CA that was created at `since`. The content of the client Secret counts, because
+/// its update may have been refused or late. Once a member's certificate has expired, clients have nothing to lose.
 fn is_known_to_clients(facts: &Facts<'_>, since: Timestamp) -> bool {
     let (pki, now) = (&facts.seen.pki, facts.seen.now);
     let clients = pki.clients.as_ref().filter(|_| !has_expired(facts));
     let trusted = pki.trusted_by_clients().unwrap_or_default();
     clients.map_or_else(
-        || have_learnt(since, now),
-        |clients| clients.know(&trusted, now),
+        || is_reload_over(since, now),
+        |clients| clients.have_loaded(&trusted, now),
     )
 }
 
@@ -111,25 +115,25 @@ fn has_expired(facts: &Facts<'_>) -> bool {
     shown.any(|own| own.until <= facts.seen.now)
 }
 
-/// The wait for clients that have read `ca.crt` before the newest CA was in it. `None` when it is over, or when a
-/// user has ended it.
+/// The wait for clients that read `ca.crt` before the newest CA was in it. `None` when it is over, or when a user has
+/// ended it.
 fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
     let pki = &facts.seen.pki;
     let authority = pki.client.as_ref()?;
-    let mut before = authority.believed();
+    let mut before = authority.trusted();
     let newest = before.pop()?;
     let leaked = before.iter().any(|ca| pki.leaked.contains(&ca.name));
     if leaked || pki.clients_trust.contains(&newest.name) || has_expired(facts) {
         return None;
     }
-    // Nothing in the client Secret changes when the new CA begins to sign for members, so this is when it got both.
+    // The client Secret does not change when the new CA begins to sign for members, so this is when it got both CAs.
     let since = match &pki.clients {
         Some(clients) => clients.since?,
         None => authority.since?,
     };
-    let mut until = after(since, grace(facts, Side::Client));
+    let mut until = after(since, grace_period(facts, Side::Client));
     if let (Some(current), Some(_)) = (signer(authority), &authority.next) {
-        // No certificate outlives its CA, and clients would refuse all members when it ends.
+        // No certificate outlives its CA, and clients would refuse all members when the CA expires.
         let last = current.until.checked_sub(LEAF_LIFE);
         until = until.min(last.unwrap_or(since));
     }
@@ -140,21 +144,21 @@ fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
     })
 }
 
-/// Whether a member keeps its certificate for clients, although its CA signs no longer: the key of that CA was lost, or
-/// an operator that did not wait for clients has thrown it away.
+/// Whether a member keeps its server certificate although its CA no longer signs. The CA's key was lost, or deleted by
+/// an older operator that did not wait for clients.
 pub(super) fn is_held_for_clients(facts: &Facts<'_>, own: &Certificate) -> bool {
     let now = facts.seen.now;
     let authority = facts.seen.pki.client.as_ref();
     let mut old = authority.into_iter().flat_map(|authority| &authority.old);
-    let good = now < own.last_call() && !own.is_early(now);
+    let good = now < own.urgent_renewal() && !own.is_early(now);
     good && old.any(|ca| ca.name == own.issuer) && clients_wait(facts).is_some()
 }
 
-/// What the change that is under way waits for, if it waits for clients.
-pub(super) fn awaited_clients(facts: &Facts<'_>) -> Option<ClientsWait> {
+/// The wait for clients, if the rotation in progress is in that phase.
+pub(super) fn active_clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
     let pki = &facts.seen.pki;
     let authority = pki.client.as_ref()?;
-    // Before that a client that starts would need another restart.
+    // Until the client Secret has a certificate of the next CA, a restarted client would need a second restart.
     let next = authority
         .next
         .as_ref()

@@ -1,4 +1,4 @@
-//! The steps: one effect each.
+//! The steps that the planner can choose. Each has one effect.
 
 use std::borrow::Cow;
 
@@ -9,228 +9,228 @@ use crate::{backup, etcd::Alarm, observe::Target, pki};
 /// One effect, or none.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Make the headless service.
+    /// Create the headless Service.
     CreatePeerService,
-    /// Bring it back to what it should be.
+    /// Update the headless Service to its desired state.
     ApplyPeerService,
-    /// Make the policy of who reaches the members.
+    /// Create the members' NetworkPolicy.
     CreateNetworkPolicy,
-    /// Bring it back to what it should be.
+    /// Update the NetworkPolicy to its desired state.
     ApplyNetworkPolicy,
-    /// The spec wants none.
+    /// Delete the NetworkPolicy, because the spec disables it.
     DeleteNetworkPolicy(Target),
-    /// Make the clients' service.
+    /// Create the client Service.
     CreateClientService,
-    /// Bring it back to what it should be.
+    /// Update the client Service to its desired state.
     ApplyClientService,
-    /// Make the disruption budget.
+    /// Create the PodDisruptionBudget with this `minAvailable`.
     CreateBudget(i32),
-    /// Change it.
+    /// Update the PodDisruptionBudget to this `minAvailable`.
     ApplyBudget(i32),
-    /// A single member has none.
+    /// Delete the PodDisruptionBudget: a single member or a hibernated cluster has none.
     DeleteBudget(Target),
-    /// Make a member's record, which tells it to wait.
+    /// Create a member's bootstrap record with the action `hold`.
     Hold(i64),
-    /// Make a member's claim.
+    /// Create a member's PVC.
     CreateVolume(i64),
-    /// Make a member's StatefulSet.
+    /// Create a member's StatefulSet.
     CreateSet(i64),
-    /// Replace a member's record.
+    /// Replace a member's bootstrap record.
     WriteRecord {
         /// The member.
         member: i64,
-        /// What it is told.
+        /// The new record.
         record: Record,
-        /// The claim that this holds for.
+        /// UID of the PVC that the record is valid for.
         volume_uid: Option<String>,
         /// The record that is replaced; `None` when it is gone.
         replaces: Option<Target>,
     },
-    /// Touch a pod, so that its kubelet shows it the record at once.
+    /// Annotate a pod, so that its kubelet refreshes the mounted bootstrap record at once.
     Announce {
         /// The member.
         member: i64,
-        /// The record.
+        /// The record's ID.
         record: String,
         /// UID of the pod.
         pod: String,
     },
-    /// Take over a claim of an earlier object of the cluster's name.
+    /// Adopt a PVC of an earlier EtcdCluster with the same name.
     AdoptVolume {
-        /// The claim's name.
+        /// The PVC's name.
         name: String,
-        /// The UID that the data on it know their cluster by.
+        /// The cluster UID that is stored in the data on the volume.
         identity: String,
-        /// The claim.
+        /// The PVC.
         volume: Target,
     },
-    /// Note the cluster's ID on a member's claim, and what its ports take.
+    /// Annotate a member's PVC with the cluster ID and the TLS mode of its ports.
     NoteCluster {
         /// The member.
         member: i64,
-        /// The ID.
+        /// The etcd cluster ID.
         cluster_id: String,
-        /// The claim.
+        /// The PVC.
         volume: Target,
     },
-    /// Let the pods of a member be born as serving.
+    /// Add the label that the client Service selects to a member's pod template.
     ServeSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
         set: Target,
     },
-    /// Let clients reach a pod.
+    /// Add a pod to the client Service.
     ServePod {
         /// The member.
         member: i64,
         /// UID of the pod.
         pod: String,
     },
-    /// Let the pods of a member be born as not serving.
+    /// Remove the label that the client Service selects from a member's pod template.
     UnserveSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
         set: Target,
     },
-    /// Let clients no longer reach a pod.
+    /// Remove a pod from the client Service.
     UnservePod {
         /// The member.
         member: i64,
         /// UID of the pod.
         pod: String,
     },
-    /// Add a member to etcd's list, without a vote.
+    /// Add a member to etcd as a learner.
     AddLearner(i64),
-    /// Give it its vote.
+    /// Promote a learner to a voter.
     Promote {
         /// The member.
         member: i64,
-        /// etcd's ID of it.
+        /// Its etcd member ID.
         id: u64,
     },
-    /// Let the others call a member by another URL.
+    /// Update a member's peer URL in etcd's member list.
     MoveMember {
         /// The member.
         member: i64,
-        /// etcd's ID of it.
+        /// Its etcd member ID.
         id: u64,
     },
-    /// Let the leader hand over before it leaves.
+    /// Transfer leadership to another member.
     MoveLeader {
         /// The leader.
         member: i64,
         /// Its address.
         leader: String,
-        /// etcd's ID of the one that is to lead.
+        /// The etcd member ID of the transferee.
         to: u64,
     },
-    /// Give up the history before this revision.
+    /// Compact the history before this revision.
     Compact(i64),
-    /// Let a member give back the space that nothing uses, and note on its claim that it has.
+    /// Defragment a member, and record that on its PVC.
     Defragment {
         /// The member.
         member: i64,
         /// Its address.
         address: String,
-        /// UID of the claim.
+        /// UID of the PVC.
         volume: String,
     },
-    /// Take an alarm back.
+    /// Disarm an alarm.
     Disarm(Alarm),
-    /// Tell the cluster to go down to this release of etcd, or no longer to go down.
+    /// Enable a downgrade to this etcd version, or cancel the downgrade (`None`).
     Downgrade(Option<String>),
-    /// Take a member out of etcd's list, for good.
+    /// Remove a member from etcd's member list. This cannot be undone.
     RemoveMember {
         /// The member.
         member: i64,
-        /// etcd's ID of it.
+        /// Its etcd member ID.
         id: u64,
     },
-    /// Delete the StatefulSet of a member that has left, and with it its pod.
+    /// Delete the StatefulSet of a removed member, and with it the pod.
     DeleteSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
         set: Target,
     },
-    /// Note on the claim of a member that has left that it is no member's any more.
+    /// Mark the PVC of a removed member as retired.
     RetireVolume {
         /// The member.
         member: i64,
-        /// The claim.
+        /// The PVC.
         volume: Target,
-        /// The operation's type.
+        /// Why it is retired, usually the operation's type. This determines how long it is kept.
         by: &'static str,
     },
-    /// Delete the record of a member that has left.
+    /// Delete the bootstrap record of a removed member.
     DeleteRecord {
         /// The member.
         member: i64,
         /// The record.
         record: Target,
     },
-    /// Delete a claim, and with it its data: a retired one, or one to which no disk has come.
+    /// Delete a PVC and its data. The PVC is retired, still Pending, or that of a failed restore.
     DeleteVolume {
         /// The member.
         member: i64,
-        /// The claim.
+        /// The PVC.
         volume: Target,
     },
-    /// Let the next pod of a member be made from what the spec says now.
+    /// Update a member's StatefulSet, so that its next pod has the current spec.
     ReplaceSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
         set: Target,
     },
-    /// End a pod that serves, if the disruption budget lets it go. Its StatefulSet makes the next one.
+    /// Evict a serving pod, if the PodDisruptionBudget allows it. Its StatefulSet creates the next one.
     EvictPod {
         /// The member.
         member: i64,
         /// The pod.
         pod: Target,
     },
-    /// End a pod that does not run: the budget protects nothing there, and would keep it.
+    /// Delete a pod that does not serve. The PodDisruptionBudget would block an eviction without protecting anything.
     DeletePod {
         /// The member.
         member: i64,
         /// The pod.
         pod: Target,
     },
-    /// Stop a member, or let it run again.
+    /// Scale a member's StatefulSet to zero or back to one.
     ScaleSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
         set: Target,
-        /// Whether it is stopped.
+        /// Whether to scale to zero.
         stopped: bool,
     },
-    /// Let a claim grow.
+    /// Expand a PVC.
     GrowVolume {
         /// The member.
         member: i64,
-        /// The claim.
+        /// The PVC.
         volume: Target,
     },
-    /// Let a claim go with the cluster, or stay.
+    /// Add or remove the owner reference of a PVC.
     OwnVolume {
         /// The member.
         member: i64,
-        /// Whether it goes.
+        /// Whether the PVC is deleted with the cluster.
         owned: bool,
-        /// The claim.
+        /// The PVC.
         volume: Target,
     },
-    /// Something about certificates.
+    /// A step for certificates.
     Certificates(pki::Step),
-    /// Something about backups and restores.
+    /// A step for backups or restores.
     Backup(Box<backup::Step>),
-    /// Nothing: something is under way.
+    /// Do nothing: something is in progress.
     Wait,
-    /// Nothing: all is as it should be, or somebody has to act.
+    /// Do nothing: the cluster is in the desired state, or a user has to act.
     Rest,
 }
 
@@ -241,7 +241,7 @@ impl From<backup::Step> for Step {
 }
 
 impl Step {
-    /// Whether nothing else rests on it but its own member, so that others go on when it fails.
+    /// Whether the step is deferred when it fails, so that other steps continue. At most its own member depends on it.
     pub fn can_wait(&self) -> bool {
         matches!(
             self,
@@ -265,7 +265,7 @@ impl Step {
         )
     }
 
-    /// By what it is put off when it fails; see [`pki::Step::key`].
+    /// The key under which the step is deferred when it fails; see [`pki::Step::key`].
     pub fn key(&self) -> Cow<'static, str> {
         match self {
             Self::Certificates(step) => step.key(),
@@ -273,7 +273,7 @@ impl Step {
         }
     }
 
-    /// The step's name, for logs, metrics and the operation's record.
+    /// The step's name, for logs, metrics and `status.operation`.
     pub fn name(&self) -> &'static str {
         match self {
             Self::CreatePeerService => "CreatePeerService",

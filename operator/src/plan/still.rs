@@ -1,24 +1,23 @@
-//! Members that stand still: all of them while the cluster hibernates, and single ones that somebody
-//! fenced. Their StatefulSets have no pod; disks, records and places in etcd's list stay, so they come
-//! back as what they were.
+//! Stopped members: all members of a hibernated cluster, and fenced ones. Their StatefulSets are scaled to zero. They
+//! keep their PVCs, bootstrap records and etcd membership, so they resume as the same members.
 
 use crds::EtcdClusterStatus;
 
-use crate::observe::{Seen, Set};
+use crate::observe::{MemberSeen, Set};
 
 use super::{
     Facts, Step, Verdict,
     facts::quorum,
-    leave::{dispensable, hand_over, unserve},
+    leave::{dispensable_member, remove_from_service, transfer_leadership},
 };
 
-fn standing(seen: &Seen) -> Option<&Set> {
+fn live_set(seen: &MemberSeen) -> Option<&Set> {
     seen.set.as_ref().filter(|set| !set.deleting)
 }
 
-/// Stops or starts a member that is not so yet.
-pub(super) fn scale(member: i64, seen: &Seen, stopped: bool) -> Option<Step> {
-    let set = standing(seen).filter(|set| set.stopped != stopped)?;
+/// The step that stops or starts a member; `None` if it is already in that state.
+pub(super) fn scale_set(member: i64, seen: &MemberSeen, stopped: bool) -> Option<Step> {
+    let set = live_set(seen).filter(|set| set.stopped != stopped)?;
     Some(Step::ScaleSet {
         member,
         set: set.target.clone(),
@@ -26,24 +25,29 @@ pub(super) fn scale(member: i64, seen: &Seen, stopped: bool) -> Option<Step> {
     })
 }
 
-/// Whether the cluster hibernates: nobody has a pod any more.
-pub fn is_asleep(facts: &Facts<'_>) -> bool {
+/// Whether the cluster is hibernated: the spec says so, and all StatefulSets are scaled to zero.
+pub fn is_hibernated(facts: &Facts<'_>) -> bool {
     let members = facts.seen.members.values();
-    facts.seen.spec.hibernated && members.filter_map(standing).all(|set| set.stopped)
+    facts.seen.spec.hibernated && members.filter_map(live_set).all(|set| set.stopped)
 }
 
-/// The next step of members that are to stand still, or no longer.
+/// The next step for members that are to be stopped or started.
 pub(super) fn stop_or_start_members(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
-    wake(facts, status)
+    resume_members(facts, status)
         .or_else(|| hibernate(facts, status))
-        .or_else(|| fence(facts))
+        .or_else(|| stop_fenced_member(facts))
 }
 
-fn step(facts: &Facts<'_>, member: i64, seen: &Seen, stopped: bool) -> Option<Verdict> {
-    let step = scale(member, seen, stopped)?;
+fn scale_verdict(
+    facts: &Facts<'_>,
+    member: i64,
+    seen: &MemberSeen,
+    stopped: bool,
+) -> Option<Verdict> {
+    let step = scale_set(member, seen, stopped)?;
     let name = facts.seen.names.member(member);
     Some(if stopped {
         Verdict::working(step, "Stopping", format!("{name}: stopping it"))
@@ -52,38 +56,42 @@ fn step(facts: &Facts<'_>, member: i64, seen: &Seen, stopped: bool) -> Option<Ve
     })
 }
 
-/// All that may run again do at once: a quorum comes back as soon as it can. Who leaves and is not needed for that, or
-/// has been removed, stays as it is: what stopped it has still to be finished. Of those that are fenced only as many
-/// stand still as the others can spare.
-fn wake(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Verdict> {
-    let leaving = dispensable(facts, status);
-    let needed = needed(facts);
+/// Starts all members that may run without waiting in between, so that a quorum returns as soon as possible.
+///
+/// A member that is removed, or is leaving and not needed for the quorum, stays stopped until its operation finishes.
+/// Only as many fenced members stay stopped as the quorum can spare.
+fn resume_members(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Verdict> {
+    let leaving = dispensable_member(facts, status);
+    let needed = fenced_but_needed(facts);
     let may_run = |number| {
-        let still = facts.seen.is_still(number) && !needed.contains(&number);
-        Some(number) != leaving && !facts.removed(number) && !still
+        let still = facts.seen.should_stop(number) && !needed.contains(&number);
+        Some(number) != leaving && !facts.is_removed(number) && !still
     };
-    let members = facts.seen.members.iter();
-    let mut members = members.filter(|(number, _)| may_run(**number));
-    members.find_map(|(number, seen)| step(facts, *number, seen, false))
+    let mut members = facts
+        .seen
+        .members
+        .iter()
+        .filter(|(number, _)| may_run(**number));
+    members.find_map(|(number, seen)| scale_verdict(facts, *number, seen, false))
 }
 
-/// Members that were fenced and stand still although there is no quorum without them: the fence was refused, and
-/// then all were stopped, or the StatefulSet was made anew.
-fn needed(facts: &Facts<'_>) -> Vec<i64> {
+/// Stopped fenced members that the quorum needs. This happens if the fence was refused and then all members were
+/// stopped, or if the StatefulSet was recreated.
+fn fenced_but_needed(facts: &Facts<'_>) -> Vec<i64> {
     if facts.seen.list.is_some() || facts.seen.spec.hibernated {
         return Vec::new();
     }
-    let settled = facts.settled();
+    let settled = facts.established_members();
     let spare = settled.len().saturating_sub(quorum(settled.len()));
     let stopped = |number: &i64| {
-        let set = facts.seen.members.get(number).and_then(standing);
+        let set = facts.seen.members.get(number).and_then(live_set);
         facts.seen.fenced.contains(number) && set.is_some_and(|set| set.stopped)
     };
     settled.into_iter().filter(stopped).skip(spare).collect()
 }
 
-/// All are stopped one right after the other, once the operation in flight has ended or has had its
-/// time: what is left of it is found again when they wake.
+/// Stops all members without waiting in between, once the current operation is finished or overdue. An unfinished
+/// operation is rediscovered when they resume.
 fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let seen = facts.seen;
     if !seen.spec.hibernated {
@@ -92,7 +100,7 @@ fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdic
     let begun = seen
         .members
         .values()
-        .filter_map(standing)
+        .filter_map(live_set)
         .any(|set| set.stopped);
     let busy = status.operation.as_ref();
     if busy.is_some_and(|busy| !begun && seen.now < busy.deadline.0) {
@@ -100,7 +108,7 @@ fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdic
     }
     status.operation = None;
     let mut members = seen.members.iter();
-    let stop = members.find_map(|(number, seen)| step(facts, *number, seen, true));
+    let stop = members.find_map(|(number, seen)| scale_verdict(facts, *number, seen, true));
     Some(stop.unwrap_or(Verdict {
         step: Step::Rest,
         stalled: None,
@@ -108,41 +116,44 @@ fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdic
     }))
 }
 
-/// Whether the others go on without a member that is stopped.
+/// Whether the others keep a quorum if this member is stopped.
 fn may_stop(facts: &Facts<'_>, number: i64) -> bool {
     let learner = facts.listed(number).is_some_and(|member| member.learner);
     learner || (facts.seen.list.is_some() && facts.can_pause(number))
 }
 
-/// Whether a member stands still, or is about to, because somebody fenced it.
+/// Whether a member is stopped, or about to be, because it is fenced.
 pub(super) fn is_fenced(facts: &Facts<'_>, number: i64) -> bool {
-    let set = facts.seen.members.get(&number).and_then(standing);
+    let set = facts.seen.members.get(&number).and_then(live_set);
     let stopped = set.is_some_and(|set| set.stopped);
     facts.seen.fenced.contains(&number) && (stopped || may_stop(facts, number))
 }
 
-/// Members that somebody fenced and that still run, each with the step that stops it.
-fn running<'a>(facts: &'a Facts<'_>) -> impl Iterator<Item = (i64, &'a Seen, Verdict)> {
+/// Fenced members that are not stopped yet, each with the verdict that stops it.
+fn unstopped_fenced_members<'a>(
+    facts: &'a Facts<'_>,
+) -> impl Iterator<Item = (i64, &'a MemberSeen, Verdict)> {
     let fenced = facts.seen.fenced.iter();
     fenced.filter_map(|number| {
         let member = facts.seen.members.get(number)?;
-        let stop = step(facts, *number, member, true)?;
+        let stop = scale_verdict(facts, *number, member, true)?;
         Some((*number, member, stop))
     })
 }
 
-/// Stops a member that somebody fenced, if the others go on without it.
-fn fence(facts: &Facts<'_>) -> Option<Verdict> {
-    let mut running = running(facts).filter(|(number, ..)| may_stop(facts, *number));
+/// Stops a fenced member, if the others keep a quorum without it.
+fn stop_fenced_member(facts: &Facts<'_>) -> Option<Verdict> {
+    let mut running =
+        unstopped_fenced_members(facts).filter(|(number, ..)| may_stop(facts, *number));
     let (number, member, stop) = running.next()?;
     let name = facts.seen.names.member(number);
-    if let Some(step) = unserve(number, member) {
+    if let Some(step) = remove_from_service(number, member) {
         let message = format!("{name}: removing it from the client Service before it is stopped");
         return Some(Verdict::working(step, "Stopping", message));
     }
-    if facts.leads(number) {
+    if facts.is_leader(number) {
         let message = format!("{name}: transferring leadership before it is stopped");
-        let moved = hand_over(facts, number, member);
+        let moved = transfer_leadership(facts, number, member);
         return Some(Verdict::working(
             moved.unwrap_or(Step::Wait),
             "Stopping",
@@ -152,15 +163,16 @@ fn fence(facts: &Facts<'_>) -> Option<Verdict> {
     Some(stop)
 }
 
-/// A fenced member that goes on, since the others need it. It is told when nothing else is to be done:
-/// a repair may be what lets it stop.
+/// Reports a fenced member that keeps running because the quorum needs it. This rule comes late, because a repair may
+/// make it possible to stop the member.
 pub(super) fn report_refused_fence(facts: &Facts<'_>) -> Option<Verdict> {
     facts.seen.list.as_ref()?;
-    let (number, ..) = running(facts).next()?;
+    let (number, ..) = unstopped_fenced_members(facts).next()?;
     let name = facts.seen.names.member(number);
     let message = format!(
-        "the annotation cairn.dev/fence would stop member {name}, but the others are no quorum without it, so it keeps \
-         running. Remove the annotation, or wait until enough others are healthy. spec.hibernated stops all members"
+        "the annotation cairn.dev/fence would stop member {name}, but the others have no quorum without it, so it \
+         keeps running. Remove the annotation, or wait until enough others are healthy. spec.hibernated stops all \
+         members"
     );
     Some(Verdict::stalled("FenceRefused", message))
 }

@@ -1,65 +1,68 @@
-//! Each member's own objects, as far as no operation decides on them.
+//! Maintains each member's own objects outside of operations.
 
 use crds::EtcdClusterStatus;
 use record::Action;
 
-use crate::observe::Seen;
+use crate::observe::MemberSeen;
 
 use super::{
-    Facts, Step, Verdict, alarms::tight, begin::record, later, leave::dispensable, still::is_fenced,
+    Facts, Step, Verdict, alarms::quota_too_small, begin::record, later, leave::dispensable_member,
+    still::is_fenced,
 };
 
-/// Each member's own objects, as far as no operation decides on them.
+/// Updates the PVC, bootstrap record, labels, peer URL or StatefulSet of the first member that needs it.
 pub(super) fn maintain_member_objects(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
     let message = "updating a member's objects";
-    due(facts, status).map(|step| Verdict::working(step, "Arranging", message))
+    next_step(facts, status).map(|step| Verdict::working(step, "Arranging", message))
 }
 
-fn due(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
-    let leaving = dispensable(facts, status);
-    let staying = facts.seen.members.iter();
-    let mut staying =
-        staying.filter(|(number, _)| Some(**number) != leaving && !facts.removed(**number));
+fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
+    let leaving = dispensable_member(facts, status);
+    let mut staying = facts
+        .seen
+        .members
+        .iter()
+        .filter(|(number, _)| Some(**number) != leaving && !facts.is_removed(**number));
     staying
         .find_map(|(number, seen)| {
-            note_cluster(facts, *number, seen)
-                .or_else(|| settle_record(facts, *number, seen))
-                .or_else(|| announce(*number, seen))
-                .or_else(|| serve(facts, *number, seen))
-                .or_else(|| call(facts, *number))
+            record_cluster_id(facts, *number, seen)
+                .or_else(|| set_record_to_run(facts, *number, seen))
+                .or_else(|| announce_record(*number, seen))
+                .or_else(|| add_to_service(facts, *number, seen))
+                .or_else(|| reset_peer_url(facts, *number))
         })
-        .or_else(|| later::first(facts, missing_sets(facts, leaving)))
+        .or_else(|| later::first_not_deferred(facts, missing_sets(facts, leaving)))
 }
 
-/// StatefulSets that members lack, as steps that make them. Who leaves has to run as long as it votes: there
-/// may be no quorum without it, which would have to let it go.
+/// Steps that recreate missing StatefulSets. A leaving member must run as long as it is a voter, because its removal
+/// needs a quorum, which may need its vote.
 pub(super) fn missing_sets(facts: &Facts<'_>, leaving: Option<i64>) -> impl Iterator<Item = Step> {
     let members = facts.seen.members.iter();
     let staying = members.filter(move |(number, _)| {
-        !facts.removed(**number) && (Some(**number) != leaving || facts.voted(**number))
+        !facts.is_removed(**number) && (Some(**number) != leaving || facts.was_voter(**number))
     });
-    staying.filter_map(|(number, seen)| restore_set(facts, *number, seen))
+    staying.filter_map(|(number, seen)| recreate_set(facts, *number, seen))
 }
 
-/// The claim says whose data it holds before the member is told to run for good: what outlives the
-/// status must suffice to never found a second cluster.
-fn note_cluster(facts: &Facts<'_>, number: i64, seen: &Seen) -> Option<Step> {
+/// Annotates the PVC with the cluster ID before the member's record says `run`. Even after the status is lost, what
+/// remains must prevent a second bootstrap.
+fn record_cluster_id(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
     let latched = facts.seen.status.cluster_id.as_ref()?;
     let volume = seen.volume.as_ref().filter(|volume| !volume.deleting)?;
-    // How its URL in etcd's list has to be called is not known otherwise to who takes over the disks.
+    // A cluster that adopts the PVCs has no other way to know whether the peer URLs use TLS.
     let missing = volume.cluster_id.is_none() || volume.cover != Some(facts.seen.names.cover());
-    (missing && facts.started(number)).then(|| Step::NoteCluster {
+    (missing && facts.has_started(number)).then(|| Step::NoteCluster {
         member: number,
         cluster_id: latched.clone(),
         volume: volume.target.clone(),
     })
 }
 
-/// A member that is of the cluster must have its data from now on.
-fn settle_record(facts: &Facts<'_>, number: i64, seen: &Seen) -> Option<Step> {
+/// Sets the record of a member that has started to `run`. From then on it refuses to start without its data.
+fn set_record_to_run(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
     let run = || {
         Some(Step::WriteRecord {
             member: number,
@@ -68,57 +71,57 @@ fn settle_record(facts: &Facts<'_>, number: i64, seen: &Seen) -> Option<Step> {
             replaces: seen.record.as_ref().map(|record| record.target.clone()),
         })
     };
-    match seen.said() {
+    match seen.bootstrap_record() {
         Some(record) if record.action == Action::Run => None,
-        // As long as it says so nobody starts those that were given up.
-        Some(record) if record.action == Action::ForceNew && remains(facts) => None,
-        // Known to etcd and to us: it has started, so an empty disk is a lost one.
-        Some(_) if facts.started(number) && facts.seen.status.cluster_id.is_some() => run(),
+        // While the record says `force-new`, the discarded members are not started.
+        Some(record) if record.action == Action::ForceNew && has_removed_members(facts) => None,
+        // It has started in a cluster whose ID is in the status, so an empty volume would mean lost data.
+        Some(_) if facts.has_started(number) && facts.seen.status.cluster_id.is_some() => run(),
         Some(_) => None,
-        // Whoever took the record away took with it what we knew: better to ask for help than to
-        // let an empty disk begin. One with data runs.
-        None if seen.set.is_some() || noted(seen) => run(),
+        // The record was deleted, so the member's history is unknown. With `run`, a member with data starts, and one
+        // with an empty volume stops and is reported.
+        None if seen.set.is_some() || has_cluster_id(seen) => run(),
         None => None,
     }
 }
 
-/// Whether anything is left of members that the cluster has removed.
-fn remains(facts: &Facts<'_>) -> bool {
+/// Whether any object of a removed member is left.
+fn has_removed_members(facts: &Facts<'_>) -> bool {
     let mut members = facts.seen.members.keys();
-    members.any(|number| facts.removed(*number))
+    members.any(|number| facts.is_removed(*number))
 }
 
-/// Whether its claim says that it holds data of a cluster.
-fn noted(seen: &Seen) -> bool {
+/// Whether a member's PVC is annotated with a cluster ID.
+fn has_cluster_id(seen: &MemberSeen) -> bool {
     let volume = seen.volume.as_ref();
     volume.is_some_and(|volume| volume.cluster_id.is_some())
 }
 
-fn announce(number: i64, seen: &Seen) -> Option<Step> {
-    let record = seen.said()?;
+fn announce_record(number: i64, seen: &MemberSeen) -> Option<Step> {
+    let record = seen.bootstrap_record()?;
     let pod = seen.pod.as_ref().filter(|pod| !pod.deleting)?;
     let theirs = record
         .member_pod_uid
         .as_ref()
         .is_none_or(|uid| *uid == pod.target.uid);
-    let told = pod.record.as_ref() == Some(&record.record_id);
-    (theirs && !told && record.action != Action::Hold).then(|| Step::Announce {
+    let is_announced = pod.record.as_ref() == Some(&record.record_id);
+    (theirs && !is_announced && record.action != Action::Hold).then(|| Step::Announce {
         member: number,
         record: record.record_id.clone(),
         pod: pod.target.uid.clone(),
     })
 }
 
-/// Clients reach voters of the cluster that run for good. The template first, so that a pod that
-/// comes back serves also when no operator is there to label it.
-fn serve(facts: &Facts<'_>, number: i64, seen: &Seen) -> Option<Step> {
+/// Adds a voter whose record says `run` to the client Service. The template is labelled first, so that a recreated pod
+/// serves even while no operator runs.
+fn add_to_service(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
     facts.seen.status.cluster_id.as_ref()?;
     let votes = facts.listed(number).is_some_and(|member| !member.learner);
     if is_fenced(facts, number) {
         return None;
     }
     let settled = seen
-        .said()
+        .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
     let set = seen
         .set
@@ -140,8 +143,8 @@ fn serve(facts: &Facts<'_>, number: i64, seen: &Seen) -> Option<Step> {
     })
 }
 
-/// The others call a member by its pod's name, whatever somebody told etcd: an address is good for one pod only.
-fn call(facts: &Facts<'_>, member: i64) -> Option<Step> {
+/// Resets a peer URL that a user changed in etcd to the pod's DNS name. An IP address is valid for one pod only.
+fn reset_peer_url(facts: &Facts<'_>, member: i64) -> Option<Step> {
     let listed = facts.listed(member)?;
     let known = facts.seen.names.number_called(&listed.peer_urls);
     known.is_none().then_some(Step::MoveMember {
@@ -150,18 +153,18 @@ fn call(facts: &Facts<'_>, member: i64) -> Option<Step> {
     })
 }
 
-/// A member's StatefulSet that somebody deleted comes back on the member's disk.
-fn restore_set(facts: &Facts<'_>, number: i64, seen: &Seen) -> Option<Step> {
+/// Recreates a member's deleted StatefulSet on its existing PVC.
+fn recreate_set(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
     let volume = seen.volume.as_ref().is_some_and(|volume| !volume.deleting);
     let runs = seen
-        .said()
+        .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
-    let missing = seen.set.is_none() && volume && runs && facts.certified(number);
-    // Without a list it may be one that was given up.
-    if facts.seen.list.is_none() && facts.forced().next().is_some() {
+    let missing = seen.set.is_none() && volume && runs && facts.has_certificates(number);
+    // Without the member list, it may be a member that a quorum recovery discarded.
+    if facts.seen.list.is_none() && facts.forced_members().next().is_some() {
         return None;
     }
-    // With a quota that is refused it would end all writes. Without a quorum there are none.
-    let refused = facts.seen.list.is_some() && tight(facts).is_some();
+    // With too small a quota it would block all writes. Without a quorum there are no writes anyway.
+    let refused = facts.seen.list.is_some() && quota_too_small(facts).is_some();
     (missing && !refused).then_some(Step::CreateSet(number))
 }

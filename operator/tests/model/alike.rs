@@ -1,5 +1,5 @@
-//! Lives that come to the same state go on alike: of those that a scenario's faults lead to, only the first one
-//! to come to a state is played to its end.
+//! Runs that reach the same state continue identically. So of the runs with faults, only the first to reach a state is
+//! played to its end.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -11,30 +11,30 @@ use std::{
 use operator::reconcile::Memories;
 
 use crate::model::{
-    At, Do, End, Moment, Run, Scenario, certificates::secure, created, faults_of, from, plan, play,
-    replicas, runtime, world::World,
+    At, Checkpoint, Do, End, Run, Scenario, certificates::secure, created, faults_of, from, plan,
+    play, replicas, runtime, world::World,
 };
 
-/// How many are played to see it.
+/// The number of runs that the tests of this property play.
 const LIVES: usize = 50;
 
-/// States that lives of one scenario came to. All of these end well, or the scenario's test fails.
-pub struct Known {
+/// The states that runs of one scenario have reached. Each leads to success, or the scenario's test fails.
+pub struct KnownStates {
     states: HashSet<u64>,
-    /// Lives that came to a known one.
+    /// The number of runs that reached a known state.
     joined: usize,
 }
 
-impl Known {
-    /// Those of the life without a fault.
-    pub fn of(moments: &[Rc<Moment>]) -> Self {
+impl KnownStates {
+    /// Starts with the states of the run without faults.
+    pub fn of(moments: &[Rc<Checkpoint>]) -> Self {
         Self {
             states: moments.iter().map(|moment| moment.state()).collect(),
             joined: 0,
         }
     }
 
-    /// Whether no life before this one was where it is. Who has yet to meet its fault is nowhere yet.
+    /// Whether no earlier run has reached this state. A run whose fault is still to come always counts as new.
     pub fn is_new(&mut self, run: &Run, at: At) -> bool {
         let new = !run.world.lock().has_met_fault() || self.states.insert(state_of(run, at));
         self.joined += usize::from(!new);
@@ -42,7 +42,7 @@ impl Known {
     }
 }
 
-impl fmt::Display for Known {
+impl fmt::Display for KnownStates {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (states, joined) = (self.states.len(), self.joined);
         write!(
@@ -52,7 +52,8 @@ impl fmt::Display for Known {
     }
 }
 
-/// All that the rest of a life depends on: where it is in its scenario, the world, and what the operator remembers.
+/// Hashes all that the rest of a run depends on: its position in the scenario, the world, and the operator's in-memory
+/// state.
 fn state(at: At, world: &World, memories: &Memories) -> u64 {
     let mut state = DefaultHasher::new();
     at.hash(&mut state);
@@ -65,29 +66,29 @@ fn state_of(run: &Run, at: At) -> u64 {
     state(at, &run.world.lock(), &run.context.memories())
 }
 
-impl Moment {
+impl Checkpoint {
     fn state(&self) -> u64 {
         state(self.at, &self.world, &self.memories)
     }
 }
 
-/// Otherwise something that matters is missing in a state.
+/// A failure means that the state hash omits something that matters.
 #[test]
-fn who_comes_to_the_same_state_goes_on_alike() {
-    go_on_alike(vec![created(1), (Do::Spec(replicas(3)), End::Ready)]);
+fn runs_that_reach_the_same_state_continue_identically() {
+    assert_same_continuation(vec![created(1), (Do::Spec(replicas(3)), End::Ready)]);
 }
 
 #[test]
-fn who_comes_to_the_same_state_with_certificates_goes_on_alike() {
+fn runs_with_tls_that_reach_the_same_state_continue_identically() {
     let secure = Do::Create(secure(1));
-    go_on_alike(vec![
+    assert_same_continuation(vec![
         (secure, End::Ready),
         (Do::Spec(replicas(3)), End::Ready),
     ]);
 }
 
-/// Plays all lives to their end, also those that came to a known state.
-fn go_on_alike(scenario: Scenario) {
+/// Plays all runs to their end, including those that reach a known state.
+fn assert_same_continuation(scenario: Scenario) {
     let moments = play(&scenario, plan).unwrap();
     let pairs = moments.windows(2);
     let mut next: HashMap<u64, Option<u64>> = pairs

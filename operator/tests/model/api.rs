@@ -1,6 +1,6 @@
-//! An API server in memory, as far as the operator can tell: versions, conflicts, selectors, merge
-//! patches, apply with owned fields, the status subresource. Requests arrive as HTTP, so the
-//! operator's own code is what is tested.
+//! An in-memory API server with the features that the operator uses: resource versions, conflicts, selectors, merge
+//! patches, server-side apply and the status subresource. Requests arrive as HTTP, so the operator's own client code is
+//! tested.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,30 +23,30 @@ use crate::model::world::{Fate, NAMESPACE, World};
 /// Plural, namespace (empty when there is none), name.
 pub type Key = (String, String, String);
 
-/// What is only told.
+/// Events are only written, never read.
 const EVENTS: &str = "events";
 
-/// Lists whose entries an apply tells apart by these fields, and leaves alone when they are others'.
+/// Lists whose entries server-side apply identifies by these fields. It keeps the entries of other managers.
 const KEYED: [(&str, &[&str]); 2] = [
     ("/metadata/ownerReferences", &["uid"]),
     ("/spec/ports", &["port", "protocol"]),
 ];
 
-/// The objects. Clones share them: a scenario keeps one for each of its moments.
+/// The objects. Clones share them, because a scenario keeps one store for each checkpoint.
 #[derive(Clone, Default)]
 pub struct Store {
     pub objects: BTreeMap<Key, Arc<Value>>,
-    /// What time it is.
+    /// The current time.
     pub now: String,
-    /// What an admission rule makes of an object of this kind before it is written.
+    /// A mutating admission rule. It gets the plural of the kind and the object, before each write.
     pub admission: Option<fn(&str, &mut Value)>,
-    /// What each manager applied, as paths of leaves.
+    /// The fields that each manager applied, as paths of leaves.
     applied: BTreeMap<(Key, String), BTreeSet<String>>,
     version: u64,
     uids: u64,
 }
 
-/// What there is, but for what nobody reads anything into: versions, and events.
+/// Hashes everything that affects behaviour. Resource versions and events do not.
 impl Hash for Store {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self {
@@ -74,10 +74,10 @@ impl Hash for Store {
     }
 }
 
-/// What the store answers: a status code and a body.
-pub type Answer = (u16, Value);
+/// A response of the store: a status code and a body.
+pub type ApiResponse = (u16, Value);
 
-pub fn failure(code: u16, reason: &str, message: &str) -> Answer {
+pub fn failure(code: u16, reason: &str, message: &str) -> ApiResponse {
     let body = json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "reason": reason, "message": message, "code": code,
@@ -85,7 +85,7 @@ pub fn failure(code: u16, reason: &str, message: &str) -> Answer {
     (code, body)
 }
 
-/// The version and the name of a kind.
+/// The API version and the kind of a resource.
 pub fn kind(plural: &str) -> (&'static str, &'static str) {
     match plural {
         "etcdclusters" => ("cairn.dev/v1alpha1", "EtcdCluster"),
@@ -105,7 +105,7 @@ pub fn kind(plural: &str) -> (&'static str, &'static str) {
         "events" => ("events.k8s.io/v1", "Event"),
         "leases" => ("coordination.k8s.io/v1", "Lease"),
         "customresourcedefinitions" => ("apiextensions.k8s.io/v1", "CustomResourceDefinition"),
-        other => panic!("the operator asks for {other}, which it has no business with"),
+        other => panic!("the operator asks for {other}, which the model does not have"),
     }
 }
 
@@ -115,7 +115,7 @@ impl Store {
         self.version.to_string()
     }
 
-    /// Differs when an object was written or has gone.
+    /// A value that changes when an object is written or removed.
     pub fn seen(&self) -> (u64, usize) {
         (self.version, self.objects.len())
     }
@@ -136,14 +136,14 @@ impl Store {
         all.take_while(move |((of, ..), _)| of == plural)
     }
 
-    /// All of a kind.
+    /// All objects of a kind.
     pub fn all(&self, plural: &str) -> Vec<Arc<Value>> {
         let all = self.of_kind(plural);
         all.map(|(_, object)| object.clone()).collect()
     }
 
     /// Stores a new object.
-    pub fn create(&mut self, plural: &str, namespace: &str, mut object: Value) -> Answer {
+    pub fn create(&mut self, plural: &str, namespace: &str, mut object: Value) -> ApiResponse {
         let Some(name) = object["metadata"]["name"].as_str().map(str::to_owned) else {
             return failure(422, "Invalid", "no name");
         };
@@ -163,7 +163,7 @@ impl Store {
         object["kind"] = json!(kind);
         let metadata = &mut object["metadata"];
         metadata["namespace"] = json!(namespace);
-        // How many events there were is to change nothing else.
+        // Events use up no UID, so that their number affects nothing else.
         let uid = (plural != EVENTS).then(|| self.next_uid());
         metadata["uid"] = json!(uid.as_deref().unwrap_or(EVENTS));
         metadata["generation"] = json!(1);
@@ -173,7 +173,7 @@ impl Store {
             object["spec"]["storageClassName"] = json!("standard");
         }
         if plural == "persistentvolumeclaims" {
-            // Nobody makes a disk of a class that there is not.
+            // No volume is provisioned for a StorageClass that does not exist.
             let class = object["spec"]["storageClassName"].as_str();
             if self
                 .get("storageclasses", "", class.unwrap_or_default())
@@ -186,12 +186,12 @@ impl Store {
         (201, object)
     }
 
-    /// What is done to an object before it is written; and why it is not, when it is not valid.
-    fn admit(&self, plural: &str, object: &mut Value) -> Option<Answer> {
+    /// Runs admission and validation before a write. Returns the error response if the object is invalid.
+    fn admit(&self, plural: &str, object: &mut Value) -> Option<ApiResponse> {
         if let Some(change) = self.admission {
             change(plural, object);
         }
-        // Only of its own kinds the server knows what may be left out.
+        // The server drops empty lists only from built-in kinds.
         if !matches!(plural, "etcdclusters" | "customresourcedefinitions") {
             leave_out_empty_lists(object);
         }
@@ -210,8 +210,8 @@ impl Store {
         Some(failure(422, "Invalid", wrong))
     }
 
-    /// An object that was changed by a request.
-    fn write(&mut self, key: &Key, mut object: Value) -> Answer {
+    /// Admits and stores an object that a request changed.
+    fn write(&mut self, key: &Key, mut object: Value) -> ApiResponse {
         match self.admit(&key.0, &mut object) {
             Some(refused) => refused,
             None => {
@@ -238,7 +238,7 @@ impl Store {
         self.objects.insert(key.clone(), Arc::new(object));
     }
 
-    /// Changes an object from the outside: a user or a controller.
+    /// Changes an object as a user or a controller does.
     pub fn change(
         &mut self,
         plural: &str,
@@ -254,15 +254,15 @@ impl Store {
         }
     }
 
-    /// What a controller or kubelet says of an object, again and again.
-    pub fn tell(&mut self, plural: &str, name: &str, status: Value) {
+    /// Sets the status of an object, as a controller or kubelet does. Writes only if it changed.
+    pub fn set_status(&mut self, plural: &str, name: &str, status: Value) {
         let object = self.get(plural, NAMESPACE, name);
         if object.is_some_and(|object| object["status"] != status) {
             self.change(plural, NAMESPACE, name, |object| object["status"] = status);
         }
     }
 
-    fn update(&mut self, key: &Key, body: Value, status: bool) -> Answer {
+    fn update(&mut self, key: &Key, body: Value, status: bool) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
             return failure(404, "NotFound", "not found");
         };
@@ -289,7 +289,7 @@ impl Store {
         self.write(key, object)
     }
 
-    fn merge(&mut self, key: &Key, mut patch: Value) -> Answer {
+    fn merge(&mut self, key: &Key, mut patch: Value) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
             return failure(404, "NotFound", "not found");
         };
@@ -306,8 +306,8 @@ impl Store {
         self.write(key, object)
     }
 
-    /// Server-side apply: fields that the manager applied before and leaves out now go.
-    fn apply(&mut self, key: &Key, mut wanted: Value, manager: &str, force: bool) -> Answer {
+    /// Server-side apply. Removes the fields that the manager applied before and omits now.
+    fn apply(&mut self, key: &Key, mut wanted: Value, manager: &str, force: bool) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
             return self.create(&key.0, &key.1, wanted);
         };
@@ -326,7 +326,7 @@ impl Store {
         let others = self
             .applied
             .iter()
-            .filter(|((of, who), _)| of == key && who != manager);
+            .filter(|((of, owner), _)| of == key && owner != manager);
         let others: BTreeSet<String> = others.flat_map(|(_, paths)| paths.clone()).collect();
         if !force && paths.intersection(&others).next().is_some() {
             return failure(409, "Conflict", "another manager applied this field");
@@ -354,14 +354,14 @@ impl Store {
         self.write(key, object)
     }
 
-    fn delete(&mut self, key: &Key, options: &Value) -> Answer {
+    fn delete(&mut self, key: &Key, options: &Value) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
             return failure(404, "NotFound", "not found");
         };
         if let Some(refused) = precondition(object, &options["preconditions"]) {
             return refused;
         }
-        // A claim goes once no pod uses it, a pod when its server has had time to end.
+        // A PVC is removed once no pod uses it, and a pod after its grace period.
         if matches!(key.0.as_str(), "persistentvolumeclaims" | "pods") {
             let mut object = object.as_ref().clone();
             if object["metadata"]["deletionTimestamp"].is_null() {
@@ -377,19 +377,21 @@ impl Store {
         )
     }
 
-    /// Lets a pod end.
-    pub fn end(&mut self, pod: &str, options: &Value) -> Answer {
+    /// Deletes a pod gracefully.
+    pub fn end(&mut self, pod: &str, options: &Value) -> ApiResponse {
         let key = ("pods".to_owned(), NAMESPACE.to_owned(), pod.to_owned());
         self.delete(&key, options)
     }
 
-    /// What a list or an object is read as.
+    /// Serves a GET of a list or an object.
     fn read(&self, path: &str, query: &str) -> (u16, Vec<u8>) {
-        let (namespace, rest) = place(path);
+        let (namespace, rest) = split_path(path);
         let body = match rest[..] {
-            [plural] => {
-                serde_json::to_vec(&self.list(plural, namespace, &given(query, "labelSelector")))
-            }
+            [plural] => serde_json::to_vec(&self.list(
+                plural,
+                namespace,
+                &query_parameter(query, "labelSelector"),
+            )),
             [plural, name] => match self.get(plural, namespace, name) {
                 Some(object) => serde_json::to_vec(object.as_ref()),
                 None => {
@@ -397,7 +399,7 @@ impl Store {
                     return (code, body.to_string().into_bytes());
                 }
             },
-            _ => panic!("the operator reads {path}, which nobody expected"),
+            _ => panic!("the operator reads {path}, which the model does not support"),
         };
         (200, body.unwrap())
     }
@@ -433,8 +435,8 @@ struct List<'a> {
     items: Vec<&'a Value>,
 }
 
-/// Whether a write means another object or version than there is.
-fn precondition(object: &Value, meant: &Value) -> Option<Answer> {
+/// Returns a conflict if a write names a different UID or resource version.
+fn precondition(object: &Value, meant: &Value) -> Option<ApiResponse> {
     for field in ["uid", "resourceVersion"] {
         if meant[field].is_string() && meant[field] != object["metadata"][field] {
             return Some(failure(409, "Conflict", &format!("the {field} is another")));
@@ -454,7 +456,7 @@ fn leave_out_empty_lists(value: &mut Value) {
     }
 }
 
-/// Makes of lists whose entries have keys objects with these as names.
+/// Turns each of the [`KEYED`] lists into an object whose field names are the keys of the entries.
 fn by_key(object: &mut Value) {
     for (list, fields) in KEYED {
         let list = object.pointer_mut(list);
@@ -505,8 +507,8 @@ fn leaves(value: &Value, path: &str, to: &mut BTreeSet<String>) {
 /// Group, resource, verb.
 pub type Right = (String, String, String);
 
-/// The right that a request needs.
-pub fn needed(method: &http::Method, path: &str) -> Right {
+/// The RBAC permission that a request needs.
+pub fn required_right(method: &http::Method, path: &str) -> Right {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     let (group, rest) = match parts[0] {
         "api" => ("", &parts[2..]),
@@ -560,8 +562,8 @@ impl Service<Request<Body>> for Api {
             let what = format!("{} {path}", head.method);
             let fate = {
                 let mut world = world.lock();
-                world.used.insert(needed(&head.method, &path));
-                world.meet(mutates, &what)
+                world.used.insert(required_right(&head.method, &path));
+                world.register_call(mutates, &what)
             };
             let serve = || {
                 let query = head.uri.query().unwrap_or_default();
@@ -573,9 +575,9 @@ impl Service<Request<Body>> for Api {
                     .get("content-type")
                     .and_then(|media| media.to_str().ok());
                 let mut world = world.lock();
-                world.watch_deletion(&head.method, &path);
+                world.check_deletion(&head.method, &path);
                 if world.is_refused(&head.method, &path, &body) {
-                    return written(&failure(
+                    return encode(&failure(
                         403,
                         "Forbidden",
                         "exceeded quota, or no such label",
@@ -596,7 +598,7 @@ impl Service<Request<Body>> for Api {
                 if answer.0 < 300 {
                     world.changed(&what, &answer.1);
                 }
-                written(&answer)
+                encode(&answer)
             };
             let (code, body) = match fate {
                 Fate::Normal => serve(),
@@ -606,7 +608,7 @@ impl Service<Request<Body>> for Api {
                         429 => "TooManyRequests",
                         _ => "InternalError",
                     };
-                    written(&failure(code, reason, "injected"))
+                    encode(&failure(code, reason, "injected"))
                 }
                 Fate::Hang => return futures::future::pending().await,
                 Fate::LoseAnswer => {
@@ -633,20 +635,20 @@ impl Service<Request<Body>> for Api {
 }
 
 impl World {
-    /// Whether a rule of the model's own refuses a change, as an admission policy does.
+    /// Whether the scenario's rule refuses a change, as an admission policy does.
     pub fn is_refused(&self, method: &Method, path: &str, body: &Value) -> bool {
-        let resource = needed(method, path).1;
+        let resource = required_right(method, path).1;
         let refuses = self.refuses.filter(|_| method != Method::GET);
         refuses.is_some_and(|refuses| refuses(&resource, body))
     }
 }
 
-fn written((code, body): &Answer) -> (u16, Vec<u8>) {
+fn encode((code, body): &ApiResponse) -> (u16, Vec<u8>) {
     (*code, serde_json::to_vec(body).unwrap())
 }
 
-/// The namespace of a path, and what is behind it: plural, name, what of it.
-fn place(path: &str) -> (&str, Vec<&str>) {
+/// Splits a path into its namespace and the rest: plural, name, subresource.
+fn split_path(path: &str) -> (&str, Vec<&str>) {
     let mut parts = path.split('/').filter(|part| !part.is_empty());
     let version = if parts.next() == Some("api") { 1 } else { 2 };
     let rest: Vec<&str> = parts.skip(version).collect();
@@ -657,7 +659,7 @@ fn place(path: &str) -> (&str, Vec<&str>) {
 }
 
 /// A parameter of a query.
-fn given(query: &str, name: &str) -> String {
+fn query_parameter(query: &str, name: &str) -> String {
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     let value = pairs.into_iter().find(|(key, _)| *key == name);
     let value = value.map(|(_, value)| value).unwrap_or_default();
@@ -672,8 +674,8 @@ fn write(
     query: &str,
     media: &str,
     body: Value,
-) -> Answer {
-    let (namespace, rest) = place(path);
+) -> ApiResponse {
+    let (namespace, rest) = split_path(path);
     let key = |name: &str| (rest[0].to_owned(), namespace.to_owned(), name.to_owned());
     match (method, &rest[..]) {
         (&Method::POST, [plural]) => store.create(plural, namespace, body),
@@ -682,13 +684,15 @@ fn write(
         (&Method::PATCH, [_, name]) if media.contains("apply-patch") => store.apply(
             &key(name),
             body,
-            &given(query, "fieldManager"),
-            given(query, "force") == "true",
+            &query_parameter(query, "fieldManager"),
+            query_parameter(query, "force") == "true",
         ),
         (&Method::PATCH, [_, name]) if media.contains("merge-patch") => {
             store.merge(&key(name), body)
         }
         (&Method::DELETE, [_, name]) => store.delete(&key(name), &body),
-        _ => panic!("the operator does {method} {path} ({media}), which nobody expected"),
+        _ => {
+            panic!("the operator does {method} {path} ({media}), which the model does not support")
+        }
     }
 }

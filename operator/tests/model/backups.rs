@@ -8,7 +8,7 @@ use operator::names::{RESTORE, RETIRED_BY};
 use serde_json::{Value, from_value, json};
 
 use crate::model::{
-    Do, End, NAME, Scenario, endure, from, lived, moments, sized, some,
+    Do, End, NAME, Scenario, from, moments, play_to_end, play_with_faults, sized, some,
     world::{NAMESPACE, World, backups::TOO_EARLY, text},
 };
 
@@ -83,9 +83,9 @@ fn retired_by(world: &World, claim: &str) -> Value {
     object(world, "persistentvolumeclaims", claim)["metadata"]["annotations"][RETIRED_BY].clone()
 }
 
-/// The world at the end of a scenario, in which nothing is left of a restore.
+/// Returns the world at the end of a scenario, and checks that no restore annotation is left.
 fn end_of(scenario: &Scenario) -> World {
-    let world = lived(scenario).world.lock().clone();
+    let world = play_to_end(scenario).world.lock().clone();
     for claim in world.store.all("persistentvolumeclaims") {
         assert!(
             claim["metadata"]["annotations"][RESTORE].is_null(),
@@ -124,7 +124,7 @@ pub fn whole_life() -> Scenario {
 
 #[test]
 fn backups_are_set_up_used_and_removed_but_for_the_archive() {
-    endure("backups", &whole_life(), some(0));
+    play_with_faults("backups", &whole_life(), some(0));
     let world = end_of(&whole_life());
     for (plural, name) in [
         ("deployments", "db-backup"),
@@ -155,7 +155,7 @@ fn a_cluster_is_restored_in_place() {
             (Do::Passes(1), once),
         ],
     );
-    endure("restore", &scenario, from(2));
+    play_with_faults("restore", &scenario, from(2));
     let world = end_of(&scenario);
     assert_eq!(retired_by(&world, "db-0"), "Restore");
     let status = restore_status(&world);
@@ -251,7 +251,7 @@ fn the_old_members_return_when_the_new_one_does_not_start() {
         restore(world, json!({ "to": {}, "maxDowntime": "3m" }));
     };
     let scenario = with_backups(backed_up(3), vec![(Do::Hand(request), FAILED), SETTLE]);
-    endure("failed restore", &scenario, some(2));
+    play_with_faults("failed restore", &scenario, some(2));
     let world = end_of(&scenario);
     assert!(
         text(&restore_status(&world)["message"]).contains("while starting the restored member")
@@ -298,7 +298,7 @@ fn a_cluster_without_a_quorum_is_restored_and_its_volumes_are_kept() {
             SETTLE,
         ],
     );
-    endure("restore without a quorum", &scenario, some(3));
+    play_with_faults("restore without a quorum", &scenario, some(3));
     assert_eq!(retired_by(&end_of(&scenario), "db-0"), "Recover");
 }
 
@@ -348,7 +348,7 @@ fn a_new_cluster_starts_from_a_backup_and_never_empty() {
             End::When(|world| world.founded.is_empty() && world.archive.restores == 1),
         ),
     ];
-    endure("bootstrap from a backup", &scenario, some(0));
+    play_with_faults("bootstrap from a backup", &scenario, some(0));
     assert_eq!(end_of(&scenario).store.all("networkpolicies").len(), 1);
 }
 
@@ -460,7 +460,12 @@ fn an_upgrade_waits_for_its_base() {
             ),
             (
                 Do::Passes(30),
-                End::When(|world| world.told(MEMBERS_UPDATED).message.contains("which failed")),
+                End::When(|world| {
+                    world
+                        .condition(MEMBERS_UPDATED)
+                        .message
+                        .contains("which failed")
+                }),
             ),
         ],
     );

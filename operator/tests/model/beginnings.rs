@@ -1,26 +1,27 @@
-//! Scenarios of one test often begin alike: each is played on from where it differs from one before it.
+//! Scenarios of one test often share their first steps. Each resumes from the point where it differs from an earlier
+//! one.
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 
-use crate::model::{Do, Moment, Planner, Run, Scenario, runtime};
+use crate::model::{Checkpoint, Do, Planner, Run, Scenario, runtime};
 
 /// How many scenarios are kept.
 const KEPT: usize = 4;
 
 thread_local! {
-    /// The last ones of this thread, which is that of one test.
+    /// The latest scenarios of this thread, which runs one test.
     static PLAYED: RefCell<VecDeque<Played>> = RefCell::default();
 }
 
 struct Played {
     scenario: Scenario,
     planner: Planner,
-    moments: Vec<Rc<Moment>>,
+    moments: Vec<Rc<Checkpoint>>,
 }
 
 impl Played {
-    /// How many of its moments another scenario has as well. Of steps in which only time goes by, the longer one
-    /// begins as the shorter one.
+    /// The number of checkpoints that it shares with another scenario. If two steps only run passes, the shorter is a
+    /// prefix of the longer.
     fn shared(&self, scenario: &Scenario, planner: Planner) -> usize {
         if !std::ptr::fn_addr_eq(self.planner, planner) {
             return 0;
@@ -39,12 +40,12 @@ impl Played {
     }
 }
 
-/// Plays a scenario to its end with a new operator, and gives what there is then and the moment before each pass.
-pub fn play(scenario: &Scenario, planner: Planner) -> Result<(Run, Vec<Rc<Moment>>), String> {
+/// Plays a scenario to its end with a new operator. Returns the final state, and a checkpoint from before each pass.
+pub fn play(scenario: &Scenario, planner: Planner) -> Result<(Run, Vec<Rc<Checkpoint>>), String> {
     let known = PLAYED.with_borrow(|played| {
         let known = played.iter().map(|played| {
             let shared = &played.moments[..played.shared(scenario, planner)];
-            // At rest the last pass of a step is one more than a longer step has there.
+            // An idle step ends with an extra pass that a longer step does not have at that point.
             let last = shared.iter().rposition(|moment| moment.at.rests.is_none());
             last.map_or(&[][..], |last| &shared[..=last])
         });

@@ -1,4 +1,4 @@
-//! Certificates that the operator makes.
+//! Certificates that the operator issues.
 
 mod given;
 mod tls;
@@ -22,7 +22,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::model::{
-    Do, End, NAME, Planner, Run, endure, from, lived, play, replicas, runtime, sized, some,
+    Do, End, NAME, Planner, Run, from, play, play_to_end, play_with_faults, replicas, runtime,
+    sized, some,
     world::{
         NAMESPACE, World,
         certificates::{names, text},
@@ -31,7 +32,7 @@ use crate::model::{
 
 type Change = fn(&mut EtcdClusterSpec);
 
-/// As who says nothing of TLS has it.
+/// A spec that leaves TLS unset, which enables it.
 pub fn secure(size: i32) -> Box<EtcdClusterSpec> {
     let mut spec = sized(size);
     spec.tls.enabled = None;
@@ -42,7 +43,7 @@ pub fn made(size: i32) -> (Do, End) {
     (Do::Create(secure(size)), End::Ready)
 }
 
-/// The CAs that sign, and all that members believe.
+/// For each side: the name of the signing CA, and the number of CAs that members trust.
 pub fn authorities(run: &Run) -> (Vec<String>, Vec<usize>) {
     let world = run.world.lock();
     let signs = Side::ALL.map(|side| {
@@ -59,8 +60,8 @@ pub fn authorities(run: &Run) -> (Vec<String>, Vec<usize>) {
 
 #[test]
 fn a_cluster_with_tls_is_created() {
-    endure("create 1 with TLS", &vec![made(1)], from(0));
-    endure("create 3 with TLS", &vec![made(3)], some(0));
+    play_with_faults("create 1 with TLS", &vec![made(1)], from(0));
+    play_with_faults("create 3 with TLS", &vec![made(3)], some(0));
 }
 
 #[test]
@@ -73,12 +74,12 @@ fn a_cluster_with_tls_lives_like_any_other() {
         (Do::WipeStatus, End::Ready),
         (Do::DeleteSet("db-0"), End::Ready),
     ];
-    endure("TLS", &scenario, some(1));
+    play_with_faults("TLS", &scenario, some(1));
 }
 
-/// As a quota refuses one more Secret, and an admission rule that one is deleted.
+/// A ResourceQuota may refuse one more Secret, and an admission policy may refuse a deletion.
 #[test]
-fn refused_secrets_of_who_comes_or_has_left_hold_up_nobody_else() {
+fn refused_secrets_of_joining_or_removed_members_block_no_others() {
     let refuse: fn(&mut World) = |world| world.refuses = Some(|resource, _| resource == "secrets");
     let fill: fn(&mut World) = |world| world.space("db-0").0.fill(100, 950);
     for (before, after) in [(3, 5), (5, 3)] {
@@ -101,7 +102,7 @@ fn refused_secrets_of_who_comes_or_has_left_hold_up_nobody_else() {
     }
 }
 
-/// Time goes on, and there is an alarm to be taken back before certificates can be renewed.
+/// An alarm must be disarmed while the renewal of certificates is refused.
 #[test]
 fn a_refused_renewal_holds_up_nothing_else() {
     let refuse: fn(&mut World) = |world| {
@@ -130,7 +131,7 @@ fn a_refused_renewal_holds_up_nothing_else() {
     });
 }
 
-/// As somebody makes one of the Secrets immutable.
+/// For example, a user made one of the Secrets immutable.
 #[test]
 fn a_member_whose_certificates_cannot_be_renewed_lets_no_others_expire() {
     let refuse: fn(&mut World) = |world| {
@@ -157,15 +158,15 @@ fn a_member_whose_certificates_cannot_be_renewed_lets_no_others_expire() {
         let late = late.map(|files| files.leaves[&Side::Client].name.clone());
         assert_eq!(late.collect::<Vec<String>>(), ["db-0"]);
     });
-    endure("one cannot be renewed", &scenario, some(1));
+    play_with_faults("one cannot be renewed", &scenario, some(1));
 }
 
-/// Much later, in ticks.
+/// A week, in ticks.
 const WEEK: u64 = 7 * 24 * 3600 / 5;
-/// As long as `bundleGrace` is when the spec does not say.
+/// Advances the clock by the default `bundleGrace`.
 const A_WEEK_LATER: Do = Do::Hand(|world| world.tick += WEEK);
 
-/// The names of the CAs whose certificates members show to clients.
+/// The names of the CAs whose certificates members present to clients.
 fn shown_to_clients(run: &Run) -> BTreeSet<String> {
     let world = run.world.lock();
     let files = world.lives.values().filter_map(|life| life.files.as_ref());
@@ -187,8 +188,8 @@ fn name_ca(run: &Run, key: &str, ca: &str) {
         .change("etcdclusters", NAMESPACE, NAME, annotate);
 }
 
-/// Among members the new CA takes the place of the old one when all trust it. Clients may have read `ca.crt` once: members
-/// go on showing them what the old one verifies, and so do members that come.
+/// The new peer CA replaces the old one when all members trust it. Clients may have read `ca.crt` only once, so
+/// existing and new members keep presenting certificates of the old client CA.
 #[test]
 fn clients_that_read_their_files_once_are_not_cut_off_by_a_new_ca() {
     let scenario = vec![
@@ -212,31 +213,31 @@ fn clients_that_read_their_files_once_are_not_cut_off_by_a_new_ca() {
         assert!(before[0] == between[0] && before[1] != between[1]);
         assert_eq!(believed, [2, 1], "{}", run.story(""));
         assert_eq!(shown_to_clients(&run), [before[0].clone()].into());
-        // It is told what is waited for, and until when.
-        let told = client_ca(&run);
-        let until = told.waits_for_clients_until.unwrap().0;
+        // The status reports what the rotation waits for, and until when.
+        let ca_status = client_ca(&run);
+        let until = ca_status.waits_for_clients_until.unwrap().0;
         let late = until.duration_since(began).as_secs() - 7 * 24 * 3600;
         assert!((0..300).contains(&late), "{until}");
-        assert_eq!(told.rotation, Some(Rotation::Announcing));
-        let condition = run.world.lock().told(condition::TLS_READY);
+        assert_eq!(ca_status.rotation, Some(Rotation::Announcing));
+        let condition = run.world.lock().condition(condition::TLS_READY);
         assert_eq!(
             (&*condition.status, &*condition.reason),
             ("True", "CARotation")
         );
-        for word in [until.to_string(), told.next.clone().unwrap()] {
+        for word in [until.to_string(), ca_status.next.clone().unwrap()] {
             assert!(condition.message.contains(&word), "{}", condition.message);
         }
         run.live(&scenario[4..6].to_vec()).await;
         let (after, believed) = authorities(&run);
-        assert_eq!(Some(&after[0]), told.next.as_ref());
+        assert_eq!(Some(&after[0]), ca_status.next.as_ref());
         assert_eq!(shown_to_clients(&run), [after[0].clone()].into());
-        // Clients may have certificates of the one before.
+        // Clients may still have certificates of the old CA.
         assert_eq!(believed, [2, 1]);
         assert_eq!(client_ca(&run).waits_for_clients_until, None);
         run.live(&scenario[6..].to_vec()).await;
         assert_eq!(authorities(&run), (after, vec![1, 1]));
     });
-    endure("CAs change", &scenario, some(1));
+    play_with_faults("CAs change", &scenario, some(1));
 }
 
 #[test]
@@ -250,20 +251,20 @@ fn users_end_the_wait_for_clients() {
         ])
         .await;
         let (before, next) = (authorities(&run).0, client_ca(&run).next.unwrap());
-        // One that an earlier change was about ends nothing.
+        // The name of a CA from an earlier rotation does not end the wait.
         name_ca(&run, CLIENTS_TRUST, &before[0]);
         run.live(&vec![(Do::Passes(60), End::Ready)]).await;
         assert_eq!(authorities(&run).0[0], before[0]);
         name_ca(&run, CLIENTS_TRUST, &format!("{}, {next}", before[0]));
         run.live(&vec![(Do::Passes(60), End::Ready)]).await;
         assert_eq!(shown_to_clients(&run), [next.clone()].into());
-        // Clients that have changed over may still have certificates of the one before.
+        // Clients that trust the new CA may still have certificates of the old one.
         assert_eq!(
             authorities(&run),
             (vec![next, before[1].clone()], vec![2, 1])
         );
     });
-    // No time at all, by the spec.
+    // The spec sets no grace period.
     let hasty: fn(&mut EtcdClusterSpec) = |spec| spec.tls.client.bundle_grace = "0s".into();
     let scenario = vec![
         made(3),
@@ -271,12 +272,12 @@ fn users_end_the_wait_for_clients() {
         (Do::Rotate("1"), End::Any),
         (Do::Passes(160), End::Ready),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     assert_eq!(authorities(&run).1, [1, 1]);
     assert_eq!(client_ca(&run).rotation, None);
 }
 
-/// Also while it is being replaced for another reason, and when the next one's key lay beside its own.
+/// This also applies during a rotation, when the next CA's key was stored beside the leaked one.
 #[test]
 fn a_ca_whose_key_has_leaked_is_replaced_at_once() {
     for (side, rotates) in [(0, false), (1, false), (0, true)] {
@@ -300,14 +301,14 @@ fn a_ca_whose_key_has_leaked_is_replaced_at_once() {
             assert_eq!(believed, [1, 1], "{}", run.story("a leaked CA is trusted"));
             assert!(!leaked.contains(&after[side]));
             assert_eq!(before[1 - side] == after[1 - side], !rotates);
-            // The name is another one's by now, and asks for nothing more.
+            // The annotation now names no current CA, so it has no further effect.
             run.live(&vec![(Do::Passes(140), End::Ready)]).await;
             assert_eq!(authorities(&run).0, after);
         });
     }
 }
 
-/// An operator that waits for no client: five minutes after the new CA was made it signs.
+/// A planner that does not wait for clients: the new CA signs five minutes after its creation.
 const HASTY: Planner = |seen| {
     let mut seen = seen.clone();
     let client = seen.pki.client.iter();
@@ -316,8 +317,8 @@ const HASTY: Planner = |seen| {
     plan(&seen)
 };
 
-/// It may have come as far as to any moment, and its old CA can sign no more. Members that still show a certificate of
-/// that one keep it for as long as clients may need it.
+/// The older operator may have stopped at any stage, and the old CA may no longer sign. Members keep their certificates
+/// of the old CA as long as clients may need them.
 #[test]
 fn a_change_of_cas_that_an_older_operator_began_goes_on() {
     let hurry: fn(&mut World) = |world| world.books.hurry();
@@ -342,7 +343,7 @@ fn a_change_of_cas_that_an_older_operator_began_goes_on() {
             run.planner = plan;
             run.context = Run::operator(&run.world, plan);
             run.live(&vec![(Do::Passes(140), End::Ready)]).await;
-            // A renewal that was under way is finished.
+            // A renewal in progress is completed.
             let (now, all) = shown(&run);
             assert!(
                 now + 1 >= kept && all == 3,
@@ -362,7 +363,7 @@ fn a_change_of_cas_that_an_older_operator_began_goes_on() {
     }
 }
 
-/// The model must notice an operator that cuts clients off.
+/// The model must detect an operator that locks clients out.
 #[test]
 fn a_planner_that_waits_for_no_client_is_caught() {
     let scenario = vec![
@@ -374,7 +375,7 @@ fn a_planner_that_waits_for_no_client_is_caught() {
     assert!(story.contains("and clients know"), "{story}");
 }
 
-/// As an admission rule refuses changes of the Secret that clients mount: they would believe nobody.
+/// An admission policy refuses changes of the client Secret. If the new CA signed, clients would trust no member.
 #[test]
 fn a_ca_that_clients_cannot_learn_of_signs_nothing() {
     let refuse: fn(&mut World) = |world| {
@@ -403,11 +404,11 @@ fn a_ca_that_clients_cannot_learn_of_signs_nothing() {
             run.live(&scenario[1..].to_vec()).await;
             assert_ne!(authorities(&run).0[0], before[0]);
         });
-        endure("clients cannot learn", &scenario, some(2));
+        play_with_faults("clients cannot learn", &scenario, some(2));
     }
 }
 
-/// Who does not say that it believes the new one holds the change up, for as long as it takes.
+/// The rotation waits indefinitely for a member that has not confirmed that it trusts the new CA.
 #[test]
 fn a_member_that_is_down_holds_the_change_of_cas() {
     runtime().block_on(async {
@@ -424,12 +425,12 @@ fn a_member_that_is_down_holds_the_change_of_cas() {
         .unwrap_or_else(|story| panic!("{story}"));
         let held = authorities(&run);
         assert_eq!(held, (before.0.clone(), vec![2, 2]));
-        // However long clients had.
+        // It still waits after the grace period for clients.
         run.live(&vec![(A_WEEK_LATER, End::Any), (Do::Passes(60), End::Any)])
             .await;
         assert_eq!(authorities(&run), held);
         run.world.lock().frozen.clear();
-        // Only now clients can be given a certificate of the new one, and have a week from then on.
+        // Only now can clients get a certificate of the new CA. Their week starts here.
         run.live(&vec![
             (Do::Passes(140), End::Ready),
             (A_WEEK_LATER, End::Any),
@@ -450,12 +451,12 @@ fn a_lost_ca_is_replaced_without_a_break() {
             (Do::Passes(140), End::Ready),
             (Do::Spec(replicas(5)), End::Ready),
         ];
-        endure(lost, &scenario, some(1));
+        play_with_faults(lost, &scenario, some(1));
     }
 }
 
-/// As after a long time without an operator. Nobody takes what members show, so nobody can say either
-/// that it believes the next CA.
+/// This happens after a long time without an operator. The members' certificates are rejected, so no member can confirm
+/// that it trusts the next CA.
 #[test]
 fn a_ca_that_is_lost_when_its_certificates_have_expired_is_replaced() {
     for lost in ["db-peer-ca", "db-client-ca"] {
@@ -480,15 +481,15 @@ fn a_ca_that_is_lost_when_its_certificates_have_expired_is_replaced() {
 }
 
 #[test]
-fn certificates_that_somebody_deletes_or_that_age_are_made_anew() {
+fn deleted_or_aging_certificates_are_reissued() {
     let scenario = vec![
         made(3),
         (Do::DeleteSecret("db-1-tls"), End::Ready),
         (Do::DeleteSecret("db-client-tls"), End::Ready),
         (Do::DeletePod("db-1-0"), End::Ready),
     ];
-    endure("certificates deleted", &scenario, some(1));
-    // Past two thirds of their life, and expired: then nobody takes them, not even who asks.
+    play_with_faults("certificates deleted", &scenario, some(1));
+    // First past two thirds of their lifetime, then expired. Even the operator rejects expired certificates.
     for days in [61, 100] {
         runtime().block_on(async {
             let mut run = Run::new(plan);
@@ -507,7 +508,7 @@ fn certificates_that_somebody_deletes_or_that_age_are_made_anew() {
     }
 }
 
-/// Nothing else is done for it.
+/// Renewal is the only thing that the operator does for a paused cluster.
 #[test]
 fn certificates_of_a_paused_cluster_are_renewed() {
     let pause: fn(&mut EtcdClusterSpec) = |spec| spec.paused = true;

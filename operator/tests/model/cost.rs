@@ -1,6 +1,6 @@
-//! What the operator costs with clusters that are well: the memory that it takes, and what it asks the
-//! API server for. The real process runs, with 200 clusters beside the model's API server and with 20
-//! beside a real one, in a network of its own in which each pod has its address. `make operator-cost`.
+//! Measures the operator's memory and API requests with healthy clusters: `make operator-cost`. The real process runs
+//! with 200 clusters on the model's API server, and with 20 on a real one. It has its own network namespace, in which
+//! each pod has an address.
 
 use std::{
     collections::BTreeMap,
@@ -39,26 +39,26 @@ use crate::model::{
     world::{Members, NAMESPACE, World},
 };
 
-/// What the operator may take with 200 clusters.
+/// Maximum memory of the operator with 200 clusters.
 const BUDGET_BYTES: f64 = 100.0 * 1024.0 * 1024.0;
 /// How long requests are counted.
 const COUNTED: Duration = Duration::from_secs(120);
-/// How long all clusters may take to be looked at.
+/// Timeout for the first reconciliation of all clusters.
 const LIMIT: Duration = Duration::from_secs(300);
-/// Says to the test that it runs in a network of its own.
+/// Set when the test runs in its own network namespace.
 const INSIDE: &str = "CAIRN_COST_INSIDE";
 
-/// The address on which a connection arrived: that of the pod that is meant.
+/// The local address of a connection, which identifies the target pod.
 #[derive(Clone, Copy)]
-struct Meant(SocketAddr);
+struct LocalAddress(SocketAddr);
 
-impl Connected<IncomingStream<'_, TcpListener>> for Meant {
+impl Connected<IncomingStream<'_, TcpListener>> for LocalAddress {
     fn connect_info(stream: IncomingStream<'_, TcpListener>) -> Self {
         Self(stream.io().local_addr().unwrap())
     }
 }
 
-/// Ends with the test, also when that fails.
+/// Kills the process when the test ends or fails.
 struct Running(Child);
 
 impl Drop for Running {
@@ -76,7 +76,7 @@ fn address(cluster: usize, member: usize) -> String {
     format!("10.1.{cluster}.{}", member + 1)
 }
 
-/// Puts copies of the one cluster beside it: the same under other names, at other addresses.
+/// Replaces the one cluster with copies that have different names and addresses.
 fn multiply(world: &mut World, pods: &[String], clusters: usize) {
     let objects = world.store.objects.clone();
     for cluster in 0..clusters {
@@ -110,7 +110,7 @@ fn multiply(world: &mut World, pods: &[String], clusters: usize) {
         .retain(|(_, _, own), _| !own.starts_with(NAME));
 }
 
-/// The model's API server over HTTP. Watches stay open and tell of nothing.
+/// Serves the model's API server over HTTP. Watches stay open and send no events.
 async fn serve_api(world: Arc<Mutex<World>>, listener: TcpListener) {
     let handle = move |request: Request<Body>| {
         let mut api = Api(world.clone());
@@ -132,7 +132,7 @@ async fn serve_api(world: Arc<Mutex<World>>, listener: TcpListener) {
         .unwrap();
 }
 
-/// A message as gRPC sends it.
+/// Encodes a message as a gRPC response.
 fn reply(message: impl Message) -> Response<Body> {
     let bytes = message.encode_to_vec();
     let mut frame = vec![0];
@@ -147,9 +147,10 @@ fn reply(message: impl Message) -> Response<Body> {
     response
 }
 
-/// All members at once: each answers as the one that it is a copy of.
+/// Serves all members. Each responds like the member that it is a copy of.
 async fn serve_members(world: Arc<Mutex<World>>, pods: Vec<String>, listener: TcpListener) {
-    let handle = move |ConnectInfo(Meant(meant)): ConnectInfo<Meant>, request: Request<Body>| {
+    let handle = move |ConnectInfo(LocalAddress(meant)): ConnectInfo<LocalAddress>,
+                       request: Request<Body>| {
         let (members, pods) = (Members::of(&world), pods.clone());
         async move {
             let IpAddr::V4(ip) = meant.ip().to_canonical() else {
@@ -187,7 +188,7 @@ async fn serve_members(world: Arc<Mutex<World>>, pods: Vec<String>, listener: Tc
         }
     };
     let router = Router::new().fallback(handle);
-    let service = router.into_make_service_with_connect_info::<Meant>();
+    let service = router.into_make_service_with_connect_info::<LocalAddress>();
     axum::serve(listener, service).await.unwrap();
 }
 
@@ -210,8 +211,8 @@ fn requests(metrics: &BTreeMap<String, f64>) -> f64 {
     counted.map(|(_, count)| count).sum()
 }
 
-/// Runs a test of this file again, by its name, in a network of its own. False in there.
-fn leave_the_network(test: &str) -> bool {
+/// Runs the named test again in its own network namespace. Returns false inside that namespace.
+fn rerun_in_network_namespace(test: &str) -> bool {
     if env::var_os(INSIDE).is_some() {
         return false;
     }
@@ -228,12 +229,12 @@ fn leave_the_network(test: &str) -> bool {
     true
 }
 
-/// So many clusters that are well, and the pods of the one that they are copies of.
+/// Creates this many healthy clusters. Also returns the pod addresses of the original.
 fn copies(clusters: usize) -> (Arc<Mutex<World>>, Vec<String>) {
     let run = crate::model::runtime().block_on(async {
         let mut run = Run::new(plan);
-        let told = run.play(&vec![created(3)]).await;
-        told.unwrap_or_else(|story| panic!("{story}"));
+        let played = run.play(&vec![created(3)]).await;
+        played.unwrap_or_else(|story| panic!("{story}"));
         run
     });
     let mut world = run.world.lock();
@@ -248,7 +249,7 @@ fn copies(clusters: usize) -> (Arc<Mutex<World>>, Vec<String>) {
 #[test]
 #[ignore = "takes minutes and needs root: make operator-cost"]
 fn two_hundred_clusters_cost_little() {
-    if leave_the_network("two_hundred_clusters_cost_little") {
+    if rerun_in_network_namespace("two_hundred_clusters_cost_little") {
         return;
     }
     let (world, pods) = copies(200);
@@ -281,7 +282,7 @@ fn two_hundred_clusters_cost_little() {
 #[test]
 #[ignore = "takes minutes and needs root: make operator-cost"]
 fn twenty_clusters_cost_little_at_a_real_api_server() {
-    if leave_the_network("twenty_clusters_cost_little_at_a_real_api_server") {
+    if rerun_in_network_namespace("twenty_clusters_cost_little_at_a_real_api_server") {
         return;
     }
     let (world, pods) = copies(20);
@@ -293,8 +294,8 @@ fn twenty_clusters_cost_little_at_a_real_api_server() {
     assert!(bytes < BUDGET_BYTES);
 }
 
-/// Runs the operator until it has looked at all clusters, and for some time more. Gives the bytes that
-/// it takes.
+/// Runs the operator until it has reconciled all clusters, and some minutes longer. Returns its resident memory in
+/// bytes.
 async fn measure(
     world: Arc<Mutex<World>>,
     pods: Vec<String>,
@@ -332,7 +333,7 @@ async fn measure(
         assert!(began.elapsed() < LIMIT, "{now:?}\n{last}");
         sleep(Duration::from_secs(1)).await;
     }
-    // What differs in the copies has been brought up to date by then.
+    // By then the operator has corrected the differences in the copies.
     sleep(Duration::from_secs(40)).await;
     let (before, began) = (metrics(port).await, Instant::now());
     sleep(COUNTED).await;

@@ -1,4 +1,4 @@
-//! Members that give back space: by the annotation, by the schedule, by the rule.
+//! Defragmentation: by annotation, by schedule and by rule.
 
 use crds::{
     EtcdClusterSpec,
@@ -11,19 +11,19 @@ use operator::names::DEFRAGMENT;
 use serde_json::{Value, json};
 
 use crate::model::{
-    Do, End, Run, created, endure, from, plan,
+    Do, End, Run, created, from, plan, play_with_faults,
     roll::{WINDOWS, is_open},
     runtime, some,
     world::{NAMESPACE, World},
 };
 
 impl Run {
-    /// The runs that the status tells of, newest first.
+    /// The defragmentation runs in the status, newest first.
     pub(crate) fn runs(&self) -> Vec<DefragRun> {
         let cluster = self.world.lock().cluster(crate::model::NAME);
         let status = cluster.and_then(|cluster| cluster.status);
-        let told = status.and_then(|status| status.defrag);
-        told.map(|told| told.history).unwrap_or_default()
+        let defrag = status.and_then(|status| status.defrag);
+        defrag.map(|defrag| defrag.history).unwrap_or_default()
     }
 }
 
@@ -52,20 +52,20 @@ fn the_annotation_lets_all_members_have_a_turn_at_once() {
         (Do::Free("db-0", 700), End::Any),
         (Do::Free("db-2", 100), End::Any),
         (Do::Annotate(DEFRAGMENT, Some("now")), End::Defragmented(1)),
-        // The same value asks for nothing new.
+        // The same value requests no new run.
         (Do::Passes(20), End::Defragmented(1)),
         (
             Do::Annotate(DEFRAGMENT, Some("again")),
             End::Defragmented(2),
         ),
     ];
-    endure("defragment by annotation", &scenario, from(3));
+    play_with_faults("defragment by annotation", &scenario, from(3));
     let alone = vec![
         created(1),
         (Do::Free("db-0", 700), End::Any),
         (Do::Annotate(DEFRAGMENT, Some("now")), End::Defragmented(1)),
     ];
-    endure("defragment the only member", &alone, from(2));
+    play_with_faults("defragment the only member", &alone, from(2));
 }
 
 #[test]
@@ -75,11 +75,11 @@ fn the_schedule_lets_all_members_have_a_turn_in_time() {
         (Do::Free("db-1", 10), End::Any),
         (Do::Spec(every_twenty_minutes), End::Defragmented(1)),
     ];
-    endure("defragment by schedule", &scenario, some(2));
+    play_with_faults("defragment by schedule", &scenario, some(2));
 }
 
 #[test]
-fn the_rule_lets_those_have_a_turn_for_whom_it_holds() {
+fn the_rule_defragments_only_the_members_that_match_it() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
         let scenario = vec![
@@ -135,14 +135,14 @@ fn the_rule_waits_for_a_maintenance_window() {
 }
 
 #[test]
-fn while_a_member_is_away_nobody_has_a_turn() {
+fn no_member_is_defragmented_while_one_is_down() {
     let scenario = vec![
         created(3),
         (Do::Free("db-0", 700), End::Any),
         (Do::Annotate(DEFRAGMENT, Some("now")), End::Any),
         (Do::DeletePod("db-1-0"), End::Defragmented(1)),
     ];
-    endure("defragment while pods go", &scenario, some(2));
+    play_with_faults("defragment while pods go", &scenario, some(2));
     for passes in 1..30 {
         let scenario = vec![
             created(3),
@@ -157,7 +157,7 @@ fn while_a_member_is_away_nobody_has_a_turn() {
 }
 
 #[test]
-fn a_schedule_that_cannot_be_read_is_told() {
+fn an_invalid_schedule_is_reported() {
     let never: fn(&mut EtcdClusterSpec) = |spec| {
         spec.defrag = Some(Defrag {
             schedule: Some("0 3 31 2 *".into()),
@@ -169,12 +169,12 @@ fn a_schedule_that_cannot_be_read_is_told() {
         (Do::Spec(never), End::Stalled("InvalidSchedule")),
         (Do::Spec(|spec| spec.defrag = None), End::Ready),
     ];
-    endure("bad schedule", &scenario, from(1));
+    play_with_faults("bad schedule", &scenario, from(1));
 }
 
-/// Nobody has had its turn since a moment that is yet to come.
+/// If a run starts in the future, no member seems to be defragmented since its start.
 #[test]
-fn a_clock_that_goes_back_lets_nobody_have_its_turn_again_and_again() {
+fn a_clock_that_goes_back_causes_no_endless_defragmentation() {
     let go_back: fn(&mut World) = |world| {
         let later = world.now() + SignedDuration::from_hours(2);
         let change = |object: &mut Value| {
@@ -190,5 +190,5 @@ fn a_clock_that_goes_back_lets_nobody_have_its_turn_again_and_again() {
         (Do::Annotate(DEFRAGMENT, Some("now")), End::Any),
         (Do::Hand(go_back), End::Defragmented(1)),
     ];
-    endure("the clock goes back", &scenario, some(3));
+    play_with_faults("the clock goes back", &scenario, some(3));
 }

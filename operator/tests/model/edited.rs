@@ -1,6 +1,5 @@
-//! Objects around the members that somebody changes by hand, or that the API server keeps otherwise than
-//! they were written: they come back to what they are to be where that is possible, and hold up nothing
-//! where it is not.
+//! Shared objects that a user edits, or that the API server stores differently than they were written. The operator
+//! restores them where it can. Where it cannot, they block nothing.
 
 use crds::{EtcdClusterSpec, status::condition};
 use k8s_openapi::{
@@ -9,11 +8,11 @@ use k8s_openapi::{
 use serde_json::{Value, json};
 
 use crate::model::{
-    Do, End, NAME, Scenario, created, endure, from, lived, sized, some,
+    Do, End, NAME, Scenario, created, from, play_to_end, play_with_faults, sized, some,
     world::{NAMESPACE, World},
 };
 
-/// A port of somebody's own beside those that are wanted.
+/// Adds a user's port to both Services.
 const ADD_PORTS: fn(&mut World) = |world| {
     for service in ["db-client", "db-peer"] {
         edit(world, "services", service, |spec| {
@@ -31,7 +30,7 @@ pub fn neighbours() -> NetworkPolicyPeer {
     }
 }
 
-/// Only they may be clients.
+/// Allows only clients in the cluster's namespace.
 pub const CLOSED: fn(&mut EtcdClusterSpec) =
     |spec| spec.network_policy.client_from = vec![neighbours()];
 
@@ -40,7 +39,7 @@ fn edit(world: &mut World, plural: &str, name: &str, change: fn(&mut Value)) {
     world.store.change(plural, NAMESPACE, name, change);
 }
 
-/// A member loses its disk, and has to be replaced whatever stands around it.
+/// A member loses its data, and must be replaced regardless of the state of the shared objects.
 fn disk_lost(end: End) -> Scenario {
     vec![
         (Do::EmptyDisk("db-1"), End::Any),
@@ -52,7 +51,7 @@ fn disk_lost(end: End) -> Scenario {
 const REPLACED: [&str; 3] = ["db-0", "db-2", "db-3"];
 
 #[test]
-fn a_port_that_somebody_adds_to_a_service_stays_and_holds_up_nothing() {
+fn a_port_added_to_a_service_stays_and_blocks_nothing() {
     let wider: fn(&mut EtcdClusterSpec) = |spec| {
         let labels = &mut spec.services.client.labels;
         labels.insert("team".into(), "shop".into());
@@ -60,11 +59,11 @@ fn a_port_that_somebody_adds_to_a_service_stays_and_holds_up_nothing() {
     let mut scenario = vec![
         created(3),
         (Do::Hand(ADD_PORTS), End::Ready),
-        // Now there is something to apply as well.
+        // Now the operator has a change to apply too.
         (Do::Spec(wider), End::Ready),
     ];
     scenario.extend(disk_lost(End::Ready));
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     let world = run.world.lock();
     assert_eq!(world.names(), REPLACED);
     for (service, count) in [("db-client", 2), ("db-peer", 4)] {
@@ -76,7 +75,7 @@ fn a_port_that_somebody_adds_to_a_service_stays_and_holds_up_nothing() {
 }
 
 #[test]
-fn a_port_that_somebody_renumbers_is_told_and_holds_up_no_repair() {
+fn a_renumbered_port_is_reported_and_blocks_no_repair() {
     let renumber: fn(&mut World) = |world| {
         for service in ["db-client", "db-peer"] {
             edit(world, "services", service, |spec| {
@@ -95,8 +94,8 @@ fn a_port_that_somebody_renumbers_is_told_and_holds_up_no_repair() {
     let mut scenario = vec![created(3), (Do::Hand(renumber), refused)];
     scenario.extend(disk_lost(refused));
     scenario.push((Do::Hand(back), End::Ready));
-    assert_eq!(lived(&scenario).world.lock().names(), REPLACED);
-    endure("a port renumbered", &scenario, some(1));
+    assert_eq!(play_to_end(&scenario).world.lock().names(), REPLACED);
+    play_with_faults("a port renumbered", &scenario, some(1));
 }
 
 #[test]
@@ -108,12 +107,12 @@ fn empty_lists_of_the_spec_are_as_if_they_were_not_there() {
     let peers = [peer, block].map(|peer| serde_json::from_value(peer).unwrap());
     let mut spec = sized(3);
     spec.network_policy.client_from = peers.into();
-    lived(&vec![(Do::Create(spec), End::Ready)]);
+    play_to_end(&vec![(Do::Create(spec), End::Ready)]);
 }
 
-/// As an admission rule does that closes what somebody opens, or a server that knows a field otherwise.
+/// For example, an admission webhook tightens a policy, or the server treats a field differently.
 #[test]
-fn what_the_api_server_keeps_otherwise_is_told_and_holds_up_no_repair() {
+fn an_object_mutated_by_admission_is_reported_and_blocks_no_repair() {
     let keep: fn(&mut World) = |world| {
         world.store.admission = Some(|plural, object| match plural {
             "networkpolicies" => object["spec"]["policyTypes"] = json!(["Ingress"]),
@@ -135,23 +134,30 @@ fn what_the_api_server_keeps_otherwise_is_told_and_holds_up_no_repair() {
         (Do::Spec(CLOSED), End::Any),
     ];
     scenario.extend(disk_lost(End::Any));
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     assert_eq!(run.world.lock().names(), REPLACED);
     let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
-    let told = |name: &str| {
+    let find = |name: &str| {
         let mut conditions = status.conditions.iter();
-        conditions.find(|told| told.type_ == name).unwrap().clone()
+        conditions
+            .find(|found| found.type_ == name)
+            .unwrap()
+            .clone()
     };
-    let reconciling = told(condition::RECONCILING);
+    let reconciling = find(condition::RECONCILING);
     assert_eq!(reconciling.reason, "RequestFailed");
-    assert!(reconciling.message.contains("is not as it is to be"));
-    assert_eq!(told(condition::READY).status, "True");
+    assert!(
+        reconciling
+            .message
+            .contains("does not match the desired state")
+    );
+    assert_eq!(find(condition::READY).status, "True");
     scenario.push((Do::Hand(|world| world.store.admission = None), End::Ready));
-    endure("kept otherwise", &scenario, some(1));
+    play_with_faults("kept otherwise", &scenario, some(1));
 }
 
 #[test]
-fn a_budget_that_somebody_turned_round_is_brought_back() {
+fn a_budget_changed_to_max_unavailable_is_restored() {
     let turn: fn(&mut World) = |world| {
         edit(world, "poddisruptionbudgets", "db", |spec| {
             spec["minAvailable"].take();
@@ -159,7 +165,7 @@ fn a_budget_that_somebody_turned_round_is_brought_back() {
         });
     };
     let mut scenario = vec![created(3), (Do::Hand(turn), End::Ready)];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     let world = run.world.lock();
     let budget = world.store.get("poddisruptionbudgets", NAMESPACE, "db");
     let spec = &budget.unwrap()["spec"];
@@ -167,5 +173,5 @@ fn a_budget_that_somebody_turned_round_is_brought_back() {
     assert!(spec["maxUnavailable"].is_null());
     drop(world);
     scenario.extend(disk_lost(End::Ready));
-    endure("a budget turned round", &scenario, from(1));
+    play_with_faults("a budget turned round", &scenario, from(1));
 }

@@ -1,18 +1,21 @@
-//! The lead leaves a node that is about to be emptied, to who takes it soonest.
+//! Leadership moves off a cordoned node, to the member that can take it soonest.
 
 use crds::{EtcdClusterSpec, cluster::LogLevel};
 
-use crate::model::{Do, End, Run, created, endure, from, lived, replicas, some, world::World};
+use crate::model::{
+    Do, End, Run, created, from, play_to_end, play_with_faults, replicas, some, world::World,
+};
 
-/// How often somebody was asked to take the lead.
+/// The number of attempts to transfer leadership.
 fn tries(run: &Run) -> usize {
     let world = run.world.lock();
     let log = world.log.iter();
-    log.filter(|line| line.contains("move the lead")).count()
+    log.filter(|line| line.contains("transfer leadership"))
+        .count()
 }
 
 #[test]
-fn who_has_most_of_the_log_takes_the_lead() {
+fn leadership_goes_to_the_member_with_the_longest_log() {
     let behind: fn(&mut World) = |world| {
         world.behind.insert("db-1".to_owned());
         world.unfit.insert("db-1".to_owned());
@@ -23,15 +26,15 @@ fn who_has_most_of_the_log_takes_the_lead() {
         (Do::Cordon("db-0-0"), End::Any),
         (Do::Passes(20), End::Ready),
     ];
-    let run = lived(&scenario);
-    assert_eq!(run.world.lock().leads(), "db-2");
+    let run = play_to_end(&scenario);
+    assert_eq!(run.world.lock().leader_name(), "db-2");
     assert_eq!(tries(&run), 1);
-    endure("one is behind", &scenario, from(2));
+    play_with_faults("one is behind", &scenario, from(2));
 }
 
-/// Nobody can write while one is tried.
+/// Writes are blocked during each attempt.
 #[test]
-fn a_lead_that_nobody_takes_is_not_offered_all_the_time() {
+fn failed_leadership_transfers_back_off() {
     let unfit: fn(&mut World) = |world| {
         let names = ["db-1", "db-2"].map(str::to_owned);
         world.unfit.extend(names);
@@ -43,14 +46,14 @@ fn a_lead_that_nobody_takes_is_not_offered_all_the_time() {
         (Do::Spec(replicas(5)), End::Ready),
         (Do::Passes(120), End::Ready),
     ];
-    // In more than ten minutes.
-    let tries = tries(&lived(&scenario));
+    // The scenario takes more than ten minutes.
+    let tries = tries(&play_to_end(&scenario));
     assert!((2..=8).contains(&tries), "{tries}");
 }
 
-/// It is the last one to be restarted, and both others seem equally good.
+/// The leader is restarted last, and both followers seem equally suitable.
 #[test]
-fn a_leader_that_is_restarted_offers_the_lead_to_one_after_the_other() {
+fn a_restarting_leader_tries_each_transferee_in_turn() {
     let debug: fn(&mut EtcdClusterSpec) = |spec| spec.etcd.log_level = LogLevel::Debug;
     let unfit: fn(&mut World) = |world| _ = world.unfit.insert("db-1".to_owned());
     let scenario = vec![
@@ -58,19 +61,19 @@ fn a_leader_that_is_restarted_offers_the_lead_to_one_after_the_other() {
         (Do::Hand(unfit), End::Any),
         (Do::Spec(debug), End::Ready),
     ];
-    let run = lived(&scenario);
-    assert_eq!(run.world.lock().leads(), "db-2");
+    let run = play_to_end(&scenario);
+    assert_eq!(run.world.lock().leader_name(), "db-2");
     assert_eq!(tries(&run), 2);
-    endure("one does not take the lead", &scenario, some(2));
-    let nobody: fn(&mut World) = |world| _ = world.unfit.insert("db-2".to_owned());
+    play_with_faults("a leadership transfer fails", &scenario, some(2));
+    let both_unfit: fn(&mut World) = |world| _ = world.unfit.insert("db-2".to_owned());
     let scenario = vec![
         created(3),
         (Do::Hand(unfit), End::Any),
-        (Do::Hand(nobody), End::Any),
+        (Do::Hand(both_unfit), End::Any),
         (Do::Spec(debug), End::Any),
         (Do::Passes(120), End::Any),
     ];
-    // In ten minutes.
-    let tries = tries(&lived(&scenario));
+    // The scenario takes ten minutes.
+    let tries = tries(&play_to_end(&scenario));
     assert!((2..=8).contains(&tries), "{tries}");
 }

@@ -1,20 +1,20 @@
-//! The release of etcd that a cluster is at, by the very rules that `cairn` has, and scenarios of clusters that go
-//! down.
+//! Models the cluster version with the real rules of `cairn`, and tests upgrades and downgrades.
 
 use operator::{etcd::Changed, versions::Number};
 use state::version::{Downgrade, Version, decide};
 
 use crate::model::{
-    Do, End, Run, Scenario, created, endure, lived, moments, roll::Change, sized, some,
+    Do, End, Run, Scenario, created, moments, play_to_end, play_with_faults, roll::Change, sized,
+    some,
 };
 
-/// Where a cluster stands.
+/// The version state of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Level {
-    /// The cluster's own release: no older server starts in it.
+    /// The cluster version. No older server starts in the cluster.
     release: Option<Version>,
     job: Downgrade,
-    /// The form of its databases, which follow later.
+    /// The storage version, which follows the cluster version with a delay.
     form: Option<Version>,
     late: bool,
 }
@@ -37,11 +37,11 @@ impl Level {
         }
     }
 
-    pub fn lets_in(&self, release: Number) -> bool {
+    pub fn admits(&self, release: Number) -> bool {
         Some(version(release)) >= self.release.max(self.form)
     }
 
-    /// Where it was told to go down to.
+    /// The target of the running downgrade.
     pub fn goal(&self) -> Option<Number> {
         self.job.target().map(number)
     }
@@ -50,7 +50,7 @@ impl Level {
         self.form.map(number)
     }
 
-    /// The leader looks at the releases of all members.
+    /// The leader derives the cluster version from the versions of all members.
     pub fn tick(&mut self, members: &[Number]) {
         let members = || members.iter().map(|release| Some(version(*release)));
         self.release = decide(self.release, members(), &self.job).or(self.release);
@@ -63,7 +63,7 @@ impl Level {
         }
     }
 
-    pub fn go_down(&mut self, to: Option<&str>) -> Result<Changed, String> {
+    pub fn set_downgrade(&mut self, to: Option<&str>) -> Result<Changed, String> {
         let target = to.and_then(Version::of_release);
         if to.is_some() && self.job.enabled {
             return Err("cluster has a downgrade job in progress".to_owned());
@@ -105,38 +105,38 @@ fn versions_are_changed_one_release_at_a_time() {
         (Do::Spec(to("0.2.0")), End::Ready),
         (Do::Spec(to("0.3.0")), End::Ready),
     ];
-    endure("versions", &scenario, some(1));
-    // A version that nobody knows founds nothing.
+    play_with_faults("versions", &scenario, some(1));
+    // An unknown version bootstraps no cluster.
     let mut spec = sized(1);
     to("0.4.0")(&mut spec);
     let scenario = vec![
         (Do::Create(spec), End::Stalled("VersionRefused")),
         (Do::Spec(|spec| spec.version = None), End::Ready),
     ];
-    endure("unknown version", &scenario, some(0));
+    play_with_faults("unknown version", &scenario, some(0));
 }
 
-/// No older server starts before the cluster has gone down: the model says so.
+/// The model checks that no older server starts before the cluster is downgraded.
 #[test]
-fn a_cluster_goes_down_to_the_etcd_before() {
+fn a_cluster_is_downgraded_to_the_previous_etcd() {
     let mut scenario = newest();
     scenario.push((Do::Spec(to("0.2.0")), End::Ready));
-    let level = level(&lived(&scenario));
+    let level = level(&play_to_end(&scenario));
     assert_eq!(
         (level.release.map(number), level.form(), level.goal()),
         (Some((3, 7)), Some((3, 7)), None)
     );
-    endure("down", &scenario, some(3));
+    play_with_faults("down", &scenario, some(3));
 }
 
 #[test]
-fn who_goes_down_may_change_its_mind_at_any_moment() {
+fn a_downgrade_can_be_reverted_at_any_moment() {
     for passes in moments(40, 2) {
         let mut scenario = newest();
         scenario.push((Do::Spec(to("0.2.0")), End::Any));
         scenario.push((Do::Passes(passes), End::Any));
         scenario.push((Do::Spec(to("0.3.0")), End::Ready));
-        let level = level(&lived(&scenario));
+        let level = level(&play_to_end(&scenario));
         assert_eq!(
             (level.release.map(number), level.goal()),
             (Some((3, 8)), None),

@@ -1,10 +1,12 @@
-//! The operator in a model of Kubernetes and etcd: every scenario, with one fault at every call.
+//! Runs the operator against a model of Kubernetes and etcd. Each scenario is repeated with one fault at each call.
 //!
-//! The operator's own code runs: its requests go as HTTP to an API server in memory, its calls of
-//! etcd to a model of membership, and pods start by the decision table that `cairn` itself uses.
-//! After each pass the world moves a little. The promises are checked at each tick: no second
-//! cluster for one object, no empty disk that begins twice, no quorum lost by us, a budget that
-//! fits; and in the end all is as the spec asks, or the condition says what to do.
+//! The operator's own code runs. Its requests go as HTTP to an in-memory API server, and its etcd calls to a model of
+//! membership. Pods start by the same decision table that `cairn` uses. After each reconciliation (a "pass") the world
+//! advances by one tick.
+//!
+//! The invariants are checked at each tick: no cluster is bootstrapped twice, no empty disk joins twice, the operator
+//! loses no quorum, and the PodDisruptionBudget is correct. At the end the cluster must match its spec, or a condition
+//! must say what to do.
 
 mod alike;
 mod api;
@@ -20,6 +22,7 @@ mod nodes;
 mod real;
 mod recover;
 mod repair;
+mod reporting;
 mod rights;
 mod roll;
 mod space;
@@ -27,7 +30,6 @@ mod still;
 mod storage;
 mod strangers;
 mod together;
-mod told;
 mod walk;
 mod world;
 
@@ -37,7 +39,7 @@ use std::{
     time::Duration,
 };
 
-use alike::Known;
+use alike::KnownStates;
 use crds::{
     EtcdCluster, EtcdClusterSpec,
     cluster::Services,
@@ -52,7 +54,7 @@ use operator::{
     names,
     observe::Observed,
     plan::{Plan, Step, plan},
-    reconcile::{Context, Memories, Passed, REST},
+    reconcile::{Context, Memories, PassOutcome, REST},
     telemetry::Telemetry,
     versions::Release,
 };
@@ -61,7 +63,7 @@ use record::Action;
 use serde_json::json;
 use world::{Fate, Fault, Members, NAMESPACE, World};
 
-/// Half of the matrix's time is objects that come and go.
+/// The fault matrix spends half of its time allocating and freeing objects.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -69,13 +71,13 @@ const NAME: &str = "db";
 /// Passes after which a scenario counts as stuck.
 const PASSES: usize = 900;
 
-/// What somebody does.
+/// An action of a user, or a failure, in a scenario.
 #[derive(Clone, Debug)]
 enum Do {
     Create(Box<EtcdClusterSpec>),
     Spec(fn(&mut EtcdClusterSpec)),
     Delete,
-    /// Deletes and creates at once, before Kubernetes has removed anything.
+    /// Deletes and recreates the EtcdCluster, before the garbage collector has removed anything.
     Replace(Box<EtcdClusterSpec>),
     WipeStatus,
     DeletePod(&'static str),
@@ -84,48 +86,48 @@ enum Do {
     DeleteRecord(&'static str),
     DeleteClaim(&'static str),
     EmptyDisk(&'static str),
-    /// By hand, past the operator.
+    /// Removes a member from etcd manually, bypassing the operator.
     RemoveMember(&'static str),
-    /// It never has what the others have.
+    /// The member never catches up.
     Slow(&'static str),
     Cordon(&'static str),
-    /// Much is deleted: so many MiB of its database are free.
+    /// Deletes data, so that this many MiB of the member's database are free.
     Free(&'static str, u64),
-    /// Whatever else happens to the world.
+    /// Any other change of the world.
     Hand(fn(&mut World)),
-    /// From now on servers need more memory than they had so far.
+    /// From now on servers run out of memory unless their limit is 4Gi.
     Hunger,
-    /// Sets an annotation of the EtcdCluster; `None` takes it away.
+    /// Sets an annotation of the EtcdCluster. `None` removes it.
     Annotate(&'static str, Option<&'static str>),
     DeleteSecret(&'static str),
-    /// Asks for new CAs.
+    /// Requests a CA rotation.
     Rotate(&'static str),
-    /// Lets this many passes go by.
+    /// Runs at least this many passes.
     Passes(usize),
 }
 
-/// How it ends.
+/// The state that a step of a scenario must reach.
 #[derive(Clone, Copy, Debug)]
 enum End {
     Ready,
     Stalled(&'static str),
-    /// It hibernates, and nothing runs.
+    /// The cluster is hibernated, and no pod runs.
     Asleep,
-    /// It rests, and the condition MembersUpdated has this reason.
+    /// The operator is idle, and the condition MembersUpdated has this reason.
     Rests(&'static str),
     Gone,
-    /// Ready, and after so many runs nothing is free in any database.
+    /// Ready, after this many defragmentation runs, and no database has free space.
     Defragmented(usize),
-    /// This holds.
+    /// The predicate holds.
     When(fn(&World) -> bool),
-    /// Nothing is waited for.
+    /// Any state.
     Any,
 }
 
 type Scenario = Vec<(Do, End)>;
 type Planner = fn(&Observed) -> Plan;
 
-/// Releases as there may be one day.
+/// Hypothetical future releases.
 const RELEASES: &[Release] = &[
     Release {
         cairn: (0, 1),
@@ -152,7 +154,7 @@ fn settings() -> Settings {
     }
 }
 
-/// Without TLS, unless a scenario is about it: that takes many more calls and changes little else.
+/// A spec without TLS. TLS takes many more calls and changes little else, so only its own scenarios use it.
 fn sized(replicas: i32) -> Box<EtcdClusterSpec> {
     let mut spec = EtcdClusterSpec {
         replicas,
@@ -166,13 +168,13 @@ fn created(replicas: i32) -> (Do, End) {
     (Do::Create(sized(replicas)), End::Ready)
 }
 
-/// Where a run is in its scenario: before a pass.
+/// The position of a run in its scenario, before a pass.
 #[derive(Clone, Copy, Hash)]
 struct At {
     step: usize,
-    /// Passes of this step.
+    /// The number of passes in this step so far.
     passes: usize,
-    /// Until when the cluster is looked at only if its objects change.
+    /// Until this time the cluster is reconciled only if its objects change.
     rests: Option<Timestamp>,
 }
 
@@ -186,8 +188,8 @@ impl At {
     }
 }
 
-/// A moment of a scenario.
-struct Moment {
+/// A saved state of a scenario, from which runs can continue.
+struct Checkpoint {
     at: At,
     world: World,
     memories: Memories,
@@ -204,16 +206,16 @@ impl Run {
         Self::on(World::new(), planner)
     }
 
-    /// At a moment, with a new operator that will meet a fault.
-    fn from(moment: &Moment, fault: Fault) -> Self {
+    /// Continues from a checkpoint with a new operator process, which will hit `fault`.
+    fn from(moment: &Checkpoint, fault: Fault) -> Self {
         let mut world = moment.world.clone();
         world.fault = Some(fault);
         world.killed = Arc::default();
         Self::on(Arc::new(Mutex::new(world)), plan)
     }
 
-    /// Back at a moment, with the operator that there was.
-    fn back_at(moment: &Moment, planner: Planner) -> Self {
+    /// Continues from a checkpoint with the in-memory state that the operator had there.
+    fn back_at(moment: &Checkpoint, planner: Planner) -> Self {
         let mut world = moment.world.clone();
         world.killed = Arc::default();
         let mut run = Self::on(Arc::new(Mutex::new(world)), planner);
@@ -230,7 +232,7 @@ impl Run {
         }
     }
 
-    /// A new process: it knows nothing.
+    /// Creates a new operator process, without in-memory state.
     fn operator(world: &Arc<Mutex<World>>, planner: Planner) -> Context<Members> {
         Self::operator_with(world, planner, settings())
     }
@@ -260,7 +262,7 @@ impl Run {
         context.with_planner(planner)
     }
 
-    async fn pass(&mut self) -> Option<Passed> {
+    async fn pass(&mut self) -> Option<PassOutcome> {
         let killed = self.world.lock().killed.clone();
         let passed = tokio::select! {
             passed = self.context.pass(NAMESPACE, NAME) => Some(passed),
@@ -279,7 +281,7 @@ impl Run {
 
     fn act(&self, what: &Do) {
         let mut world = self.world.lock();
-        let line = format!("tick {}: somebody does {what:?}", world.tick);
+        let line = format!("tick {}: action {what:?}", world.tick);
         world.log.push(line.chars().take(120).collect());
         let key =
             |plural: &str, name: &str| (plural.to_owned(), NAMESPACE.to_owned(), name.to_owned());
@@ -357,7 +359,7 @@ impl Run {
         }
     }
 
-    fn has_ended(&self, passed: Option<Passed>, end: End) -> bool {
+    fn has_ended(&self, passed: Option<PassOutcome>, end: End) -> bool {
         if let End::Defragmented(runs) = end {
             return self.has_ended(passed, End::Ready)
                 && self.runs().len() == runs
@@ -366,38 +368,38 @@ impl Run {
         let world = self.world.lock();
         let Some(cluster) = world.cluster(NAME) else {
             return matches!(end, End::Gone)
-                && passed == Some(Passed::Gone)
+                && passed == Some(PassOutcome::Gone)
                 && world.store.all("pods").is_empty();
         };
         let status = cluster.status.clone().unwrap_or_default();
-        let told = |name: &str| {
+        let find = |name: &str| {
             status
                 .conditions
                 .iter()
-                .find(|told| told.type_ == name)
+                .find(|found| found.type_ == name)
                 .cloned()
         };
         let current = status.observed_generation == cluster.metadata.generation;
-        let is_false = |name| told(name).is_some_and(|told| told.status == "False");
+        let is_false = |name| find(name).is_some_and(|found| found.status == "False");
         match end {
             End::Ready => {
                 let members = usize::try_from(cluster.spec.replicas).unwrap();
-                passed == Some(Passed::Resting)
+                passed == Some(PassOutcome::Resting)
                     && current
                     && world.is_tidy(members)
                     && status.phase == Some(Phase::Running)
                     && status.replicas == cluster.spec.replicas
                     && status.operation.is_none()
-                    && told(condition::READY).is_some_and(|told| told.status == "True")
-                    && told(condition::MEMBERS_UPDATED).is_some_and(|told| told.status == "True")
+                    && find(condition::READY).is_some_and(|found| found.status == "True")
+                    && find(condition::MEMBERS_UPDATED).is_some_and(|found| found.status == "True")
                     && is_false(condition::RECONCILING)
                     && is_false(condition::STALLED)
             }
             End::Asleep => {
-                passed == Some(Passed::Resting)
+                passed == Some(PassOutcome::Resting)
                     && current
                     && status.phase == Some(Phase::Hibernated)
-                    && told(condition::READY).is_some_and(|told| told.status == "True")
+                    && find(condition::READY).is_some_and(|found| found.status == "True")
                     && is_false(condition::AVAILABLE)
                     && is_false(condition::RECONCILING)
                     && is_false(condition::STALLED)
@@ -405,14 +407,14 @@ impl Run {
                     && world.store.all("poddisruptionbudgets").is_empty()
             }
             End::Rests(reason) => {
-                passed == Some(Passed::Resting)
+                passed == Some(PassOutcome::Resting)
                     && current
-                    && told(condition::MEMBERS_UPDATED).is_some_and(|told| told.reason == reason)
+                    && find(condition::MEMBERS_UPDATED).is_some_and(|found| found.reason == reason)
             }
             End::Stalled(reason) => {
                 current
-                    && told(condition::STALLED)
-                        .is_some_and(|told| told.status == "True" && told.reason == reason)
+                    && find(condition::STALLED)
+                        .is_some_and(|found| found.status == "True" && found.reason == reason)
             }
             End::Gone | End::Defragmented(_) => false,
             End::When(holds) => holds(&world),
@@ -420,30 +422,30 @@ impl Run {
         }
     }
 
-    /// Plays a scenario that is to end well.
+    /// Plays a scenario that must succeed.
     ///
     /// # Panics
-    /// With the story of one that does not.
+    /// If it fails, with its log.
     async fn live(&mut self, scenario: &Scenario) {
         let played = self.play(scenario).await;
         played.unwrap_or_else(|story| panic!("{story}"));
     }
 
-    /// Plays a scenario to its end, and keeps the moment before each pass.
-    async fn play(&mut self, scenario: &Scenario) -> Result<Vec<Rc<Moment>>, String> {
+    /// Plays a scenario to its end, and returns a checkpoint from before each pass.
+    async fn play(&mut self, scenario: &Scenario) -> Result<Vec<Rc<Checkpoint>>, String> {
         self.act(&scenario[0].0);
         self.play_keeping(scenario, At::beginning_of(0)).await
     }
 
-    /// The same from a moment on.
+    /// Like [`Run::play`], starting at `at`.
     async fn play_keeping(
         &mut self,
         scenario: &Scenario,
         at: At,
-    ) -> Result<Vec<Rc<Moment>>, String> {
+    ) -> Result<Vec<Rc<Checkpoint>>, String> {
         let mut moments = Vec::new();
         let mut keep = |run: &Self, at| {
-            moments.push(Rc::new(Moment {
+            moments.push(Rc::new(Checkpoint {
                 at,
                 world: run.world.lock().clone(),
                 memories: run.context.memories(),
@@ -454,14 +456,14 @@ impl Run {
         Ok(moments)
     }
 
-    /// Plays on from a moment: to the end, or until `goes_on`, which is asked before each pass, says no.
+    /// Plays from `at` to the end, or until `goes_on` returns false. It is called before each pass.
     async fn play_on(
         &mut self,
         scenario: &Scenario,
         at: At,
         goes_on: &mut dyn FnMut(&Self, At) -> bool,
     ) -> Result<(), String> {
-        // A new operator looks at once.
+        // A new operator reconciles at once.
         let at = At { rests: None, ..at };
         let mut goes = self.play_step(scenario, at, goes_on).await?;
         for (step, (what, _)) in scenario.iter().enumerate().skip(at.step + 1) {
@@ -475,7 +477,7 @@ impl Run {
         Ok(())
     }
 
-    /// Whether it came to the step's end.
+    /// Plays one step. Returns whether it reached the end of the step.
     async fn play_step(
         &mut self,
         scenario: &Scenario,
@@ -493,7 +495,7 @@ impl Run {
                 let world = self.world.lock();
                 (world.store.seen(), world.now())
             };
-            // A cluster at rest is looked at when its objects change, or after a while.
+            // An idle cluster is reconciled when its objects change, or after the resync interval.
             at.rests = at
                 .rests
                 .filter(|until| seen == Some(objects) && now < *until);
@@ -507,7 +509,7 @@ impl Run {
             }
             let passed = self.pass().await;
             at.passes += 1;
-            at.rests = (passed == Some(Passed::Resting)).then(|| now + REST);
+            at.rests = (passed == Some(PassOutcome::Resting)).then(|| now + REST);
             seen = Some(objects);
             let broken = self.world.lock().broken.first().cloned();
             if let Some(broken) = broken {
@@ -526,35 +528,40 @@ impl Run {
         let world = self.world.lock();
         let cluster = world.cluster(NAME).and_then(|cluster| cluster.status);
         let status = serde_json::to_string_pretty(&cluster).unwrap();
-        // Where nothing moves any more only the status is written, and that hides what came before. A fault at
-        // such a write is told.
-        let told = |line: &&String| !line.ends_with("etcdclusters/db/status ");
-        let mut log: Vec<&str> = world.log.iter().filter(told).map(String::as_str).collect();
+        // A stuck operator writes only the status, which would push earlier lines out of the report. A fault at such a
+        // write is still shown.
+        let is_shown = |line: &&String| !line.ends_with("etcdclusters/db/status ");
+        let mut log: Vec<&str> = world
+            .log
+            .iter()
+            .filter(is_shown)
+            .map(String::as_str)
+            .collect();
         log.drain(..log.len().saturating_sub(60));
         format!("{what}\n{}\n{status}", log.join("\n"))
     }
 }
 
-/// Nobody does anything any more: the cluster has to become what its spec asks for.
-async fn play_peace(run: &mut Run) -> Result<(), String> {
+/// Plays on without further events. The cluster must converge to its spec.
+async fn play_until_converged(run: &mut Run) -> Result<(), String> {
     let peace = vec![(Do::Passes(10), End::Ready)];
     run.play_step(&peace, At::beginning_of(0), &mut |_, _| true)
         .await
         .map(drop)
 }
 
-/// Time stands still but for waits: a call without an answer costs nothing.
+/// A runtime with a paused clock, so that a call that times out costs no real time.
 fn runtime() -> tokio::runtime::Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().start_paused(true).build().unwrap()
 }
 
-fn play(scenario: &Scenario, planner: Planner) -> Result<Vec<Rc<Moment>>, String> {
+fn play(scenario: &Scenario, planner: Planner) -> Result<Vec<Rc<Checkpoint>>, String> {
     beginnings::play(scenario, planner).map(|(_, moments)| moments)
 }
 
-/// Plays a scenario that is to end well, and gives what there is then.
-fn lived(scenario: &Scenario) -> Run {
+/// Plays a scenario that must succeed, and returns its final state.
+fn play_to_end(scenario: &Scenario) -> Run {
     let played = beginnings::play(scenario, plan);
     played.unwrap_or_else(|story| panic!("{story}")).0
 }
@@ -569,8 +576,8 @@ const FATES: [Fate; 7] = [
     Fate::LoseAnswer,
 ];
 
-/// Where faults are tried: from which step of the scenario on, and at each how many-th call that
-/// changes something and of all calls.
+/// Where faults are injected: from the step `from` on, at every n-th mutating call (`changes`) and at every n-th call
+/// of any kind (`calls`).
 #[derive(Clone, Copy)]
 struct Faults {
     from: usize,
@@ -578,13 +585,13 @@ struct Faults {
     calls: usize,
 }
 
-/// Faults that each scenario meets when nobody asks for more: `make operator-faults` tries them all.
+/// The number of faults per scenario by default. `make operator-faults` injects them all.
 const SAMPLE: usize = 4;
 
-/// How thoroughly trouble is looked for: what `CAIRN_FAULTS` says.
+/// How many faults are injected, as `CAIRN_FAULTS` selects.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Thorough {
-    /// `none`: no fault at all, and fewer moments.
+enum FaultCoverage {
+    /// `none`: no faults, and fewer event timings.
     Least,
     /// Unset: a sample of the faults.
     Sample,
@@ -592,29 +599,29 @@ enum Thorough {
     Most,
 }
 
-static THOROUGH: LazyLock<Thorough> =
+static FAULT_COVERAGE: LazyLock<FaultCoverage> =
     LazyLock::new(|| match std::env::var("CAIRN_FAULTS").as_deref() {
-        Err(_) => Thorough::Sample,
-        Ok("none") => Thorough::Least,
-        Ok("all") => Thorough::Most,
+        Err(_) => FaultCoverage::Sample,
+        Ok("none") => FaultCoverage::Least,
+        Ok("all") => FaultCoverage::Most,
         Ok(other) => panic!("CAIRN_FAULTS={other}: none, all, or leave it unset"),
     });
 
-/// The passes after which something else happens.
+/// The numbers of passes after which a test injects its next event.
 fn moments(end: usize, every: usize) -> impl Iterator<Item = usize> {
-    let thinner = match *THOROUGH {
-        Thorough::Least => 4,
-        Thorough::Sample | Thorough::Most => 1,
+    let thinner = match *FAULT_COVERAGE {
+        FaultCoverage::Least => 4,
+        FaultCoverage::Sample | FaultCoverage::Most => 1,
     };
     (1..end).step_by(thinner * every)
 }
 
-/// Once without a fault; then with each fault at the calls that change something, and with the
-/// operator's death, a failure and a call without an answer at calls of any kind. Each of these
-/// goes on from the moment before the pass that makes the call: what led there was the same.
-fn endure(name: &str, scenario: &Scenario, faults: Faults) {
-    let faults = match *THOROUGH {
-        Thorough::Most => Faults {
+/// Plays a scenario without faults, and then once for each fault. Mutating calls get every kind of fault. Calls of any
+/// kind get an operator crash, an error and a timeout. Each run starts from the checkpoint before the pass that makes
+/// the call, because everything before it is the same.
+fn play_with_faults(name: &str, scenario: &Scenario, faults: Faults) {
+    let faults = match *FAULT_COVERAGE {
+        FaultCoverage::Most => Faults {
             changes: 1,
             calls: 7,
             ..faults
@@ -622,19 +629,19 @@ fn endure(name: &str, scenario: &Scenario, faults: Faults) {
         _ => faults,
     };
     let moments = play(scenario, plan).unwrap_or_else(|story| panic!("{name}: {story}"));
-    if *THOROUGH == Thorough::Most {
-        real::endure(name, scenario, faults.from);
+    if *FAULT_COVERAGE == FaultCoverage::Most {
+        real::play_with_faults(name, scenario, faults.from);
     }
     let all = faults_of(&moments, faults);
-    let every = match *THOROUGH {
-        Thorough::Most => 1,
-        Thorough::Least => return,
-        Thorough::Sample => (all.len() / SAMPLE).max(1),
+    let every = match *FAULT_COVERAGE {
+        FaultCoverage::Most => 1,
+        FaultCoverage::Least => return,
+        FaultCoverage::Sample => (all.len() / SAMPLE).max(1),
     };
-    // Otherwise it would always be the same fate.
+    // Otherwise the sample would always pick the same kind of fault.
     let every = every + usize::from(every.is_multiple_of(FATES.len()));
     println!("{name}: {} faults, each {every}th is met", all.len());
-    let mut known = Known::of(&moments);
+    let mut known = KnownStates::of(&moments);
     for (moment, fault) in all.iter().step_by(every) {
         let mut goes_on = |run: &Run, at| known.is_new(run, at);
         let played = runtime().block_on(async {
@@ -646,11 +653,11 @@ fn endure(name: &str, scenario: &Scenario, faults: Faults) {
     println!("{name}: {known}");
 }
 
-/// Every fault that is tried, each with the moment before the pass that meets it.
-fn faults_of(moments: &[Rc<Moment>], faults: Faults) -> Vec<(&Moment, Fault)> {
+/// Lists every fault to inject, each with the checkpoint before the pass that hits it.
+fn faults_of(moments: &[Rc<Checkpoint>], faults: Faults) -> Vec<(&Checkpoint, Fault)> {
     let mut all = Vec::new();
     for pair in moments.windows(2) {
-        let (moment, next): (&Moment, &Moment) = (&pair[0], &pair[1]);
+        let (moment, next): (&Checkpoint, &Checkpoint) = (&pair[0], &pair[1]);
         if moment.at.step < faults.from {
             continue;
         }
@@ -668,7 +675,7 @@ fn faults_of(moments: &[Rc<Moment>], faults: Faults) -> Vec<(&Moment, Fault)> {
     all
 }
 
-/// Faults from this step on, at every call that changes something and some others.
+/// Faults from this step on, at every mutating call and at some others.
 fn from(from: usize) -> Faults {
     Faults {
         from,
@@ -677,7 +684,7 @@ fn from(from: usize) -> Faults {
     }
 }
 
-/// The same at fewer calls, for what repeats itself.
+/// Faults from this step on at fewer calls, for repetitive scenarios.
 fn some(from: usize) -> Faults {
     Faults {
         from,
@@ -688,7 +695,7 @@ fn some(from: usize) -> Faults {
 
 #[test]
 fn one_member_is_created() {
-    endure(
+    play_with_faults(
         "create 1",
         &vec![created(1)],
         Faults {
@@ -701,12 +708,12 @@ fn one_member_is_created() {
 
 #[test]
 fn three_members_are_created() {
-    endure("create 3", &vec![created(3)], from(0));
+    play_with_faults("create 3", &vec![created(3)], from(0));
 }
 
 #[test]
 fn five_members_are_created() {
-    endure("create 5", &vec![created(5)], some(0));
+    play_with_faults("create 5", &vec![created(5)], some(0));
 }
 
 #[test]
@@ -716,7 +723,7 @@ fn a_cluster_grows_from_one_to_three_to_five() {
         (Do::Spec(|spec| spec.replicas = 3), End::Ready),
         (Do::Spec(|spec| spec.replicas = 5), End::Ready),
     ];
-    endure("grow", &scenario, from(1));
+    play_with_faults("grow", &scenario, from(1));
 }
 
 fn replicas(count: i32) -> fn(&mut EtcdClusterSpec) {
@@ -737,7 +744,7 @@ fn a_cluster_shrinks_from_five_to_three_to_one() {
         (Do::Spec(replicas(3)), End::Ready),
         (Do::Spec(replicas(1)), End::Ready),
     ];
-    endure("shrink", &scenario, from(1));
+    play_with_faults("shrink", &scenario, from(1));
 }
 
 #[test]
@@ -768,8 +775,7 @@ fn two_learners_join_at_once_and_the_number_of_voters_is_even_for_a_moment_only(
             even += usize::from(voters % 2 == 0);
         }
         assert!(together, "{}", run.story("one by one"));
-        // The pass that promotes the second one follows the other promotion and what the first
-        // one's clients need.
+        // The second promotion follows the first, and the steps that send clients to the first new voter.
         assert!(
             even <= 6,
             "{}",
@@ -798,7 +804,7 @@ fn members_that_do_not_serve_yet_hold_up_no_pass() {
             }
         }
         assert!(run.has_ended(passed, End::Ready), "{}", run.story("stuck"));
-        // They were asked, and one second was waited for all answers together.
+        // The new members were queried, with one timeout of a second for all of them.
         let second = Duration::from_secs(1)..Duration::from_millis(1100);
         assert!(second.contains(&longest), "a pass took {longest:?}");
     });
@@ -832,7 +838,7 @@ fn a_change_of_mind_at_any_moment_ends_as_the_spec_says() {
         (Do::Passes(24), End::Any),
         (Do::Spec(replicas(3)), End::Ready),
     ];
-    endure("change of mind", &scenario, some(1));
+    play_with_faults("change of mind", &scenario, some(1));
 }
 
 #[test]
@@ -845,9 +851,9 @@ fn of_two_learners_one_stays_when_the_spec_asks_for_one() {
         (Do::RemoveMember("db-2"), End::Any),
         (Do::Spec(replicas(3)), End::Ready),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-3"]);
-    endure("one learner too many", &scenario, some(2));
+    play_with_faults("one learner too many", &scenario, some(2));
 }
 
 #[test]
@@ -878,7 +884,7 @@ fn a_learner_that_does_not_catch_up_is_given_up_and_another_one_tried() {
             .cloned();
         assert_eq!(kept, None);
     });
-    endure(
+    play_with_faults(
         "slow learner",
         &scenario,
         Faults {
@@ -889,9 +895,9 @@ fn a_learner_that_does_not_catch_up_is_given_up_and_another_one_tried() {
     );
 }
 
-/// A new member that no node has room for is in nobody's way, and neither is the one that waits with it.
+/// A new member that is not scheduled blocks nothing, so neither it nor the member that joins with it is abandoned.
 #[test]
-fn one_that_waits_for_its_node_gives_up_nobody() {
+fn an_unscheduled_new_member_is_not_abandoned() {
     let scenario = vec![
         created(1),
         (
@@ -903,7 +909,7 @@ fn one_that_waits_for_its_node_gives_up_nobody() {
         (Do::Hand(|world| world.frozen.clear()), End::Any),
         (Do::Passes(30), End::Ready),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-2"]);
 }
 
@@ -917,14 +923,14 @@ fn a_learner_has_as_long_as_the_spec_says() {
         (Do::Spec(replicas(3)), End::Any),
         (Do::Passes(300), End::Any),
     ];
-    let names = |scenario: &Scenario| lived(scenario).world.lock().names();
+    let names = |scenario: &Scenario| play_to_end(scenario).world.lock().names();
     assert_eq!(names(&scenario), ["db-0", "db-1", "db-2"]);
     scenario.push((Do::Passes(10), End::Ready));
     assert_eq!(names(&scenario), ["db-0", "db-1", "db-3"]);
 }
 
 #[test]
-fn who_leaves_is_chosen_by_what_it_costs() {
+fn scale_in_chooses_members_by_zone_and_cordon() {
     let left = |acts: Vec<Do>| {
         runtime().block_on(async {
             let mut run = Run::new(plan);
@@ -948,14 +954,14 @@ fn who_leaves_is_chosen_by_what_it_costs() {
             numbers.collect::<Vec<String>>().join("")
         })
     };
-    // Five members on nodes of zones 0, 1, 2, 0, 1: the youngest where two stand, twice.
+    // The five members are in the zones 0, 1, 2, 0, 1. The newest member of each zone with two is removed.
     assert_eq!(left(Vec::new()), "012");
-    // Whose node is being emptied goes first.
+    // A member on a cordoned node is removed first.
     assert_eq!(left(vec![Do::Cordon("db-2-0")]), "013");
 }
 
 #[test]
-fn disks_of_those_who_left_stay_as_long_as_the_spec_says() {
+fn pvcs_of_removed_members_are_retained_as_the_spec_says() {
     let claim = |run: &Run, name: &str| {
         let world = run.world.lock();
         world
@@ -1001,27 +1007,27 @@ fn disks_of_those_who_left_stay_as_long_as_the_spec_says() {
 }
 
 #[test]
-fn who_was_removed_by_hand_is_cleared_away_and_another_one_takes_its_place() {
+fn a_manually_removed_member_is_cleaned_up_and_replaced() {
     for member in ["db-0", "db-2"] {
         let scenario = vec![
             created(3),
             (Do::RemoveMember(member), End::Any),
             (Do::Passes(20), End::Ready),
         ];
-        endure("removed by hand", &scenario, some(1));
+        play_with_faults("removed by hand", &scenario, some(1));
     }
 }
 
 #[test]
-fn who_is_called_by_another_url_stays_and_is_called_by_its_own_again() {
+fn a_member_with_a_changed_peer_url_stays_and_gets_its_own_again() {
     fn call(world: &mut World) {
-        world.call_member("db-0", "http://10.0.0.7:2380");
+        world.set_peer_url("db-0", "http://10.0.0.7:2380");
         for member in ["db-1", "db-2"] {
             let url = format!("http://{member}-0.db-peer.prod.svc.cluster.local:2380");
-            world.call_member(member, &url);
+            world.set_peer_url(member, &url);
         }
     }
-    // Nobody knows their IDs any more.
+    // The status with the member IDs is lost too.
     let forget: fn(&mut World) = |world| {
         call(world);
         let wipe = |object: &mut serde_json::Value| object["status"] = json!({});
@@ -1033,12 +1039,12 @@ fn who_is_called_by_another_url_stays_and_is_called_by_its_own_again() {
             (Do::Hand(call), End::Ready),
             (Do::Hand(forget), End::Ready),
         ];
-        let run = lived(&scenario);
+        let run = play_to_end(&scenario);
         assert_eq!(run.world.lock().names(), names);
         let own = names.iter();
         let own = own.map(|name| format!("http://{name}-0.db-peer.prod.svc:2380"));
         assert_eq!(run.world.lock().peer_urls(), own.collect::<Vec<String>>());
-        endure("called by another URL", &scenario, some(1));
+        play_with_faults("called by another URL", &scenario, some(1));
     }
 }
 
@@ -1050,20 +1056,20 @@ fn deleted_pods_come_back() {
         (Do::DeletePod("db-2-0"), End::Ready),
         (Do::DeleteAllPods, End::Ready),
     ];
-    endure("pods deleted", &scenario, from(1));
+    play_with_faults("pods deleted", &scenario, from(1));
 }
 
 #[test]
 fn a_wiped_status_is_rebuilt_and_nothing_restarts() {
     let scenario = vec![created(3), (Do::WipeStatus, End::Ready)];
-    endure("status wiped", &scenario, from(1));
-    // With nobody up to ask: what the claims say suffices.
+    play_with_faults("status wiped", &scenario, from(1));
+    // No member runs, but the PVCs have enough information.
     let scenario = vec![
         created(3),
         (Do::DeleteAllPods, End::Any),
         (Do::WipeStatus, End::Ready),
     ];
-    endure("status wiped with all pods gone", &scenario, from(1));
+    play_with_faults("status wiped with all pods gone", &scenario, from(1));
 }
 
 #[test]
@@ -1103,22 +1109,22 @@ fn a_new_object_of_the_same_name_takes_over_nothing() {
         (Do::DeleteClaim("db-1"), End::Any),
         (Do::DeleteClaim("db-2"), End::Ready),
     ];
-    endure("created anew", &scenario, some(1));
+    play_with_faults("recreated", &scenario, some(1));
     let scenario = vec![
         created(3),
         (Do::Replace(sized(3)), End::Stalled("AdoptionRequired")),
     ];
-    endure("replaced", &scenario, from(1));
+    play_with_faults("replaced", &scenario, from(1));
 }
 
-/// Somebody names the object whose disks are there.
+/// Sets the adoption annotation to the UID of the EtcdCluster that owned the PVCs.
 const ADOPT: fn(&mut World) = |world| {
     let own = world.store.get("etcdclusters", NAMESPACE, NAME).unwrap();
     let own = own["metadata"]["uid"].clone();
     let claims = world.store.all("persistentvolumeclaims").into_iter();
     let uids = claims.map(|claim| claim["metadata"]["labels"][names::CLUSTER_UID].clone());
     let old = uids.into_iter().find(|uid| *uid != own).unwrap();
-    // A cluster with TLS has new CAs from then on.
+    // A cluster with TLS gets new CAs.
     world.books.allowed += 1;
     world
         .store
@@ -1128,7 +1134,7 @@ const ADOPT: fn(&mut World) = |world| {
 };
 
 #[test]
-fn an_earlier_cluster_is_taken_over_when_somebody_asks_for_it() {
+fn an_earlier_cluster_is_adopted_on_request() {
     let mut secure = sized(3);
     secure.tls.enabled = Some(true);
     for spec in [sized(3), secure] {
@@ -1138,12 +1144,12 @@ fn an_earlier_cluster_is_taken_over_when_somebody_asks_for_it() {
             (Do::Create(spec.clone()), End::Stalled("AdoptionRequired")),
             (Do::Hand(ADOPT), End::Ready),
         ];
-        endure("taken over", &again, some(2));
+        play_with_faults("taken over", &again, some(2));
         runtime().block_on(async {
             let mut run = Run::new(plan);
             run.live(&again).await;
             assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-2"]);
-            // Also by a second one, with members that came after the first.
+            // A second adoption works too, including members that joined after the first.
             let more = vec![
                 (Do::Spec(replicas(5)), End::Ready),
                 (Do::Replace(spec.clone()), End::Stalled("AdoptionRequired")),
@@ -1155,7 +1161,7 @@ fn an_earlier_cluster_is_taken_over_when_somebody_asks_for_it() {
 }
 
 #[test]
-fn claims_go_with_the_cluster_when_told_so() {
+fn pvcs_are_deleted_with_the_cluster_if_configured() {
     let delete: fn(&mut EtcdClusterSpec) = |spec| {
         spec.storage.retain.on_delete = crds::cluster::RetainPolicy::Delete;
     };
@@ -1165,12 +1171,12 @@ fn claims_go_with_the_cluster_when_told_so() {
         (Do::Delete, End::Gone),
         created(1),
     ];
-    endure("claims go", &scenario, from(1));
+    play_with_faults("claims go", &scenario, from(1));
 }
 
 #[test]
-fn an_only_disk_that_is_lost_is_told_and_never_filled_anew() {
-    // The last chance to found a cluster twice.
+fn data_loss_of_the_only_member_is_reported_and_never_bootstraps_again() {
+    // This is the case with the highest risk of a second bootstrap.
     for wiped in [false, true] {
         let mut scenario = vec![
             created(1),
@@ -1181,7 +1187,7 @@ fn an_only_disk_that_is_lost_is_told_and_never_filled_anew() {
             scenario.push((Do::WipeStatus, End::Any));
         }
         scenario.push((Do::Passes(40), End::Stalled("DataLost")));
-        endure("the only disk emptied", &scenario, from(1));
+        play_with_faults("the only disk emptied", &scenario, from(1));
     }
 }
 
@@ -1210,18 +1216,18 @@ fn a_claim_lost_at_any_moment_of_the_creation_founds_no_second_cluster() {
 }
 
 #[test]
-fn what_somebody_deletes_by_hand_comes_back_without_harm() {
+fn manually_deleted_objects_are_recreated_without_harm() {
     let scenario = vec![
         created(3),
         (Do::DeleteSet("db-1"), End::Ready),
         (Do::DeleteRecord("db-2"), End::Ready),
         (Do::DeleteRecord("db-0"), End::Any),
         (Do::DeletePod("db-0-0"), End::Ready),
-        // All that says how it is to run.
+        // Delete all objects that say how the member must run.
         (Do::DeleteSet("db-2"), End::Any),
         (Do::DeleteRecord("db-2"), End::Ready),
     ];
-    endure("deleted by hand", &scenario, from(1));
+    play_with_faults("deleted by hand", &scenario, from(1));
 }
 
 #[test]
@@ -1232,7 +1238,7 @@ fn labels_of_the_clients_service_go_when_the_spec_has_them_no_more() {
     client.annotations.insert("internal".into(), "true".into());
     let bare: fn(&mut EtcdClusterSpec) = |spec| spec.services = Services::default();
     let notes = |scenario: &Scenario| {
-        let run = lived(scenario);
+        let run = play_to_end(scenario);
         let world = run.world.lock();
         let service = world.store.get("services", NAMESPACE, "db-client");
         let metadata = &service.unwrap()["metadata"];
@@ -1257,7 +1263,7 @@ fn what_is_not_possible_yet_is_refused_and_can_be_undone() {
         (Do::Spec(version), End::Stalled("VersionRefused")),
         (Do::Spec(unset), End::Ready),
     ];
-    endure("refused", &scenario, some(1));
+    play_with_faults("refused", &scenario, some(1));
 }
 
 #[test]
@@ -1276,18 +1282,18 @@ fn a_second_operator_takes_over_only_after_the_first_has_stopped() {
         let (mut second, second_fence) = candidate("second");
         assert!(first_fence.remaining().is_err());
         first.acquire().await.unwrap();
-        // While it is renewed nobody else gets it.
+        // While the first candidate renews the Lease, the second cannot acquire it.
         tokio::select! {
             lost = first.keep() => panic!("{lost}"),
             got = second.acquire() => panic!("two hold it: {got:?}"),
             () = tokio::time::sleep(Duration::from_secs(120)) => {}
         }
         assert!(first_fence.remaining().is_ok() && second_fence.remaining().is_err());
-        // The first hangs. When the second begins, the first may do nothing any more.
+        // The first hangs. When the second acquires the Lease, the first is fenced.
         second.acquire().await.unwrap();
         assert!(first_fence.remaining().is_err() && second_fence.remaining().is_ok());
         assert!(matches!(first.keep().await, Error::LeaseLost));
-        // Given back, it is free at once.
+        // A released Lease can be acquired at once.
         second.release().await;
         assert!(second_fence.remaining().is_err());
         let (mut third, _) = candidate("third");
@@ -1297,7 +1303,7 @@ fn a_second_operator_takes_over_only_after_the_first_has_stopped() {
     });
 }
 
-/// The CRD as a chart of this schema has it, served.
+/// An established CRD with this schema number, as a chart installs it.
 fn served(schema: u32) -> serde_json::Value {
     let mut crd = serde_json::to_value(EtcdCluster::crd()).unwrap();
     crd["metadata"]["annotations"] = json!({ manifests::SCHEMA_ANNOTATION: schema.to_string() });
@@ -1323,7 +1329,7 @@ fn the_kind_is_waited_for_and_an_older_one_is_refused_at_any_time() {
             }
         };
         assert!(matches!(kind::wait(&client).await, Err(Error::NoKind)));
-        // It comes while it is waited for, and is served some time later.
+        // The CRD is created during the wait, and becomes established later.
         let mut young = served(manifests::SCHEMA);
         young["status"] = json!({});
         let comes = async {
@@ -1335,7 +1341,7 @@ fn the_kind_is_waited_for_and_an_older_one_is_refused_at_any_time() {
         let (waited, ()) = tokio::join!(kind::wait(&client), comes);
         waited.unwrap();
         kind::check(&client).await.unwrap();
-        // A newer one has all that we need.
+        // A newer CRD has all the fields that the operator needs.
         put(served(manifests::SCHEMA + 1));
         kind::check(&client).await.unwrap();
         tokio::select! {
@@ -1391,7 +1397,7 @@ fn without_a_lease_nothing_is_changed() {
 }
 
 #[test]
-fn who_is_told_to_end_begins_nothing_new() {
+fn an_operator_that_shuts_down_begins_nothing_new() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
         run.act(&Do::Create(sized(1)));
@@ -1400,13 +1406,13 @@ fn who_is_told_to_end_begins_nothing_new() {
         assert!(asked > 0);
         run.context.end();
         let passed = run.context.reconcile(NAMESPACE, NAME).await;
-        assert_eq!(passed.unwrap(), Passed::Waiting);
+        assert_eq!(passed.unwrap(), PassOutcome::Waiting);
         assert_eq!(run.world.lock().log.len(), asked);
     });
 }
 
-/// The same scenario with a planner that forgets what claims and members know: the model must
-/// notice, or it could not tell a good planner from a bad one.
+/// Uses a planner that ignores the cluster ID on PVCs and members. The model must detect that, or it could not
+/// distinguish a good planner from a bad one.
 #[test]
 fn a_planner_that_founds_over_what_exists_is_caught() {
     let forgetful: Planner = |seen| {

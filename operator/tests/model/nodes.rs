@@ -1,4 +1,4 @@
-//! Nodes: where pods stand, what becomes of them when a node fails, is emptied or goes for good.
+//! Nodes: scheduling, and what happens to pods when a node fails, is drained or is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,19 +6,19 @@ use serde_json::{Value, json};
 
 use crate::model::world::{NAMESPACE, World, claim_of, text};
 
-/// How many there are, in three zones.
+/// The number of nodes. They are in three zones.
 const NODES: usize = 7;
-/// Ticks after which pods of a node that is not ready are deleted: five minutes.
+/// Ticks after which pods on a NotReady node are deleted: five minutes.
 const PATIENCE: u64 = 60;
 
-/// What is not in the nodes' objects.
+/// The state of nodes that is not in the Node objects.
 #[derive(Clone, Debug, Default)]
 pub struct Nodes {
-    /// Since when a node has no power.
+    /// The tick at which each failed node went down.
     down: BTreeMap<String, u64>,
-    /// Whether disks are parts of nodes.
+    /// Whether volumes are local to nodes.
     local_disks: bool,
-    /// The node of a disk, by the UID of its claim.
+    /// The node of each volume, by the UID of its PVC.
     disks: BTreeMap<String, String>,
 }
 
@@ -28,13 +28,13 @@ impl Nodes {
     }
 }
 
-/// Terms by which pods keep away from others: always, and where there is another place.
+/// The required and the preferred anti-affinity terms.
 const AFFINITIES: [&str; 2] = [
     "requiredDuringSchedulingIgnoredDuringExecution",
     "preferredDuringSchedulingIgnoredDuringExecution",
 ];
 
-/// Whether one of these terms of a pod keeps it from the node of another one.
+/// Whether one of these anti-affinity terms of `pod` matches `other`.
 fn avoids(pod: &Value, other: &Value, terms: &str) -> bool {
     let terms = pod["spec"]["affinity"]["podAntiAffinity"][terms].as_array();
     let mut selectors = terms.into_iter().flatten().map(|term| {
@@ -57,7 +57,7 @@ fn avoids(pod: &Value, other: &Value, terms: &str) -> bool {
     })
 }
 
-/// The node that a pod stands on.
+/// The node that a pod is bound to.
 pub fn node_of(pod: &Value) -> String {
     text(&pod["spec"]["nodeName"])
 }
@@ -77,7 +77,7 @@ impl World {
         }
     }
 
-    /// From now on a disk is a part of the node that its pod stands on.
+    /// Makes each volume local to the node of its pod.
     pub fn keep_disks_on_nodes(&mut self) {
         self.nodes.local_disks = true;
         for pod in self.store.all("pods") {
@@ -91,8 +91,8 @@ impl World {
         }
     }
 
-    /// The node that a pod is put on; none when its disk is elsewhere or yet to come, or nothing is free.
-    pub fn place(&mut self, pod: &Value) -> Option<String> {
+    /// Schedules a pod. Returns `None` if its PVC is pending, its volume's node is unusable, or no node fits.
+    pub fn schedule(&mut self, pod: &Value) -> Option<String> {
         let claim = self
             .store
             .get("persistentvolumeclaims", NAMESPACE, &claim_of(pod));
@@ -127,7 +127,7 @@ impl World {
         Some(node)
     }
 
-    /// Nodes that take pods; one whose disk is a part of a node goes nowhere else.
+    /// The schedulable nodes. A pod with a local volume can use only the node `pinned`.
     fn usable(&self, pinned: Option<&String>) -> BTreeSet<String> {
         let all = self.store.all("nodes").into_iter();
         let usable = all.filter(|node| node["spec"]["unschedulable"] != json!(true));
@@ -138,7 +138,7 @@ impl World {
             .collect()
     }
 
-    /// What the scheduler says of a pod that it finds no node for.
+    /// The scheduler's message for an unschedulable pod.
     pub fn unscheduled(&self, pod: &Value) -> String {
         let claim = self
             .store
@@ -156,7 +156,7 @@ impl World {
         }
     }
 
-    /// Only so many nodes take new pods.
+    /// Cordons all nodes except the first `count`.
     pub fn keep_nodes(&mut self, count: usize) {
         for node in count..NODES {
             self.cordon(&format!("node-{node}"), true);
@@ -170,14 +170,14 @@ impl World {
         nodes.len() < pods.len()
     }
 
-    /// Pods that nothing has been found for yet, and those that wait too long for their node.
-    pub fn tend_nodes(&mut self) {
+    /// Schedules pending pods, and deletes pods whose node has been down too long.
+    pub fn update_nodes(&mut self) {
         for pod in self.store.all("pods") {
             let name = text(&pod["metadata"]["name"]);
             let node = node_of(&pod);
             let since = self.nodes.down.get(&node).copied();
             if node.is_empty() {
-                if let Some(node) = self.place(&pod) {
+                if let Some(node) = self.schedule(&pod) {
                     self.store.change("pods", NAMESPACE, &name, |pod| {
                         pod["spec"]["nodeName"] = json!(node);
                     });
@@ -191,13 +191,13 @@ impl World {
     fn set_ready(&mut self, node: &str, word: &str) {
         let now = self.now().to_string();
         self.store.change("nodes", "", node, |node| {
-            let told = &mut node["status"]["conditions"][0];
-            told["status"] = json!(word);
-            told["lastTransitionTime"] = json!(now);
+            let ready = &mut node["status"]["conditions"][0];
+            ready["status"] = json!(word);
+            ready["lastTransitionTime"] = json!(now);
         });
     }
 
-    /// A node loses its power.
+    /// Powers off the node of a pod.
     pub fn fail_node(&mut self, pod: &str) {
         let node = self.node(pod);
         self.nodes.down.insert(node.clone(), self.tick);
@@ -205,7 +205,7 @@ impl World {
         self.stop_pods_of(&node);
     }
 
-    /// A node that was emptied restarts: nobody stands on it.
+    /// Takes all cordoned nodes down, as a reboot after a drain does. They have no pods.
     pub fn restart_cordoned(&mut self) {
         for node in self.store.all("nodes") {
             if node["spec"]["unschedulable"] == json!(true) {
@@ -216,7 +216,7 @@ impl World {
         }
     }
 
-    /// A node goes on beyond a cut in the network: its kubelet does not hear what is to end.
+    /// Partitions the node of a pod. Its pods keep running, and its kubelet sees no deletions.
     pub fn cut_node(&mut self, pod: &str) {
         let node = self.node(pod);
         self.nodes.down.insert(node.clone(), self.tick);
@@ -224,7 +224,7 @@ impl World {
         self.cut_pods_of(&node, true);
     }
 
-    /// Somebody says that a node is off for good, by its taint: Kubernetes forgets its pods.
+    /// Gives the node of a pod the out-of-service taint, so that Kubernetes removes its pods.
     pub fn put_out_of_service(&mut self, pod: &str) {
         let node = self.node(pod);
         for pod in self.store.all("pods") {
@@ -237,7 +237,7 @@ impl World {
         }
     }
 
-    /// All nodes have power and network again. What was to be deleted there is.
+    /// Restores power and network of all nodes. Their Terminating pods are removed.
     pub fn return_nodes(&mut self) {
         for node in std::mem::take(&mut self.nodes.down).into_keys() {
             self.set_ready(&node, "True");
@@ -250,7 +250,7 @@ impl World {
         }
     }
 
-    /// A node never comes back, and somebody tells Kubernetes so: its pods go.
+    /// Deletes the node of a pod permanently, with its pods.
     pub fn lose_node(&mut self, pod: &str) {
         let node = self.node(pod);
         self.nodes.down.remove(&node);
@@ -285,7 +285,7 @@ impl World {
         pod.map(|pod| node_of(pod)).unwrap_or_default()
     }
 
-    /// An eviction, as `kubectl drain` asks for it: refused when the budget has nothing to spare.
+    /// Evicts a pod as `kubectl drain` does. Returns false if the PodDisruptionBudget refuses.
     pub fn drain(&mut self, pod: &str) -> bool {
         self.evict(pod, &Value::Null).0 < 300
     }

@@ -1,13 +1,15 @@
-//! The operator at a real kube-apiserver, through lives in which calls fail.
+//! Runs the operator against a real kube-apiserver, with injected faults.
 //!
-//! The model plays what is around: kubelets, the StatefulSet controller, garbage collection, users, and etcd's
-//! members. What they do to its objects is done to the real ones. Each request of the operator's goes to both
-//! servers, and what the operator is given is the real one's answer, with the model's UIDs, versions and times
-//! in it. So these lives prove two things. With what a real server fills in, leaves out and refuses, the
-//! operator keeps its promises and ends as the spec asks, also when every few changes one fails, is lost or
-//! is the last of its process. And the model's server answers as the real one does: its code, its reason,
-//! the objects of a list and every field that the model knows; what thousands of lives in it show is true there
-//! as well.
+//! The model provides the rest: kubelets, the StatefulSet controller, garbage collection, users and etcd members. Their
+//! changes are mirrored to the real objects. Each request of the operator goes to both servers. The operator gets the
+//! real response, with the model's UIDs, versions and times.
+//!
+//! These runs show two things:
+//!
+//! - With a real server's defaulting, pruning and validation, the operator keeps its invariants and converges to the
+//!   spec. It does so even if every few changes one fails, is lost, or crashes the process.
+//! - The model's server responds like the real one: the same code, reason, list items, and every field that the model
+//!   knows. So the results of thousands of model runs apply to a real server too.
 
 mod mirror;
 
@@ -27,7 +29,7 @@ use futures::{FutureExt, future::BoxFuture};
 use http::{Method, Request, Response, request::Parts};
 use http_body_util::BodyExt;
 use kube::{Client, client::Body};
-use operator::reconcile::Passed;
+use operator::reconcile::PassOutcome;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tower::{BoxError, Service};
@@ -35,32 +37,33 @@ use tower::{BoxError, Service};
 pub use self::mirror::Mirror;
 use self::mirror::{OWN, Real};
 use crate::model::{
-    ADOPT, Do, End, FATES, NAME, PASSES, Run, Scenario, THOROUGH, Thorough,
-    api::{Answer, Api, Key, Right, needed},
+    ADOPT, Do, End, FATES, FAULT_COVERAGE, FaultCoverage, NAME, PASSES, Run, Scenario,
+    api::{Api, ApiResponse, Key, Right, required_right},
     created, plan, replicas, rights, runtime, settings, sized,
     world::{Fate, Fault, NAMESPACE, World},
 };
 
-/// One in so many changes meets a fault.
+/// Every n-th mutating call gets a fault.
 const EVERY: u64 = 5;
-/// How long lives with faults may take in all, one after the other.
+/// The time budget for all runs with faults, added up.
 const BOUND: Duration = Duration::from_secs(90 * 60);
 
-/// Where an answer of the real server is another one than the model's. What it adds by itself is none.
+/// Finds the first difference between the model's response and the real one. Fields that the real server adds do not
+/// count.
 fn difference(model: &Value, real: &Value, at: &str) -> Option<String> {
     let differ = || Some(format!("{at}: {model} and not {real}"));
     match (model, real) {
-        // What is empty says nothing.
+        // An empty value equals a missing one.
         (Value::Array(model), Value::Null) if model.is_empty() => None,
         (Value::String(model), Value::Null) if model.is_empty() => None,
         (Value::Bool(false), Value::Null) => None,
         (Value::Object(model), _) => {
-            // Of what only writers say nothing may be left over.
+            // Only clients write these maps, so the real object may have no extra entries.
             let exact = ["/annotations", "/labels", "/data"]
                 .iter()
                 .any(|end| at.ends_with(end));
             let known = real.as_object().into_iter().flatten();
-            // The server itself notes at a pod where its node is.
+            // The real server labels a pod with the topology of its node.
             let known = known.filter(|(name, _)| !name.starts_with("topology.kubernetes.io/"));
             let mut unknown = known.filter(|(name, _)| exact && !model.contains_key(*name));
             if let Some((name, _)) = unknown.next() {
@@ -81,24 +84,24 @@ fn difference(model: &Value, real: &Value, at: &str) -> Option<String> {
     }
 }
 
-/// What was compared in a life.
+/// The comparisons of one run.
 #[derive(Default)]
 struct Compared {
     answers: usize,
     kinds: BTreeSet<Right>,
-    /// By kind of request: the first difference, with its request.
+    /// The first difference for each kind of request.
     differences: BTreeMap<Right, String>,
 }
 
-/// The model's API server, with a real one that is asked the same.
+/// Sends each request to the model's API server and to a real one.
 #[derive(Clone)]
-struct Both {
+struct TeeApi {
     api: Api,
     mirror: Arc<Mutex<Mirror>>,
     compared: Arc<Mutex<Compared>>,
 }
 
-/// What befalls the next call: the model's server does the same once it is asked.
+/// Predicts the fault of the next call. The model's server decides the same when it gets the call.
 fn next_fate(world: &World, changes: bool) -> Fate {
     let met = world.fault.filter(|fault| {
         if fault.changes {
@@ -126,9 +129,9 @@ fn key(head: &Parts, body: &Value) -> Key {
     (rest[0].to_owned(), namespace.to_owned(), name.to_owned())
 }
 
-/// An object of the real server's as the operator sees it. Of its own each server makes UID, version and times, and the
-/// model's clock is another one; the addresses of the model's pods are none that a real server would take.
-fn given(model: &Value, mut real: Value) -> Value {
+/// Converts a real object for the operator. It gets the model's UID, version and times, because each server generates
+/// its own and the model has its own clock. It also gets the model's pod address, which a real server would refuse.
+fn for_operator(model: &Value, mut real: Value) -> Value {
     for field in OWN {
         let metadata = real["metadata"].as_object_mut().unwrap();
         match &model["metadata"][field] {
@@ -142,30 +145,33 @@ fn given(model: &Value, mut real: Value) -> Value {
     real
 }
 
-impl Both {
-    /// Compares what both said, and gives what the operator is told.
-    fn compare(&self, head: &Parts, model: &Answer, real: &Answer) -> Value {
+impl TeeApi {
+    /// Compares both responses, and returns the one for the operator.
+    fn compare(&self, head: &Parts, model: &ApiResponse, real: &ApiResponse) -> Value {
         let what = format!("{} {}", head.method, head.uri);
         assert_eq!(model.0, real.0, "{what}: {model:?} and not {real:?}");
         let mut compared = self.compared.lock();
         compared.answers += 1;
-        let right = needed(&head.method, head.uri.path());
+        let right = required_right(&head.method, head.uri.path());
         compared.kinds.insert(right.clone());
-        let told = self.mirror.lock().told(&real.1);
+        let translated = self.mirror.lock().to_model(&real.1);
         if model.0 >= 300 {
-            assert_eq!(model.1["reason"], told["reason"], "{what}: {told}");
-            return told;
+            assert_eq!(
+                model.1["reason"], translated["reason"],
+                "{what}: {translated}"
+            );
+            return translated;
         }
         if let Some(items) = model.1["items"].as_array() {
             let name = |item: &Value| item["metadata"]["name"].to_string();
             let names = |items: &[Value]| items.iter().map(name).collect::<Vec<_>>();
-            let found = told["items"].as_array().unwrap();
+            let found = translated["items"].as_array().unwrap();
             assert_eq!(names(items), names(found), "{what}");
             let pairs = items.iter().zip(found);
             let items: Vec<Value> = pairs
-                .map(|(model, real)| given(model, real.clone()))
+                .map(|(model, real)| for_operator(model, real.clone()))
                 .collect();
-            let mut list = told.clone();
+            let mut list = translated.clone();
             list["items"] = items.into();
             return list;
         }
@@ -180,11 +186,11 @@ impl Both {
             let first = compared.differences.entry(right);
             first.or_insert(format!("{what}{found}"));
         }
-        given(&model.1, told)
+        for_operator(&model.1, translated)
     }
 
-    /// What the model has of an object is now this real one.
-    fn learn(&self, key: &Key, real: &Answer) {
+    /// Records that the model's object corresponds to this real one.
+    fn learn(&self, key: &Key, real: &ApiResponse) {
         if let Some(object) = self.api.0.lock().store.objects.get(key)
             && real.0 < 300
             && real.1["metadata"]["uid"].is_string()
@@ -194,7 +200,7 @@ impl Both {
     }
 }
 
-impl Service<Request<Body>> for Both {
+impl Service<Request<Body>> for TeeApi {
     type Response = Response<Body>;
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Response<Body>, BoxError>>;
@@ -211,7 +217,8 @@ impl Service<Request<Body>> for Both {
             let body: Value = serde_json::from_slice(&bytes).unwrap_or_default();
             let fate = next_fate(&both.api.0.lock(), head.method != Method::GET);
             let arrives = matches!(fate, Fate::Normal | Fate::LoseAnswer | Fate::KillAfter);
-            // Budgets are counted by a controller, and the model's rules are not those of the real server.
+            // Evictions need the disruption controller, and the real server does not have the scenario's admission
+            // rules.
             let path = head.uri.path();
             let refused = both.api.0.lock().is_refused(&head.method, path, &body);
             let real = (arrives && !refused && !path.ends_with("/eviction")).then(|| {
@@ -229,7 +236,7 @@ impl Service<Request<Body>> for Both {
                 }
             });
             let request = Request::from_parts(head.clone(), Body::from(bytes.to_vec()));
-            // The model's server waits for nobody: without an answer now there is none.
+            // The model's server never waits, so a call that is not ready now will never complete.
             let answered = both.api.call(request).now_or_never();
             if let Some(real) = &real
                 && !matches!(head.method, Method::GET | Method::DELETE)
@@ -251,25 +258,25 @@ impl Service<Request<Body>> for Both {
     }
 }
 
-/// A life of a cluster whose operator has only the real server to ask.
-struct Life {
+/// A run whose operator gets the responses of the real server.
+struct RealRun {
     run: Run,
-    both: Both,
-    /// From which step of its scenario on changes fail.
+    both: TeeApi,
+    /// The first step of the scenario that gets faults.
     from: usize,
-    /// Which of the fates is the first.
+    /// The index in [`FATES`] of the first fault.
     first: usize,
-    /// How many it has met.
+    /// The number of faults so far.
     faults: usize,
 }
 
-impl Life {
+impl RealRun {
     fn new(server: &Arc<Real>, from: usize) -> Self {
         static LIVES: AtomicUsize = AtomicUsize::new(0);
         let first = LIVES.fetch_add(1, Ordering::Relaxed);
         let space = format!("life-{first}");
         let run = Run::new(plan);
-        let both = Both {
+        let both = TeeApi {
             api: Api(run.world.clone()),
             mirror: Arc::new(Mutex::new(Mirror::new(server, &space))),
             compared: Arc::default(),
@@ -285,13 +292,13 @@ impl Life {
         life
     }
 
-    /// A new process: it knows nothing.
+    /// Starts a new operator process, without in-memory state.
     fn start_operator(&mut self) {
         let client = Client::new(self.both.clone(), NAMESPACE);
         self.run.context = Run::operator_at(client, &self.run.world, plan, settings());
     }
 
-    /// After each fault that was met the next one is made ready.
+    /// Arms the next fault once the previous one has been injected.
     fn prepare_fault(&mut self) {
         let mut world = self.run.world.lock();
         if !world.has_met_fault() {
@@ -305,7 +312,7 @@ impl Life {
         });
     }
 
-    async fn pass(&mut self) -> Option<Passed> {
+    async fn pass(&mut self) -> Option<PassOutcome> {
         let killed = self.run.world.lock().killed.clone();
         let passed = tokio::select! {
             passed = self.run.context.pass(NAMESPACE, NAME) => Some(passed),
@@ -347,7 +354,7 @@ impl Life {
     }
 }
 
-/// The server of all lives that go on now: it ends with the last of them.
+/// The server that all concurrent runs share. It stops with the last of them.
 fn server() -> Arc<Real> {
     static SERVER: Mutex<Weak<Real>> = Mutex::new(Weak::new());
     let mut last = SERVER.lock();
@@ -358,11 +365,11 @@ fn server() -> Arc<Real> {
     })
 }
 
-/// Lives through a scenario in a namespace of its own, with faults from a step on.
-fn live(name: &str, scenario: &Scenario, from: usize) -> Life {
+/// Plays a scenario in its own namespace, with faults from the step `from` on.
+fn live(name: &str, scenario: &Scenario, from: usize) -> RealRun {
     let server = server();
     let (life, played) = runtime().block_on(async {
-        let mut life = Life::new(&server, from);
+        let mut life = RealRun::new(&server, from);
         let played = life.play(scenario).await;
         (life, played)
     });
@@ -372,18 +379,17 @@ fn live(name: &str, scenario: &Scenario, from: usize) -> Life {
     life
 }
 
-/// What all lives with faults came to.
+/// The totals of all runs with faults.
 struct Total {
     lives: usize,
     faults: usize,
     answers: usize,
-    /// How long they took, one after the other.
+    /// The sum of their durations.
     took: Duration,
 }
 
-/// The same for a scenario of the matrix, which is left out once all lives together took long enough. Says how
-/// many there were so far.
-pub fn endure(name: &str, scenario: &Scenario, from: usize) {
+/// Plays a scenario of the fault matrix on the real server, unless [`BOUND`] is used up. Prints the totals so far.
+pub fn play_with_faults(name: &str, scenario: &Scenario, from: usize) {
     static TOTAL: Mutex<Total> = Mutex::new(Total {
         lives: 0,
         faults: 0,
@@ -424,7 +430,7 @@ fn the_model_answers_as_a_real_api_server() {
     }
 }
 
-/// A part of the matrix, with most of what the operator does.
+/// A sample of the fault matrix that covers most of the operator's steps.
 fn sample() -> Vec<(&'static str, usize, Scenario)> {
     let mut secure = sized(3);
     secure.tls.enabled = Some(true);
@@ -471,15 +477,15 @@ fn sample() -> Vec<(&'static str, usize, Scenario)> {
 
 #[test]
 fn faults_do_no_harm_at_a_real_api_server() {
-    let lives = match *THOROUGH {
-        Thorough::Least => 0,
-        Thorough::Sample => 1,
-        // Each begins with another fate.
-        Thorough::Most => FATES.len(),
+    let lives = match *FAULT_COVERAGE {
+        FaultCoverage::Least => 0,
+        FaultCoverage::Sample => 1,
+        // Each run begins with a different kind of fault.
+        FaultCoverage::Most => FATES.len(),
     };
     thread::scope(|scope| {
         for (name, from, scenario) in sample() {
-            scope.spawn(move || (0..lives).for_each(|_| endure(name, &scenario, from)));
+            scope.spawn(move || (0..lives).for_each(|_| play_with_faults(name, &scenario, from)));
         }
     });
 }

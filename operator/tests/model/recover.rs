@@ -1,25 +1,24 @@
-//! A quorum that is lost for good: one member goes on alone when somebody asks for it, and in no other
-//! case.
+//! Quorum recovery: one member forces a new cluster if a user requests it, and never otherwise.
 
 use crds::{EtcdClusterSpec, status::condition};
 use operator::names::{FENCE, RECOVER};
 
 use crate::model::{
-    ADOPT, Do, End, Faults, NAME, Run, Scenario, created, endure, moments, plan, play, runtime,
-    sized, some,
+    ADOPT, Do, End, Faults, NAME, Run, Scenario, created, moments, plan, play, play_with_faults,
+    runtime, sized, some,
     world::{NAMESPACE, World},
 };
 
 const ASK: &str = r#"{"from":"db-0","discard":["db-1","db-2"]}"#;
 const ACCEPT: &str = r#"{"from":"db-0","discard":["db-1","db-2"],"acceptSplitRisk":"db"}"#;
-/// What it is told when the annotation cannot be followed.
+/// The result if the operator refuses the annotation.
 const REFUSED: End = End::Stalled("RecoveryRefused");
 
 fn annotate(text: &'static str) -> Do {
     Do::Annotate(RECOVER, Some(text))
 }
 
-/// Two of three have lost their disks.
+/// Two of three members have lost their data.
 fn two_disks_lost() -> Scenario {
     vec![
         created(3),
@@ -29,7 +28,7 @@ fn two_disks_lost() -> Scenario {
     ]
 }
 
-/// Two of three stand on nodes without power, and their disks with them.
+/// Two of three members are on failed nodes, with local volumes.
 fn two_nodes_dead() -> Scenario {
     let fail: fn(&mut World) = |world| {
         world.keep_disks_on_nodes();
@@ -50,17 +49,17 @@ fn members(scenario: &Scenario) -> Vec<String> {
     runtime().block_on(async { played(scenario).await.world.lock().names() })
 }
 
-/// What the condition says that somebody has to act upon.
+/// The message of the condition Stalled.
 fn stalled(run: &Run) -> String {
-    run.world.lock().told(condition::STALLED).message
+    run.world.lock().condition(condition::STALLED).message
 }
 
 #[test]
-fn one_goes_on_alone_and_the_cluster_grows_again() {
+fn one_member_forces_a_new_cluster_which_scales_out_again() {
     let mut scenario = two_disks_lost();
     scenario.push((annotate(ASK), End::Ready));
     assert_eq!(members(&scenario), ["db-0", "db-3", "db-4"]);
-    // The annotation may stay: what comes later is no reason to give anybody up.
+    // The annotation may stay: a later outage discards no member.
     scenario.push((Do::DeleteAllPods, End::Ready));
     scenario.push((Do::Passes(10), End::Ready));
     let faults = Faults {
@@ -68,7 +67,7 @@ fn one_goes_on_alone_and_the_cluster_grows_again() {
         changes: 1,
         calls: 101,
     };
-    endure("quorum given up", &scenario, faults);
+    play_with_faults("quorum given up", &scenario, faults);
 }
 
 #[test]
@@ -94,11 +93,11 @@ fn disks_that_were_given_up_are_kept() {
             assert_eq!(notes["cairn.dev/retired-by"], "Recover");
         }
     });
-    endure("nodes off for good", &scenario, some(3));
+    play_with_faults("nodes off for good", &scenario, some(3));
 }
 
 #[test]
-fn who_may_still_run_is_given_up_only_when_somebody_accepts_that() {
+fn members_that_may_still_run_are_discarded_only_if_the_split_risk_is_accepted() {
     let cut: fn(&mut World) = |world| {
         for pod in ["db-2-0", "db-3-0", "db-4-0"] {
             world.cut_node(pod);
@@ -119,10 +118,10 @@ fn who_may_still_run_is_given_up_only_when_somebody_accepts_that() {
             "{}",
             stalled(&run)
         );
-        // They go on beyond the cut, and nobody here has done anything to them.
+        // They keep running behind the partition, and the operator has not touched them.
         let sets = run.world.lock().store.all("statefulsets");
         assert!(sets.iter().all(|set| set["spec"]["replicas"] == 1));
-        assert_eq!(run.world.lock().beyond(), 3);
+        assert_eq!(run.world.lock().count_partitioned(), 3);
         let back = vec![
             (Do::Hand(World::return_nodes), REFUSED),
             (Do::Annotate(RECOVER, None), End::Ready),
@@ -135,11 +134,11 @@ fn who_may_still_run_is_given_up_only_when_somebody_accepts_that() {
     });
     scenario.push((Do::Hand(|world| world.splits = true), End::Any));
     scenario.push((annotate(accept), End::Ready));
-    // When the network is back they find that they were given up.
+    // When the partition heals, they find that they were discarded.
     scenario.push((Do::Hand(World::return_nodes), End::Ready));
     scenario.push((Do::Passes(10), End::Ready));
     assert_eq!(members(&scenario), ["db-0", "db-5", "db-6", "db-7", "db-8"]);
-    endure("split accepted", &scenario, some(5));
+    play_with_faults("split accepted", &scenario, some(5));
 }
 
 #[test]
@@ -160,7 +159,7 @@ fn what_cannot_be_followed_is_refused_with_what_to_do() {
             r#"{"from":"db-0","discard":["db-1","db-2","db-0"]}"#,
             "\"db-0\", which is not one of the other members",
         ),
-        // There was never one of this number, which does not stand for another.
+        // No member ever had this number, and it does not substitute for another.
         (
             r#"{"from":"db-0","discard":["db-1","db-3"]}"#,
             "must also name db-2",
@@ -182,16 +181,16 @@ fn what_cannot_be_followed_is_refused_with_what_to_do() {
             run.play(&vec![(annotate(text), REFUSED), (Do::Passes(3), REFUSED)])
                 .await
                 .unwrap_or_else(|story| panic!("{text}: {story}"));
-            let told = stalled(&run);
-            assert!(told.contains(words), "{text}: {told}");
+            let message = stalled(&run);
+            assert!(message.contains(words), "{text}: {message}");
         }
         assert_eq!(before, run.world.lock().store.all("statefulsets"));
     });
 }
 
 #[test]
-fn while_a_quorum_is_there_nobody_is_given_up() {
-    // Also not when it is away for a moment later, with the annotation still there.
+fn no_member_is_discarded_while_there_is_a_quorum() {
+    // This also holds if the quorum is lost briefly later, while the annotation is still set.
     let scenario = vec![
         created(3),
         (annotate(ACCEPT), REFUSED),
@@ -200,7 +199,7 @@ fn while_a_quorum_is_there_nobody_is_given_up() {
         (Do::Annotate(RECOVER, None), End::Ready),
     ];
     assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
-    endure("annotation beside a quorum", &scenario, some(1));
+    play_with_faults("annotation beside a quorum", &scenario, some(1));
     let mut scenario = scenario;
     scenario.truncate(2);
     scenario.extend(two_nodes_dead().into_iter().skip(1));
@@ -208,22 +207,22 @@ fn while_a_quorum_is_there_nobody_is_given_up() {
     runtime().block_on(async {
         let mut run = played(&scenario).await;
         assert!(stalled(&run).contains("set it again"), "{}", stalled(&run));
-        // Now it is meant.
+        // Setting the annotation again confirms it.
         let accepted: fn(&mut World) = |world| world.splits = true;
-        let anew = vec![
+        let again = vec![
             (Do::Hand(accepted), End::Any),
             (Do::Annotate(RECOVER, None), End::Any),
             (annotate(ACCEPT), End::Ready),
         ];
-        run.play(&anew)
+        run.play(&again)
             .await
             .unwrap_or_else(|story| panic!("{story}"));
     });
 }
 
-/// What was refused stands there for as long as the nodes are mended: nobody means it any more.
+/// A refused annotation may stay while the nodes are repaired. It is stale afterwards.
 #[test]
-fn who_is_back_with_its_data_is_not_given_up() {
+fn a_member_that_returns_with_its_data_is_not_discarded() {
     const SLEEP: fn(&mut EtcdClusterSpec) = |spec| spec.hibernated = true;
     const WAKE: fn(&mut EtcdClusterSpec) = |spec| spec.hibernated = false;
     let mut asked = two_nodes_dead();
@@ -233,7 +232,7 @@ fn who_is_back_with_its_data_is_not_given_up() {
     asleep.push((Do::Passes(20), End::Any));
     asleep.push((Do::Hand(World::return_nodes), End::Asleep));
     asleep.push((Do::Spec(WAKE), REFUSED));
-    // Their nodes are back long before their servers.
+    // Their nodes return long before their servers.
     let slowly: fn(&mut World) = |world| {
         world.frozen.extend(["db-1".to_owned(), "db-2".to_owned()]);
         world.return_nodes();
@@ -248,11 +247,11 @@ fn who_is_back_with_its_data_is_not_given_up() {
         scenario.push((Do::Passes(30), REFUSED));
         scenario.push((Do::Annotate(RECOVER, None), End::Ready));
         assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
-        endure("back with their data", &scenario, some(back));
+        play_with_faults("back with their data", &scenario, some(back));
     }
 }
 
-/// Three of five are off for good.
+/// Three of five members are permanently down.
 fn two_of_five_left(world: &mut World) {
     world.keep_disks_on_nodes();
     for pod in ["db-2-0", "db-3-0", "db-4-0"] {
@@ -262,38 +261,38 @@ fn two_of_five_left(world: &mut World) {
 }
 
 #[test]
-fn who_has_the_most_goes_on_and_what_is_lost_is_told() {
+fn the_member_with_the_longest_log_survives_and_the_loss_is_reported() {
     goes_on_with_the_most(95, 100, |world| {
         world.behind.insert("db-0".to_owned());
         two_of_five_left(world);
     });
 }
 
-/// It has what was acknowledged last, and nobody is left who could tell it so.
+/// It has the last acknowledged writes, but no remaining member can confirm that they are committed.
 #[test]
-fn who_has_more_than_it_knows_to_be_committed_goes_on() {
+fn uncommitted_entries_count_in_the_choice_of_the_survivor() {
     goes_on_with_the_most(100, 103, |world| {
         world.fuller.insert("db-1".to_owned());
         two_of_five_left(world);
     });
 }
 
-/// The last entry of db-1 is a later one than that of db-0.
+/// The last log entry of db-1 is newer than that of db-0.
 fn goes_on_with_the_most(less: i64, most: i64, fail: fn(&mut World)) {
     let first = r#"{"from":"db-0","discard":["db-2","db-3","db-4"]}"#;
     let second = r#"{"from":"db-1","discard":["db-2","db-3","db-4"]}"#;
     let mut scenario = vec![created(5), (Do::Hand(fail), End::Stalled("QuorumLost"))];
     runtime().block_on(async {
         let mut run = played(&scenario).await;
-        let told = stalled(&run);
+        let message = stalled(&run);
         for known in [
             format!("db-0 has entry {less} of term 2"),
             format!("db-1 has entry {most} of term 2"),
             "the last entry seen before the failure is entry 100 of term 2".to_owned(),
         ] {
-            assert!(told.contains(&known), "{told}");
+            assert!(message.contains(&known), "{message}");
         }
-        // Another one answers, and has more.
+        // Another member responds, and has a longer log.
         run.play(&vec![(annotate(first), REFUSED)])
             .await
             .unwrap_or_else(|story| panic!("{story}"));
@@ -308,11 +307,11 @@ fn goes_on_with_the_most(less: i64, most: i64, fail: fn(&mut World)) {
         assert_eq!((survivor.member.as_str(), survivor.index), ("db-1", most));
     });
     scenario.push((annotate(second), End::Ready));
-    endure("one of two goes on", &scenario, some(2));
+    play_with_faults("one of two goes on", &scenario, some(2));
 }
 
 #[test]
-fn it_can_be_taken_back_until_one_was_told_to_go_on() {
+fn a_recovery_can_be_cancelled_until_a_member_gets_force_new() {
     for passes in moments(45, 2) {
         let accepted: fn(&mut World) = |world| world.splits = true;
         let mut scenario = two_nodes_dead();
@@ -356,11 +355,11 @@ fn another_one_may_be_named_when_the_first_does_not_start() {
     let other = r#"{"from":"db-1","discard":["db-0","db-2"]}"#;
     scenario.push((annotate(other), End::Ready));
     assert_eq!(members(&scenario), ["db-1", "db-3", "db-4"]);
-    endure("another one named", &scenario, some(4));
+    play_with_faults("another one named", &scenario, some(4));
 }
 
 #[test]
-fn who_is_fenced_is_no_survivor_and_is_given_up_by_name_only() {
+fn a_fenced_member_is_no_survivor_and_is_discarded_only_by_name() {
     let mut scenario = vec![
         created(3),
         (Do::Annotate(FENCE, Some("db-1")), End::Any),
@@ -383,12 +382,12 @@ fn who_is_fenced_is_no_survivor_and_is_given_up_by_name_only() {
             assert!(stalled(&run).contains(words), "{}", stalled(&run));
         }
     });
-    // It was only asked to stand still, and makes up the quorum when it may go on.
+    // It was only fenced, and restores the quorum when the fence is removed.
     scenario.push((Do::Annotate(FENCE, None), End::Ready));
     assert_eq!(members(&scenario), ["db-0", "db-1", "db-3"]);
 }
 
-/// Of the disks of a cluster that was deleted only a minority is left.
+/// Only a minority of the PVCs of a deleted cluster is left.
 #[test]
 fn what_is_left_of_a_cluster_that_was_taken_over_can_go_on() {
     let five = r#"{"from":"db-0","discard":["db-1","db-2","db-3","db-4"]}"#;
@@ -406,21 +405,24 @@ fn what_is_left_of_a_cluster_that_was_taken_over_can_go_on() {
         ]);
         runtime().block_on(async {
             let mut run = played(&scenario).await;
-            let told = stalled(&run);
-            assert!(told.contains("found no leader"), "{told}");
-            assert!(told.contains("db-0 has entry 100 of term 2"), "{told}");
+            let message = stalled(&run);
+            assert!(message.contains("found no leader"), "{message}");
+            assert!(
+                message.contains("db-0 has entry 100 of term 2"),
+                "{message}"
+            );
             run.live(&vec![
                 (annotate(ask), End::Ready),
                 (Do::Passes(10), End::Ready),
             ])
             .await;
-            // Names of those that were given up do not come back.
+            // The names of discarded members are not reused.
             let others = next..next + i64::from(count) - 1;
             let names = std::iter::once(0).chain(others);
             let names: Vec<String> = names.map(|number| format!("db-{number}")).collect();
             assert_eq!(run.world.lock().names(), names);
         });
         scenario.push((annotate(ask), End::Ready));
-        endure("a minority taken over", &scenario, some(scenario.len() - 2));
+        play_with_faults("a minority taken over", &scenario, some(scenario.len() - 2));
     }
 }

@@ -1,4 +1,4 @@
-//! Members that are lost in every way: another one takes their place, and nobody else notices.
+//! Members that fail in various ways are replaced, without affecting the others.
 
 use crds::{
     EtcdClusterSpec,
@@ -10,24 +10,24 @@ use serde_json::json;
 use crate::model::{
     Do, End, Faults, NAME, Run, Scenario, created,
     edited::CLOSED,
-    endure, from, lived, moments, plan, play, runtime, sized, some,
+    from, moments, plan, play, play_to_end, play_with_faults, runtime, sized, some,
     world::{NAMESPACE, World, text},
 };
 
-/// Plays a scenario and says who the members are in the end.
+/// Plays a scenario and returns the final members.
 fn members(scenario: &Scenario) -> Vec<String> {
-    lived(scenario).world.lock().names()
+    play_to_end(scenario).world.lock().names()
 }
 
-/// Plays a scenario and says of what there were events.
-fn told(scenario: &Scenario) -> Vec<String> {
-    let events = lived(scenario).world.lock().store.all("events");
+/// Plays a scenario and returns the reasons of its events.
+fn event_reasons(scenario: &Scenario) -> Vec<String> {
+    let events = play_to_end(scenario).world.lock().store.all("events");
     let reasons = events.iter().map(|event| text(&event["reason"]));
     reasons.collect()
 }
 
 #[test]
-fn who_lost_its_disk_is_replaced() {
+fn a_member_that_lost_its_disk_is_replaced() {
     for (what, lost) in [
         (Do::EmptyDisk("db-1"), "db-1"),
         (Do::EmptyDisk("db-0"), "db-0"),
@@ -42,7 +42,7 @@ fn who_lost_its_disk_is_replaced() {
         ];
         let left = members(&scenario);
         assert!(left.len() == 3 && !left.contains(&lost.to_owned()));
-        endure("disk lost", &scenario, some(1));
+        play_with_faults("disk lost", &scenario, some(1));
     }
 }
 
@@ -60,11 +60,11 @@ fn of_five_two_may_lose_their_disks() {
         (left.len(), &left[..3]),
         (5, &["db-0", "db-2", "db-4"].map(String::from)[..])
     );
-    endure("two disks lost", &scenario, some(1));
+    play_with_faults("two disks lost", &scenario, some(1));
 }
 
 #[test]
-fn who_loses_its_claim_while_it_serves_stays_until_another_one_votes() {
+fn a_serving_member_whose_pvc_is_deleted_stays_until_its_successor_votes() {
     for size in [1, 3] {
         let scenario = vec![
             created(size),
@@ -72,12 +72,12 @@ fn who_loses_its_claim_while_it_serves_stays_until_another_one_votes() {
             (Do::Passes(10), End::Ready),
         ];
         assert!(!members(&scenario).contains(&"db-0".to_owned()));
-        endure("claim deleted under a member", &scenario, from(1));
+        play_with_faults("claim deleted under a member", &scenario, from(1));
     }
 }
 
 #[test]
-fn who_leaves_comes_back_as_long_as_it_votes_whoever_deletes_it() {
+fn the_deleted_statefulset_of_a_leaving_voter_is_recreated() {
     let larger: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "16Gi".into();
     for passes in moments(60, 4) {
         let scenario = vec![
@@ -91,18 +91,18 @@ fn who_leaves_comes_back_as_long_as_it_votes_whoever_deletes_it() {
 }
 
 #[test]
-fn who_is_on_a_dead_node_is_replaced_elsewhere_and_no_pod_deleted_by_force() {
+fn a_member_on_a_dead_node_is_replaced_and_no_pod_deleted_by_force() {
     for size in [3, 5] {
         let mut scenario = vec![
             created(size),
             (Do::Hand(|world| world.fail_node("db-1-0")), End::Any),
             (Do::Passes(100), End::Any),
         ];
-        // Not before its time: it may come back.
+        // It is not replaced before the timeout, because it may return.
         assert!(members(&scenario).contains(&"db-1".to_owned()));
         scenario.push((Do::Passes(10), End::Ready));
         assert!(!members(&scenario).contains(&"db-1".to_owned()));
-        // It comes back, and finds that it was removed.
+        // It returns, and finds that it was removed.
         scenario.push((Do::Hand(World::return_nodes), End::Ready));
         scenario.push((Do::Passes(10), End::Ready));
         let faults = Faults {
@@ -110,12 +110,12 @@ fn who_is_on_a_dead_node_is_replaced_elsewhere_and_no_pod_deleted_by_force() {
             changes: 2,
             calls: 401,
         };
-        endure("node dead", &scenario, faults);
+        play_with_faults("node dead", &scenario, faults);
     }
 }
 
 #[test]
-fn who_comes_back_in_time_stays() {
+fn a_member_that_returns_in_time_stays() {
     let scenario = vec![
         created(3),
         (Do::Hand(|world| world.fail_node("db-1-0")), End::Any),
@@ -124,7 +124,7 @@ fn who_comes_back_in_time_stays() {
         (Do::Passes(140), End::Ready),
     ];
     assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
-    // At any moment of the replacement.
+    // It may return at any point of the replacement.
     for passes in (112..170).step_by(3) {
         let scenario = vec![
             created(3),
@@ -138,7 +138,7 @@ fn who_comes_back_in_time_stays() {
 }
 
 #[test]
-fn without_room_for_another_one_nobody_leaves() {
+fn no_member_is_removed_while_its_successor_is_unschedulable() {
     let mut spec = sized(3);
     spec.repair.unreachable_timeout = "1m".into();
     let mut scenario = vec![
@@ -160,7 +160,7 @@ fn without_room_for_another_one_nobody_leaves() {
 }
 
 #[test]
-fn whose_disk_went_with_its_node_is_replaced_and_who_waits_for_its_node_is_not() {
+fn a_member_with_a_local_volume_is_replaced_if_its_node_is_deleted_but_not_if_drained() {
     let local = || (Do::Hand(World::keep_disks_on_nodes), End::Any);
     let scenario = vec![
         created(3),
@@ -169,7 +169,7 @@ fn whose_disk_went_with_its_node_is_replaced_and_who_waits_for_its_node_is_not()
         (Do::Passes(10), End::Ready),
     ];
     assert_eq!(members(&scenario), ["db-0", "db-1", "db-3"]);
-    endure("node gone", &scenario, some(2));
+    play_with_faults("node gone", &scenario, some(2));
     let scenario = vec![
         created(3),
         local(),
@@ -180,9 +180,9 @@ fn whose_disk_went_with_its_node_is_replaced_and_who_waits_for_its_node_is_not()
     assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
 }
 
-/// As after a long drain: its member stands still since then, and is not away for longer than its node.
+/// The member has been down since a long drain, but the timeout counts only from the failure of its node.
 #[test]
-fn who_waits_for_its_node_is_not_replaced_as_soon_as_that_restarts() {
+fn a_drained_member_is_not_replaced_as_soon_as_its_node_reboots() {
     let scenario = vec![
         created(3),
         (Do::Hand(World::keep_disks_on_nodes), End::Any),
@@ -195,14 +195,14 @@ fn who_waits_for_its_node_is_not_replaced_as_soon_as_that_restarts() {
         (Do::Hand(World::uncordon_all), End::Ready),
     ];
     assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
-    // Unless it takes too long.
+    // It is replaced if the node stays down too long.
     let mut scenario = scenario[..7].to_vec();
     scenario.push((Do::Passes(60), End::Ready));
     assert_eq!(members(&scenario), ["db-0", "db-1", "db-3"]);
 }
 
 #[test]
-fn whose_disk_is_gone_behind_its_claim_is_replaced() {
+fn a_member_whose_pvc_is_lost_is_replaced() {
     let scenario = vec![
         created(3),
         (Do::Hand(|world| world.lose_disk("db-1")), End::Any),
@@ -210,11 +210,11 @@ fn whose_disk_is_gone_behind_its_claim_is_replaced() {
         (Do::Passes(10), End::Ready),
     ];
     assert!(!members(&scenario).contains(&"db-1".to_owned()));
-    endure("what is behind a claim lost", &scenario, some(1));
+    play_with_faults("what is behind a claim lost", &scenario, some(1));
 }
 
 #[test]
-fn whose_disk_does_not_reach_its_node_is_replaced_after_a_while() {
+fn a_member_whose_volume_cannot_be_attached_is_replaced_after_a_while() {
     let detach: fn(&mut World) = |world| _ = world.detached.insert("db-1".to_owned());
     let mut scenario = vec![
         created(3),
@@ -241,13 +241,12 @@ fn what_the_api_server_refuses_for_good_holds_up_no_repair() {
         (Do::Passes(100), End::Stalled("RequestRefused")),
     ];
     assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
-    // It is tried again by itself.
+    // The operator retries automatically.
     scenario.push((Do::Hand(|world| world.refuses = None), End::Ready));
-    endure("a policy refused", &scenario, some(2));
+    play_with_faults("a policy refused", &scenario, some(2));
 }
 
-/// A template that is not valid, and a StatefulSet that somebody deleted: neither keeps the others from being
-/// looked after.
+/// Neither an invalid pod template nor a deleted StatefulSet keeps the operator from managing the other members.
 #[test]
 fn what_is_refused_of_one_member_holds_up_no_other() {
     let labelled: fn(&mut EtcdClusterSpec) = |spec| {
@@ -300,28 +299,28 @@ fn a_flag_that_no_server_knows_holds_up_no_repair() {
             value: "yes".into(),
         }];
     };
-    let told = || End::Stalled("InvalidExtraArgs");
+    let stalled = || End::Stalled("InvalidExtraArgs");
     let mut scenario = vec![
         created(5),
-        (Do::Spec(wrong), told()),
+        (Do::Spec(wrong), stalled()),
         (
             Do::Hand(|world| world.space("db-0").0.fill(100, 950)),
             End::Any,
         ),
-        (Do::Passes(60), told()),
+        (Do::Passes(60), stalled()),
         (Do::EmptyDisk("db-3"), End::Any),
         (Do::DeletePod("db-3-0"), End::Any),
-        (Do::Passes(100), told()),
+        (Do::Passes(100), stalled()),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-2", "db-4"]);
     assert!(run.world.lock().space("db-0").0.alarms.is_empty());
     scenario.push((Do::Spec(|spec| spec.etcd.extra_args.clear()), End::Ready));
-    assert_eq!(lived(&scenario).world.lock().counts(), (5, 0));
+    assert_eq!(play_to_end(&scenario).world.lock().counts(), (5, 0));
 }
 
 #[test]
-fn one_member_is_evicted_and_the_second_blocks_and_the_lead_has_left_before() {
+fn a_drain_moves_leadership_first_and_a_second_eviction_is_blocked() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
         run.play(&vec![
@@ -330,19 +329,19 @@ fn one_member_is_evicted_and_the_second_blocks_and_the_lead_has_left_before() {
         ])
         .await
         .unwrap();
-        let leader = run.world.lock().leads();
+        let leader = run.world.lock().leader_name();
         let pod = format!("{leader}-0");
         run.world.lock().cordon_node_of(&pod);
         for _ in 0..6 {
             run.pass().await;
         }
-        let next = run.world.lock().leads();
+        let next = run.world.lock().leader_name();
         assert_ne!(leader, next, "{}", run.story("it leads on"));
         assert!(run.world.lock().drain(&pod));
         for _ in 0..20 {
             run.pass().await;
         }
-        assert_eq!(run.world.lock().leads(), next);
+        assert_eq!(run.world.lock().leader_name(), next);
         assert!(
             !run.world.lock().drain(&format!("{next}-0")),
             "a second one"
@@ -356,11 +355,11 @@ fn one_member_is_evicted_and_the_second_blocks_and_the_lead_has_left_before() {
         (Do::Cordon("db-0-0"), End::Any),
         (Do::Passes(10), End::Ready),
     ];
-    endure("node cordoned", &scenario, from(1));
+    play_with_faults("node cordoned", &scenario, from(1));
 }
 
 #[test]
-fn who_is_named_in_the_annotation_is_replaced_once() {
+fn a_member_named_in_the_annotation_is_replaced_once() {
     for size in [1, 3, 5] {
         let scenario = vec![
             created(size),
@@ -370,12 +369,12 @@ fn who_is_named_in_the_annotation_is_replaced_once() {
         let left = members(&scenario);
         assert!(!left.contains(&"db-0".to_owned()), "{left:?}");
         assert!(left.contains(&format!("db-{size}")), "{left:?}");
-        endure("replaced by hand", &scenario, some(1));
+        play_with_faults("replaced by hand", &scenario, some(1));
     }
 }
 
 #[test]
-fn by_hand_only_when_the_spec_says_so() {
+fn manual_repair_replaces_a_member_only_on_request() {
     let mut spec = sized(3);
     spec.repair.mode = RepairMode::Manual;
     let mut scenario = vec![
@@ -389,9 +388,9 @@ fn by_hand_only_when_the_spec_says_so() {
     assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
 }
 
-/// Five of them have a quorum without two: the third one that fails takes it.
+/// Five members keep a quorum without two. A third failure would lose it.
 #[test]
-fn who_has_to_wait_keeps_nobody_else_from_being_replaced() {
+fn a_deferred_replacement_blocks_no_other() {
     let lose = |member, pod| {
         let lose = [
             (Do::EmptyDisk(member), End::Any),
@@ -399,19 +398,19 @@ fn who_has_to_wait_keeps_nobody_else_from_being_replaced() {
         ];
         lose.into_iter()
     };
-    // Its disk may be put back for a day.
+    // The operator waits a day for the volume to be restored.
     let mut patient = sized(5);
     patient.repair.disk_grace = "24h".into();
     let mut scenario = vec![(Do::Create(patient), End::Ready)];
     scenario.extend(lose("db-1", "db-1-0"));
     scenario.push((Do::Hand(|world| world.fail_node("db-3-0")), End::Any));
     scenario.push((Do::Passes(200), End::Any));
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     let left = ["db-0", "db-1", "db-2", "db-4", "db-5"];
     assert_eq!(run.world.lock().names(), left);
     assert_eq!(run.world.lock().counts(), (5, 0));
-    endure("one waits, another one is replaced", &scenario, some(3));
-    // Nobody has named the first one, and no more are replaced by themselves.
+    play_with_faults("one waits, another one is replaced", &scenario, some(3));
+    // The annotation does not name the first failed member, and automatic replacement is off or at its limit.
     let mut manual = sized(5);
     manual.repair.mode = RepairMode::Manual;
     let mut few = sized(5);
@@ -426,7 +425,7 @@ fn who_has_to_wait_keeps_nobody_else_from_being_replaced() {
         scenario.extend(lose("db-2", "db-2-0"));
         scenario.push((Do::Hand(|world| ask(world, "db-2")), End::Any));
         scenario.push((Do::Passes(100), End::Any));
-        let run = lived(&scenario);
+        let run = play_to_end(&scenario);
         let names = run.world.lock().names();
         assert!(names.contains(&"db-1".to_owned()), "{names:?}");
         assert!(!names.contains(&"db-2".to_owned()), "{names:?}");
@@ -465,7 +464,7 @@ fn the_only_member_is_never_replaced_by_an_empty_one() {
             (Do::Hand(|world| ask(world, "db-0")), End::Any),
             (Do::Passes(100), End::Stalled(reason)),
         ];
-        endure("the only disk lost", &scenario, some(1));
+        play_with_faults("the only disk lost", &scenario, some(1));
     }
 }
 
@@ -479,11 +478,11 @@ fn a_lost_quorum_is_said_and_nothing_done() {
         (Do::WipeStatus, End::Stalled("QuorumLost")),
         (Do::Passes(200), End::Stalled("QuorumLost")),
     ];
-    endure("quorum lost", &scenario, some(1));
+    play_with_faults("quorum lost", &scenario, some(1));
 }
 
 #[test]
-fn a_quorum_on_dead_nodes_is_told_at_once_and_comes_back() {
+fn a_quorum_on_dead_nodes_is_reported_at_once_and_comes_back() {
     let mut scenario = vec![
         created(3),
         (
@@ -500,11 +499,11 @@ fn a_quorum_on_dead_nodes_is_told_at_once_and_comes_back() {
         run.live(&scenario).await;
         let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
         let mut conditions = status.conditions.iter();
-        let told = conditions.find(|told| told.type_ == condition::AVAILABLE);
-        let told = told.unwrap();
-        assert_eq!(told.status, "False");
+        let condition = conditions.find(|condition| condition.type_ == condition::AVAILABLE);
+        let condition = condition.unwrap();
+        assert_eq!(condition.status, "False");
         for member in ["db-0 is not ready", "db-2 is not ready"] {
-            assert!(told.message.contains(member), "{}", told.message);
+            assert!(condition.message.contains(member), "{}", condition.message);
         }
     });
     scenario.push((Do::Passes(200), End::Any));
@@ -514,9 +513,9 @@ fn a_quorum_on_dead_nodes_is_told_at_once_and_comes_back() {
 
 #[test]
 fn a_corrupt_member_is_replaced_and_writes_are_let_in_again() {
-    for (size, who) in [(3, "db-0"), (3, "db-1"), (5, "db-3")] {
-        let corrupt: fn(&mut World) = match who {
-            // A corrupt leader takes another one for it.
+    for (size, corrupted) in [(3, "db-0"), (3, "db-1"), (5, "db-3")] {
+        let corrupt: fn(&mut World) = match corrupted {
+            // A corrupt leader raises the alarm for another member.
             "db-0" => |world| corrupt(world, "db-0", "db-1"),
             "db-1" => |world| corrupt(world, "db-1", "db-1"),
             _ => |world| corrupt(world, "db-3", "db-3"),
@@ -526,9 +525,9 @@ fn a_corrupt_member_is_replaced_and_writes_are_let_in_again() {
             (Do::Hand(corrupt), End::Any),
             (Do::Passes(3), End::Ready),
         ];
-        assert!(!members(&scenario).contains(&who.to_owned()));
-        assert!(!told(&scenario).contains(&"CorruptUndecided".to_owned()));
-        endure("corrupt", &scenario, some(1));
+        assert!(!members(&scenario).contains(&corrupted.to_owned()));
+        assert!(!event_reasons(&scenario).contains(&"CorruptUndecided".to_owned()));
+        play_with_faults("corrupt", &scenario, some(1));
     }
     let scenario = vec![
         created(1),
@@ -536,7 +535,7 @@ fn a_corrupt_member_is_replaced_and_writes_are_let_in_again() {
         (Do::Passes(40), End::Stalled("MemberCorrupt")),
     ];
     play(&scenario, plan).unwrap_or_else(|story| panic!("{story}"));
-    // Each has other keys: somebody has to say which are right.
+    // The hashes have no majority, so a user must decide which members are correct.
     let scenario = vec![
         created(5),
         (
@@ -565,8 +564,8 @@ fn a_full_database_is_made_smaller_and_writes_are_let_in_again() {
         ),
         (Do::Passes(3), End::Ready),
     ];
-    endure("no space", &scenario, from(1));
-    // Full of keys: somebody has to delete some, and the rest is done.
+    play_with_faults("no space", &scenario, from(1));
+    // The database is full of live keys. A user must delete some, and the operator does the rest.
     let scenario = vec![
         created(3),
         (
@@ -580,8 +579,8 @@ fn a_full_database_is_made_smaller_and_writes_are_let_in_again() {
         ),
         (Do::Passes(3), End::Ready),
     ];
-    endure("no space for keys", &scenario, some(1));
-    // A disk that something else has filled: the alarm comes back, and is not fought for ever.
+    play_with_faults("no space for keys", &scenario, some(1));
+    // Other files fill the volume. The alarm returns, and the operator stops disarming it.
     let scenario = vec![
         created(3),
         (
@@ -607,7 +606,7 @@ fn clients_reach_no_member_of_another_cluster() {
         let mut run = Run::new(plan);
         let scenario = vec![
             created(3),
-            (Do::Hand(|world| world.graft("db-1")), End::Any),
+            (Do::Hand(|world| world.graft_foreign_data("db-1")), End::Any),
             (Do::DeletePod("db-1-0"), End::Stalled("ClusterIDMismatch")),
         ];
         run.live(&scenario).await;
@@ -627,7 +626,7 @@ fn a_disk_of_another_member_is_put_aside_and_kept() {
     spec.storage.retain.on_replace = "0s".into();
     let scenario = vec![
         (Do::Create(spec), End::Ready),
-        (Do::Hand(|world| world.mistake_disk("db-1")), End::Any),
+        (Do::Hand(|world| world.mislabel_disk("db-1")), End::Any),
         (Do::DeletePod("db-1-0"), End::Any),
         (Do::Passes(10), End::Ready),
         (Do::Passes(50), End::Ready),
@@ -641,7 +640,7 @@ fn a_disk_of_another_member_is_put_aside_and_kept() {
         let notes = &claim.unwrap()["metadata"]["annotations"];
         assert_eq!(notes["cairn.dev/retired-by"], "ForeignData");
     });
-    endure("foreign disk", &scenario, some(1));
+    play_with_faults("foreign disk", &scenario, some(1));
 }
 
 fn corrupt(world: &mut World, wrong: &str, named: &str) {
@@ -657,9 +656,9 @@ fn ask(world: &mut World, members: &str) {
     world.store.change("etcdclusters", NAMESPACE, NAME, change);
 }
 
-/// Starts of its container keep the mount that does not work.
+/// A restarted container keeps the broken mount.
 #[test]
-fn a_disk_that_fails_is_mounted_anew_and_its_member_replaced_when_that_does_not_help() {
+fn a_failing_volume_is_remounted_and_its_member_replaced_if_that_does_not_help() {
     for (mount, left) in [
         (true, ["db-0", "db-1", "db-2"]),
         (false, ["db-0", "db-2", "db-3"]),
@@ -674,13 +673,13 @@ fn a_disk_that_fails_is_mounted_anew_and_its_member_replaced_when_that_does_not_
             (Do::Hand(fail), End::Any),
             (Do::Passes(10), End::Ready),
         ];
-        assert_eq!(lived(&scenario).world.lock().names(), left);
-        endure("a disk that fails", &scenario, some(1));
+        assert_eq!(play_to_end(&scenario).world.lock().names(), left);
+        play_with_faults("a disk that fails", &scenario, some(1));
     }
     let scenario = vec![
         created(1),
         (Do::Hand(|world| world.break_disk("db-0", true)), End::Any),
         (Do::Passes(10), End::Ready),
     ];
-    assert_eq!(lived(&scenario).world.lock().names(), ["db-0"]);
+    assert_eq!(play_to_end(&scenario).world.lock().names(), ["db-0"]);
 }

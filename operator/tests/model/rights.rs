@@ -1,5 +1,5 @@
-//! The rights that the chart gives the operator against those that it uses: no less, and no more,
-//! since it may hold them in every namespace.
+//! Checks that the chart grants exactly the RBAC permissions that the operator uses, because it may hold them in every
+//! namespace.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -20,13 +20,12 @@ use crate::model::{
     world::{NAMESPACE, World},
 };
 
-/// What the controller that wakes the operator asks for; the model has no watches.
+/// The verbs that the operator's watches need. The model has no watches.
 const WATCHED: [&str; 2] = ["list", "watch"];
-/// Kubernetes asks for it when an owner is named that blocks its own deletion; no request shows it.
+/// Kubernetes requires it to set `blockOwnerDeletion` in an owner reference. No request shows it.
 const FINALIZERS: &str = "etcdclusters/finalizers";
 
-/// Names that a cluster needs. One that somebody else has taken lets the operator look whose the
-/// object is.
+/// Names that a cluster needs. If another object has one, the operator reads it to find its owner.
 const TAKEN: [(&str, &str); 7] = [
     ("secrets", "db-client-ca"),
     ("services", "db-peer"),
@@ -37,7 +36,7 @@ const TAKEN: [(&str, &str); 7] = [
     ("statefulsets", "db-0"),
 ];
 
-/// What the chart grants: the rules above the objects that they are put into.
+/// The permissions that the chart grants. The template defines the rules above the objects that use them.
 fn granted() -> BTreeSet<Right> {
     let file = "../charts/cairn-operator/templates/clusterrole.yaml";
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
@@ -65,8 +64,7 @@ fn granted() -> BTreeSet<Right> {
     rights
 }
 
-/// Lives that together ask for all that the operator may ask for. A new step of the plan belongs
-/// into one of them.
+/// Scenarios that together make every kind of request of the operator. Add each new step of the planner to one of them.
 pub fn lives() -> Vec<Scenario> {
     let labelled: fn(&mut EtcdClusterSpec) = |spec| {
         let labels = &mut spec.services.client.labels;
@@ -109,7 +107,7 @@ pub fn lives() -> Vec<Scenario> {
 
 fn used() -> BTreeSet<Right> {
     let mut all = BTreeSet::new();
-    // It looks at the kind before it begins.
+    // The operator reads the CRD before it starts.
     runtime().block_on(async {
         let world = World::new();
         let client = Client::new(Api(world.clone()), NAMESPACE);

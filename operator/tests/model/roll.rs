@@ -1,5 +1,5 @@
-//! Running members take on changes: one after the other, the leader last, and none that is well when
-//! one does not come back.
+//! Rolling updates: members are updated one by one, the leader last. If one does not come back, no healthy member is
+//! updated.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,8 @@ use operator::{
 };
 
 use crate::model::{
-    Do, End, NAME, Run, created, endure, from, lived, plan, play, replicas, runtime, settings,
-    sized, some,
+    Do, End, NAME, Run, created, from, plan, play, play_to_end, play_with_faults, replicas,
+    runtime, settings, sized, some,
     world::{CLOSED, NO_CLASS, NO_IMAGE, World},
 };
 
@@ -28,15 +28,15 @@ const DEBUG: Change = |spec| spec.etcd.log_level = LogLevel::Debug;
 const INFO: Change = |spec| spec.etcd.log_level = LogLevel::Info;
 /// No server knows this flag.
 const WRONG: Change = |spec| flag(spec, "frobnicate", "yes");
-/// Nor does one take this value, which it tells in another way.
+/// An invalid value, which the server reports with a different message.
 const OUTSIDE: Change = |spec| flag(spec, "compact-hash-check-time", "0s");
 const LOST: Change = |spec| {
     spec.image.get_or_insert_default().repository = Some(NO_IMAGE.into());
 };
-/// As `kubectl patch` leaves it when it takes the repository back.
+/// The spec after `kubectl patch` unsets the repository.
 const FOUND: Change = |spec| spec.image = Some(Image::default());
 const RIGHT: Change = |spec| spec.etcd.extra_args.clear();
-/// Servers end for want of it.
+/// Servers run out of memory with this limit.
 const TIGHT: Change = |spec| memory(spec, "1Mi");
 const ROOMY: Change = |spec| memory(spec, "4Gi");
 
@@ -55,13 +55,13 @@ fn memory(spec: &mut EtcdClusterSpec, limit: &str) {
     });
 }
 
-/// Kubernetes and the other members reach its pods, and the operator does not.
+/// Kubernetes and the other members reach the pods, but the operator does not.
 const CLOSE: Change = |spec| {
     spec.pod.labels.insert(CLOSED.into(), "yes".into());
 };
 const OPEN: Change = |spec| spec.pod.labels.clear();
 
-/// The API server takes such a StatefulSet, and no pod from it.
+/// The API server accepts this StatefulSet, but refuses its pods.
 const UNCLASSED: Change = |spec| spec.pod.priority_class_name = Some(NO_CLASS.into());
 const CLASSED: Change = |spec| spec.pod.priority_class_name = None;
 
@@ -78,36 +78,36 @@ fn pods(run: &Run) -> BTreeMap<String, String> {
     .collect()
 }
 
-/// Pods that are not those of before.
+/// The pods that were recreated since `before`.
 fn restarted(before: &BTreeMap<String, String>, run: &Run) -> Vec<String> {
     let now = pods(run).into_iter();
     let new = now.filter(|(name, uid)| before.get(name) != Some(uid));
     new.map(|(name, _)| name).collect()
 }
 
-fn told(story: Result<impl Sized, String>) {
+fn expect_success(story: Result<impl Sized, String>) {
     if let Err(story) = story {
         panic!("{story}");
     }
 }
 
 #[test]
-fn every_member_takes_on_a_change_and_the_leader_is_last() {
+fn every_member_is_updated_and_the_leader_is_last() {
     let scenario = vec![created(3), (Do::Spec(DEBUG), End::Ready)];
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         let before = pods(&run);
-        told(run.play(&vec![(Do::Spec(DEBUG), End::Ready)]).await);
+        expect_success(run.play(&vec![(Do::Spec(DEBUG), End::Ready)]).await);
         assert_eq!(restarted(&before, &run), ["db-0-0", "db-1-0", "db-2-0"]);
         let world = run.world.lock();
         let evicted = world.log.iter().filter(|line| line.contains("/eviction"));
         let evicted: Vec<&str> = evicted.filter_map(|line| line.split('/').nth(6)).collect();
         assert_eq!(evicted, ["db-1-0", "db-2-0", "db-0-0"], "db-0 led");
     });
-    endure("roll 3", &scenario, from(1));
+    play_with_faults("roll 3", &scenario, from(1));
     let scenario = vec![created(1), (Do::Spec(DEBUG), End::Ready)];
-    endure("roll 1", &scenario, from(1));
+    play_with_faults("roll 1", &scenario, from(1));
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn whatever_goes_into_a_pod_may_be_changed() {
     ];
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         for (what, change) in changes {
             let before = pods(&run);
             let played = run.play(&vec![(Do::Spec(*change), End::Ready)]).await;
@@ -199,7 +199,7 @@ fn a_change_of_mind_in_the_middle_leads_to_the_newest_spec() {
                 (Do::Spec(then), end),
                 (Do::Spec(RIGHT), End::Ready),
             ];
-            told(play(&scenario, plan));
+            expect_success(play(&scenario, plan));
         }
     }
 }
@@ -214,16 +214,16 @@ fn one_that_does_not_come_back_halts_the_others_until_the_spec_is_mended() {
     ] {
         runtime().block_on(async {
             let mut run = Run::new(plan);
-            told(run.play(&vec![created(3)]).await);
+            expect_success(run.play(&vec![created(3)]).await);
             let before = pods(&run);
-            told(run.play(&vec![(Do::Spec(bad), End::Stalled(reason))]).await);
-            told(
+            expect_success(run.play(&vec![(Do::Spec(bad), End::Stalled(reason))]).await);
+            expect_success(
                 run.play(&vec![(Do::Passes(200), End::Stalled(reason))])
                     .await,
             );
             assert_eq!(restarted(&before, &run), ["db-1-0"], "{reason}");
-            told(run.play(&vec![(Do::Spec(good), End::Ready)]).await);
-            // Those that never took the change on have nothing to take back.
+            expect_success(run.play(&vec![(Do::Spec(good), End::Ready)]).await);
+            // Members that never got the change need no revert.
             assert_eq!(restarted(&before, &run).len(), count, "{reason}");
         });
         let scenario = vec![
@@ -231,16 +231,16 @@ fn one_that_does_not_come_back_halts_the_others_until_the_spec_is_mended() {
             (Do::Spec(bad), End::Stalled(reason)),
             (Do::Spec(good), End::Ready),
         ];
-        endure(reason, &scenario, some(1));
+        play_with_faults(reason, &scenario, some(1));
     }
 }
 
-/// Who does not run is the first to leave. The next one would be restarted with the same.
+/// Scale-in removes the failed member first. The next member would fail with the same change.
 #[test]
 fn a_change_stays_halted_when_the_member_that_showed_it_has_left() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(5)]).await);
+        expect_success(run.play(&vec![created(5)]).await);
         let before = pods(&run);
         let halted = || End::Stalled("UpdateHalted");
         let left = vec![
@@ -248,28 +248,28 @@ fn a_change_stays_halted_when_the_member_that_showed_it_has_left() {
             (Do::Spec(replicas(3)), End::Any),
             (Do::Passes(200), halted()),
         ];
-        told(run.play(&left).await);
+        expect_success(run.play(&left).await);
         assert_eq!(run.world.lock().counts(), (3, 0));
         assert_eq!(restarted(&before, &run).len(), 0);
-        // Somebody wants to see it again.
+        // A user requests a retry.
         let again = vec![
             (Do::Annotate(RESTART, Some("again")), End::Any),
             (Do::Passes(200), halted()),
         ];
-        told(run.play(&again).await);
+        expect_success(run.play(&again).await);
         assert_eq!(restarted(&before, &run).len(), 1);
-        told(run.play(&vec![(Do::Spec(ROOMY), End::Ready)]).await);
+        expect_success(run.play(&vec![(Do::Spec(ROOMY), End::Ready)]).await);
     });
 }
 
-/// Its node says so after seconds: whoever changed the spec is still looking.
+/// The kubelet reports it within seconds, while the user that changed the spec is still watching.
 #[test]
-fn an_image_that_is_not_there_is_told_within_two_minutes() {
+fn a_missing_image_is_reported_within_two_minutes() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         let began = run.world.lock().now();
-        told(
+        expect_success(
             run.play(&vec![(Do::Spec(LOST), End::Stalled("UpdateHalted"))])
                 .await,
         );
@@ -289,21 +289,21 @@ fn one_that_no_node_takes_halts_the_others_too() {
         (Do::Spec(DEBUG), End::Stalled("UpdateHalted")),
         (Do::Hand(|world| world.frozen.clear()), End::Ready),
     ];
-    endure("not scheduled", &scenario, some(2));
+    play_with_faults("not scheduled", &scenario, some(2));
 }
 
 #[test]
 fn one_that_gets_no_pod_halts_the_others_until_the_spec_is_mended() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         let before = pods(&run);
         let halted = || End::Stalled("UpdateHalted");
-        told(run.play(&vec![(Do::Spec(UNCLASSED), halted())]).await);
-        told(run.play(&vec![(Do::Passes(200), halted())]).await);
+        expect_success(run.play(&vec![(Do::Spec(UNCLASSED), halted())]).await);
+        expect_success(run.play(&vec![(Do::Passes(200), halted())]).await);
         let left: Vec<String> = pods(&run).into_keys().collect();
         assert_eq!(left, ["db-0-0", "db-2-0"]);
-        told(run.play(&vec![(Do::Spec(CLASSED), End::Ready)]).await);
+        expect_success(run.play(&vec![(Do::Spec(CLASSED), End::Ready)]).await);
         assert_eq!(restarted(&before, &run), ["db-1-0"]);
     });
     let scenario = vec![
@@ -311,8 +311,8 @@ fn one_that_gets_no_pod_halts_the_others_until_the_spec_is_mended() {
         (Do::Spec(UNCLASSED), End::Stalled("UpdateHalted")),
         (Do::Spec(CLASSED), End::Ready),
     ];
-    endure("no pod", &scenario, some(1));
-    // From the very beginning, and as one of those that come.
+    play_with_faults("no pod", &scenario, some(1));
+    // The same problem from the creation on, for the first member and for those that join.
     for replicas in [1, 3] {
         let mut spec = sized(replicas);
         UNCLASSED(&mut spec);
@@ -320,15 +320,15 @@ fn one_that_gets_no_pod_halts_the_others_until_the_spec_is_mended() {
             (Do::Create(spec), End::Stalled("PodNotMade")),
             (Do::Spec(CLASSED), End::Ready),
         ];
-        endure("created without a pod", &scenario, some(0));
+        play_with_faults("created without a pod", &scenario, some(0));
     }
-    // One that is alone, and with it the quorum.
+    // The only member fails, and the quorum with it.
     let scenario = vec![
         created(1),
         (Do::Spec(UNCLASSED), End::Stalled("PodNotMade")),
         (Do::Spec(CLASSED), End::Ready),
     ];
-    endure("the only one gets no pod", &scenario, some(1));
+    play_with_faults("the only one gets no pod", &scenario, some(1));
 }
 
 #[test]
@@ -349,30 +349,30 @@ fn one_that_does_not_let_the_operator_in_halts_the_others_until_the_spec_is_mend
         (Do::Spec(CLOSE), End::Stalled("UpdateHalted")),
         (Do::Spec(OPEN), End::Ready),
     ];
-    endure("closed to the operator", &scenario, some(1));
+    play_with_faults("closed to the operator", &scenario, some(1));
     let alone = || End::Stalled("MemberOutOfReach");
     let scenario = vec![
         created(1),
         (Do::Spec(CLOSE), alone()),
         (Do::Spec(OPEN), End::Ready),
     ];
-    endure("the only one is closed", &scenario, some(1));
+    play_with_faults("the only one is closed", &scenario, some(1));
     for replicas in [1, 3] {
         let mut spec = sized(replicas);
         CLOSE(&mut spec);
         let scenario = vec![(Do::Create(spec), alone()), (Do::Spec(OPEN), End::Ready)];
-        endure("created closed", &scenario, some(0));
+        play_with_faults("created closed", &scenario, some(0));
     }
 }
 
 #[test]
-fn an_image_that_is_not_there_is_told_of_new_members_too() {
+fn a_missing_image_is_reported_for_new_members_too() {
     let lacking = || End::Stalled("PodNotRunning");
     for replicas in [1, 3] {
         let mut spec = sized(replicas);
         LOST(&mut spec);
         let scenario = vec![(Do::Create(spec), lacking()), (Do::Spec(FOUND), End::Ready)];
-        endure("created without an image", &scenario, some(0));
+        play_with_faults("created without an image", &scenario, some(0));
     }
     let scenario = vec![
         created(1),
@@ -380,12 +380,12 @@ fn an_image_that_is_not_there_is_told_of_new_members_too() {
         (Do::Spec(replicas(3)), lacking()),
         (Do::Hand(|world| world.gone_image = None), End::Ready),
     ];
-    endure("grows without an image", &scenario, some(2));
+    play_with_faults("grows without an image", &scenario, some(2));
 }
 
 #[test]
 fn a_change_reaches_members_that_do_not_run_without_it() {
-    // From the very beginning.
+    // The spec is wrong from the creation on.
     for replicas in [1, 3] {
         let mut spec = sized(replicas);
         WRONG(&mut spec);
@@ -393,17 +393,17 @@ fn a_change_reaches_members_that_do_not_run_without_it() {
             (Do::Create(spec), End::Stalled("InvalidExtraArgs")),
             (Do::Spec(RIGHT), End::Ready),
         ];
-        endure("created with a wrong flag", &scenario, some(0));
+        play_with_faults("created with a wrong flag", &scenario, some(0));
     }
-    // All at once: there is no quorum to ask, and no budget that would let them go.
+    // All members fail at once. There is no quorum, and the PodDisruptionBudget would allow no eviction.
     let scenario = vec![
         created(3),
         (Do::Hunger, End::Any),
         (Do::Passes(20), End::Any),
         (Do::Spec(ROOMY), End::Ready),
     ];
-    endure("all out of memory", &scenario, some(3));
-    // One that no spec helps, since its disk is gone, is not waited for.
+    play_with_faults("all out of memory", &scenario, some(3));
+    // The update does not wait for a member whose PVC is gone, because no spec can fix it.
     let scenario = vec![
         created(5),
         (Do::Spec(WRONG), End::Stalled("InvalidExtraArgs")),
@@ -411,7 +411,7 @@ fn a_change_reaches_members_that_do_not_run_without_it() {
         (Do::DeletePod("db-3-0"), End::Any),
         (Do::Spec(RIGHT), End::Ready),
     ];
-    endure("wrong flag and lost disk", &scenario, some(4));
+    play_with_faults("wrong flag and lost disk", &scenario, some(4));
 }
 
 #[test]
@@ -430,20 +430,20 @@ fn the_spec_holds_changes_back() {
     };
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         let before = pods(&run);
-        told(
+        expect_success(
             run.play(&vec![(Do::Spec(paused), End::Rests("UpdatePaused"))])
                 .await,
         );
         assert_eq!(restarted(&before, &run).len(), 0);
-        told(
+        expect_success(
             run.play(&vec![(Do::Spec(canary), End::Rests("CanaryPaused"))])
                 .await,
         );
         assert_eq!(restarted(&before, &run), ["db-1-0"]);
         let began = run.world.lock().now();
-        told(
+        expect_success(
             run.play(&vec![
                 (Do::Spec(soak), End::Any),
                 (Do::Passes(600), End::Any),
@@ -451,16 +451,16 @@ fn the_spec_holds_changes_back() {
             .await,
         );
         assert_eq!(restarted(&before, &run), ["db-1-0"]);
-        told(run.play(&vec![(Do::Passes(1), End::Ready)]).await);
+        expect_success(run.play(&vec![(Do::Passes(1), End::Ready)]).await);
         assert_eq!(restarted(&before, &run).len(), 3);
         let took = run.world.lock().now().duration_since(began);
         assert!(took.as_secs() > 3000, "{took}");
     });
 }
 
-/// What the others have run with all along is followed at once, however changes are tried.
+/// A revert to the settings that the other members still run skips the canary wait.
 #[test]
-fn a_canary_takes_back_at_once_what_it_tried() {
+fn a_revert_skips_the_canary_wait() {
     let paused: Change = |spec| {
         DEBUG(spec);
         spec.update.canary.pause_after_canary = true;
@@ -474,10 +474,10 @@ fn a_canary_takes_back_at_once_what_it_tried() {
             created(3),
             (Do::Spec(canary), trial),
             (Do::Passes(40), trial),
-            // A mend that is none, and is tried by the same one.
+            // A further change that is no revert is tried on the same canary.
             (Do::Spec(ROOMY), trial),
             (Do::Passes(40), trial),
-            // Whose node is emptied comes back as it was.
+            // A drained member returns with its old settings.
             (Do::DeletePod("db-2-0"), trial),
             (Do::Passes(10), trial),
             (
@@ -489,20 +489,20 @@ fn a_canary_takes_back_at_once_what_it_tried() {
             ),
             (Do::Passes(40), End::Ready),
         ];
-        endure("a canary that was wrong", &scenario, some(7));
+        play_with_faults("a canary that was wrong", &scenario, some(7));
     }
 }
 
-/// How many pods were made from [`DEBUG`].
+/// The number of pods that have the change [`DEBUG`].
 fn debugging(run: &Run) -> usize {
     let pods = run.world.lock().store.all("pods").into_iter();
     let flags = pods.map(|pod| pod["spec"]["containers"][0]["args"].to_string());
     flags.filter(|flags| flags.contains("debug")).count()
 }
 
-/// Their disks are parts of the nodes, so they wait for those.
+/// The volumes are local, so drained members wait for their nodes.
 #[test]
-fn a_change_that_is_held_back_reaches_nobody_whose_node_is_emptied() {
+fn a_paused_update_reaches_no_drained_member() {
     let canary: Change = |spec| {
         DEBUG(spec);
         spec.update.canary.pause_after_canary = true;
@@ -520,7 +520,7 @@ fn a_change_that_is_held_back_reaches_nobody_whose_node_is_emptied() {
             let scenario = vec![
                 (Do::Cordon(pod), End::Any),
                 (Do::DeletePod(pod), End::Any),
-                // The change is not to blame for that, also not of the one that has it.
+                // The update is not blamed for this, even on the canary.
                 (Do::Passes(100), End::Stalled("PodUnschedulable")),
                 (Do::Hand(World::uncordon_all), held()),
             ];
@@ -530,9 +530,9 @@ fn a_change_that_is_held_back_reaches_nobody_whose_node_is_emptied() {
     });
 }
 
-/// Only one of them can take on what it lacks before its node is back.
+/// The members on running nodes are updated while one still waits for its node.
 #[test]
-fn who_waits_for_its_node_keeps_no_change_from_others() {
+fn a_drained_member_does_not_block_the_update_of_others() {
     let mut scenario = vec![
         created(3),
         (Do::Hand(World::keep_disks_on_nodes), End::Any),
@@ -543,14 +543,14 @@ fn who_waits_for_its_node_keeps_no_change_from_others() {
         (Do::Spec(ROOMY), End::Any),
         (Do::Passes(40), End::Any),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
     assert_eq!(status.ready_replicas, 2, "{}", run.story("no quorum"));
     scenario.push((Do::Hand(World::uncordon_all), End::Ready));
-    endure("drained and out of memory", &scenario, some(6));
+    play_with_faults("drained and out of memory", &scenario, some(6));
 }
 
-/// Its successor has the change, and nobody has let the next one take it on.
+/// The replacement has the change, but the update of the next member still needs approval.
 #[test]
 fn a_canary_is_waited_for_also_when_another_member_is_replaced() {
     let canary: Change = |spec| {
@@ -560,7 +560,7 @@ fn a_canary_is_waited_for_also_when_another_member_is_replaced() {
     let apply: Change = |spec| spec.update.canary.pause_after_canary = false;
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         let before = pods(&run);
         let scenario = vec![
             (Do::Spec(canary), End::Rests("CanaryPaused")),
@@ -568,48 +568,48 @@ fn a_canary_is_waited_for_also_when_another_member_is_replaced() {
             (Do::DeletePod("db-2-0"), End::Rests("CanaryPaused")),
             (Do::Passes(40), End::Rests("CanaryPaused")),
         ];
-        told(run.play(&scenario).await);
+        expect_success(run.play(&scenario).await);
         assert_eq!(restarted(&before, &run), ["db-1-0", "db-3-0"]);
-        told(run.play(&vec![(Do::Spec(apply), End::Ready)]).await);
+        expect_success(run.play(&vec![(Do::Spec(apply), End::Ready)]).await);
         assert_eq!(restarted(&before, &run).len(), 3);
     });
 }
 
 #[test]
-fn nobody_gets_a_quota_that_its_data_exceed() {
+fn no_member_gets_a_quota_that_its_data_exceed() {
     let tight: Change = |spec| {
         spec.etcd.quota_backend_bytes = Some(Quantity("512Mi".into()));
     };
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         let before = pods(&run);
         let scenario = vec![
             (Do::Free("db-0", 700), End::Any),
             (Do::Spec(tight), End::Stalled("QuotaTooSmall")),
             (Do::Passes(40), End::Stalled("QuotaTooSmall")),
         ];
-        told(run.play(&scenario).await);
+        expect_success(run.play(&scenario).await);
         assert_eq!(restarted(&before, &run).len(), 0);
         let scenario = vec![(Do::Annotate(DEFRAGMENT, Some("now")), End::Ready)];
-        told(run.play(&scenario).await);
+        expect_success(run.play(&scenario).await);
         assert_eq!(restarted(&before, &run).len(), 3);
     });
 }
 
 #[test]
-fn members_are_restarted_when_somebody_asks_for_it() {
+fn members_are_restarted_on_request() {
     let scenario = vec![
         created(3),
         (Do::Annotate(RESTART, Some("today")), End::Ready),
     ];
-    endure("restart", &scenario, some(1));
+    play_with_faults("restart", &scenario, some(1));
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         for (asked, count) in [(Some("today"), 3), (None, 0), (Some("tomorrow"), 3)] {
             let before = pods(&run);
-            told(
+            expect_success(
                 run.play(&vec![(Do::Annotate(RESTART, asked), End::Ready)])
                     .await,
             );
@@ -619,10 +619,10 @@ fn members_are_restarted_when_somebody_asks_for_it() {
 }
 
 #[test]
-fn a_new_operator_restarts_nobody() {
+fn a_new_operator_restarts_no_member() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         let before = pods(&run);
         let newer = Settings {
             server_image: "elsewhere/cairn".into(),
@@ -630,17 +630,17 @@ fn a_new_operator_restarts_nobody() {
             ..settings()
         };
         run.context = Run::operator_with(&run.world, plan, newer);
-        told(
+        expect_success(
             run.play(&vec![(Do::Passes(60), End::Rests("RestartPending"))])
                 .await,
         );
-        told(
+        expect_success(
             run.play(&vec![(Do::WipeStatus, End::Rests("RestartPending"))])
                 .await,
         );
         assert_eq!(restarted(&before, &run).len(), 0);
-        // The next change of the user's brings it along.
-        told(
+        // The user's next change also applies the pending one.
+        expect_success(
             run.play(&vec![(Do::Spec(DEBUG), End::Rests("AllMembersUpdated"))])
                 .await,
         );
@@ -651,7 +651,7 @@ fn a_new_operator_restarts_nobody() {
     });
 }
 
-/// Lets another operator go on, which has the server's image from here.
+/// Replaces the operator with one that uses this server image.
 fn install(run: &mut Run, server_image: &str) {
     let other = Settings {
         server_image: server_image.into(),
@@ -676,9 +676,9 @@ fn members_whose_image_is_not_there_take_the_one_of_the_next_operator() {
     });
 }
 
-/// As when the registry moves, and a node is emptied after that.
+/// For example, the registry moves, and then a node is drained.
 #[test]
-fn only_who_lost_its_pod_takes_the_image_of_the_next_operator() {
+fn only_a_member_that_lost_its_pod_takes_the_image_of_the_next_operator() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
         run.live(&vec![created(3)]).await;
@@ -691,14 +691,14 @@ fn only_who_lost_its_pod_takes_the_image_of_the_next_operator() {
         run.live(&vec![(Do::DeletePod("db-1-0"), pending())]).await;
         run.live(&vec![(Do::Passes(60), End::Ready)]).await;
         assert_eq!(restarted(&before, &run), ["db-1-0"]);
-        // All of them, without a quorum that could be asked.
+        // All members lose their pods, so there is no quorum to query.
         let asleep = (Do::Spec(|spec| spec.hibernated = true), End::Asleep);
         let awake = (Do::Spec(|spec| spec.hibernated = false), End::Ready);
         run.live(&vec![asleep, awake]).await;
     });
 }
 
-/// From half past each hour on, for ten minutes.
+/// A window of ten minutes at half past each hour.
 pub const WINDOWS: Change = |spec| {
     spec.maintenance_windows = vec![MaintenanceWindow {
         schedule: "30 * * * *".into(),
@@ -717,7 +717,7 @@ pub fn is_open(run: &Run) -> bool {
 fn what_a_new_operator_adds_comes_in_a_maintenance_window() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(
+        expect_success(
             run.play(&vec![created(3), (Do::Spec(WINDOWS), End::Ready)])
                 .await,
         );
@@ -736,7 +736,7 @@ fn what_a_new_operator_adds_comes_in_a_maintenance_window() {
             let hour = run.world.lock().tick < 3600 / 5;
             assert!(hour, "{}", run.story("the window went by"));
         }
-        told(
+        expect_success(
             run.play(&vec![(Do::Passes(1), End::Rests("AllMembersUpdated"))])
                 .await,
         );
@@ -752,9 +752,9 @@ fn changes_wait_for_a_window_where_the_spec_says_so() {
     };
     runtime().block_on(async {
         let mut run = Run::new(plan);
-        told(run.play(&vec![created(3)]).await);
+        expect_success(run.play(&vec![created(3)]).await);
         let before = pods(&run);
-        told(
+        expect_success(
             run.play(&vec![(Do::Spec(waiting), End::Rests("AwaitingWindow"))])
                 .await,
         );
@@ -763,17 +763,17 @@ fn changes_wait_for_a_window_where_the_spec_says_so() {
             run.pass().await;
         }
         assert_eq!(restarted(&before, &run).len(), 0);
-        told(run.play(&vec![(Do::Passes(1), End::Ready)]).await);
+        expect_success(run.play(&vec![(Do::Passes(1), End::Ready)]).await);
         assert_eq!(restarted(&before, &run).len(), 3);
-        // Who asks for it now has it now.
+        // A requested restart does not wait for a window.
         while is_open(&run) {
             run.pass().await;
         }
-        told(
+        expect_success(
             run.play(&vec![(Do::Spec(INFO), End::Rests("AwaitingWindow"))])
                 .await,
         );
-        told(
+        expect_success(
             run.play(&vec![(Do::Annotate(RESTART, Some("now")), End::Ready)])
                 .await,
         );
@@ -793,6 +793,6 @@ fn a_status_wiped_in_the_middle_of_a_change_is_no_harm() {
             (Do::Passes(passes), End::Any),
             (Do::WipeStatus, End::Ready),
         ];
-        told(play(&scenario, plan));
+        expect_success(play(&scenario, plan));
     }
 }

@@ -1,4 +1,4 @@
-//! What the members' databases hold, and the alarms that follow from it; and scenarios about them.
+//! Models the members' databases and their alarms, and tests the handling of alarms.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,9 +8,11 @@ use operator::{
     names::REPLACE,
 };
 
-use crate::model::{Do, End, created, endure, lived, roll::Change, some, world::World};
+use crate::model::{
+    Do, End, created, play_to_end, play_with_faults, roll::Change, some, world::World,
+};
 
-/// Size of a database above which nothing is written, in MiB, where the spec names none.
+/// The database quota in MiB if the spec sets none.
 pub const QUOTA: u64 = 1024;
 
 /// The store of a cluster, in MiB.
@@ -18,18 +20,18 @@ pub const QUOTA: u64 = 1024;
 pub struct Space {
     pub revision: i64,
     pub compacted: i64,
-    /// What the newest revision holds.
+    /// The size of the live keys.
     live: u64,
-    /// What only older ones hold.
+    /// The size of the history.
     history: u64,
-    /// What of a member's database nothing is in.
+    /// The free space in each member's database.
     free: BTreeMap<u64, u64>,
     pub alarms: BTreeSet<Alarm>,
-    /// Members whose keys are not those that were written.
+    /// Members with corrupt keys.
     pub wrong: BTreeSet<u64>,
-    /// Whether each of them has other ones.
+    /// Whether each corrupt member has different keys.
     pub differ: bool,
-    /// A member whose disk is full of something else.
+    /// A member whose volume is full of other files.
     pub no_disk: Option<u64>,
 }
 
@@ -50,25 +52,25 @@ impl Default for Space {
 }
 
 impl Space {
-    /// Somebody writes or deletes until so much is there.
+    /// Sets the sizes of live keys and history, as writes and deletes would.
     pub fn fill(&mut self, live: u64, history: u64) {
         (self.live, self.history) = (live, history);
         self.revision += 1000;
     }
 
-    /// A member's keys change on its disk, and an alarm names somebody for it.
+    /// Corrupts the keys of the member `wrong`, and raises an alarm for the member `named`.
     pub fn corrupt(&mut self, wrong: u64, named: u64) {
         self.wrong.insert(wrong);
         let (kind, member) = (AlarmKind::Corrupt, named);
         self.alarms.insert(Alarm { kind, member });
     }
 
-    /// So much of a member's database becomes empty.
+    /// Sets the free space in a member's database.
     pub fn set_free(&mut self, member: u64, mebibytes: u64) {
         self.free.insert(member, mebibytes);
     }
 
-    /// Whether no database has room that nothing uses.
+    /// Whether no database has free space.
     pub fn is_packed(&self) -> bool {
         self.free.values().all(|free| *free == 0)
     }
@@ -89,7 +91,7 @@ impl Space {
         self.in_use() + self.free.get(&member).copied().unwrap_or_default()
     }
 
-    /// Members that are full say so, since somebody always writes. Each comes with its quota.
+    /// Raises NOSPACE for each full member, assuming that clients always write. `members` has their IDs and quotas.
     pub fn tick(&mut self, members: Vec<(u64, u64)>) {
         let full = |(member, quota): &(u64, u64)| {
             self.size(*member) >= *quota || self.no_disk == Some(*member)
@@ -117,7 +119,7 @@ impl Space {
     }
 }
 
-/// No server gives up history while keys differ: whose are wrong leaves first.
+/// A CORRUPT alarm blocks compaction, so the corrupt member is removed first.
 #[test]
 fn a_corrupt_member_is_replaced_also_when_the_databases_are_full() {
     let both: fn(&mut World) = |world| {
@@ -130,15 +132,15 @@ fn a_corrupt_member_is_replaced_also_when_the_databases_are_full() {
         (Do::Hand(both), End::Any),
         (Do::Passes(3), End::Ready),
     ];
-    let names = lived(&scenario).world.lock().names();
+    let names = play_to_end(&scenario).world.lock().names();
     assert_eq!(names, ["db-0", "db-2", "db-3"]);
-    endure("corrupt and full", &scenario, some(1));
+    play_with_faults("corrupt and full", &scenario, some(1));
 }
 
-/// The first one that had it would end all writes: also one that is in trouble for a moment, lost what makes its
-/// pods, or comes for another one.
+/// One member with the small quota would block all writes. So it must not reach a member that fails briefly, loses its
+/// StatefulSet, or replaces another.
 #[test]
-fn a_quota_that_is_refused_reaches_nobody() {
+fn a_refused_quota_reaches_no_member() {
     let fill: fn(&mut World) = |world| world.space("db-0").0.fill(600, 100);
     let tight: Change = |spec| spec.etcd.quota_backend_bytes = Some(Quantity("512Mi".into()));
     let roomy: Change = |spec| spec.etcd.quota_backend_bytes = Some(Quantity("4Gi".into()));
@@ -164,7 +166,7 @@ fn a_quota_that_is_refused_reaches_nobody() {
             (Do::Passes(200), refused()),
             (Do::Spec(roomy), End::Ready),
         ];
-        endure(
+        play_with_faults(
             &format!("{mishap:?} with a quota too small"),
             &scenario,
             some(3),
@@ -172,7 +174,7 @@ fn a_quota_that_is_refused_reaches_nobody() {
     }
 }
 
-/// As of a node that is emptied, with the disk on it: nobody else can take its place, and it comes back.
+/// For example, a node with a local volume is drained. The member cannot be replaced, and will return.
 #[test]
 fn writes_are_let_in_again_while_a_member_is_away() {
     let mut scenario = vec![
@@ -186,10 +188,10 @@ fn writes_are_let_in_again_while_a_member_is_away() {
         ),
         (Do::Passes(60), End::Any),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     let alarms = run.world.lock().space("db-0").0.alarms.len();
     assert_eq!(alarms, 0, "{}", run.story("the alarm stands"));
     assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-2"]);
     scenario.push((Do::Hand(World::uncordon_all), End::Ready));
-    endure("full while one is away", &scenario, some(4));
+    play_with_faults("full while one is away", &scenario, some(4));
 }

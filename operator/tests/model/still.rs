@@ -1,4 +1,4 @@
-//! Members that stand still: the whole cluster while it hibernates, or one that was fenced.
+//! Stopped members: a hibernated cluster, or a fenced member.
 
 use crds::{
     EtcdClusterSpec,
@@ -8,8 +8,8 @@ use crds::{
 use operator::names::{FENCE, REPLACE};
 
 use crate::model::{
-    Do, End, NAME, Run, created, endure, from, lived, moments, plan, play, replicas, runtime,
-    sized, some, world::World,
+    Do, End, NAME, Run, created, from, moments, plan, play, play_to_end, play_with_faults,
+    replicas, runtime, sized, some, world::World,
 };
 
 const SLEEP: fn(&mut EtcdClusterSpec) = |spec| spec.hibernated = true;
@@ -25,16 +25,16 @@ fn a_cluster_hibernates_and_comes_back_with_its_data() {
             (Do::WipeStatus, End::Asleep),
             (Do::Spec(WAKE), End::Ready),
         ];
-        endure("hibernate", &scenario, from(1));
+        play_with_faults("hibernate", &scenario, from(1));
     }
-    // A new one founds nothing until it wakes.
+    // A new cluster is not bootstrapped while it is hibernated.
     let mut spec = sized(3);
     SLEEP(&mut spec);
     let scenario = vec![
         (Do::Create(spec), End::Asleep),
         (Do::Spec(WAKE), End::Ready),
     ];
-    endure("created asleep", &scenario, some(0));
+    play_with_faults("created asleep", &scenario, some(0));
 }
 
 #[test]
@@ -61,9 +61,9 @@ fn hibernation_may_come_and_go_at_any_moment() {
     }
 }
 
-/// Somebody deletes the cluster as soon as the status says that the last change of the spec was seen.
+/// A user deletes the cluster as soon as the status shows the new `observedGeneration`.
 #[test]
-fn disks_stay_or_go_with_the_cluster_as_the_spec_says_whatever_stands_still() {
+fn pvc_retention_follows_the_spec_also_when_hibernated_or_paused() {
     const KEEP: fn(&mut EtcdClusterSpec) = |spec| {
         spec.storage.retain.on_delete = RetainPolicy::Retain;
     };
@@ -79,15 +79,15 @@ fn disks_stay_or_go_with_the_cluster_as_the_spec_says_whatever_stands_still() {
             let scenario = vec![(Do::Create(spec), End::Ready), (Do::Spec(still), end)];
             run.live(&scenario).await;
             run.act(&Do::Spec(KEEP));
-            let is_told = |run: &Run| {
+            let is_observed = |run: &Run| {
                 let cluster = run.world.lock().cluster(NAME).unwrap();
                 let (status, now) = (cluster.status.unwrap(), cluster.metadata.generation);
-                let mut told = status.conditions.iter();
-                let all = told.all(|told| told.observed_generation == now);
+                let mut conditions = status.conditions.iter();
+                let all = conditions.all(|condition| condition.observed_generation == now);
                 all && status.observed_generation == now
             };
             for _ in 0..20 {
-                if !is_told(&run) {
+                if !is_observed(&run) {
                     run.pass().await;
                 }
             }
@@ -101,13 +101,13 @@ fn disks_stay_or_go_with_the_cluster_as_the_spec_says_whatever_stands_still() {
         (Do::Spec(GIVE), End::Asleep),
         (Do::Delete, End::Gone),
     ];
-    assert_eq!(disks(&lived(&scenario)), 0);
-    endure("disks given away asleep", &scenario, some(2));
+    assert_eq!(disks(&play_to_end(&scenario)), 0);
+    play_with_faults("disks given away asleep", &scenario, some(2));
 }
 
-/// Nobody else puts it right then.
+/// The operator repairs nothing while the cluster is paused.
 #[test]
-fn what_a_paused_cluster_needs_people_for_is_told() {
+fn failures_of_a_paused_cluster_are_reported() {
     let lost: fn(&mut World) = |world| {
         for claim in ["db-1", "db-2"] {
             world.lose_disk(claim);
@@ -120,13 +120,13 @@ fn what_a_paused_cluster_needs_people_for_is_told() {
         (Do::Spec(PAUSE), End::Any),
         (Do::Hand(lost), End::Stalled("QuorumLost")),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     let status = run.world.lock().cluster(NAME).unwrap().status;
     assert_eq!(status.unwrap().phase, Some(Phase::QuorumLost));
-    let told = run.world.lock().told(condition::STALLED);
+    let condition = run.world.lock().condition(condition::STALLED);
     let why = "spec.paused is true";
-    assert!(told.message.contains(why), "{}", told.message);
-    // Who stands still as somebody asked lacks nothing.
+    assert!(condition.message.contains(why), "{}", condition.message);
+    // Members that are stopped on request are not reported as a failure.
     let scenario = vec![
         created(3),
         (Do::Spec(SLEEP), End::Asleep),
@@ -134,7 +134,12 @@ fn what_a_paused_cluster_needs_people_for_is_told() {
         (Do::Spec(WAKE), End::Any),
         (Do::Passes(20), End::Any),
     ];
-    let status = lived(&scenario).world.lock().cluster(NAME).unwrap().status;
+    let status = play_to_end(&scenario)
+        .world
+        .lock()
+        .cluster(NAME)
+        .unwrap()
+        .status;
     assert_eq!(status.unwrap().phase, Some(Phase::Paused));
 }
 
@@ -145,7 +150,7 @@ fn a_fenced_member_stops_while_the_others_go_on() {
         let mut run = Run::new(plan);
         let scenario = vec![
             created(3),
-            // It leads.
+            // It is the leader.
             (Do::Annotate(FENCE, Some("db-0")), End::Any),
             (Do::Passes(60), End::Any),
         ];
@@ -153,7 +158,7 @@ fn a_fenced_member_stops_while_the_others_go_on() {
             .await
             .unwrap_or_else(|story| panic!("{story}"));
         assert_eq!(members(&run), 2);
-        // A second one would take the quorum.
+        // A second fence would lose the quorum.
         let refused = vec![(
             Do::Annotate(FENCE, Some("db-0, db-1")),
             End::Stalled("FenceRefused"),
@@ -173,7 +178,7 @@ fn a_fenced_member_stops_while_the_others_go_on() {
         (Do::Passes(20), End::Any),
         (Do::Annotate(FENCE, None), End::Ready),
     ];
-    endure("fenced", &scenario, some(1));
+    play_with_faults("fenced", &scenario, some(1));
 }
 
 #[test]
@@ -188,8 +193,8 @@ fn a_fence_that_is_refused_holds_up_no_repair_and_no_growth() {
         (Do::Spec(replicas(3)), End::Any),
         (Do::Passes(200), End::Any),
     ];
-    // With others it can stop.
-    let run = lived(&grown);
+    // Once there are other members, it can stop.
+    let run = play_to_end(&grown);
     let world = run.world.lock();
     assert_eq!((world.counts(), world.store.all("pods").len()), ((3, 0), 2));
     let repaired = vec![
@@ -200,13 +205,13 @@ fn a_fence_that_is_refused_holds_up_no_repair_and_no_growth() {
         (Do::Passes(200), End::Any),
         (Do::Annotate(FENCE, None), End::Ready),
     ];
-    let names = lived(&repaired).world.lock().names();
+    let names = play_to_end(&repaired).world.lock().names();
     assert_eq!(names, ["db-0", "db-1", "db-3"]);
 }
 
-/// With the disk of another one lost the others could not let it go.
+/// Another member has lost its data, so the removal has no quorum without the fenced member.
 #[test]
-fn who_leaves_and_was_fenced_starts_again_when_there_is_no_quorum_without_it() {
+fn a_fenced_leaving_member_starts_again_if_the_quorum_needs_it() {
     let happens: fn(&mut World) = |world| {
         world.restart_without("db-1");
     };
@@ -225,14 +230,14 @@ fn who_leaves_and_was_fenced_starts_again_when_there_is_no_quorum_without_it() {
 }
 
 #[test]
-fn who_is_named_by_its_pod_is_meant_and_who_is_nobody_is_told() {
+fn annotations_accept_pod_names_and_unknown_names_are_reported() {
     let wrong = End::Stalled("NoSuchMember");
     let scenario = vec![
         created(3),
         (Do::Annotate(FENCE, Some("db-1-0")), End::Any),
         (Do::Passes(60), End::Any),
     ];
-    let pods = lived(&scenario).world.lock().store.all("pods");
+    let pods = play_to_end(&scenario).world.lock().store.all("pods");
     assert_eq!(pods.len(), 2);
     let mut scenario = vec![created(3)];
     for name in ["db1", "db-7", "db-0, prod/db-1"] {
@@ -242,14 +247,14 @@ fn who_is_named_by_its_pod_is_meant_and_who_is_nobody_is_told() {
         scenario.push((Do::Annotate(REPLACE, None), End::Any));
         scenario.push((Do::Passes(60), End::Ready));
     }
-    // The name of one that was replaced may stay.
+    // The name of a replaced member may stay in the annotation.
     scenario.push((Do::Annotate(REPLACE, Some("db-2-0")), End::Any));
     scenario.push((Do::Passes(100), End::Ready));
-    let names = lived(&scenario).world.lock().names();
+    let names = play_to_end(&scenario).world.lock().names();
     assert!(!names.contains(&"db-2".to_owned()), "{names:?}");
 }
 
-/// Somebody looks at its disk, to see why it does not catch up.
+/// A user fences it to inspect its volume, and find out why it does not catch up.
 #[test]
 fn a_new_member_that_is_fenced_is_not_given_up() {
     let scenario = vec![
@@ -262,11 +267,11 @@ fn a_new_member_that_is_fenced_is_not_given_up() {
         (Do::Hand(|world| world.slow.clear()), End::Any),
         (Do::Annotate(FENCE, None), End::Ready),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-2"]);
 }
 
-/// Their pods answer until somebody has heard that they are to end.
+/// Their pods keep responding until the StatefulSet controller sees the scale-down.
 #[test]
 fn of_two_that_are_fenced_at_once_one_goes_on() {
     let scenario = vec![
@@ -275,11 +280,11 @@ fn of_two_that_are_fenced_at_once_one_goes_on() {
         (Do::Annotate(FENCE, Some("db-1, db-2")), End::Any),
         (Do::Passes(60), End::Stalled("FenceRefused")),
     ];
-    let pods = lived(&scenario).world.lock().store.all("pods");
+    let pods = play_to_end(&scenario).world.lock().store.all("pods");
     assert_eq!(pods.len(), 2);
 }
 
-/// Who was refused the fence stands still with all, and must not do so for longer than they.
+/// A member whose fence was refused hibernates with the others, and must resume with them.
 #[test]
 fn a_cluster_wakes_also_when_more_are_fenced_than_it_can_spare() {
     let refused = End::Stalled("FenceRefused");
@@ -291,18 +296,18 @@ fn a_cluster_wakes_also_when_more_are_fenced_than_it_can_spare() {
             (Do::Spec(SLEEP), End::Asleep),
             (Do::Spec(WAKE), End::Any),
             (Do::Passes(60), refused),
-            // Its next one is made for a member that is fenced.
+            // The StatefulSet is recreated for a member that the fence names.
             (Do::DeleteSet(deleted), End::Any),
             (Do::Passes(60), refused),
         ];
-        let run = lived(&scenario);
+        let run = play_to_end(&scenario);
         let pods = run.world.lock().store.all("pods").len();
         assert_eq!(pods, if size == 1 { 1 } else { 2 });
         assert!(
-            !run.world.lock().leads().is_empty(),
+            !run.world.lock().leader_name().is_empty(),
             "{}",
             run.story("no quorum")
         );
-        endure("fenced and asleep", &scenario, some(3));
+        play_with_faults("fenced and asleep", &scenario, some(3));
     }
 }

@@ -1,4 +1,4 @@
-//! Disks of another size or class than the spec asks for.
+//! Volumes whose size or StorageClass differs from the spec.
 
 use crds::{
     EtcdClusterSpec,
@@ -9,7 +9,8 @@ use operator::names::{DEFRAGMENT, REPLACE};
 use serde_json::{Value, json};
 
 use crate::model::{
-    Do, End, Run, Scenario, created, endure, from, lived, moments, plan, play, replicas,
+    Do, End, Run, Scenario, created, from, moments, plan, play, play_to_end, play_with_faults,
+    replicas,
     roll::Change,
     runtime, sized, some,
     world::{NAMESPACE, World, text},
@@ -21,7 +22,7 @@ const ELASTIC: fn(&mut EtcdClusterSpec) = |spec| {
     spec.storage.storage_class_name = Some("elastic".into());
 };
 
-/// Who the members are in the end, and their claims.
+/// Plays a scenario and returns each final member with the StorageClass and size of its PVC.
 fn disks(scenario: &Scenario) -> Vec<(String, String, String)> {
     runtime().block_on(async {
         let mut run = Run::new(plan);
@@ -55,7 +56,7 @@ fn claims_grow_where_their_class_lets_them() {
     ];
     let same = ["db-0", "db-1", "db-2"];
     assert_eq!(disks(&scenario), all(&same, "elastic", "16Gi"));
-    endure("storage grows", &scenario, from(1));
+    play_with_faults("storage grows", &scenario, from(1));
 }
 
 #[test]
@@ -64,16 +65,16 @@ fn members_move_to_other_disks_one_after_the_other() {
     for (change, class, size) in [
         (ELASTIC, "elastic", "8Gi"),
         (SMALLER, "standard", "4Gi"),
-        // This class lets none grow.
+        // This StorageClass does not allow expansion.
         (LARGER, "standard", "16Gi"),
     ] {
         let scenario = vec![created(3), (Do::Spec(change), End::Ready)];
         assert_eq!(disks(&scenario), all(&moved, class, size));
-        endure("other disks", &scenario, some(1));
+        play_with_faults("other disks", &scenario, some(1));
     }
     let scenario = vec![created(1), (Do::Spec(SMALLER), End::Ready)];
     assert_eq!(disks(&scenario), all(&["db-1"], "standard", "4Gi"));
-    endure("another disk", &scenario, some(1));
+    play_with_faults("another disk", &scenario, some(1));
 }
 
 #[test]
@@ -91,9 +92,9 @@ fn a_change_of_mind_about_disks_ends_as_the_spec_says() {
     }
 }
 
-/// No disk ever comes to a claim of a class that there is not. Whoever waits for one has not begun.
+/// A PVC of a StorageClass that does not exist is never bound, so its member has not started.
 #[test]
-fn a_class_that_there_is_not_can_be_corrected() {
+fn a_wrong_storage_class_can_be_corrected() {
     let wrong: fn(&mut EtcdClusterSpec) = |spec| {
         spec.storage.storage_class_name = Some("elastik".into());
     };
@@ -108,7 +109,7 @@ fn a_class_that_there_is_not_can_be_corrected() {
         ];
         let first = ["db-0", "db-1", "db-2"];
         assert_eq!(disks(&scenario), all(&first, class, "8Gi"));
-        endure("a new cluster's class corrected", &scenario, some(2));
+        play_with_faults("a new cluster's class corrected", &scenario, some(2));
     }
     let scenario = vec![
         created(3),
@@ -118,8 +119,8 @@ fn a_class_that_there_is_not_can_be_corrected() {
     ];
     let moved = ["db-3", "db-4", "db-5"];
     assert_eq!(disks(&scenario), all(&moved, "elastic", "8Gi"));
-    endure("a class corrected", &scenario, some(3));
-    // Those that were to come are not needed any more.
+    play_with_faults("a class corrected", &scenario, some(3));
+    // After the revert, the replacement members are not needed.
     let scenario = vec![
         created(3),
         (Do::Spec(wrong), End::Any),
@@ -130,18 +131,18 @@ fn a_class_that_there_is_not_can_be_corrected() {
     assert_eq!(disks(&scenario), all(&same, "standard", "8Gi"));
 }
 
-/// The API server takes what the driver of the disks does not do.
+/// The API server accepts an expansion that the CSI driver does not complete.
 #[test]
-fn a_disk_that_does_not_grow_is_told() {
+fn a_stalled_pvc_resize_is_reported() {
     let mut spec = sized(3);
     ELASTIC(&mut spec);
     let small: fn(&mut World) = |world| {
         world
             .store
             .change("persistentvolumeclaims", NAMESPACE, "db-1", |claim| {
-                let waits = "a pod has to start anew";
-                let told = json!({ "type": "FileSystemResizePending", "status": "True", "message": waits });
-                claim["status"] = json!({ "capacity": { "storage": "8Gi" }, "conditions": [told] });
+                let waits = "a pod has to restart";
+                let condition = json!({ "type": "FileSystemResizePending", "status": "True", "message": waits });
+                claim["status"] = json!({ "capacity": { "storage": "8Gi" }, "conditions": [condition] });
             });
     };
     let grown: fn(&mut World) = |world| {
@@ -156,22 +157,22 @@ fn a_disk_that_does_not_grow_is_told() {
         let scenario = vec![
             (Do::Create(spec), End::Ready),
             (Do::Hand(small), End::Ready),
-            // It may take a while.
+            // An expansion may take a while.
             (Do::Spec(LARGER), End::Ready),
             (Do::Passes(130), End::Stalled("DiskNotGrown")),
         ];
         run.live(&scenario).await;
-        let told = run.world.lock().told(condition::STALLED);
-        let why = "FileSystemResizePending: a pod has to start anew";
-        assert!(told.message.contains(why), "{}", told.message);
+        let condition = run.world.lock().condition(condition::STALLED);
+        let why = "FileSystemResizePending: a pod has to restart";
+        assert!(condition.message.contains(why), "{}", condition.message);
         run.live(&vec![(Do::Hand(grown), End::Ready)]).await;
     });
 }
 
-/// Two are to join for whom there is no room. Meanwhile disks grow, what is full is told, and a node can be
-/// emptied.
+/// Two new members are unschedulable. Meanwhile PVCs are expanded, a full database is reported, and a node can be
+/// drained.
 #[test]
-fn who_waits_for_room_holds_up_nothing_else() {
+fn unschedulable_new_members_block_nothing_else() {
     let mut spec = sized(3);
     ELASTIC(&mut spec);
     let full: fn(&mut World) = |world| {
@@ -192,7 +193,7 @@ fn who_waits_for_room_holds_up_nothing_else() {
             let budgets = world.store.all("poddisruptionbudgets");
             let kept = budgets[0]["spec"]["minAvailable"].clone();
             (
-                world.told(condition::STALLED).message,
+                world.condition(condition::STALLED).message,
                 sizes.collect::<Vec<String>>(),
                 kept,
             )
@@ -220,10 +221,10 @@ fn who_waits_for_room_holds_up_nothing_else() {
     });
 }
 
-/// One of two that join has a node, and waits for the other. Whoever is restarted then may lose its own to that one:
-/// changes wait, and somebody is told how to have them first.
+/// One of two new members has a node and waits for the other. A restarted member could lose its node to the unscheduled
+/// one. So updates wait, and the condition says how to apply them first.
 #[test]
-fn nobody_is_restarted_while_a_new_member_waits_for_room() {
+fn no_member_is_restarted_while_a_new_one_is_unschedulable() {
     let four: fn(&mut World) = |world| world.keep_nodes(4);
     let debug: Change = |spec| spec.etcd.log_level = LogLevel::Debug;
     let mut spec = sized(3);
@@ -235,23 +236,22 @@ fn nobody_is_restarted_while_a_new_member_waits_for_room() {
         (Do::Spec(debug), End::Any),
         (Do::Passes(60), End::Stalled("PodUnschedulable")),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     {
         let mut world = run.world.lock();
         assert_eq!(world.counts(), (3, 1));
         let budgets = world.store.all("poddisruptionbudgets");
         assert_eq!(budgets[0]["spec"]["minAvailable"], 2);
-        let told = world.told(condition::STALLED);
+        let condition = world.condition(condition::STALLED);
         let hint = "set spec.replicas back to 3";
-        assert!(told.message.contains(hint), "{}", told.message);
+        assert!(condition.message.contains(hint), "{}", condition.message);
         assert!(world.drain("db-1-0"));
     }
     scenario.push((Do::Spec(replicas(3)), End::Ready));
-    endure("no room for the fifth", &scenario, some(2));
+    play_with_faults("no room for the fifth", &scenario, some(2));
 }
 
-/// Where no two members may share a node, and there are as many nodes as members, whoever is replaced leaves its own to its
-/// successor.
+/// With required anti-affinity and as many nodes as members, a replaced member frees its node for its successor.
 #[test]
 fn a_successor_gets_the_node_of_the_member_that_it_replaces() {
     let mut spec = sized(3);
@@ -261,7 +261,7 @@ fn a_successor_gets_the_node_of_the_member_that_it_replaces() {
             Do::Annotate(REPLACE, Some("db-1")),
             ["db-0", "db-2", "db-3"],
         ),
-        // It leads.
+        // It is the leader.
         (
             Do::Annotate(REPLACE, Some("db-0")),
             ["db-1", "db-2", "db-3"],
@@ -275,8 +275,8 @@ fn a_successor_gets_the_node_of_the_member_that_it_replaces() {
             (asks, End::Any),
             (Do::Passes(10), End::Ready),
         ];
-        assert_eq!(lived(&scenario).world.lock().names(), left);
-        endure("no node but its own", &scenario, some(2));
+        assert_eq!(play_to_end(&scenario).world.lock().names(), left);
+        play_with_faults("no node but its own", &scenario, some(2));
     }
     spec.replicas = 5;
     let scenario = vec![
@@ -286,10 +286,10 @@ fn a_successor_gets_the_node_of_the_member_that_it_replaces() {
         (Do::Passes(10), End::Ready),
     ];
     let left = ["db-0", "db-2", "db-3", "db-4", "db-5"];
-    assert_eq!(lived(&scenario).world.lock().names(), left);
+    assert_eq!(play_to_end(&scenario).world.lock().names(), left);
 }
 
-/// The member that made room for it comes back.
+/// The member that freed the node starts again.
 #[test]
 fn a_successor_that_does_not_run_on_the_node_that_it_was_given_is_given_up() {
     let mut spec = sized(3);
@@ -302,20 +302,20 @@ fn a_successor_that_does_not_run_on_the_node_that_it_was_given_is_given_up() {
         (Do::Annotate(REPLACE, Some("db-1")), End::Any),
         (Do::Passes(100), End::Any),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-2"]);
     assert_eq!(run.world.lock().store.all("pods").len(), 3);
     scenario.push((Do::Annotate(REPLACE, None), End::Ready));
-    let same = lived(&scenario).world.lock().names();
+    let same = play_to_end(&scenario).world.lock().names();
     assert_eq!(same, ["db-0", "db-1", "db-2"]);
-    // Or the next successor comes.
+    // Or the operator tries another successor.
     scenario.pop();
     scenario.push((Do::Passes(10), End::Ready));
-    let next = lived(&scenario).world.lock().names();
+    let next = play_to_end(&scenario).world.lock().names();
     assert_eq!(next, ["db-0", "db-2", "db-4"]);
 }
 
-/// Nobody can go on without an only member: what is reported lets its successor stand beside it.
+/// The only member cannot be stopped. The reported advice lets its successor share the node.
 #[test]
 fn what_is_advised_where_no_node_is_free_helps() {
     let mut spec = sized(1);
@@ -329,15 +329,18 @@ fn what_is_advised_where_no_node_is_free_helps() {
             End::Stalled("PodUnschedulable"),
         ),
     ];
-    let told = lived(&scenario).world.lock().told(condition::STALLED);
+    let condition = play_to_end(&scenario)
+        .world
+        .lock()
+        .condition(condition::STALLED);
     let hint = "set spec.pod.antiAffinity to Preferred";
-    assert!(told.message.contains(hint), "{}", told.message);
+    assert!(condition.message.contains(hint), "{}", condition.message);
     scenario.push((Do::Spec(together), End::Ready));
-    assert_eq!(lived(&scenario).world.lock().names(), ["db-1"]);
-    endure("no second node", &scenario, some(3));
+    assert_eq!(play_to_end(&scenario).world.lock().names(), ["db-1"]);
+    play_with_faults("no second node", &scenario, some(3));
 }
 
-/// The pod of a member that leaves is no reason to put its successor beside one that stays.
+/// The pod of a leaving member must not push its successor onto the node of a member that stays.
 #[test]
 fn a_successor_shares_no_node_with_a_member_that_stays() {
     for asks in [
@@ -353,13 +356,13 @@ fn a_successor_shares_no_node_with_a_member_that_stays() {
         ];
         scenario.extend(asks.into_iter().map(|act| (act, End::Any)));
         scenario.push((Do::Passes(10), End::Ready));
-        let run = lived(&scenario);
+        let run = play_to_end(&scenario);
         let crowded = run.world.lock().is_crowded();
         assert!(!crowded, "{}", run.story("two share a node"));
     }
 }
 
-/// Two members share a node that is drained, and their disks are parts of it: the second one would wait for ever.
+/// Two members with local volumes share a drained node. The second eviction would be blocked forever.
 #[test]
 fn a_drain_that_cannot_end_is_reported_with_a_way_out() {
     let drain: fn(&mut World) = |world| {
@@ -376,8 +379,8 @@ fn a_drain_that_cannot_end_is_reported_with_a_way_out() {
             (Do::Hand(drain), End::Stalled("DrainBlocked")),
         ];
         run.live(&scenario).await;
-        let told = run.world.lock().told(condition::STALLED).message;
-        assert!(told.contains("cairn.dev/replace=db-0"), "{told}");
+        let message = run.world.lock().condition(condition::STALLED).message;
+        assert!(message.contains("cairn.dev/replace=db-0"), "{message}");
         let replace = vec![
             (Do::Annotate(REPLACE, Some("db-0")), End::Any),
             (Do::Passes(60), End::Ready),
@@ -387,7 +390,7 @@ fn a_drain_that_cannot_end_is_reported_with_a_way_out() {
     });
 }
 
-/// A provider rounds sizes up, or somebody has made the volumes before. What was requested says nothing of what they have.
+/// A provider rounds sizes up, or the volumes were provisioned in advance. So the capacity may exceed the request.
 #[test]
 fn a_volume_that_is_large_enough_stays_whatever_was_requested() {
     let roomy: fn(&mut World) = |world| {
@@ -413,7 +416,7 @@ fn a_volume_that_is_large_enough_stays_whatever_was_requested() {
             (Do::Passes(60), End::Ready),
         ];
         assert_eq!(disks(&scenario), all(&same, class, "8Gi"));
-        // Nor is a change of mind a reason to replace them.
+        // Reverting the size does not replace them either.
         let mut reverted = scenario.clone();
         reverted.push((Do::Spec(back), End::Ready));
         assert_eq!(disks(&reverted), all(&same, class, "8Gi"));
@@ -427,7 +430,7 @@ fn a_volume_that_is_large_enough_stays_whatever_was_requested() {
 }
 
 #[test]
-fn what_somebody_else_let_grow_stays() {
+fn a_manually_expanded_pvc_stays() {
     let grow: fn(&mut World) = |world| {
         let change = |claim: &mut Value| {
             claim["spec"]["resources"]["requests"]["storage"] = json!("32Gi");
@@ -446,7 +449,7 @@ fn what_somebody_else_let_grow_stays() {
 }
 
 #[test]
-fn nobody_gets_a_disk_that_its_data_do_not_fit_on() {
+fn no_member_gets_a_volume_too_small_for_its_data() {
     let tiny: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "700Mi".into();
     let scenario = vec![
         created(3),
@@ -455,7 +458,7 @@ fn nobody_gets_a_disk_that_its_data_do_not_fit_on() {
         (Do::Spec(SMALLER), End::Ready),
     ];
     play(&scenario, plan).unwrap_or_else(|story| panic!("{story}"));
-    // Nor does whoever comes for another one.
+    // A replacement member does not get such a volume either.
     let back: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "8Gi".into();
     let scenario = vec![
         created(3),
@@ -466,7 +469,7 @@ fn nobody_gets_a_disk_that_its_data_do_not_fit_on() {
     ];
     let next = ["db-0", "db-2", "db-3"];
     assert_eq!(disks(&scenario), all(&next, "standard", "8Gi"));
-    // What the databases do not use is given back all the same, and then they fit.
+    // Defragmentation still runs, and then the databases fit.
     let small: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "2Gi".into();
     let scenario = vec![
         created(3),
@@ -475,7 +478,7 @@ fn nobody_gets_a_disk_that_its_data_do_not_fit_on() {
         (Do::Annotate(DEFRAGMENT, Some("now")), End::Ready),
     ];
     assert!(disks(&scenario).iter().all(|disk| disk.2 == "2Gi"));
-    // A change that waits for others is no reason to begin it.
+    // A change of volumes does not start while updates are paused.
     let paused: fn(&mut EtcdClusterSpec) = |spec| {
         SMALLER(spec);
         spec.update.paused = true;
@@ -489,7 +492,7 @@ fn nobody_gets_a_disk_that_its_data_do_not_fit_on() {
     assert_eq!(disks(&scenario), all(&same, "standard", "8Gi"));
 }
 
-/// As an admission rule protects claims.
+/// For example, an admission policy protects PVCs.
 #[test]
 fn disks_that_may_not_be_deleted_hold_up_nothing() {
     let refuse: fn(&mut World) = |world| {
@@ -518,7 +521,7 @@ fn disks_that_may_not_be_deleted_hold_up_nothing() {
     });
 }
 
-/// A quota that has no room for larger disks holds up no other change.
+/// A ResourceQuota that refuses larger PVCs blocks no other change.
 #[test]
 fn disks_that_may_not_grow_hold_up_nothing() {
     let mut spec = sized(3);

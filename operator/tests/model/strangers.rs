@@ -1,11 +1,12 @@
-//! Objects that bear the cluster's label or name and are not its own: somebody's, or an earlier cluster's.
+//! Foreign objects with the cluster's label or name: those of a user, or of an earlier cluster.
 
 use crds::{cluster::RetainPolicy, status::condition};
 use operator::names::CLUSTER_UID;
 use serde_json::{Value, json};
 
 use crate::model::{
-    ADOPT, Do, End, NAME, Run, created, endure, lived, plan, replicas, runtime, sized, some,
+    ADOPT, Do, End, NAME, Run, created, plan, play_to_end, play_with_faults, replicas, runtime,
+    sized, some,
     world::{NAMESPACE, World},
 };
 
@@ -19,7 +20,7 @@ fn claim(name: &str, labels: Value) -> Value {
     })
 }
 
-/// A backup, and a disk of an earlier cluster that is not needed by any member.
+/// Creates a backup PVC, and a PVC of an earlier cluster whose name no member needs.
 const BRING: fn(&mut World) = |world| {
     let backup = claim("backup", json!({ "cairn.dev/cluster": NAME }));
     let old = json!({ "cairn.dev/cluster": NAME, CLUSTER_UID: "old" });
@@ -31,7 +32,7 @@ const BRING: fn(&mut World) = |world| {
 };
 
 #[test]
-fn disks_that_somebody_brings_hold_up_no_cluster_that_runs() {
+fn foreign_pvcs_block_no_running_cluster() {
     let scenario = vec![
         created(3),
         (Do::Hand(BRING), End::Ready),
@@ -40,20 +41,20 @@ fn disks_that_somebody_brings_hold_up_no_cluster_that_runs() {
         (Do::Passes(100), End::Ready),
         (Do::Spec(replicas(5)), End::Ready),
     ];
-    let names = lived(&scenario).world.lock().names();
+    let names = play_to_end(&scenario).world.lock().names();
     assert_eq!(names, ["db-0", "db-2", "db-3", "db-4", "db-5"]);
-    endure("disks brought", &scenario, some(1));
-    // Until one of them has a name that is needed.
+    play_with_faults("disks brought", &scenario, some(1));
+    // They block the cluster only when it needs one of their names.
     let scenario = vec![
         created(5),
         (Do::Hand(BRING), End::Ready),
         (Do::Spec(replicas(9)), End::Stalled("NameConflict")),
         (Do::Hand(|world| world.delete_claim("db-7")), End::Ready),
     ];
-    lived(&scenario);
+    play_to_end(&scenario);
 }
 
-/// The claim of a member has lost its label: nobody knows whose it is, and nothing is done before somebody does.
+/// A member's PVC has lost its label. Its owner is unknown, so the operator waits for a user.
 #[test]
 fn certificates_are_renewed_also_when_a_name_of_the_cluster_is_taken() {
     let strip: fn(&mut World) = |world| {
@@ -82,7 +83,7 @@ fn certificates_are_renewed_also_when_a_name_of_the_cluster_is_taken() {
     });
 }
 
-/// Whoever takes over a disk that is about to go would have a cluster without it.
+/// Adopting a PVC that is about to be deleted would create a cluster without its data.
 #[test]
 fn what_goes_with_an_earlier_cluster_is_waited_for_and_not_taken_over() {
     let mut spec = sized(3);
@@ -92,21 +93,22 @@ fn what_goes_with_an_earlier_cluster_is_waited_for_and_not_taken_over() {
         run.live(&vec![(Do::Create(spec), End::Ready)]).await;
         run.act(&Do::Replace(sized(3)));
         run.act(&Do::Hand(ADOPT));
-        // Nobody has removed anything yet.
+        // The garbage collector has not run yet.
         for _ in 0..5 {
             run.context.pass(NAMESPACE, NAME).await.unwrap();
         }
-        let told = |name: &str| run.world.lock().told(name).message;
-        assert_eq!(told(condition::STALLED), "no action is needed");
-        let waits = told(condition::RECONCILING);
+        let message_of = |name: &str| run.world.lock().condition(name).message;
+        assert_eq!(message_of(condition::STALLED), "no action is needed");
+        let waits = message_of(condition::RECONCILING);
         assert!(waits.starts_with("waiting until "), "{waits}");
         run.live(&vec![(Do::Passes(2), End::Ready)]).await;
     });
 }
 
-/// `kubectl delete --cascade=orphan`, and the same cluster again: the members run on, and nobody owns them.
+/// After `kubectl delete --cascade=orphan` the same cluster is created again. The members keep running without an
+/// owner.
 #[test]
-fn what_was_left_behind_on_purpose_is_told_with_how_it_goes() {
+fn orphaned_objects_are_reported_with_the_command_that_deletes_them() {
     let orphan: fn(&mut World) = |world| {
         let cluster = ["etcdclusters", NAMESPACE, NAME].map(str::to_owned);
         let cluster = world.store.objects.remove(&cluster.into()).unwrap();
@@ -124,7 +126,7 @@ fn what_was_left_behind_on_purpose_is_told_with_how_it_goes() {
         let again = json!({ "metadata": { "name": NAME }, "spec": cluster["spec"] });
         world.store.create("etcdclusters", NAMESPACE, again);
     };
-    // What the command of the message does.
+    // Does what the command in the message does.
     let remove: fn(&mut World) = |world| {
         let own = world.cluster(NAME).unwrap().metadata.uid.unwrap();
         world.store.objects.retain(|(plural, ..), object| {
@@ -139,15 +141,15 @@ fn what_was_left_behind_on_purpose_is_told_with_how_it_goes() {
         (Do::Hand(orphan), conflict),
         (Do::Hand(ADOPT), conflict),
     ];
-    let run = lived(&scenario);
-    let message = run.world.lock().told(condition::STALLED).message;
+    let run = play_to_end(&scenario);
+    let message = run.world.lock().condition(condition::STALLED).message;
     let command = "kubectl -n prod delete statefulset,service,";
     assert!(message.contains(command), "{message}");
     assert_eq!(run.world.lock().lives.len(), 3);
     scenario.push((Do::Hand(remove), End::Ready));
     assert_eq!(
-        lived(&scenario).world.lock().names(),
+        play_to_end(&scenario).world.lock().names(),
         ["db-0", "db-1", "db-2"]
     );
-    endure("left behind", &scenario, some(3));
+    play_with_faults("left behind", &scenario, some(3));
 }

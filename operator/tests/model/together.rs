@@ -1,21 +1,22 @@
-//! What happens while something else is under way, or has gone wrong already.
+//! Events that happen during another operation, or after another failure.
 
 use crds::EtcdClusterSpec;
 use operator::names::REPLACE;
 
 use crate::model::{
-    Do, End, Run, Scenario, created, endure, lived, moments, plan, play, replicas, runtime, some,
+    Do, End, Run, Scenario, created, moments, plan, play, play_to_end, play_with_faults, replicas,
+    runtime, some,
     world::{NAMESPACE, World},
 };
 
 const LARGER: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "16Gi".into();
 
-/// Who the members are when a scenario has ended.
+/// Plays a scenario and returns the final members.
 fn members(scenario: &Scenario) -> Vec<String> {
-    lived(scenario).world.lock().names()
+    play_to_end(scenario).world.lock().names()
 }
 
-/// A healthy member leaves only when all others are healthy, which one on a dead node never is again.
+/// A healthy member is removed only when all others are healthy, and a member on a dead node never will be.
 #[test]
 fn a_node_that_dies_while_another_member_is_replaced_holds_up_neither() {
     let scenario = |change: Do, passes| {
@@ -35,13 +36,13 @@ fn a_node_that_dies_while_another_member_is_replaced_holds_up_neither() {
     }
     let asked = |passes| scenario(Do::Annotate(REPLACE, Some("db-0")), passes);
     assert_eq!(members(&asked(5)), ["db-1", "db-3", "db-4"]);
-    endure("a node dies during a replacement", &asked(5), some(3));
+    play_with_faults("a node dies during a replacement", &asked(5), some(3));
 }
 
-/// As when somebody changes the disks because one was lost. The world sees to it that nobody who serves leaves
-/// before there is another one.
+/// For example, a user changes the storage because a volume was lost. The model checks that no serving member is
+/// removed before it has a successor.
 #[test]
-fn who_serves_stays_until_a_lost_member_has_a_successor() {
+fn serving_members_stay_until_a_lost_member_has_a_successor() {
     for passes in moments(100, 9) {
         let scenario = vec![
             created(3),
@@ -58,10 +59,10 @@ fn who_serves_stays_until_a_lost_member_has_a_successor() {
         (Do::DeletePod("db-1-0"), End::Any),
         (Do::Spec(LARGER), End::Ready),
     ];
-    endure("a disk lost and others asked for", &scenario, some(1));
+    play_with_faults("a disk lost and others asked for", &scenario, some(1));
 }
 
-/// The node of a new member dies, if it has one yet.
+/// Fails the node of a new member, if its pod exists yet.
 fn fail(world: &mut World, pod: &str) {
     if world.store.get("pods", NAMESPACE, pod).is_some() {
         world.fail_node(pod);
@@ -123,9 +124,9 @@ fn corrupt(world: &mut World, wrong: &str, named: &str) {
     space.corrupt(wrong, named);
 }
 
-/// Two of three are left, and each has other keys: nobody takes requests, and only people can say who is right.
+/// Two of three members are left, with different keys. Requests fail, and only a user can decide which is correct.
 #[test]
-fn who_is_named_leaves_also_when_another_member_is_away() {
+fn a_named_corrupt_member_is_replaced_while_another_is_down() {
     let all = ["db-0", "db-1", "db-2"];
     for away in all {
         for wrong in all.into_iter().filter(|wrong| *wrong != away) {
@@ -138,9 +139,9 @@ fn who_is_named_leaves_also_when_another_member_is_away() {
                         world.fail_node(&format!("{away}-0"));
                         corrupt(&mut world, wrong, named);
                     }
-                    let told = End::Stalled("CorruptUndecided");
+                    let stalled = End::Stalled("CorruptUndecided");
                     let scenario = vec![
-                        (Do::Passes(5), told),
+                        (Do::Passes(5), stalled),
                         (Do::Annotate(REPLACE, Some(wrong)), End::Ready),
                     ];
                     run.live(&scenario).await;
@@ -161,11 +162,11 @@ fn who_is_named_leaves_also_when_another_member_is_away() {
         (Do::Hand(happens), End::Stalled("CorruptUndecided")),
         (Do::Annotate(REPLACE, Some("db-0")), End::Ready),
     ];
-    endure("corrupt while another one is away", &scenario, some(1));
+    play_with_faults("corrupt while another one is away", &scenario, some(1));
 }
 
 #[test]
-fn who_is_away_hides_no_alarm() {
+fn a_member_that_is_down_hides_no_alarm() {
     let happens: fn(&mut World) = |world| {
         world.fail_node("db-2-0");
         world.space("db-0").0.fill(950, 100);
@@ -175,13 +176,13 @@ fn who_is_away_hides_no_alarm() {
         (Do::Hand(happens), End::Any),
         (Do::Passes(20), End::Stalled("NoSpace")),
     ];
-    let run = lived(&scenario);
+    let run = play_to_end(&scenario);
     assert!(run.world.lock().names().contains(&"db-2".to_owned()));
 }
 
 #[test]
 fn a_corrupt_member_leaves_also_when_more_vote_than_are_asked_for() {
-    // The successor of one that still votes.
+    // The corrupt member is the successor of one that still votes.
     runtime().block_on(async {
         let mut run = Run::new(plan);
         run.live(&vec![created(3)]).await;
@@ -193,7 +194,7 @@ fn a_corrupt_member_leaves_also_when_more_vote_than_are_asked_for() {
         run.live(&vec![(Do::Passes(2), End::Ready)]).await;
         assert_eq!(run.world.lock().names(), ["db-1", "db-2", "db-4"]);
     });
-    // One that is down would leave before it.
+    // Scale-in would normally remove the member that is down first.
     let happens: fn(&mut World) = |world| {
         world.fail_node("db-4-0");
         corrupt(world, "db-1", "db-1");
@@ -204,12 +205,12 @@ fn a_corrupt_member_leaves_also_when_more_vote_than_are_asked_for() {
         (Do::Spec(replicas(3)), End::Ready),
     ];
     assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
-    endure("corrupt when fewer are asked for", &scenario, some(1));
+    play_with_faults("corrupt when fewer are asked for", &scenario, some(1));
 }
 
-/// The successor never comes, or has to make up for another one.
+/// The successor never joins, or has to replace another member.
 #[test]
-fn who_is_replaced_stays_when_somebody_removes_its_successor_or_another_one() {
+fn a_replacement_survives_the_manual_removal_of_the_successor_or_another_member() {
     let removals: [fn(&mut World); 3] = [
         |world| remove(world, "db-1"),
         |world| remove(world, "db-2"),
@@ -235,9 +236,9 @@ fn remove(world: &mut World, member: &str) {
     }
 }
 
-/// What was summed up because of the first one says nothing of the second.
+/// The hashes that were requested for the first alarm do not cover the second corruption.
 #[test]
-fn who_becomes_corrupt_while_another_one_is_replaced_for_it_leaves_as_well() {
+fn a_member_that_becomes_corrupt_during_the_replacement_of_another_is_replaced_too() {
     for passes in moments(60, 1) {
         let scenario = vec![
             created(5),
@@ -253,9 +254,9 @@ fn who_becomes_corrupt_while_another_one_is_replaced_for_it_leaves_as_well() {
     }
 }
 
-/// Its record is written anew, its pod comes back: without it the others could not let it go.
+/// Its record and its pod are recreated, because its removal has no quorum without it.
 #[test]
-fn who_leaves_is_looked_after_while_there_is_no_quorum_without_it() {
+fn a_leaving_member_is_kept_running_while_the_quorum_needs_it() {
     let happens: fn(&mut World) = |world| {
         if world.restart_without("db-1") {
             let record = ["configmaps", NAMESPACE, "db-2"].map(str::to_owned);

@@ -1,6 +1,6 @@
-//! Long lives: from one seed, somebody changes the spec, deletes things, removes members by hand and
-//! kills the operator, at any moment and again and again. Then there is peace, and all must be as
-//! the spec asks. The promises are checked at each tick of it.
+//! Long random runs. From one seed, users change the spec, delete objects and remove members, and the operator is
+//! killed at random calls. Then the events stop, and the cluster must converge to its spec. The invariants are checked
+//! at each tick.
 
 use std::{env, thread};
 
@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::model::{
-    Do, End, FATES, Run, plan, play_peace, runtime, sized,
+    Do, End, FATES, Run, plan, play_until_converged, runtime, sized,
     world::{Fault, NAMESPACE},
 };
 
-/// Lives in `make test`; `CAIRN_LIVES` says how many otherwise.
+/// The number of runs in `make test`. `CAIRN_LIVES` overrides it.
 const LIVES: u64 = 60;
-/// What happens in a life.
+/// The number of events in a run.
 const EVENTS: usize = 14;
 
 fn number(variable: &str, otherwise: u64) -> u64 {
@@ -22,8 +22,8 @@ fn number(variable: &str, otherwise: u64) -> u64 {
     said.map_or(otherwise, |said| said.parse().expect("a number"))
 }
 
-/// Something that somebody does, whatever the state.
-fn something(run: &Run, chance: &mut StdRng) -> Option<String> {
+/// Applies a random event, regardless of the state. Returns its description.
+fn random_event(run: &Run, chance: &mut StdRng) -> Option<String> {
     let mut world = run.world.lock();
     let mut names = |plural: &str| {
         let all = world.store.all(plural).into_iter();
@@ -86,7 +86,7 @@ fn something(run: &Run, chance: &mut StdRng) -> Option<String> {
             if !world.can_lose(&member) {
                 return None;
             }
-            // At once: nobody can see that a disk is gone as long as its member runs.
+            // Delete the pod too: a lost volume is not visible while its member runs.
             match chance.random_range(0..2) {
                 0 => world.empty_disk(&member),
                 _ => world.delete_claim(&member),
@@ -167,10 +167,10 @@ fn live(seed: u64) -> Result<(), String> {
         spec.repair.max_per_hour = 20;
         run.play(&vec![(Do::Create(spec), End::Ready)]).await?;
         for _ in 0..EVENTS {
-            let happened = something(&run, &mut chance);
+            let happened = random_event(&run, &mut chance);
             if let Some(happened) = happened {
                 let mut world = run.world.lock();
-                let line = format!("tick {}: somebody {happened}", world.tick);
+                let line = format!("tick {}: the test {happened}", world.tick);
                 world.log.push(line);
             }
             if chance.random_range(0..3) > 0 {
@@ -205,7 +205,7 @@ fn live(seed: u64) -> Result<(), String> {
             spec.etcd.extra_args.clear();
             spec.hibernated = false;
         }));
-        play_peace(&mut run).await
+        play_until_converged(&mut run).await
     })
 }
 
@@ -214,7 +214,7 @@ fn long_lives_end_as_the_spec_asks() {
     let seed = number("CAIRN_SEED", 0);
     let lives = number("CAIRN_LIVES", LIVES);
     let end = seed + lives;
-    // With many lives this is the last test to end: no processor waits for it.
+    // With many runs this test ends last, so it uses all processors.
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let failed = Mutex::new(Vec::new());
     thread::scope(|scope| {
@@ -231,9 +231,6 @@ fn long_lives_end_as_the_spec_asks() {
         }
     });
     let failed = failed.into_inner();
-    assert!(
-        failed.is_empty(),
-        "these lives did not end well: {failed:?}"
-    );
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     println!("{lives} lives of {EVENTS} events");
 }

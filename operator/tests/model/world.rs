@@ -1,10 +1,9 @@
-//! The world around the operator: StatefulSet controller, garbage collection, kubelets with their
-//! lag, the server's bootstrap guard (the very function that `cairn` runs), and etcd's membership
-//! with its rules. One tick is one small while. It notes every broken promise.
+//! The world around the operator: the StatefulSet controller, garbage collection, kubelets with their lag, the server's
+//! real bootstrap guard, and etcd's membership rules. Time advances in ticks. Every invariant violation is recorded.
 //!
-//! This file is what there is, and Kubernetes' controllers. What happens on nodes is in `kubelets.rs` and
-//! `servers.rs`, what etcd answers in `members.rs`, what people and mishaps do in `people.rs`, and what must always hold in
-//! `promises.rs`, and in `certificates.rs` of who believes whom.
+//! This file has the state and the Kubernetes controllers. `kubelets.rs` and `servers.rs` model nodes, `members.rs`
+//! etcd's API, and `people.rs` user actions and failures. `promises.rs` has the invariants, and `certificates.rs` those
+//! of TLS trust.
 
 pub mod backups;
 pub mod certificates;
@@ -40,47 +39,46 @@ use crate::model::{
 };
 
 pub use self::members::Members;
-pub use self::promises::slip;
+pub use self::promises::find_slip;
 use self::{
-    certificates::{Books, Files, Mints},
+    certificates::{CaLedger, Files, Mints},
     promises::kept,
 };
 
 pub const NAMESPACE: &str = "prod";
-/// How long a tick is.
 const TICK_SECONDS: i64 = 5;
-/// When the world begins: 2026.
+/// The start time: 2026-01-01.
 const EPOCH: i64 = 1_767_225_600;
-/// Says of a class whether claims without one are of it.
+/// The annotation that marks the default StorageClass.
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
-/// What becomes of a call.
+/// The outcome of a call, as fault injection decides it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Normal,
-    /// Refused with this code; nothing is done.
+    /// Refused with this code, without effect.
     Refuse(u16),
-    /// Never answered; nothing is done.
+    /// Never answered, without effect.
     Hang,
-    /// Done, and the answer is lost.
+    /// Applied, but the response is lost.
     LoseAnswer,
-    /// The operator dies before it is done.
+    /// The operator is killed before the call is applied.
     KillBefore,
-    /// The operator dies after it was done.
+    /// The operator is killed after the call is applied.
     KillAfter,
 }
 
 /// One fault, at the N-th call.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// Which call, from 1 on.
+    /// The number of the call, counted from 1.
     pub at: u64,
-    /// Whether only calls that change something count.
+    /// Whether only mutating calls count.
     pub changes: bool,
     pub fate: Fate,
 }
 
-/// A disk, by the UID of its claim.
+/// A volume, identified by the UID of its PVC.
 #[derive(Clone, Debug, Default)]
 struct Disk {
     identity: Option<Identity>,
@@ -89,31 +87,31 @@ struct Disk {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Life {
+pub struct PodProcess {
     mounted: Option<Record>,
-    /// The certificates that it has, if it speaks TLS.
+    /// The mounted certificates, if it uses TLS.
     pub files: Option<Files>,
     /// The schemes of the URLs that it listens on, for clients and members alike.
     pub takes: BTreeSet<String>,
     /// The annotations and the tick of the last refresh.
     refreshed: (Value, u64),
     marks: BTreeSet<String>,
-    /// The member that it runs, and since when.
+    /// The cluster ID and member ID of the running server.
     pub runs: Option<(u64, u64)>,
     since: u64,
-    /// Whether it runs beyond a cut in the network: for others there, and for nobody here.
+    /// Whether it is behind a network partition: it runs, but the operator's side cannot reach it.
     pub cut: bool,
-    /// Whether it lets in everybody but the operator.
+    /// Whether it accepts connections from everything except the operator.
     closed: bool,
-    /// The release of etcd that its server stands for.
+    /// The etcd version that its server implements.
     release: Number,
-    /// How large its database may become, in MiB.
+    /// Its database quota, in MiB.
     quota: u64,
 }
 
-/// Members that sum up their keys as these were when somebody asked first, and why.
+/// A running hash calculation: the members, the alarms that caused it, and the hashes at the first request.
 #[derive(Clone, Debug)]
-struct Summing {
+struct HashJob {
     addresses: Vec<String>,
     alarms: Vec<Alarm>,
     sums: Hashes,
@@ -122,22 +120,22 @@ struct Summing {
 #[derive(Clone, Debug, Default)]
 struct Cluster {
     members: Vec<Member>,
-    /// Whoever was asked to lead, until it goes down.
+    /// The target of the last leadership transfer. It leads while it runs.
     chosen: Option<u64>,
     space: Space,
     level: Level,
 }
 
-/// Everything. A clone is a moment to go back to.
+/// The whole model. A clone is a checkpoint.
 #[derive(Clone, Default)]
 pub struct World {
     pub store: Store,
     pub tick: u64,
     disks: BTreeMap<String, Disk>,
-    pub lives: BTreeMap<String, Life>,
-    /// CAs that there were.
-    pub books: Books,
-    /// Versions of the CAs' Secrets that are in the books.
+    pub lives: BTreeMap<String, PodProcess>,
+    /// All CAs that ever existed.
+    pub books: CaLedger,
+    /// The versions of the CA Secrets that `books` has recorded.
     booked: BTreeMap<String, Value>,
     pub mints: Mints,
     clusters: BTreeMap<u64, Cluster>,
@@ -147,48 +145,48 @@ pub struct World {
     pub slow: BTreeSet<String>,
     /// The member that is being defragmented, and until when.
     defragmenting: Option<(u64, u64)>,
-    /// The schemes by which clients come, where a scenario has some.
+    /// The URL schemes that clients use, if the scenario has clients.
     pub clients: BTreeSet<&'static str>,
-    /// Whether servers need more memory than they had so far.
+    /// Whether servers run out of memory unless their limit is 4Gi.
     pub hungry: bool,
-    /// What the images begin with that no registry has any more. Who runs with one goes on.
+    /// The prefix of images that can no longer be pulled. Running pods continue.
     pub gone_image: Option<&'static str>,
-    /// Disks that answer with errors, by claim: to the one pod with this UID, or to all.
+    /// Volumes with I/O errors, by PVC. They fail for the pod with this UID, or for all pods.
     pub bad_disks: BTreeMap<String, Option<String>>,
     /// Members whose pods do not start, by name.
     pub frozen: BTreeSet<String>,
-    /// Members whose disks do not reach the nodes of their next pods, by name.
+    /// Members whose volumes cannot be attached for their next pods, by name.
     pub detached: BTreeSet<String>,
-    /// What the API server refuses for good: whether it takes a resource's new contents.
+    /// A permanent refusal by the API server: whether it refuses this body for this resource.
     pub refuses: Option<fn(&str, &Value) -> bool>,
-    /// Ticks after which the controller of StatefulSets hears that one is to have no pod.
+    /// The delay of the StatefulSet controller when it scales to zero, in ticks.
     pub set_lag: u64,
-    /// Since when StatefulSets are to have none, by UID.
+    /// The tick at which each StatefulSet was scaled to zero, by UID.
     stopped: BTreeMap<String, u64>,
-    /// What members sum up, and until when.
-    summing: Option<(Summing, u64)>,
+    /// The running hash calculation, and the tick at which it ends.
+    summing: Option<(HashJob, u64)>,
     /// Members without the last entries of the log, by name.
     pub behind: BTreeSet<String>,
     /// Members that have the last entries of the log and do not know yet that they are committed, by name.
     pub fuller: BTreeSet<String>,
-    /// Members that do not take the lead in time, by name.
+    /// Members to which a leadership transfer times out, by name.
     pub unfit: BTreeSet<String>,
-    /// Members that were given up when another one went on alone.
+    /// Members that a quorum recovery discarded.
     given_up: BTreeSet<u64>,
-    /// Whether members ask which user calls.
+    /// Whether etcd's authentication is enabled.
     pub authenticates: bool,
-    /// Whether somebody accepts that those may run on.
+    /// Whether a user accepts that discarded members may still run (split brain).
     pub splits: bool,
-    /// How often a cluster was founded for an object, by its UID.
+    /// How often each EtcdCluster was bootstrapped, by UID.
     pub founded: BTreeMap<String, u32>,
     next_id: u64,
     pub calls: u64,
     pub changes: u64,
     pub fault: Option<Fault>,
-    /// Rights that the operator's requests needed.
+    /// The RBAC permissions that the operator's requests needed.
     pub used: BTreeSet<Right>,
     pub killed: Arc<Notify>,
-    /// Promises that were broken.
+    /// Invariant violations.
     pub broken: Vec<String>,
     /// Every change, in order.
     pub log: Vec<String>,
@@ -198,13 +196,13 @@ pub fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// No registry has it.
+/// An image that cannot be pulled.
 pub const NO_IMAGE: &str = "nowhere.test/none";
 
-/// A label by which somebody's NetworkPolicy selects pods, and keeps the operator out of them.
+/// A pod label that a user's NetworkPolicy selects, which blocks the operator.
 pub const CLOSED: &str = "closed";
 
-/// A priority class that is not there: the API server takes no pod of it.
+/// A PriorityClass that does not exist. The API server refuses pods that use it.
 pub const NO_CLASS: &str = "missing";
 
 impl World {
@@ -226,17 +224,20 @@ impl World {
         Arc::new(Mutex::new(world))
     }
 
-    /// A call arrives.
-    pub fn meet(&mut self, changes: bool, what: &str) -> Fate {
+    /// Counts a call and decides whether it gets the fault.
+    pub fn register_call(&mut self, changes: bool, what: &str) -> Fate {
         self.calls += 1;
         self.changes += u64::from(changes);
         let Some(fault) = self.fault else {
             return Fate::Normal;
         };
-        let count = match fault.changes {
-            true if !changes => return Fate::Normal,
-            true => self.changes,
-            false => self.calls,
+        if fault.changes && !changes {
+            return Fate::Normal;
+        }
+        let count = if fault.changes {
+            self.changes
+        } else {
+            self.calls
         };
         if count == fault.at {
             self.log
@@ -247,7 +248,7 @@ impl World {
         }
     }
 
-    /// Where each cluster stands.
+    /// The version state of each cluster.
     pub fn levels(&self) -> impl Iterator<Item = &Level> {
         self.clusters.values().map(|cluster| &cluster.level)
     }
@@ -256,9 +257,9 @@ impl World {
         self.killed.notify_one();
     }
 
-    /// A change was made.
+    /// Logs a change and checks its messages.
     pub fn changed(&mut self, what: &str, object: &Value) {
-        self.check_words(what, object);
+        self.check_messages(what, object);
         if what.contains("/events") {
             return;
         }
@@ -267,7 +268,7 @@ impl World {
             .push(format!("tick {}: {what} {record}", self.tick));
     }
 
-    pub fn break_promise(&mut self, what: String) {
+    pub fn record_violation(&mut self, what: String) {
         self.log.push(format!("tick {}: BROKEN {what}", self.tick));
         self.broken.push(what);
     }
@@ -277,17 +278,17 @@ impl World {
         EtcdCluster::deserialize(object.as_ref()).ok()
     }
 
-    /// Time passes.
+    /// Advances the world by one tick.
     pub fn tick(&mut self) {
         self.tick += 1;
         self.store.now = self.now().to_string();
         self.end_pods();
-        self.tend_nodes();
+        self.update_nodes();
         self.collect();
         self.run_sets();
-        self.end_the_removed();
+        self.stop_removed_members();
         self.run_pods();
-        self.show_pods();
+        self.update_pod_statuses();
         self.run_backups();
         for id in self.clusters.keys().copied().collect::<Vec<_>>() {
             let quotas = self.quotas(id);
@@ -306,7 +307,7 @@ impl World {
         self.check();
     }
 
-    /// Children go with their owners, claims once no pod uses them.
+    /// Removes objects whose owners are gone, and deleted PVCs that no pod uses.
     fn collect(&mut self) {
         let objects = self.store.objects.values();
         let uids = objects.filter_map(|object| object["metadata"]["uid"].as_str());
@@ -330,7 +331,7 @@ impl World {
             }
         }
         for key in gone {
-            // Nobody ends a pod whose node has no power.
+            // A pod on a failed node stays Terminating.
             if key.0 == "pods" && self.is_stuck(&self.store.objects[&key]) {
                 self.delete_pod(&key.2);
                 continue;
@@ -348,12 +349,12 @@ impl World {
         for set in self.store.all("statefulsets") {
             let name = format!("{}-0", text(&set["metadata"]["name"]));
             let there = self.store.get("pods", NAMESPACE, &name).is_some();
-            let told = json!({
+            let status = json!({
                 "observedGeneration": set["metadata"]["generation"],
                 "replicas": u8::from(there),
             });
             let own = text(&set["metadata"]["name"]);
-            self.store.tell("statefulsets", &own, told);
+            self.store.set_status("statefulsets", &own, status);
             let uid = text(&set["metadata"]["uid"]);
             let stops = set["spec"]["replicas"] == 0;
             if !stops {
@@ -370,7 +371,7 @@ impl World {
                     continue;
                 }
                 other => {
-                    self.break_promise(format!("StatefulSet of {name} has {other:?} replicas"));
+                    self.record_violation(format!("StatefulSet of {name} has {other:?} replicas"));
                     continue;
                 }
             }
@@ -385,13 +386,13 @@ impl World {
                 "name": set["metadata"]["name"], "uid": set["metadata"]["uid"],
             }]);
             let mut pod = json!({ "metadata": metadata, "spec": template["spec"] });
-            pod["spec"]["nodeName"] = json!(self.place(&pod));
+            pod["spec"]["nodeName"] = json!(self.schedule(&pod));
             self.store.create("pods", NAMESPACE, pod);
         }
     }
 
-    /// Members of whose removal they have heard end, and do not come back.
-    fn end_the_removed(&mut self) {
+    /// Stops the members that have learned of their removal. They do not restart.
+    fn stop_removed_members(&mut self) {
         let clusters = &self.clusters;
         let removed = |(cluster, member): (u64, u64)| {
             let members = clusters.get(&cluster).map(|cluster| &cluster.members);
@@ -404,17 +405,17 @@ impl World {
         }
     }
 
-    fn fresh(&mut self) -> u64 {
+    fn allocate_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
-    /// Members of a cluster that run, on this side of a cut.
+    /// The running members of a cluster on the operator's side of a partition.
     fn running(&self, cluster: u64) -> BTreeSet<u64> {
         self.quotas(cluster).into_keys().collect()
     }
 
-    /// The same with their quotas.
+    /// The quota of each running member on the operator's side of a partition.
     fn quotas(&self, cluster: u64) -> BTreeMap<u64, u64> {
         let here = self.lives.values().filter(|life| !life.cut);
         let runs = here.filter_map(|life| Some((life.runs?, life.quota)));
@@ -436,8 +437,8 @@ impl World {
         (up.len() > voters.len() / 2).then(|| chosen.or_else(|| up.first().copied()))?
     }
 
-    /// The operator restarts a member.
-    pub fn restart(&mut self, name: &str, body: &Value) -> api::Answer {
+    /// Handles an eviction by the operator, and checks that it was safe.
+    pub fn restart(&mut self, name: &str, body: &Value) -> api::ApiResponse {
         let pod = self.store.get("pods", NAMESPACE, name).cloned();
         let ended = self.evict(name, body);
         if let Some(pod) = pod.filter(|_| ended.0 < 300) {
@@ -446,8 +447,8 @@ impl World {
         ended
     }
 
-    /// Somebody asks for a pod's end: the budget decides, as Kubernetes' would.
-    pub fn evict(&mut self, name: &str, body: &Value) -> api::Answer {
+    /// Evicts a pod if the PodDisruptionBudget allows it, as Kubernetes does.
+    pub fn evict(&mut self, name: &str, body: &Value) -> api::ApiResponse {
         let Some(pod) = self.store.get("pods", NAMESPACE, name).cloned() else {
             return api::failure(404, "NotFound", "not found");
         };
@@ -475,7 +476,7 @@ impl World {
         self.store.end(name, &body["deleteOptions"])
     }
 
-    /// What time it is.
+    /// The current time.
     pub fn now(&self) -> Timestamp {
         let seconds = i64::try_from(self.tick).unwrap_or_default() * TICK_SECONDS;
         Timestamp::from_second(EPOCH + seconds).unwrap_or_default()
@@ -483,7 +484,7 @@ impl World {
 }
 
 impl Cluster {
-    /// Whether a database is not well below the quota.
+    /// Whether a voter's database uses at least 90% of its quota.
     fn is_full(&self, quotas: &BTreeMap<u64, u64>) -> bool {
         let mut voters = self.voters();
         voters.any(|voter| {
@@ -500,11 +501,11 @@ impl Cluster {
     }
 }
 
-/// Whether a budget counts a pod.
+/// Whether a PodDisruptionBudget counts a pod as healthy.
 fn is_ready(pod: &Value) -> bool {
-    let told = &pod["status"]["conditions"][0];
-    told["type"] == "Ready"
-        && told["status"] == "True"
+    let condition = &pod["status"]["conditions"][0];
+    condition["type"] == "Ready"
+        && condition["status"] == "True"
         && pod["metadata"]["deletionTimestamp"].is_null()
 }
 

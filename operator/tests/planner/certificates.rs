@@ -1,5 +1,4 @@
-//! Pictures of certificates, in any state: the planner ends, and lets no CA sign, and none be
-//! forgotten, before its time.
+//! Generated certificate states. The planner must terminate, and must not let a CA sign or drop a CA too early.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,8 +9,8 @@ use jiff::{SignedDuration, Timestamp};
 use operator::{
     observe::{Observed, Target},
     pki::{
-        Authority, Certificate, ForClients, Issuer, Leaves, Pki, Pod, Port, Shown, Side,
-        Step as Certify, Trust, hosts,
+        Authority, Certificate, ClientSecret, Issuer, MemberCertificates, Pki, Pod, Port, Shown,
+        Side, Step as Certify, Trust, hosts,
         mint::{self, LEAF_LIFE, Use},
     },
     plan::{Facts, Step},
@@ -19,14 +18,14 @@ use operator::{
 use proptest::prelude::*;
 
 use crate::planner::{
-    picture::{Dice, in_peace, names},
-    promises::{is_left_alone, runs},
+    picture::{Dice, healthy_cluster, names},
+    promises::{is_suspended, runs},
     settled,
 };
 
-/// CAs that a picture may have, for either side.
+/// The number of CAs for each side.
 const ISSUERS: usize = 3;
-/// Numbers of members that a picture may have.
+/// The number of members that a state may have.
 const NUMBERS: i64 = 4;
 
 static NOW: LazyLock<Timestamp> = LazyLock::new(|| "2026-01-01T00:00:00Z".parse().unwrap());
@@ -40,7 +39,7 @@ static CAS: LazyLock<BTreeMap<Side, Vec<Issuer>>> = LazyLock::new(|| {
     Side::ALL.map(all).into()
 });
 
-/// By side, member, CA and whether its time is over.
+/// Certificates by side, member, CA and whether they are due for renewal.
 static LEAVES: LazyLock<BTreeMap<(Side, i64, usize, bool), Certificate>> = LazyLock::new(|| {
     let mut all = BTreeMap::new();
     for side in Side::ALL {
@@ -70,7 +69,7 @@ fn authority(dice: &mut Dice, side: Side) -> Authority {
             .into_iter()
             .collect(),
         since: dice.maybe(|dice| *NOW - SignedDuration::from_hours(i64::from(dice.roll(4)) * 80)),
-        heeded: dice.maybe(|_| "1".to_owned()),
+        handled_request: dice.maybe(|_| "1".to_owned()),
     }
 }
 
@@ -97,7 +96,7 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
         peer: file(dice, &pki.peer),
         ..Trust::default()
     });
-    // Mostly all of one CA: few pictures would come so far by chance.
+    // Mostly use one CA for all members: few random states would reach the later stages otherwise.
     let (ca, whole) = (dice.pick(&[0, 0, 0, 2]), !dice.rarely());
     for number in 0..NUMBERS {
         if dice.roll(8) == 7 || !seen.members.contains_key(&number) && !dice.rarely() {
@@ -108,18 +107,18 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
             let old = dice.rarely();
             Some(LEAVES[&(side, number, ca, old)].clone()).filter(|_| !dice.rarely())
         };
-        let leaves = Leaves {
+        let leaves = MemberCertificates {
             client: leaf(Side::Client),
             peer: leaf(Side::Peer),
-            ..Leaves::default()
+            ..MemberCertificates::default()
         };
         pki.members.insert(number, leaves);
     }
-    pki.clients = dice.maybe(|dice| ForClients {
+    pki.clients = dice.maybe(|dice| ClientSecret {
         certificate: dice.maybe(|_| LEAVES[&(Side::Client, 0, ca, false)].clone()),
         trusted: file(dice, &pki.client),
         since: dice.maybe(|dice| *NOW - SignedDuration::from_mins(dice.pick(&[0, 4, 8, 12_000]))),
-        ..ForClients::default()
+        ..ClientSecret::default()
     });
     if dice.rarely() {
         let name = CAS[&dice.pick(&Side::ALL)][usize::from(dice.roll(3))]
@@ -152,7 +151,7 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
             word.filter(|_| settled || dice.yes())
         };
         let pod = Pod {
-            told: word(dice),
+            announced: word(dice),
             noted: word(dice),
             shown,
         };
@@ -161,7 +160,7 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
     pki
 }
 
-/// Nothing is to be done about any certificate.
+/// A PKI state in which no certificate needs an action.
 pub fn in_order(seen: &Observed) -> Pki {
     let authority = |side| {
         Some(Authority {
@@ -170,16 +169,16 @@ pub fn in_order(seen: &Observed) -> Pki {
             next: None,
             old: Vec::new(),
             since: None,
-            heeded: None,
+            handled_request: None,
         })
     };
     let leaf = |side, number| Some(LEAVES[&(side, number, 0, false)].clone());
     let bundle = |side| authority(side).as_ref().map(Authority::bundle).unwrap();
     let leaves = |number: &i64| {
-        let leaves = Leaves {
+        let leaves = MemberCertificates {
             client: leaf(Side::Client, *number),
             peer: leaf(Side::Peer, *number),
-            ..Leaves::default()
+            ..MemberCertificates::default()
         };
         (*number, leaves)
     };
@@ -192,10 +191,10 @@ pub fn in_order(seen: &Observed) -> Pki {
             ..Trust::default()
         }),
         members: seen.members.keys().map(leaves).collect(),
-        clients: Some(ForClients {
+        clients: Some(ClientSecret {
             certificate: leaf(Side::Client, 0),
             trusted: bundle(Side::Client),
-            ..ForClients::default()
+            ..ClientSecret::default()
         }),
         ..Pki::default()
     };
@@ -203,7 +202,7 @@ pub fn in_order(seen: &Observed) -> Pki {
         let shown = pki.expected(*number);
         let word = shown.as_ref().map(Shown::to_string);
         let pod = Pod {
-            told: word.clone(),
+            announced: word.clone(),
             noted: word,
             shown,
         };
@@ -232,8 +231,8 @@ fn check(seen: &Observed, step: &Certify) {
             | Certify::Equip { .. }
     );
     assert!(
-        !is_left_alone(seen) || renews,
-        "{step:?} while it is left alone"
+        !is_suspended(seen) || renews,
+        "{step:?} while reconciliation is suspended"
     );
     let issuers = |side: Side| {
         let leaves = pki
@@ -248,10 +247,7 @@ fn check(seen: &Observed, step: &Certify) {
         Certify::Found { side, first, .. } => {
             let authority = pki.authority(*side);
             let lost = |own: &Authority| own.current.is_none() && own.next.is_none();
-            assert!(
-                authority.is_none_or(lost),
-                "a CA that is there is made anew"
-            );
+            assert!(authority.is_none_or(lost), "an existing CA is recreated");
             assert!(!first || pki.members.is_empty(), "a silent new CA");
         }
         Certify::Prepare { side, .. } => {
@@ -262,9 +258,12 @@ fn check(seen: &Observed, step: &Certify) {
             }
             let current = authority.current.as_ref().unwrap();
             assert!(authority.next.is_none());
-            let asked = pki.asked != authority.heeded || leaked(current);
-            let late = current.certificate.last_call() <= seen.now;
-            assert!(asked || late || seen.maintenance.lets(), "it could wait");
+            let asked = pki.asked != authority.handled_request || leaked(current);
+            let late = current.certificate.urgent_renewal() <= seen.now;
+            assert!(
+                asked || late || seen.maintenance.is_allowed(),
+                "it could wait"
+            );
         }
         Certify::Switch { side, .. } => {
             let authority = pki.authority(*side).unwrap();
@@ -279,7 +278,7 @@ fn check(seen: &Observed, step: &Certify) {
             assert!(
                 authority.current.is_none()
                     || listed.all(|member| believes(facts.number(member).unwrap())),
-                "somebody does not believe it yet"
+                "a member does not trust it yet"
             );
             let leaves = pki.members.values();
             let mut shown = leaves.filter_map(|leaves| leaves.client.as_ref());
@@ -287,7 +286,8 @@ fn check(seen: &Observed, step: &Certify) {
             let clients = pki.clients.as_ref().filter(|_| *side == Side::Client);
             assert!(
                 expired
-                    || clients.is_none_or(|clients| clients.know(&authority.bundle(), seen.now)),
+                    || clients
+                        .is_none_or(|clients| clients.have_loaded(&authority.bundle(), seen.now)),
                 "clients do not know it yet"
             );
             let next = &authority.next.as_ref().unwrap().certificate.name;
@@ -317,16 +317,16 @@ fn check(seen: &Observed, step: &Certify) {
         }
         Certify::Discard { name, .. } => {
             let number = names().number_of_certificates(name).unwrap();
-            assert!(!facts.traces(number) && facts.listed(number).is_none());
+            assert!(!facts.has_objects(number) && facts.listed(number).is_none());
         }
         _ => {}
     }
 }
 
-/// Nobody takes them before their time.
+/// Certificates are rejected before their start time.
 #[test]
-fn certificates_of_a_clock_that_was_ahead_are_made_anew() {
-    let mut seen = in_peace(3);
+fn certificates_from_a_clock_that_was_ahead_are_reissued() {
+    let mut seen = healthy_cluster(3);
     seen.names.secure = true;
     crate::planner::note_covers(&mut seen);
     seen.pki = in_order(&seen);
@@ -339,12 +339,12 @@ fn certificates_of_a_clock_that_was_ahead_are_made_anew() {
     assert!(!is_certified(&seen));
 }
 
-/// As after a loss of its key, or a change back from certificates of the user's own: nothing of the CA before can be made
-/// any more, and clients may know no other.
+/// This happens after the loss of its key, or after switching back from external certificates. The old CA can issue
+/// nothing, and clients may trust no other.
 #[test]
 fn members_keep_certificates_of_a_ca_that_signs_no_longer_while_clients_may_need_them() {
     let certified = |days: i64, edit: fn(&mut Pki)| {
-        let mut seen = in_peace(3);
+        let mut seen = healthy_cluster(3);
         seen.names.secure = true;
         crate::planner::note_covers(&mut seen);
         seen.pki = in_order(&seen);
@@ -362,8 +362,15 @@ fn members_keep_certificates_of_a_ca_that_signs_no_longer_while_clients_may_need
         for number in seen.members.keys() {
             let shown = pki.expected(*number);
             let word = shown.as_ref().map(Shown::to_string);
-            let (told, noted) = (word.clone(), word);
-            pki.pods.insert(*number, Pod { told, noted, shown });
+            let (announced, noted) = (word.clone(), word);
+            pki.pods.insert(
+                *number,
+                Pod {
+                    announced,
+                    noted,
+                    shown,
+                },
+            );
         }
         edit(pki);
         let (_, step) = settled(seen);

@@ -1,4 +1,4 @@
-//! Pictures of clusters in which all is well, so that members may be defragmented.
+//! Generated states of healthy clusters, in which members may be defragmented.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,25 @@ use crds::{
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time};
 use operator::{
-    etcd::{Answer, Member},
+    etcd::{Member, StatusReport},
     names,
-    observe::{Observed, PodSeen, Seen, Set, Target, Volume, Written},
+    observe::{MemberSeen, Observed, PodSeen, RecordSeen, Set, Target, Volume},
     plan::{Facts, Step},
     report::all_ready,
 };
 use record::{Action, Record};
 
-use crate::planner::picture::{Dice, in_peace, names as own};
+use crate::planner::picture::{Dice, healthy_cluster, names as own};
 
-/// A member that votes and is well.
-fn well(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> Seen {
+/// A healthy voter.
+fn healthy_voter(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> MemberSeen {
     let target = Target {
         uid: "u".into(),
         resource_version: "7".into(),
     };
     let free = u64::from(dice.roll(4)) << 28;
     let last = SignedDuration::from_secs(i64::from(dice.roll(3)) * 45);
-    Seen {
+    MemberSeen {
         set: Some(Set {
             target: target.clone(),
             made: seen.template.clone(),
@@ -41,7 +41,7 @@ fn well(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> Seen {
             defragmented: dice.maybe(|_| seen.now - last),
             ..Volume::default()
         }),
-        record: Some(Written {
+        record: Some(RecordSeen {
             target: target.clone(),
             record: Some(Record {
                 record_id: "r".into(),
@@ -64,26 +64,26 @@ fn well(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> Seen {
             serving: true,
             ..PodSeen::default()
         }),
-        answer: Some(Ok(Answer {
+        answer: Some(Ok(StatusReport {
             cluster_id: 0xa,
             leader,
             db_size: (1 << 30) + free,
             db_in_use: 1 << 30,
             db_quota: 2 << 30,
-            ..Answer::default()
+            ..StatusReport::default()
         })),
-        podless: None,
+        pod_missing_since: None,
     }
 }
 
-/// Makes the picture one of a cluster that is well, in which a run is due, under way or neither.
-pub fn dress(dice: &mut Dice, seen: &mut Observed) {
+/// Changes a state into a healthy cluster in which a run is due, in progress, or neither.
+pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
     let count = dice.pick(&[1, 3]);
     let leader = u64::from(dice.roll(3)) % u64::try_from(count).unwrap() + 1;
     seen.spec.replicas = i32::try_from(count).unwrap();
     seen.spec.version = None;
     seen.members = (0..count)
-        .map(|number| (number, well(dice, seen, number, leader)))
+        .map(|number| (number, healthy_voter(dice, seen, number, leader)))
         .collect();
     let line = |number: i64| Member {
         id: u64::try_from(number).unwrap() + 1,
@@ -112,14 +112,14 @@ pub fn dress(dice: &mut Dice, seen: &mut Observed) {
         size_after: None,
         message: None,
     });
-    let mut told = DefragStatus {
+    let mut defrag = DefragStatus {
         run,
         ..DefragStatus::default()
     };
     let schedule = dice.pick(&[None, Some("0 3 * * *"), Some("0 3 31 2 *")]);
     if schedule.is_some() && dice.yes() {
-        told.schedule = schedule.map(|cron| format!("{cron} UTC"));
-        told.next_run_time = Some(at(dice.pick(&[-1, -90, 90])));
+        defrag.schedule = schedule.map(|cron| format!("{cron} UTC"));
+        defrag.next_run_time = Some(at(dice.pick(&[-1, -90, 90])));
     }
     seen.spec.defrag = dice.maybe(|dice| Defrag {
         schedule: schedule.map(str::to_owned),
@@ -133,9 +133,9 @@ pub fn dress(dice: &mut Dice, seen: &mut Observed) {
     if dice.yes() {
         let value = dice.pick(&["one", "two"]).to_owned();
         seen.annotations.insert(names::DEFRAGMENT.to_owned(), value);
-        told.request = dice.maybe(|_| "one".to_owned());
+        defrag.request = dice.maybe(|_| "one".to_owned());
     }
-    seen.status.defrag = Some(told);
+    seen.status.defrag = Some(defrag);
     match &mut seen.status.operation {
         Some(operation) if dice.yes() => {
             operation.r#type = OperationType::Defragment;
@@ -145,10 +145,10 @@ pub fn dress(dice: &mut Dice, seen: &mut Observed) {
     }
 }
 
-/// As a clock that was ahead has found it.
+/// A clock that was ahead calculated the next run time.
 #[test]
 fn a_run_that_is_later_than_the_schedule_says_comes_at_its_time() {
-    let mut seen = in_peace(3);
+    let mut seen = healthy_cluster(3);
     seen.spec.defrag = Some(Defrag {
         schedule: Some("0 3 * * *".into()),
         time_zone: None,
@@ -161,10 +161,10 @@ fn a_run_that_is_later_than_the_schedule_says_comes_at_its_time() {
         ..DefragStatus::default()
     });
     let (seen, _) = crate::planner::settled(seen);
-    let told = seen.status.defrag.unwrap();
-    let next = told.next_run_time.unwrap().0;
+    let defrag = seen.status.defrag.unwrap();
+    let next = defrag.next_run_time.unwrap().0;
     assert!(next.duration_since(seen.now) <= SignedDuration::from_hours(24));
-    assert!(told.history.is_empty());
+    assert!(defrag.history.is_empty());
 }
 
 /// Whether a member is being defragmented.
@@ -173,7 +173,8 @@ pub fn is_under_way(seen: &Observed) -> bool {
     operation.is_some_and(|operation| operation.r#type == OperationType::Defragment)
 }
 
-/// One at a time, while all are well, and no leader that has others to lead.
+/// Checks that members are defragmented one at a time, only while all are healthy, and never as the leader of other
+/// voters.
 pub fn check(seen: &Observed, facts: &Facts<'_>, step: &Step) {
     assert!(is_under_way(seen) && all_ready(facts), "{step:?}");
     let operation = seen.status.operation.as_ref().unwrap();
@@ -183,15 +184,18 @@ pub fn check(seen: &Observed, facts: &Facts<'_>, step: &Step) {
     match step {
         Step::Defragment { member, .. } => {
             assert_eq!(*member, operation.member);
-            assert!(!facts.leads(*member) || facts.voters.len() == 1, "it leads");
+            assert!(
+                !facts.is_leader(*member) || facts.voters.len() == 1,
+                "it leads"
+            );
         }
         Step::MoveLeader { member, to, .. } => {
             assert_eq!(*member, operation.member);
-            let heir = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
-            assert!(facts.leads(*member) && facts.number(heir) != Some(*member));
-            // The leader is the last one.
+            let transferee = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
+            assert!(facts.is_leader(*member) && facts.number(transferee) != Some(*member));
+            // The leader is defragmented last.
             let others = seen.members.iter().filter(|(number, _)| *number != member);
-            let waits = |other: &Seen| {
+            let waits = |other: &MemberSeen| {
                 let last = other.volume.as_ref().unwrap().defragmented;
                 last.is_none_or(|last| last < run.started_at.0)
             };

@@ -1,5 +1,5 @@
-//! The planner over generated pictures, also such as cannot come about: whatever it sees, it ends,
-//! and what it plans keeps the promises.
+//! Runs the planner on generated states, including impossible ones. It must always terminate, and its steps must keep
+//! the invariants.
 
 mod certificates;
 mod defrag;
@@ -21,12 +21,12 @@ use operator::{
 use proptest::prelude::*;
 
 use self::{
-    picture::{ago, in_peace, made, note_covers, picture},
+    picture::{ago, healthy_cluster, made, note_covers, picture},
     promises::check,
 };
 
-/// The picture once the status stands, and the step that is then done. Fails if the status never
-/// comes to rest: it would be written for ever, and nothing done.
+/// Plans until the status is stable. Returns that state and the next step. Panics if the status never stabilizes,
+/// because the operator would write it forever and do nothing else.
 fn settled(mut seen: Observed) -> (Observed, Step) {
     for _ in 0..10 {
         let plan = plan(&seen);
@@ -34,7 +34,7 @@ fn settled(mut seen: Observed) -> (Observed, Step) {
             return (seen, plan.step);
         }
         seen.status = plan.status;
-        // The next look goes by it.
+        // The next observation depends on the status.
         seen.names
             .take_cover((&seen.spec, &seen.status), &[], false, false);
         seen.template.cover = seen.template.cover.map(|_| seen.names.cover());
@@ -45,14 +45,14 @@ fn settled(mut seen: Observed) -> (Observed, Step) {
 
 fn stalled(seen: &Observed) -> Option<&str> {
     let mut conditions = seen.status.conditions.iter();
-    let told = conditions.find(|told| told.type_ == condition::STALLED)?;
-    (told.status == "True").then_some(told.reason.as_str())
+    let condition = conditions.find(|condition| condition.type_ == condition::STALLED)?;
+    (condition.status == "True").then_some(condition.reason.as_str())
 }
 
 #[test]
 fn a_volume_without_room_for_a_snapshot_is_reported() {
     let with_room = |room: Option<SnapshotRoom>| {
-        let mut seen = in_peace(3);
+        let mut seen = healthy_cluster(3);
         for member in seen.members.values_mut() {
             if let Some(Ok(answer)) = &mut member.answer {
                 answer.snapshot_room = room;
@@ -66,14 +66,14 @@ fn a_volume_without_room_for_a_snapshot_is_reported() {
     }
     let (seen, step) = with_room(room((5 << 30) - 1, 5 << 30));
     assert_eq!(stalled(&seen), Some("SnapshotDoesNotFit"));
-    // All else continues.
+    // Everything else continues.
     assert_eq!(step, Step::Rest);
 }
 
 #[test]
-fn nobody_leaves_because_somebody_else_was_let_in() {
+fn a_manually_added_member_causes_no_removal() {
     for (learner, name) in [(false, "outside"), (true, "outside"), (false, "db-1")] {
-        let mut seen = in_peace(3);
+        let mut seen = healthy_cluster(3);
         assert_eq!(settled(seen.clone()).1, Step::Rest);
         let outside = Member {
             id: 77,
@@ -83,32 +83,32 @@ fn nobody_leaves_because_somebody_else_was_let_in() {
         };
         seen.list.as_mut().unwrap().push(outside);
         seen.budget.as_mut().unwrap().min_available = if learner { 2 } else { 3 };
-        // A restart.
+        // A member restarts.
         seen.members.get_mut(&1).unwrap().answer = Some(Err("cannot connect".into()));
         let (seen, step) = settled(seen);
         assert_eq!((stalled(&seen), step), (Some("UnknownMember"), Step::Rest));
     }
 }
 
-/// Somebody has taken a member out of the list and let another one of its name in, as when a cluster moves.
+/// A user removed a member and added another one with the same name, as in a migration.
 #[test]
-fn who_bears_the_name_of_a_member_that_was_removed_is_not_that_one() {
-    let mut seen = settled(in_peace(3)).0;
+fn a_new_member_with_the_name_of_a_removed_one_is_unknown() {
+    let mut seen = settled(healthy_cluster(3)).0;
     let list = seen.list.as_mut().unwrap();
     (list[1].id, list[1].peer_urls) = (77, vec!["http://outside:2380".into()]);
     let facts = Facts::of(&seen);
-    assert!(facts.removed(1) && facts.outsiders().count() == 1);
+    assert!(facts.is_removed(1) && facts.unknown_members().count() == 1);
     // The same member with another URL.
     seen.list.as_mut().unwrap()[1].id = 2;
     let facts = Facts::of(&seen);
-    assert!(!facts.removed(1) && facts.outsiders().count() == 0);
+    assert!(!facts.is_removed(1) && facts.unknown_members().count() == 0);
 }
 
-/// The one that was to join with it was given up again and again.
+/// The member that was to join with it was abandoned repeatedly.
 #[test]
 fn a_learner_that_has_caught_up_is_not_given_up_for_another_one() {
     for caught_up in [true, false] {
-        let mut seen = in_peace(2);
+        let mut seen = healthy_cluster(2);
         seen.spec.replicas = 3;
         seen.list.as_mut().unwrap()[1].learner = true;
         let learner = seen.members.get_mut(&1).unwrap();
@@ -143,12 +143,12 @@ fn a_learner_that_has_caught_up_is_not_given_up_for_another_one() {
     }
 }
 
-/// As when the API server is cut off from all nodes while their members serve on: each would end as soon as
-/// its node is back.
+/// For example, the API server is partitioned from all nodes while the members keep serving. Each deleted pod would
+/// stop as soon as its node returns.
 #[test]
 fn a_change_ends_no_pod_whose_node_is_out_of_reach() {
     for (ready, unheard) in [(true, false), (false, false), (true, true)] {
-        let mut seen = in_peace(3);
+        let mut seen = healthy_cluster(3);
         seen.list = None;
         let node = NodeSeen {
             ready,
@@ -171,8 +171,8 @@ fn a_change_ends_no_pod_whose_node_is_out_of_reach() {
     }
 }
 
-/// Every reason that a condition can have is told on the page for it: all single words of the planner's
-/// sources that begin with a capital letter, but for steps, rules and these.
+/// `docs/conditions.md` must describe every reason of a condition. Reasons are the capitalized one-word strings in the
+/// planner's sources, except steps, rules and the words listed below.
 #[test]
 fn every_reason_has_its_words() {
     let page = include_str!("../../../docs/conditions.md");
@@ -201,7 +201,7 @@ fn every_reason_has_its_words() {
     assert!(reasons > 60, "{reasons}");
 }
 
-/// The promises above would hold as well if no picture ever led to a step that could break them.
+/// The invariants would also hold if no generated state led to a step that could violate them.
 #[test]
 fn the_pictures_lead_to_every_step() {
     use rand::{RngCore, SeedableRng};
@@ -212,10 +212,14 @@ fn the_pictures_lead_to_every_step() {
         let mut choices = vec![0; 320];
         chance.fill_bytes(&mut choices);
         let (settled, step) = settled(picture(choices));
-        for told in &settled.status.conditions {
-            let asks = ["Stalled", "Reconciling"].contains(&told.type_.as_str());
-            let known = !asks || told.status != "True" || page.contains(&told.reason);
-            assert!(known, "docs/conditions.md says nothing of {}", told.reason);
+        for condition in &settled.status.conditions {
+            let asks = ["Stalled", "Reconciling"].contains(&condition.type_.as_str());
+            let known = !asks || condition.status != "True" || page.contains(&condition.reason);
+            assert!(
+                known,
+                "docs/conditions.md says nothing of {}",
+                condition.reason
+            );
         }
         let word = match &step {
             Step::WriteRecord { record, .. } => format!("{:?}", record.action),
@@ -223,7 +227,7 @@ fn the_pictures_lead_to_every_step() {
         };
         *seen.entry(word).or_default() += 1;
     }
-    // Who comes about once could as well not, after the next change here.
+    // A step that is reached only once might be missed after the next change of the generator.
     for step in [
         "Hold",
         "New",

@@ -1,4 +1,4 @@
-//! Generated pictures of a cluster.
+//! Generates observed states of a cluster.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator::{
     Settings,
-    desired::Made,
-    etcd::{Alarm, AlarmKind, Answer, Hash, Member},
+    desired::TemplateId,
+    etcd::{Alarm, AlarmKind, Hash, Member, StatusReport},
     names::Names,
     observe::{
-        Budget, DISK_FAILED, Failure, Foreign, NodeSeen, Observed, PodSeen, Policy, PutOff, Seen,
-        Set, Target, Volume, Written,
+        Budget, DISK_FAILED, DeferredStep, Failure, Foreign, MemberSeen, NodeSeen, Observed,
+        PodSeen, Policy, RecordSeen, Set, Target, Volume,
     },
     pki::Pki,
     plan::{Step, plan, quorum},
@@ -27,7 +27,7 @@ use record::{Action, Record, Termination};
 
 use crate::planner::{defrag, recover};
 
-/// Choices, one byte each; when they run out, the first of each.
+/// A source of choices, one byte each. When the bytes run out, it always picks the first option.
 pub struct Dice(pub std::vec::IntoIter<u8>);
 
 impl Dice {
@@ -77,9 +77,9 @@ pub fn names() -> Names {
     }
 }
 
-/// What `older` was made from is what the spec says now; only another operator made it.
-pub fn made(spec: &str) -> Made {
-    Made {
+/// The settings that an object was created from. `older` has the current spec, but a different operator created it.
+pub fn made(spec: &str) -> TemplateId {
+    TemplateId {
         spec: spec.replace("older", "same"),
         whole: spec.into(),
         version: "0.1.0".into(),
@@ -107,11 +107,11 @@ pub fn record(dice: &mut Dice, number: i64) -> Record {
     }
 }
 
-pub fn answer(dice: &mut Dice) -> Result<Answer, String> {
+pub fn answer(dice: &mut Dice) -> Result<StatusReport, String> {
     if dice.rarely() {
         return Err("cannot connect".into());
     }
-    Ok(Answer {
+    Ok(StatusReport {
         cluster_id: id(dice),
         member_id: u64::from(dice.roll(4)),
         leader: u64::from(dice.roll(8)),
@@ -127,12 +127,12 @@ pub fn answer(dice: &mut Dice) -> Result<Answer, String> {
             .filter(|_| dice.rarely())
             .into_iter()
             .collect(),
-        ..Answer::default()
+        ..StatusReport::default()
     })
 }
 
-/// A member as it may be on its way, or any at all.
-pub fn member(dice: &mut Dice, number: i64) -> Seen {
+/// A member at some stage of its creation, or in an arbitrary state.
+pub fn member(dice: &mut Dice, number: i64) -> MemberSeen {
     let mut seen = anything(dice, number);
     let stage = dice.roll(7);
     if stage == 6 {
@@ -181,7 +181,7 @@ pub fn member(dice: &mut Dice, number: i64) -> Seen {
     } else if !dice.rarely() {
         seen.answer = None;
     }
-    seen.record = Some(Written {
+    seen.record = Some(RecordSeen {
         target: target(dice, "record"),
         record: Some(said),
         volume_uid: dice.maybe(|_| "volume-0".to_owned()),
@@ -189,8 +189,8 @@ pub fn member(dice: &mut Dice, number: i64) -> Seen {
     seen
 }
 
-fn anything(dice: &mut Dice, number: i64) -> Seen {
-    Seen {
+fn anything(dice: &mut Dice, number: i64) -> MemberSeen {
+    MemberSeen {
         set: dice.maybe(|dice| Set {
             target: target(dice, "set"),
             made: made(dice.pick(&["same", "older", "other"])),
@@ -219,7 +219,7 @@ fn anything(dice: &mut Dice, number: i64) -> Seen {
             retired_at: None,
             defragmented: None,
         }),
-        record: dice.maybe(|dice| Written {
+        record: dice.maybe(|dice| RecordSeen {
             target: target(dice, "record"),
             record: Some(record(dice, number)).filter(|_| dice.roll(8) != 7),
             volume_uid: dice.maybe(|dice| format!("volume-{}", dice.roll(2))),
@@ -250,7 +250,7 @@ fn anything(dice: &mut Dice, number: i64) -> Seen {
             unprepared: None,
         }),
         answer: dice.maybe(answer),
-        podless: None,
+        pod_missing_since: None,
     }
 }
 
@@ -285,8 +285,8 @@ pub fn node(dice: &mut Dice) -> NodeSeen {
     }
 }
 
-pub fn refused(dice: &mut Dice) -> PutOff {
-    PutOff {
+pub fn refused(dice: &mut Dice) -> DeferredStep {
+    DeferredStep {
         attempts: 1,
         until: dice.pick(&[ago(1), ago(-1)]),
         message: "no".into(),
@@ -309,8 +309,8 @@ fn hash(dice: &mut Dice) -> Hash {
     }
 }
 
-/// What was told of a member: it may be down for long.
-pub fn told(dice: &mut Dice, number: i64, now: Timestamp) -> MemberStatus {
+/// The status of a member, which may have been down for a long time.
+pub fn member_status(dice: &mut Dice, number: i64, now: Timestamp) -> MemberStatus {
     MemberStatus {
         name: names().member(number),
         member_id: None,
@@ -398,7 +398,9 @@ pub fn picture(choices: Vec<u8>) -> Observed {
                 last: Time(now - SignedDuration::from_mins(dice.roll(90).into())),
             }),
             operation,
-            members: (0..4).map(|number| told(dice, number, now)).collect(),
+            members: (0..4)
+                .map(|number| member_status(dice, number, now))
+                .collect(),
             ..EtcdClusterStatus::default()
         },
         generation: Some(3),
@@ -494,7 +496,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             message: "no".into(),
             attempts: 2,
         }),
-        put_off: if dice.rarely() {
+        deferred: if dice.rarely() {
             BTreeMap::from([(
                 dice.pick(&[
                     "GrowVolume",
@@ -512,10 +514,10 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         authenticates: Some(false),
     };
     if dice.roll(8) == 7 {
-        defrag::dress(dice, &mut seen);
+        defrag::make_scenario(dice, &mut seen);
     }
-    // Often a member that leaves leads, and its clients have been led away: few pictures would come
-    // so far by chance.
+    // Often make the leaving member the leader, with its client traffic removed. Few random states would get this far
+    // otherwise.
     let operation = seen.status.operation.as_ref();
     let leaving = operation.filter(|operation| operation.r#type.removes());
     if let Some(number) = leaving.map(|operation| operation.member)
@@ -531,7 +533,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             }
         }
     }
-    // And often all are well when members join.
+    // Often make all members healthy while some join.
     let operation = seen.status.operation.as_mut();
     let joining = operation.filter(|operation| operation.r#type == OperationType::Grow);
     if let Some(operation) = joining
@@ -542,16 +544,16 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         operation.partner = operation
             .partner
             .filter(|partner| *partner != operation.member && known(partner));
-        let up = |member: &mut Seen| {
+        let up = |member: &mut MemberSeen| {
             let pod = member.pod.as_mut()?;
             pod.running = true;
             (pod.refused, pod.trouble, pod.made) = (None, None, made("same"));
-            let answer = Answer {
+            let answer = StatusReport {
                 cluster_id: 0xa,
                 leader: 1,
                 raft_index: 100,
                 db_quota: 2 << 30,
-                ..Answer::default()
+                ..StatusReport::default()
             };
             member.answer = Some(Ok(answer));
             Some(())
@@ -563,7 +565,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         seen.replace.clear();
         seen.fenced.clear();
         seen.nodes.clear();
-        // Some of them have all and wait for their votes.
+        // Sometimes the joining members have caught up and wait for their promotion.
         if dice.yes() {
             for line in seen.list.iter_mut().flatten() {
                 let number = i64::try_from(line.id).unwrap() - 1;
@@ -577,9 +579,9 @@ pub fn picture(choices: Vec<u8>) -> Observed {
                     said.action = Action::Run;
                 }
             }
-            // Nothing else is left to be done for any of them.
+            // No member needs any other step.
             for member in seen.members.values_mut() {
-                let said = member.said().map(|said| said.record_id.clone());
+                let said = member.bootstrap_record().map(|said| said.record_id.clone());
                 if let Some(pod) = &mut member.pod {
                     (pod.record, pod.serving, pod.deleting) = (said, true, false);
                 }
@@ -613,18 +615,18 @@ pub fn picture(choices: Vec<u8>) -> Observed {
     }
     match dice.roll(8) {
         6 | 7 => {
-            change_in_peace(dice, &mut seen);
+            make_healthy_with_update(dice, &mut seen);
             if dice.rarely() {
                 let (kind, member) = (AlarmKind::NoSpace, 1);
                 seen.alarms.push(Alarm { kind, member });
             }
         }
-        5 => recover::dress(dice, &mut seen),
-        4 => join_in_peace(dice, &mut seen),
+        5 => recover::make_scenario(dice, &mut seen),
+        4 => make_healthy_with_join(dice, &mut seen),
         _ => {}
     }
     note_covers(&mut seen);
-    // Mostly with the budget that belongs to it, or nothing else would ever be reached.
+    // Mostly use the correct PodDisruptionBudget. Otherwise the planner would never reach a later rule.
     if !dice.rarely() {
         let intact = |min_available| Budget {
             min_available,
@@ -646,7 +648,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
     seen
 }
 
-/// Claims say what the ports of their members take: that is brought up to date before all else.
+/// Sets the TLS mode on the PVCs. The planner updates it before anything else.
 pub fn note_covers(seen: &mut Observed) {
     let cover = seen.names.cover();
     let volumes = seen.members.values_mut();
@@ -654,8 +656,8 @@ pub fn note_covers(seen: &mut Observed) {
     volumes.for_each(|volume| volume.cover = Some(cover));
 }
 
-/// All are well, and the spec was changed since some of them were made.
-pub fn change_in_peace(dice: &mut Dice, seen: &mut Observed) {
+/// Makes all members healthy. Some were created from an older spec.
+pub fn make_healthy_with_update(dice: &mut Dice, seen: &mut Observed) {
     let operation = seen.status.operation.take();
     seen.status.operation =
         operation.filter(|operation| operation.r#type == OperationType::Roll && dice.yes());
@@ -689,7 +691,7 @@ pub fn change_in_peace(dice: &mut Dice, seen: &mut Observed) {
         (pod.refused, pod.trouble) = (None, None);
         pod.made = made(dice.pick(&["same", "older", "other"]));
         let id = u64::try_from(*number).unwrap() + 1;
-        member.answer = Some(Ok(Answer {
+        member.answer = Some(Ok(StatusReport {
             cluster_id: 0xa,
             member_id: id,
             leader,
@@ -700,7 +702,7 @@ pub fn change_in_peace(dice: &mut Dice, seen: &mut Observed) {
             } else {
                 Vec::new()
             },
-            ..Answer::default()
+            ..StatusReport::default()
         }));
         if dice.rarely() {
             pod.ready = false;
@@ -716,10 +718,10 @@ pub fn change_in_peace(dice: &mut Dice, seen: &mut Observed) {
     seen.list = Some(list);
 }
 
-/// All are well, and the youngest join: up to two more, or one in the place of another. Some are yet to be added, and
-/// some have just got their votes.
-fn join_in_peace(dice: &mut Dice, seen: &mut Observed) {
-    change_in_peace(dice, seen);
+/// Makes all members healthy, and lets the newest join: up to two more, or one replacement. They wait to be added, are
+/// learners, or were just promoted.
+fn make_healthy_with_join(dice: &mut Dice, seen: &mut Observed) {
+    make_healthy_with_update(dice, seen);
     let numbers: Vec<i64> = seen.members.keys().copied().collect();
     let count = usize::from(dice.roll(2)) + 1;
     let Some(voters) = numbers.len().checked_sub(count).filter(|left| *left > 0) else {
@@ -774,19 +776,19 @@ fn join_in_peace(dice: &mut Dice, seen: &mut Observed) {
     }
 }
 
-/// So many members, all of them well.
-pub fn in_peace(count: i64) -> Observed {
+/// A cluster of `count` healthy members.
+pub fn healthy_cluster(count: i64) -> Observed {
     let mut seen = picture(Vec::new());
     let dice = &mut Dice(Vec::new().into_iter());
     for number in 0..count {
-        let record = Some(Written::default());
-        let member = Seen {
+        let record = Some(RecordSeen::default());
+        let member = MemberSeen {
             record,
-            ..Seen::default()
+            ..MemberSeen::default()
         };
         seen.members.insert(number, member);
     }
-    change_in_peace(dice, &mut seen);
+    make_healthy_with_update(dice, &mut seen);
     seen.budget = Some(Budget {
         min_available: i32::try_from(quorum(seen.members.len())).unwrap(),
         intact: true,

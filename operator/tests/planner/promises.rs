@@ -1,34 +1,34 @@
-//! What a step must never do, whatever was seen.
+//! The invariants of steps, which must hold for any observed state.
 
 use crds::{cluster::RetainPolicy, status::OperationType};
 use jiff::SignedDuration;
 use operator::{
     etcd::AlarmKind,
-    observe::{DISK_FAILED, FOREIGN_DATA, Observed, Seen},
+    observe::{DISK_FAILED, FOREIGN_DATA, MemberSeen, Observed},
     plan::{Facts, Step, quorum},
 };
 use record::{Action, Record};
 
 use crate::planner::{defrag, picture::picture, recover, settled};
 
-/// What the spec of a picture lets a database become, as it says nothing of that.
+/// The default database quota. Generated specs set none.
 const QUOTA: u64 = 2 << 30;
 
 /// Whether a member may have had a pod.
-fn is_here(member: &Seen) -> bool {
-    let said = member.said();
+fn may_have_run(member: &MemberSeen) -> bool {
+    let said = member.bootstrap_record();
     let begun = said.is_some_and(|said| said.action != Action::Hold);
     begun || member.set.is_some() || member.pod.is_some()
 }
 
 pub fn runs(seen: &Observed) -> bool {
-    Facts::of(seen).cluster_id.is_some() && seen.members.values().any(is_here)
+    Facts::of(seen).cluster_id.is_some() && seen.members.values().any(may_have_run)
 }
 
-/// Whether the spec asks for that, or others have the name of the first member, which may be free once the cluster
-/// runs.
-pub fn is_left_alone(seen: &Observed) -> bool {
-    let needed = seen.members.get(&0).is_some_and(is_here) || !runs(seen);
+/// Whether reconciliation is suspended: by `spec.paused`, or because a foreign object has the first member's name. A
+/// running cluster may no longer need that name.
+pub fn is_suspended(seen: &Observed) -> bool {
+    let needed = seen.members.get(&0).is_some_and(may_have_run) || !runs(seen);
     seen.spec.paused || (needed && !seen.foreign.is_empty())
 }
 
@@ -36,11 +36,11 @@ pub fn check(choices: Vec<u8>) {
     let (seen, step) = settled(picture(choices));
     let facts = Facts::of(&seen);
     let of = |number: &i64| seen.members.get(number);
-    let idle = seen.deleting || is_left_alone(&seen);
+    let idle = seen.deleting || is_suspended(&seen);
     let keeps = matches!(step, Step::OwnVolume { owned: false, .. });
     assert!(
         !idle || keeps || step == Step::Rest,
-        "{step:?} while it must keep its hands off"
+        "{step:?} while reconciliation is suspended"
     );
     match &step {
         Step::Hold(number) => {
@@ -57,7 +57,7 @@ pub fn check(choices: Vec<u8>) {
         Step::CreateVolume(number) => {
             let member = of(number).unwrap();
             assert!(member.set.is_none() && member.volume.is_none());
-            let said = member.said().unwrap().action;
+            let said = member.bootstrap_record().unwrap().action;
             assert_eq!(
                 said,
                 Action::Hold,
@@ -66,7 +66,11 @@ pub fn check(choices: Vec<u8>) {
         }
         Step::CreateSet(number) => {
             let member = of(number).unwrap();
-            assert!(member.set.is_none() && member.volume.is_some() && member.said().is_some());
+            assert!(
+                member.set.is_none()
+                    && member.volume.is_some()
+                    && member.bootstrap_record().is_some()
+            );
         }
         Step::WriteRecord {
             member,
@@ -81,8 +85,11 @@ pub fn check(choices: Vec<u8>) {
         }
         Step::Promote { member, .. } => {
             check_joining(&seen, &facts, *member);
-            assert!(facts.caught_up(*member));
-            assert_eq!(of(member).unwrap().said().unwrap().action, Action::Run);
+            assert!(facts.is_caught_up(*member));
+            assert_eq!(
+                of(member).unwrap().bootstrap_record().unwrap().action,
+                Action::Run
+            );
         }
         Step::ServePod { member, .. } | Step::ServeSet { member, .. } => {
             assert!(facts.listed(*member).is_some_and(|listed| !listed.learner));
@@ -105,45 +112,45 @@ pub fn check(choices: Vec<u8>) {
             member, stopped, ..
         } => {
             let recovers = recover::is_under_way(&seen);
-            // Whoever is replaced may leave its node to its successor.
+            // A replaced member may be stopped to free its node for its successor.
             let operation = seen.status.operation.as_ref();
             let leaves = operation.is_some_and(|operation| {
                 operation.r#type == OperationType::Replace && operation.member == *member
             });
             let recovers = recovers || (leaves && *stopped);
-            // Without some that are fenced there may be no quorum.
+            // A fenced member may be needed for the quorum.
             let needed = !*stopped && seen.list.is_none() && seen.fenced.contains(member);
-            assert!(recovers || needed || *stopped == seen.is_still(*member));
-            if *stopped && !seen.spec.hibernated && facts.votes(*member) {
-                let healthy = facts.healthy_voters() - usize::from(facts.healthy(*member));
+            assert!(recovers || needed || *stopped == seen.should_stop(*member));
+            if *stopped && !seen.spec.hibernated && facts.is_voter(*member) {
+                let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(*member));
                 assert!(healthy >= quorum(facts.voters.len()), "the quorum is lost");
-                assert!(!facts.leads(*member), "it leads");
+                assert!(!facts.is_leader(*member), "it leads");
             }
         }
         other => check_removal(&seen, &facts, other),
     }
 }
 
-/// Who joins makes up for one who is missing, or for one who then leaves.
+/// Checks that a joining member fills a vacancy, or replaces a member that leaves afterwards.
 fn check_joining(seen: &Observed, facts: &Facts<'_>, number: i64) {
     let operation = seen.status.operation.as_ref().expect("an operation");
     assert!(operation.joining().any(|member| member == number));
     if operation.r#type == OperationType::Replace {
         assert!(facts.others_healthy(operation.member) && facts.may_add());
-        assert!(facts.votes(operation.member) && facts.voters.len() <= facts.target());
+        assert!(facts.is_voter(operation.member) && facts.voters.len() <= facts.desired_voters());
     } else {
         let free = facts.voters.len().is_multiple_of(2) && facts.may_add();
         assert!(
             free || facts.all_voters_healthy(),
-            "while a voter is unwell"
+            "while a voter is unhealthy"
         );
-        assert!(facts.voters.len() < facts.target(), "one too many");
+        assert!(facts.voters.len() < facts.desired_voters(), "one too many");
     }
 }
 
-/// What ends a pod, or changes what its next one is.
+/// Checks a step that deletes a pod or changes its template.
 fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
-    // A disk that fails is mounted anew all the same.
+    // A failing volume is remounted even while updates are paused.
     let remounts = match step {
         Step::DeletePod { member, .. } => {
             let pod = seen.members[member].pod.as_ref();
@@ -154,7 +161,7 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
     };
     assert!(
         !seen.spec.update.paused || remounts,
-        "the spec says that nobody takes on a change"
+        "the spec pauses updates"
     );
     let rolled = seen.status.operation.as_ref();
     let rolled = rolled.filter(|operation| operation.r#type == OperationType::Roll);
@@ -164,7 +171,7 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             .members
             .get(&number)
             .and_then(|member| member.pod.as_ref());
-        facts.healthy(number) && pod.is_some_and(|pod| pod.ready)
+        facts.is_healthy(number) && pod.is_some_and(|pod| pod.ready)
     };
     match step {
         Step::ReplaceSet { member, .. } => {
@@ -190,26 +197,26 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             let asked = pod.spec != seen.template.spec || seen.spec.tls.enabled.is_some();
             assert!(
                 asked || seen.maintenance.open == Some(true),
-                "nobody asked for it"
+                "no user requested it"
             );
-            if !facts.answers(*member) {
+            if !facts.responds(*member) {
                 let alone = seen.list.is_none() && seen.members.len() == 1;
                 assert!(alone || facts.can_pause(*member), "the quorum is lost");
                 return;
             }
             assert_eq!(rolled, Some(*member));
             let voters = facts.voters.len();
-            assert!(voters == 1 || !facts.leads(*member), "it leads");
+            assert!(voters == 1 || !facts.is_leader(*member), "it leads");
             let well = facts.voters.iter().filter_map(|voter| facts.number(voter));
             let well = well.filter(|number| serves(*number)).count();
-            assert_eq!(well, voters, "while another one is unwell");
+            assert_eq!(well, voters, "while another one is unhealthy");
             assert!(voters == 1 || voters > quorum(voters), "the quorum is lost");
         }
         other => panic!("{other:?}"),
     }
 }
 
-/// What takes something away.
+/// Checks a step that removes something.
 fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
     let leaves = |number: i64| {
         let operation = seen.status.operation.as_ref().expect("an operation");
@@ -217,10 +224,13 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
         assert!(seen.list.is_some(), "without asking etcd");
         true
     };
-    // To whose claim no disk has come: it is made anew.
+    // A member whose PVC is still Pending is recreated.
     let empty = |number: &i64| {
         let own = seen.members.get(number);
-        let held = own.and_then(Seen::said).map(|said| said.action) == Some(Action::Hold);
+        let held = own
+            .and_then(MemberSeen::bootstrap_record)
+            .map(|said| said.action)
+            == Some(Action::Hold);
         let pending = own
             .and_then(|own| own.volume.as_ref())
             .is_some_and(|own| own.pending);
@@ -233,7 +243,7 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
         }
         Step::UnserveSet { member, .. } | Step::UnservePod { member, .. } => {
             let stops = seen.fenced.contains(member) || recover::is_under_way(seen);
-            assert!(stops || facts.foreign(*member) || leaves(*member));
+            assert!(stops || facts.is_foreign(*member) || leaves(*member));
         }
         Step::MoveLeader { member, to, .. } => {
             let operation = seen.status.operation.as_ref();
@@ -245,10 +255,10 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             let node = pod.node.as_ref().and_then(|node| seen.nodes.get(node));
             let cordoned = node.is_some_and(|node| node.cordoned);
             assert!(goes || cordoned || seen.fenced.contains(member) || !seen.alarms.is_empty());
-            assert!(facts.leads(*member));
-            let heir = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
-            let heir = facts.number(heir).unwrap();
-            assert!(heir != *member && facts.healthy(heir));
+            assert!(facts.is_leader(*member));
+            let transferee = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
+            let transferee = facts.number(transferee).unwrap();
+            assert!(transferee != *member && facts.is_healthy(transferee));
         }
         Step::RemoveMember { member, id } => {
             assert!(leaves(*member));
@@ -259,14 +269,14 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
                     .as_ref()
                     .is_none_or(|pod| !pod.serving || pod.deleting)
             }));
-            if facts.votes(*member) {
+            if facts.is_voter(*member) {
                 let others = facts.voters.len() - 1;
-                let healthy = facts.healthy_voters() - usize::from(facts.healthy(*member));
+                let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(*member));
                 assert!(
                     others > 0 && healthy >= quorum(others),
                     "the quorum is lost"
                 );
-                assert!(!facts.leads(*member), "it leads");
+                assert!(!facts.is_leader(*member), "it leads");
                 let operation = seen.status.operation.as_ref().unwrap();
                 let successor = operation
                     .partner
@@ -274,12 +284,12 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
                 let pod = successor.and_then(|seen| seen.pod.as_ref());
                 let votes = operation
                     .partner
-                    .is_some_and(|partner| facts.votes(partner));
+                    .is_some_and(|partner| facts.is_voter(partner));
                 let runs = votes || pod.is_some_and(|pod| pod.running);
                 let replaced = operation.r#type == OperationType::Replace;
                 assert!(
-                    !replaced || runs || !facts.healthy(*member) || facts.differ(),
-                    "nobody takes the place of one that serves"
+                    !replaced || runs || !facts.is_healthy(*member) || facts.has_corrupt_alarm(),
+                    "a serving member has no successor"
                 );
             }
         }
@@ -292,7 +302,7 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
                 "of a member of the cluster"
             );
             let own = &seen.members[member];
-            // A disk of another member's is put aside while its pod still says so.
+            // A volume with another member's data is retired while its pod still reports that.
             let foreign = matches!(step, Step::RetireVolume { by, .. } if *by == FOREIGN_DATA);
             let set = foreign || matches!(step, Step::DeleteSet { .. });
             assert!(set || own.set.is_none(), "before its pod");
@@ -304,27 +314,32 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             let listed = facts.voters.iter().chain(&facts.learners);
             let mut listed = listed.filter_map(|member| facts.number(member));
             match alarm.kind {
-                AlarmKind::Corrupt => assert!(listed.all(|number| !facts.corrupt(number))),
-                // Nobody writes by way of a learner, and none is defragmented.
+                AlarmKind::Corrupt => assert!(listed.all(|number| !facts.is_corrupt(number))),
+                // No write goes through a learner, and learners are not defragmented.
                 AlarmKind::NoSpace => {
-                    assert!(listed.filter(|number| facts.votes(*number)).all(|number| {
-                        let answer = seen
-                            .members
-                            .get(&number)
-                            .and_then(|own| own.answer.as_ref());
-                        let answer = answer.and_then(|answer| answer.as_ref().ok());
-                        answer.is_none_or(|answer| answer.db_size < answer.db_quota / 10 * 9)
-                    }))
+                    assert!(
+                        listed
+                            .filter(|number| facts.is_voter(*number))
+                            .all(|number| {
+                                let answer = seen
+                                    .members
+                                    .get(&number)
+                                    .and_then(|own| own.answer.as_ref());
+                                let answer = answer.and_then(|answer| answer.as_ref().ok());
+                                answer
+                                    .is_none_or(|answer| answer.db_size < answer.db_quota / 10 * 9)
+                            })
+                    )
                 }
             }
         }
         Step::Compact(_) => {
-            assert!(!seen.alarms.is_empty(), "history is given up for nothing");
+            assert!(!seen.alarms.is_empty(), "compaction without an alarm");
         }
         Step::Defragment { member, .. } => {
             let voters = facts.voters.len();
-            assert!(!facts.leads(*member) || voters == 1, "it leads");
-            // While there is no space nobody writes, and it answers reads meanwhile.
+            assert!(!facts.is_leader(*member) || voters == 1, "it leads");
+            // During a NOSPACE alarm no client writes, and the member serves reads while it is defragmented.
             let full = seen.alarms.iter();
             let mut full = full.filter(|alarm| alarm.kind == AlarmKind::NoSpace);
             assert!(
@@ -373,7 +388,7 @@ fn check_record(
                 before.is_none_or(|before| before == volume.target.uid),
                 "for another disk"
             );
-            let said = member.said().unwrap().action;
+            let said = member.bootstrap_record().unwrap().action;
             assert!(
                 matches!(said, Action::Hold | Action::New),
                 "{said:?} became new"
@@ -382,7 +397,7 @@ fn check_record(
         }
         Action::Join => {
             assert!(
-                !facts.started(number),
+                !facts.has_started(number),
                 "a member that has started joins again"
             );
             assert!(facts.listed(number).is_some());

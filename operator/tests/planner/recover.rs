@@ -1,19 +1,19 @@
-//! A quorum that somebody gives up: who goes on alone is sure to be alone.
+//! Quorum recovery: the member that forces a new cluster must be the only one that can run.
 
 use std::collections::BTreeMap;
 
 use crds::status::OperationType;
 use operator::{
     names::RECOVER,
-    observe::{Observed, Seen},
+    observe::{MemberSeen, Observed},
     plan::Facts,
 };
 use record::Action;
 
 use crate::planner::picture::{Dice, made, names, record};
 
-/// No quorum answers, and an annotation says how to go on, mostly as it has to.
-pub fn dress(dice: &mut Dice, seen: &mut Observed) {
+/// Removes the quorum and sets a recovery annotation, which is mostly valid.
+pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
     seen.list = None;
     seen.alarms.clear();
     seen.foreign.clear();
@@ -69,32 +69,33 @@ pub fn dress(dice: &mut Dice, seen: &mut Observed) {
     }
 }
 
-/// Whether one is about to go on alone.
+/// Whether a quorum recovery is in progress.
 pub fn is_under_way(seen: &Observed) -> bool {
     let operation = seen.status.operation.as_ref();
     seen.list.is_none()
         && operation.is_some_and(|operation| operation.r#type == OperationType::Recover)
 }
 
-/// Whoever is told to go on alone has nobody beside it that could be the cluster, too.
+/// Checks that no other member could form the cluster when this one gets `force-new`.
 pub fn check(seen: &Observed, facts: &Facts<'_>, number: i64) {
     assert!(is_under_way(seen) && facts.cluster_id.is_some());
     let text = &seen.annotations[RECOVER];
     assert!(text.contains(&format!(r#""from":"{}""#, names().member(number))));
     let accepted = text.contains(r#""acceptSplitRisk":"db""#);
-    let stands = |member: &Seen| {
+    let stands = |member: &MemberSeen| {
         let set = member.set.as_ref();
         set.is_none_or(|set| set.stopped || set.deleting)
     };
-    let gets_none = |member: &Seen| member.set.as_ref().is_none_or(|set| set.idle);
+    let gets_none = |member: &MemberSeen| member.set.as_ref().is_none_or(|set| set.idle);
     for (other, member) in &seen.members {
-        let waits = member.said().map(|said| said.action) == Some(Action::Hold);
+        let waits = member.bootstrap_record().map(|said| said.action) == Some(Action::Hold);
         if waits && *other != number {
             continue;
         }
         assert!(stands(member), "db-{other} is not stopped");
         let pod = member.pod.as_ref();
-        let unreachable = facts.away(*other).is_some() && accepted && *other != number;
+        let unreachable =
+            facts.unreachable_reason(*other).is_some() && accepted && *other != number;
         let ended = pod.is_none() && gets_none(member);
         assert!(ended || unreachable, "db-{other} may still run");
         assert!(

@@ -1,5 +1,5 @@
-//! The planner's rules, one truth table each: what is changed in a cluster of three healthy members, and what the rule
-//! decides then.
+//! One truth table for each rule of the planner: a change to a cluster of three healthy members, and the rule's
+//! decision.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,11 @@ use crds::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator::{
     backup::{Progress, Staged, Task},
-    etcd::{Alarm, AlarmKind, Answer, Member},
+    etcd::{Alarm, AlarmKind, Member, StatusReport},
     names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP, RECOVER},
     observe::{
-        DATA_LOST, DISK_FAILED, Foreign, NodeSeen, Observed, PodSeen, PutOff, Seen, Set, Volume,
+        DATA_LOST, DISK_FAILED, DeferredStep, Foreign, MemberSeen, NodeSeen, Observed, PodSeen,
+        Set, Volume,
     },
     plan::{AT_REST, Facts, RULES, Verdict, plan},
     versions::Release,
@@ -23,15 +24,15 @@ use record::{Action, Termination};
 use serde_json::{from_value, json};
 
 use crate::planner::{
-    picture::{ago, in_peace, made},
+    picture::{ago, healthy_cluster, made},
     settled,
 };
 
-/// What is changed, and the decision: the step, then the reason, with an exclamation mark when somebody has to act. `-`: the
-/// rule has nothing to decide.
+/// A change and the expected decision: the step, then the reason. `!` marks a reason that needs a user's action. `-`
+/// means that the rule does not decide.
 type Row = (fn(&mut Observed), &'static str);
 
-/// A release that stands for an older etcd, and the one that runs.
+/// A release that implements an older etcd, and the running one.
 const RELEASES: &[Release] = &[
     Release {
         cairn: (0, 0),
@@ -43,7 +44,7 @@ const RELEASES: &[Release] = &[
     },
 ];
 
-fn member(seen: &mut Observed, number: i64) -> &mut Seen {
+fn member(seen: &mut Observed, number: i64) -> &mut MemberSeen {
     seen.members.get_mut(&number).unwrap()
 }
 
@@ -59,7 +60,7 @@ fn pod(seen: &mut Observed, number: i64) -> &mut PodSeen {
     member(seen, number).pod.as_mut().unwrap()
 }
 
-fn answer(seen: &mut Observed, number: i64) -> &mut Answer {
+fn answer(seen: &mut Observed, number: i64) -> &mut StatusReport {
     let answer = member(seen, number).answer.as_mut().unwrap();
     answer.as_mut().unwrap()
 }
@@ -70,12 +71,12 @@ fn fail(seen: &mut Observed, number: i64) {
     let pod = pod(seen, number);
     (pod.ready, pod.since, pod.created) = (false, Some(ago(10)), Some(ago(60)));
     let name = seen.names.member(number);
-    let mut told = seen.status.members.iter_mut();
-    let told = told.find(|told| told.name == name).unwrap();
-    told.down_since = Some(Time(ago(10)));
+    let mut members = seen.status.members.iter_mut();
+    let status = members.find(|status| status.name == name).unwrap();
+    status.down_since = Some(Time(ago(10)));
 }
 
-/// Its server says why it does not start.
+/// Its server exits with this reason.
 fn refuse(seen: &mut Observed, number: i64, reason: &str) {
     fail(seen, number);
     pod(seen, number).refused = Some(Termination {
@@ -95,14 +96,14 @@ fn annotate(seen: &mut Observed, key: &str, value: &str) {
     seen.annotations.insert(key.into(), value.into());
 }
 
-fn put_off(seen: &mut Observed, step: &'static str) {
-    let put_off = PutOff {
+fn defer(seen: &mut Observed, step: &'static str) {
+    let deferred = DeferredStep {
         attempts: 1,
         until: ago(-1),
         message: "exceeded quota".into(),
         refused: Some("RequestRefused"),
     };
-    seen.put_off.insert(step.into(), put_off);
+    seen.deferred.insert(step.into(), deferred);
 }
 
 fn foreign(kind: &'static str, name: &str) -> Foreign {
@@ -118,7 +119,7 @@ fn raise(seen: &mut Observed, kind: AlarmKind) {
     seen.alarms.push(Alarm { kind, member: 2 });
 }
 
-/// All run with what the spec said before.
+/// Makes all members run an older spec.
 fn change_spec(seen: &mut Observed) {
     for number in 0..3 {
         set(seen, number).made = made("other");
@@ -152,7 +153,7 @@ fn operate(seen: &mut Observed, r#type: OperationType, member: i64) {
     });
 }
 
-/// Somebody has taken it out of etcd's list.
+/// Removes it from etcd's member list, as a user might.
 fn remove(seen: &mut Observed, number: usize) {
     seen.list.as_mut().unwrap().remove(number);
 }
@@ -195,7 +196,7 @@ fn restore(seen: &mut Observed, phase: RestorePhase) {
         volume: Volume::default(),
         progress,
     });
-    put_off(seen, "ReportRestore");
+    defer(seen, "ReportRestore");
 }
 
 /// In the order of the planner.
@@ -222,7 +223,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     volume(seen, 0).owned = true;
-                    put_off(seen, "OwnVolume");
+                    defer(seen, "OwnVolume");
                 },
                 "-",
             ),
@@ -245,7 +246,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     delete_after_base(seen, 1);
-                    put_off(seen, "StartBackup");
+                    defer(seen, "StartBackup");
                 },
                 "SetFinalizer Deleting",
             ),
@@ -299,7 +300,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "Wait AwaitingRemoval",
             ),
-            // A cluster that runs does not need this name.
+            // A running cluster does not need this name.
             (
                 |seen| seen.foreign.push(foreign("PersistentVolumeClaim", "db-7")),
                 "-",
@@ -347,7 +348,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     restore(seen, RestorePhase::Starting);
-                    seen.members.insert(3, Seen::default());
+                    seen.members.insert(3, MemberSeen::default());
                 },
                 "WriteRecord Restoring",
             ),
@@ -411,7 +412,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     seen.network_policy = None;
-                    put_off(seen, "CreateNetworkPolicy");
+                    defer(seen, "CreateNetworkPolicy");
                 },
                 "-",
             ),
@@ -439,7 +440,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "MoveMember Arranging",
             ),
-            // It leaves, and its clients are led away.
+            // It is leaving, and gets no client traffic.
             (
                 |seen| {
                     operate(seen, OperationType::Shrink, 1);
@@ -467,7 +468,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     back_up(seen);
-                    put_off(seen, "WriteArchiver");
+                    defer(seen, "WriteArchiver");
                 },
                 "-",
             ),
@@ -492,7 +493,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     restore(seen, RestorePhase::Pending);
-                    seen.put_off.clear();
+                    seen.deferred.clear();
                     seen.spec.hibernated = true;
                 },
                 "ReportRestore",
@@ -534,7 +535,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "UnserveSet RecoveringQuorum",
             ),
-            // A quorum answers: no member is given up.
+            // The cluster has a quorum, so no member is discarded.
             (
                 |seen| {
                     annotate(
@@ -552,7 +553,7 @@ const TABLES: &[(&str, &[Row])] = &[
         &[
             (|_| {}, "-"),
             (|seen| seen.spec.hibernated = true, "ScaleSet Stopping"),
-            // The operation in flight ends before.
+            // The current operation finishes first.
             (
                 |seen| {
                     seen.spec.hibernated = true;
@@ -562,7 +563,7 @@ const TABLES: &[(&str, &[Row])] = &[
             ),
             (|seen| set(seen, 1).stopped = true, "ScaleSet Resuming"),
             (|seen| _ = seen.fenced.insert(1), "UnserveSet Stopping"),
-            // The others would be no quorum.
+            // The others would have no quorum.
             (
                 |seen| {
                     seen.fenced.insert(1);
@@ -584,7 +585,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "GrowVolume GrowingStorage",
             ),
-            // Its StorageClass lets no volume grow.
+            // Its StorageClass does not allow expansion.
             (|seen| seen.spec.storage.size.0 = "16Gi".into(), "-"),
         ],
     ),
@@ -625,7 +626,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (|_| {}, "-"),
             (|seen| refuse(seen, 1, DISK_FAILED), "DeletePod Remounting"),
             (|seen| refuse(seen, 1, DATA_LOST), "-"),
-            // This pod has mounted it again already.
+            // This pod has already remounted the volume.
             (
                 |seen| {
                     refuse(seen, 1, DISK_FAILED);
@@ -669,7 +670,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "Rest !VersionRefused",
             ),
-            // They go on with the version that they have.
+            // Existing members keep their version.
             (|seen| seen.spec.version = Some("9.0.0".into()), "-"),
         ],
     ),
@@ -722,7 +723,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "ReplaceSet Updating",
             ),
-            // They run with what the spec says.
+            // The members already run the current spec.
             (crowd_out, "-"),
             (
                 |seen| {
@@ -747,7 +748,7 @@ const TABLES: &[(&str, &[Row])] = &[
         "ContinueOperation",
         &[
             (|_| {}, "-"),
-            // What is left of a member that was removed by hand.
+            // The objects of a manually removed member are deleted.
             (|seen| remove(seen, 1), "DeleteSet Replacing"),
             (|seen| refuse(seen, 1, DATA_LOST), "UnserveSet Replacing"),
             (
@@ -757,7 +758,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "ReplaceSet Updating",
             ),
-            // Its successor has no node, and gets its own.
+            // Its successor is unschedulable, and gets this member's node.
             (|seen| replace_crowded(seen, 1), "UnserveSet Replacing"),
             (
                 |seen| {
@@ -767,7 +768,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "ScaleSet Replacing",
             ),
-            // The others would be no quorum without it, or nothing new is put there.
+            // The others would have no quorum without it, or its node is cordoned.
             (
                 |seen| {
                     replace_crowded(seen, 1);
@@ -782,9 +783,9 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "Wait Replacing",
             ),
-            // It is back.
+            // The updated member is ready again.
             (|seen| operate(seen, OperationType::Roll, 1), "-"),
-            // The spec asks for them again.
+            // The spec has the old number of replicas again.
             (|seen| operate(seen, OperationType::Shrink, 1), "-"),
         ],
     ),
@@ -845,7 +846,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "Rest !StorageTooSmall",
             ),
-            // The spec never asked for more.
+            // The spec never had a larger size.
             (|seen| seen.spec.storage.size.0 = "256Mi".into(), "-"),
         ],
     ),
@@ -870,11 +871,11 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "Downgrade Updating",
             ),
-            // A change of mind.
+            // The downgrade was reverted.
             (
                 |seen| {
                     seen.settings.releases = RELEASES;
-                    answer(seen, 0).descends_to = Some((3, 6));
+                    answer(seen, 0).downgrade_target = Some((3, 6));
                 },
                 "Downgrade Updating",
             ),
@@ -888,7 +889,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 |seen| seen.spec.tls.enabled = Some(true),
                 "Wait ChangingTLS",
             ),
-            // An answer to no question.
+            // The annotation is set although no change of TLS is in progress.
             (|seen| annotate(seen, CLIENTS_MOVED, "tls"), "-"),
         ],
     ),
@@ -1016,12 +1017,12 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     seen.network_policy = None;
-                    put_off(seen, "CreateNetworkPolicy");
+                    defer(seen, "CreateNetworkPolicy");
                 },
                 "Rest !RequestRefused",
             ),
             // It is no longer needed.
-            (|seen| put_off(seen, "CreateNetworkPolicy"), "-"),
+            (|seen| defer(seen, "CreateNetworkPolicy"), "-"),
         ],
     ),
     (
@@ -1068,7 +1069,7 @@ const TABLES: &[(&str, &[Row])] = &[
     ),
 ];
 
-/// A new member is waited for, which other members keep off their nodes.
+/// Adds a new member that is unschedulable because of the anti-affinity of the others.
 fn crowd_out(seen: &mut Observed) {
     let mut new = seen.members[&1].clone();
     let record = new.record.as_mut().unwrap().record.as_mut().unwrap();
@@ -1086,7 +1087,7 @@ fn crowd_out(seen: &mut Observed) {
     seen.members.insert(3, new);
 }
 
-/// It takes the place of a healthy member.
+/// Makes the unschedulable member the successor of a healthy one.
 fn replace_crowded(seen: &mut Observed, number: i64) {
     crowd_out(seen);
     seen.spec.pod.anti_affinity = AntiAffinity::Required;
@@ -1104,7 +1105,7 @@ fn retire(seen: &mut Observed, by: &str, hours: i64) {
     seen.retired.insert(7, volume);
 }
 
-/// A decision as the tables have it.
+/// Formats a decision as in the tables.
 fn text(decided: Option<Verdict>) -> String {
     let Some(verdict) = decided else {
         return "-".to_owned();
@@ -1119,9 +1120,9 @@ fn text(decided: Option<Verdict>) -> String {
     format!("{}{reason}", verdict.step.name())
 }
 
-fn peace() -> Observed {
-    let mut seen = in_peace(3);
-    // All of this operator's making, so that nothing is pending.
+fn idle_cluster() -> Observed {
+    let mut seen = healthy_cluster(3);
+    // This operator created all objects, so no update is pending.
     for number in 0..3 {
         set(&mut seen, number).made = made("same");
         pod(&mut seen, number).made = made("same");
@@ -1135,7 +1136,7 @@ fn each_rule_decides_as_its_table_says() {
     for (name, rows) in TABLES {
         let rule = RULES.iter().find(|rule| rule.name == *name).unwrap();
         for (index, (change, expected)) in rows.iter().enumerate() {
-            let mut seen = peace();
+            let mut seen = idle_cluster();
             change(&mut seen);
             let mut status = seen.status.clone();
             let decided = text(rule.decide(&Facts::of(&seen), &mut status));
@@ -1159,11 +1160,11 @@ fn every_rule_has_a_table_and_a_name_of_its_own() {
     assert_eq!(names.len(), rules.len() + 1);
 }
 
-/// What several rules would decide the first one does, and the plan has its name.
+/// If several rules would decide, the first one wins, and the plan has its name.
 #[test]
 fn the_first_rule_that_decides_wins() {
     let won = |change: fn(&mut Observed)| {
-        let mut seen = peace();
+        let mut seen = idle_cluster();
         change(&mut seen);
         plan(&seen).rule
     };
@@ -1182,25 +1183,30 @@ fn the_first_rule_that_decides_wins() {
     assert_eq!(won(two), "ScaleOut");
 }
 
-/// An alarm that only people can clear hides nothing, and nothing hides it.
+/// An alarm that only a user can clear blocks no other rule, and stays reported.
 #[test]
 fn what_people_have_to_clear_stays_reported_while_others_decide() {
-    let mut seen = peace();
+    let mut seen = idle_cluster();
     raise(&mut seen, AlarmKind::NoSpace);
     seen.spec.repair.mode = RepairMode::Manual;
     refuse(&mut seen, 1, DATA_LOST);
     seen.replace.insert(1);
     let (seen, step) = settled(seen);
     assert_eq!(step.name(), "UnserveSet");
-    let mut told = seen.status.conditions.iter();
-    assert!(told.any(|told| told.type_ == "Stalled" && told.reason == "NoSpace"));
+    let mut conditions = seen.status.conditions.iter();
+    assert!(
+        conditions.any(|condition| condition.type_ == "Stalled" && condition.reason == "NoSpace")
+    );
 }
 
 /// A record that says `run` is what makes a member one of the cluster.
 #[test]
 fn the_tables_begin_with_a_cluster_at_rest() {
-    let seen = peace();
+    let seen = idle_cluster();
     assert_eq!(plan(&seen).rule, AT_REST);
-    let said = seen.members.values().filter_map(Seen::said);
+    let said = seen
+        .members
+        .values()
+        .filter_map(MemberSeen::bootstrap_record);
     assert_eq!(said.filter(|said| said.action == Action::Run).count(), 3);
 }

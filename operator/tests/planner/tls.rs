@@ -1,18 +1,18 @@
-//! Pictures of clusters that change to TLS or away from it, at any stage: nobody is called in a way that
-//! it does not take, and no way is closed that somebody uses.
+//! Generated states at any stage of enabling or disabling TLS. No member may be called with a scheme that it does not
+//! accept, and no scheme may be closed while it is in use.
 
 use crds::status::{TlsChange, TlsStatus};
 use operator::{
     names::CLIENTS_MOVED,
     observe::Observed,
-    pki::Cover,
+    pki::TlsMode,
     plan::{Facts, Step, plan},
 };
 use proptest::prelude::*;
 
 use crate::planner::{
     certificates,
-    picture::{Dice, change_in_peace},
+    picture::{Dice, make_healthy_with_update},
 };
 
 fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
@@ -21,7 +21,7 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
     (seen.deleting, seen.spec.paused, seen.spec.hibernated) = (false, false, false);
     seen.foreign.clear();
     seen.fenced.clear();
-    change_in_peace(dice, &mut seen);
+    make_healthy_with_update(dice, &mut seen);
     seen.status.operation = None;
     (seen.names.secure, seen.names.both) = (dice.yes(), dice.yes());
     seen.spec.tls.enabled = dice.pick(&[Some(true), Some(false), None]);
@@ -37,8 +37,8 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
     });
     let own = seen.names.cover();
     seen.template.cover = Some(own);
-    // Mostly all alike: few pictures would come so far by chance.
-    let (most, covers) = (dice.pick(&[own, Cover::Both]), Cover::ALL);
+    // Mostly give all members the same mode: few random states would reach the later stages otherwise.
+    let (most, covers) = (dice.pick(&[own, TlsMode::Both]), TlsMode::ALL);
     for member in seen.members.values_mut() {
         let set = member.set.iter_mut().map(|set| &mut set.made);
         let pod = member.pod.iter_mut().map(|pod| &mut pod.made);
@@ -65,18 +65,18 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
     let word = dice.maybe(|dice| dice.pick(&["tls", "plain"]));
     let word = word.map(|word| (CLIENTS_MOVED.to_owned(), word.to_owned()));
     seen.annotations = word.into_iter().collect();
-    if let Some(told) = &mut seen.status.tls {
+    if let Some(tls_status) = &mut seen.status.tls {
         let said = seen.annotations.get(CLIENTS_MOVED);
-        told.clients_said = said.filter(|_| dice.rarely()).cloned();
+        tls_status.clients_said = said.filter(|_| dice.rarely()).cloned();
     }
     seen
 }
 
-/// What was reached, if the picture led to a new stage or to another URL.
+/// Checks the plan. Returns what it reached if it leads to a new stage or a new peer URL.
 fn check(seen: &Observed) -> Option<String> {
     let facts = Facts::of(seen);
     let planned = plan(seen);
-    let (names, told) = (&seen.names, planned.status.tls.clone().unwrap());
+    let (names, tls_status) = (&seen.names, planned.status.tls.clone().unwrap());
     let covers = || {
         let members = seen.members.values();
         members.flat_map(|member| {
@@ -85,21 +85,21 @@ fn check(seen: &Observed) -> Option<String> {
             made.map(|made| names.cover_of(made))
         })
     };
-    if told.enabled != names.secure {
+    if tls_status.enabled != names.secure {
         assert!(
-            covers().all(|cover| cover == Cover::Both),
+            covers().all(|cover| cover == TlsMode::Both),
             "not all take both"
         );
-        assert_eq!(seen.spec.tls.enabled, Some(told.enabled));
+        assert_eq!(seen.spec.tls.enabled, Some(tls_status.enabled));
         let believed = |number: &i64| {
             let shown = seen.pki.pods.get(number).and_then(|pod| pod.shown.as_ref());
             shown.is_some() && shown == seen.pki.expected(*number).as_ref()
         };
-        assert!(!told.enabled || seen.members.keys().all(believed));
-        return Some(format!("to {}", told.enabled));
+        assert!(!tls_status.enabled || seen.members.keys().all(believed));
+        return Some(format!("to {}", tls_status.enabled));
     }
     let stage = seen.status.tls.as_ref().and_then(|tls| tls.change);
-    if names.both && told.change == Some(TlsChange::Finishing) {
+    if names.both && tls_status.change == Some(TlsChange::Finishing) {
         for line in seen.list.iter().flatten() {
             let number = facts.number(line).unwrap();
             assert_eq!(line.peer_urls, [names.called_url(number)]);
@@ -108,7 +108,7 @@ fn check(seen: &Observed) -> Option<String> {
         let said = seen.annotations.get(CLIENTS_MOVED);
         let led = stage != Some(TlsChange::Preparing);
         assert!(
-            !led || said.map(String::as_str) == Some(word) && told.clients_said.is_none(),
+            !led || said.map(String::as_str) == Some(word) && tls_status.clients_said.is_none(),
             "clients are left outside"
         );
         return Some("finishing".into());

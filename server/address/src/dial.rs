@@ -1,4 +1,4 @@
-//! Where a URL leads, and connections to there.
+//! Resolves URLs and opens connections to them.
 
 use std::{
     error::Error,
@@ -25,18 +25,17 @@ use tower_service::Service;
 
 use crate::Url;
 
-/// The library's URIs cannot say all that URLs of members may: the path of a unix socket, the name of an
-/// interface, letters beyond ASCII. Such a host is spelled in hexadecimal digits before one of these.
+/// The HTTP library's URIs cannot express all member URLs: unix socket paths, IPv6 zones, non-ASCII letters. Such a
+/// host is encoded in hexadecimal, followed by one of these suffixes.
 const SOCKET: &str = ".unix-socket";
 const HOST: &str = ".host";
-/// What a socket is called where a server wants to know by which name it was reached.
+/// The host name that is sent to a server on a unix socket.
 const LOCAL: &str = "localhost";
 
-/// The URI of a request for `path` at the place that a URL names. A query of the URL stays behind the path, as
-/// in etcd.
+/// The URI of a request for `path` at `url`. As in etcd, the URL's query is kept after the path.
 ///
 /// # Errors
-/// The URL names no host, or the path is none.
+/// The URL has no host, or the path is invalid.
 pub fn request_uri(url: &Url, path: &str) -> Result<Uri, InvalidUri> {
     let scheme = match url.scheme() {
         "https" | "unixs" => "https",
@@ -58,14 +57,13 @@ fn is_plain(host: &str) -> bool {
     host.chars().all(is_good)
 }
 
-/// The host of a URI of [`request_uri`], as it was before: the path of a socket, or a host.
+/// Decodes the socket path or host that [`request_uri`] encoded.
 fn decode<'a>(host: &'a str, ending: &str) -> Option<String> {
     let digits: &'a str = host.strip_suffix(ending)?;
     String::from_utf8(hex::decode(digits).ok()?).ok()
 }
 
-/// The name by which a server is called at a URI of [`request_uri`]: its certificate must be good for it. The
-/// name of an interface is left out, since only this machine knows it.
+/// The TLS server name for a URI of [`request_uri`]. An IPv6 zone is omitted, because it is local to this machine.
 pub fn server_name(uri: &Uri) -> String {
     let host = uri.host().unwrap_or_default();
     if let Some(socket) = decode(host, SOCKET) {
@@ -79,7 +77,7 @@ pub fn server_name(uri: &Uri) -> String {
     }
 }
 
-/// Sets the header that names the host, where the URI has it in another form.
+/// Sets the `Host` header if the URI's host is encoded.
 pub fn name_host(uri: &Uri, headers: &mut HeaderMap) {
     let host = uri.host().unwrap_or_default();
     if !host.ends_with(SOCKET) && !host.ends_with(HOST) {
@@ -97,9 +95,8 @@ pub fn name_host(uri: &Uri, headers: &mut HeaderMap) {
     }
 }
 
-/// All addresses of a host, with a port. An IPv6 address may have the name of an interface behind it, as
-/// `fe80::1%eth0`. As in Go a host that ends in a number is an address in the usual notation or nothing: the
-/// system would take `127.1` and `0x7f.1`, too.
+/// Resolves a host to all its addresses. An IPv6 address may have a zone, such as `fe80::1%eth0`. As in Go, a host that
+/// ends in a number must be an address in standard notation. The system would also accept `127.1` and `0x7f.1`.
 ///
 /// # Errors
 /// The host has no address.
@@ -129,7 +126,7 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         idna::domain_to_ascii(host).map_err(|_| missing())?
     };
     let found = lookup_host((ascii.as_str(), port)).await;
-    // The system's hosts file has no names with a dot at the end.
+    // The hosts file has no names with a trailing dot.
     match (found, ascii.strip_suffix('.')) {
         (Ok(found), _) => Ok(found.collect()),
         (Err(_), Some(host)) => Ok(lookup_host((host, port)).await?.collect()),
@@ -137,18 +134,18 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-/// How connections are made.
+/// The settings for outgoing connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Dial {
-    /// How long one may take.
+    /// The timeout for connecting.
     pub timeout: Duration,
-    /// The address that it leaves from; any when `None`.
+    /// The source address; any when `None`.
     pub local: Option<IpAddr>,
-    /// One whose other side takes nothing for so long ends; the system decides when `None`.
+    /// A connection whose peer accepts no data for this long is closed; the system's default when `None`.
     pub write_timeout: Option<Duration>,
 }
 
-/// Makes connections to where URIs of [`request_uri`] lead.
+/// Connects to URIs of [`request_uri`].
 #[derive(Clone)]
 pub struct Connector {
     http: HttpConnector<Resolver>,
@@ -156,14 +153,14 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// A connector that makes connections in this way.
+    /// A connector with these settings.
     pub fn new(dial: Dial) -> Self {
         let mut http = HttpConnector::new_with_resolver(Resolver);
         http.set_local_address(dial.local);
         http.set_nodelay(true);
         http.set_tcp_user_timeout(dial.write_timeout);
         http.set_connect_timeout(Some(dial.timeout));
-        // The scheme is looked at by what wraps this.
+        // The wrapping connector checks the scheme.
         http.enforce_http(false);
         Self {
             http,
@@ -219,7 +216,7 @@ impl Service<Name> for Resolver {
         Box::pin(async move {
             let name = name.as_str();
             let host = decode(name, HOST).unwrap_or_else(|| name.to_owned());
-            // Without a port the scheme's own is put in.
+            // For port 0 the connector uses the scheme's default port.
             Ok(resolve(&host, 0).await?.into_iter())
         })
     }
@@ -243,7 +240,7 @@ impl Connection for Stream {
     }
 }
 
-/// Calls the same method of the stream within.
+/// Delegates a method to the inner stream.
 macro_rules! within {
     ($self:ident.$method:ident($($argument:expr),*)) => {
         match $self.get_mut() {

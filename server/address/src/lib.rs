@@ -1,11 +1,10 @@
-//! URLs as etcd reads them, and connections to where they lead.
+//! URLs as etcd parses them, and connections to them.
 //!
-//! Owns: the rules of Go's `net/url`, by which etcd reads flags, config files and the URLs of members; and,
-//! with the feature `dial`, how a host is resolved and a connection is made, over TCP or a unix socket.
-//! The rules of browsers, which most libraries have, differ: they take `http://127.1` for an address, drop
-//! default ports, and refuse the name of an interface behind an IPv6 address.
+//! Owns: the rules of Go's `net/url`, by which etcd parses flags, config files and member URLs. With the feature
+//! `dial`, also name resolution and connections over TCP or unix sockets. Most libraries follow the rules of browsers,
+//! which differ: they treat `http://127.1` as an address, drop default ports, and reject IPv6 zones.
 //!
-//! Must never know: flags, TLS, or what is spoken on a connection.
+//! Must never know: flags, TLS, or the protocol on a connection.
 //!
 //! Start reading in `url.rs`.
 

@@ -1,9 +1,8 @@
-//! URLs by the rules of Go's `net/url`, and written as it writes them: IDs of members and clusters are made of
-//! that text.
+//! Parses and formats URLs as Go's `net/url` does. Member and cluster IDs are derived from that text.
 
 use std::{fmt, net::Ipv6Addr, str::FromStr};
 
-/// Why a text is no URL, in Go's words.
+/// A URL parse error, with Go's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("parse {url:?}: {problem}")]
 pub struct BadUrl {
@@ -16,20 +15,20 @@ pub struct BadUrl {
 pub struct Url {
     text: String,
     scheme: String,
-    /// Host and port, as Go's `URL.Host`: with brackets around an IPv6 address, and nothing escaped.
+    /// Host and port, as Go's `URL.Host`: unescaped, with brackets around an IPv6 address.
     host: String,
-    /// Nothing escaped.
+    /// Unescaped.
     path: String,
-    /// What stands behind the scheme where no slash does.
+    /// The text after the scheme, if it does not begin with a slash.
     opaque: String,
     query: String,
 }
 
 impl Url {
-    /// Reads a URL. It may be any, also one without a scheme.
+    /// Parses any URL, with or without a scheme.
     ///
     /// # Errors
-    /// The text is no URL.
+    /// The text is not a valid URL.
     pub fn parse(text: &str) -> Result<Self, BadUrl> {
         let (whole, fragment) = text.split_once('#').unwrap_or((text, ""));
         let bad = |url: &str, problem| BadUrl {
@@ -119,8 +118,7 @@ impl Url {
         &self.host
     }
 
-    /// The host without brackets; behind an address there may be the name of an interface, as in
-    /// `fe80::1%eth0`. `None` when there is no host.
+    /// The host without brackets. An IPv6 address may have a zone, as in `fe80::1%eth0`. `None` if there is no host.
     pub fn host_str(&self) -> Option<&str> {
         let host = match self.port_text() {
             Some(port) => &self.host[..self.host.len() - port.len() - 1],
@@ -132,7 +130,7 @@ impl Url {
         Some(inner.unwrap_or(host)).filter(|host| !host.is_empty())
     }
 
-    /// The port as it is written, which may be nothing or too large; `None` without a colon.
+    /// The port as written, which may be empty or too large; `None` without a colon.
     fn port_text(&self) -> Option<&str> {
         let (host, port) = self.host.rsplit_once(':')?;
         let is_port = port.bytes().all(|byte| byte.is_ascii_digit());
@@ -145,7 +143,7 @@ impl Url {
         self.port_text().and_then(|port| port.parse().ok())
     }
 
-    /// The port that the URL names, or its scheme's own.
+    /// The URL's port, or the scheme's default port.
     pub fn port_or_known_default(&self) -> Option<u16> {
         match self.port_text() {
             None | Some("") => match self.scheme.as_str() {
@@ -157,7 +155,7 @@ impl Url {
         }
     }
 
-    /// The path with nothing escaped.
+    /// The unescaped path.
     pub fn path(&self) -> &str {
         &self.path
     }
@@ -189,8 +187,8 @@ impl FromStr for Url {
     }
 }
 
-/// Splits `host:port` as Go's `net.SplitHostPort` does. An IPv6 address must be in brackets; the port is not
-/// looked at. `None` when the text has not that form.
+/// Splits `host:port` as Go's `net.SplitHostPort` does. An IPv6 address must be in brackets. The port is not validated.
+/// `None` if the text has another form.
 pub fn split_host_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = text.rsplit_once(':')?;
     let host = match host.strip_prefix('[') {
@@ -201,7 +199,7 @@ pub fn split_host_port(text: &str) -> Option<(&str, &str)> {
     (!host.contains(['[', ']']) && !port.contains(['[', ']'])).then_some((host, port))
 }
 
-/// The scheme, which may be missing, and what stands behind its colon.
+/// Splits a URL into its optional scheme and the text after the colon.
 fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     let is_inner = |c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.');
@@ -215,19 +213,19 @@ fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     }
 }
 
-/// Parts of a URL, which may have different characters.
+/// The parts of a URL, which allow different characters.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     User,
     Host,
-    /// The name of an interface behind an IPv6 address.
+    /// The zone of an IPv6 address: an interface name.
     Zone,
     Path,
     Fragment,
 }
 
 impl Part {
-    /// Whether a character stands for itself.
+    /// Whether a character needs no escaping.
     fn has(self, c: u8) -> bool {
         let marks: &[u8] = match self {
             Self::User => b"$&+,;=",
@@ -239,7 +237,7 @@ impl Part {
     }
 }
 
-/// The value of the two hexadecimal digits behind a percent sign.
+/// The value of the two hexadecimal digits after a percent sign.
 fn escaped_byte(behind: &[u8]) -> Option<u8> {
     let digits = behind.get(..2)?;
     let digits = digits.iter().all(u8::is_ascii_hexdigit).then_some(digits)?;
@@ -266,9 +264,9 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
         let invalid = || format!("invalid URL escape {escape:?}");
         let value = escaped_byte(&bytes[at + 1..]).ok_or_else(invalid)?;
         let may_be = match part {
-            // Of ASCII only the percent sign before the name of an interface.
+            // The only ASCII character that may be escaped is the percent sign before a zone.
             Part::Host => !value.is_ascii() || value == b'%',
-            // Windows has spaces there.
+            // Windows has spaces in interface names.
             Part::Zone => value == b'%' || value == b' ' || Part::Host.has(value),
             _ => true,
         };
@@ -293,7 +291,7 @@ fn escape(text: &str, part: Part) -> String {
     escaped
 }
 
-/// A part as it is written: unchanged, unless something in it has to be escaped and is not.
+/// Formats a part. It is unchanged unless it has a character that must be escaped.
 fn escaped(text: &str, part: Part) -> Result<String, String> {
     let plain = unescape(text, part)?;
     let is_good = |c| part.has(c) || b"!'()*,;[]%".contains(&c);
@@ -348,7 +346,7 @@ fn read_host(scheme: &str, text: &str) -> Result<String, String> {
         Some(_) => return Err(literal()),
         None => {}
     }
-    // Of several colons http and https take none; others have had lists of hosts there.
+    // http and https allow only one colon. Other schemes have been used with lists of hosts.
     let colon = match scheme {
         "http" | "https" => text.find(':'),
         _ => text.rfind(':'),
@@ -444,13 +442,13 @@ mod tests {
             assert_eq!(found.0, written, "{text}");
             assert_eq!(found.1, host.filter(|host| !host.is_empty()), "{text}");
             assert_eq!(found.2.or(Some("")), port, "{text}");
-            // What is written is the same URL.
+            // Formatting and parsing again gives the same URL.
             assert_eq!(Url::parse(url.as_str()), Ok(url.clone()), "{text}");
         }
     }
 
     #[test]
-    fn what_is_no_url_is_told_in_gos_words() {
+    fn invalid_urls_get_gos_error_texts() {
         for (text, problem) in [
             (
                 "127.0.0.1:2379",

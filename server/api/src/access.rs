@@ -1,5 +1,5 @@
-//! Who may ask over HTTP: what etcd checks before its endpoints and its JSON gateway, and what it
-//! tells browsers. gRPC calls pass none of it.
+//! Access control for HTTP: the host and origin checks that etcd runs before its endpoints and its JSON gateway, and
+//! the CORS headers. gRPC calls bypass all of it.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -16,26 +16,25 @@ use tracing::warn;
 
 use crate::{Backend, CommonName, endpoints, is_grpc, linger::Lingering};
 
-/// What stands for all origins, or for all hosts.
+/// The wildcard for all origins, or for all hosts.
 const ALL: &str = "*";
 
-/// Marks the requests of connections with TLS. Whoever accepts connections puts it into the
-/// extensions of their requests.
+/// Marks requests that arrived over TLS. The listener puts it into the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Secured;
 
-/// The origins that pages may be from, and the hosts that plain requests may be sent to. Empty sets
-/// allow all, as one that holds `*` does.
+/// The allowed origins of web pages, and the allowed hosts of requests without TLS. A set that is empty or holds `*`
+/// allows all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
-    /// As browsers write them: `http://host:port`.
+    /// Origins as browsers send them: `http://host:port`.
     pub origins: HashSet<String>,
     /// Names and addresses without ports.
     pub hosts: HashSet<String>,
 }
 
 impl Access {
-    /// Puts the checks before a router, which has a `gateway` or not.
+    /// Wraps a router in the checks. `gateway` is whether the router includes the JSON gateway.
     pub(crate) fn guard<B: Backend>(&self, router: Router, backend: B, gateway: bool) -> Router {
         let guard = Guard {
             access: Arc::new(self.clone()),
@@ -45,8 +44,7 @@ impl Access {
         router.layer(from_fn_with_state(guard, check::<B>))
     }
 
-    /// Whether the pages of an origin may ask. Browsers leave out the port that its scheme implies, which
-    /// `--cors` demands.
+    /// Whether an origin is allowed. Browsers omit the scheme's default port, but `--cors` requires it.
     fn lists(&self, origin: &str) -> bool {
         let whole = || {
             let (scheme, host) = origin.split_once("://")?;
@@ -55,8 +53,8 @@ impl Access {
         allows(&self.origins, origin) || whole().is_some_and(|whole| allows(&self.origins, &whole))
     }
 
-    /// The origin of a page that may not ask here, if a request comes from one. Browsers name it in all
-    /// requests that can write, and no page can change that. Other clients name none.
+    /// The request's origin, if it is not allowed. Browsers send the origin with every request that can write, and a
+    /// page cannot change that. Other clients send none.
     fn foreign_origin(&self, request: &Request) -> Option<String> {
         let origins = request.headers().get_all(header::ORIGIN).iter();
         let mut origins = origins.map(|origin| String::from_utf8_lossy(origin.as_bytes()));
@@ -101,7 +99,7 @@ async fn check<B: Backend>(
         }
     } else if guard.gateway
         && has_name(&request)
-        && guard.backend.asks_who()
+        && guard.backend.needs_credentials()
         && to_gateway(&request)
     {
         let problem = "CommonName of client sending a request against gateway will be ignored and \
@@ -141,7 +139,7 @@ fn allows(set: &HashSet<String>, one: &str) -> bool {
     set.is_empty() || set.contains(ALL) || set.contains(one)
 }
 
-/// What a browser is told about a page's origin.
+/// The value of `Access-Control-Allow-Origin` for a request.
 fn allowed_origin(access: &Access, headers: &HeaderMap) -> Option<HeaderValue> {
     if allows(&access.origins, ALL) {
         return Some(HeaderValue::from_static(ALL));
@@ -151,8 +149,8 @@ fn allowed_origin(access: &Access, headers: &HeaderMap) -> Option<HeaderValue> {
     access.lists(text).then(|| origin.clone())
 }
 
-/// Whether a request is of a kind that can change something, or opens a websocket, which can. What a page
-/// only reads its browser keeps from it, and what it asks for first (`OPTIONS`) is answered as by etcd.
+/// Whether a request can write, or opens a websocket, which can. For reads the browser itself hides the response from
+/// the page. Preflight requests (`OPTIONS`) are answered as in etcd.
 fn may_write(request: &Request) -> bool {
     let only_reads = matches!(
         *request.method(),
@@ -161,7 +159,7 @@ fn may_write(request: &Request) -> bool {
     !only_reads || request.headers().contains_key(header::UPGRADE)
 }
 
-/// Whether a page is from the very server that it asks. The scheme does not count: TLS may end before it.
+/// Whether the origin is this server itself. The scheme is ignored, because a proxy may terminate TLS.
 fn is_own_origin(origin: &str, authority: &str) -> bool {
     let Some((scheme, host)) = origin.split_once("://") else {
         return false;
@@ -170,9 +168,9 @@ fn is_own_origin(origin: &str, authority: &str) -> bool {
     !host.is_empty() && page.eq_ignore_ascii_case(&server)
 }
 
-/// A host with its port, or with that of a scheme when it names none.
+/// A host with its port, or with the scheme's default port if it has none.
 fn with_port(host: &str, scheme: &str) -> String {
-    // The colons of an address of IPv6 stand before its bracket.
+    // The colons of an IPv6 address come before its closing bracket.
     let behind = host.rsplit_once(']').map_or(host, |(_, behind)| behind);
     match scheme {
         "http" if !behind.contains(':') => format!("{host}:80"),
@@ -195,7 +193,7 @@ fn authority_of(request: &Request) -> &str {
 /// The host that a request is sent to, without its port.
 fn host_of(request: &Request) -> String {
     let authority = authority_of(request);
-    // By the rules of Go's net.SplitHostPort; what it refuses stays as it is.
+    // Follows Go's net.SplitHostPort. Input that Go rejects is returned unchanged.
     let split = authority.rsplit_once(':');
     let host = split.and_then(|(host, _)| {
         match host
@@ -209,8 +207,8 @@ fn host_of(request: &Request) -> String {
     host.unwrap_or(authority).to_owned()
 }
 
-/// Whether a certificate with a name stands behind a request. Listeners tell the name where
-/// certificates are to name users.
+/// Whether the request's client certificate has a common name. Listeners pass the name only if certificates
+/// authenticate users.
 fn has_name(request: &Request) -> bool {
     let name = request.extensions().get::<CommonName>();
     name.is_some_and(|CommonName(name)| !name.is_empty())
@@ -221,7 +219,7 @@ fn to_gateway(request: &Request) -> bool {
     path.starts_with("/v3/") || path.starts_with("/v3beta/")
 }
 
-/// The path that is meant, if it is written in another way, by the rules of Go's ServeMux.
+/// The canonical path by the rules of Go's ServeMux, if it differs from `path`.
 fn cleaned(path: &str, gateway: bool) -> Option<String> {
     if gateway && path == "/v3" {
         return Some("/v3/".to_owned());
@@ -268,7 +266,7 @@ fn moved(request: &Request, path: &str) -> Response {
     }
 }
 
-/// The words are etcd's, for those who look for them.
+/// The text is etcd's, so that users can search for it.
 fn unknown_host(host: &str) -> String {
     format!(
         "\netcd received your request, but the Host header was unrecognized.\n\n\
@@ -283,7 +281,7 @@ fn unknown_host(host: &str) -> String {
 
 fn unknown_origin(origin: &str) -> String {
     format!(
-        "this server takes no requests of web pages from {origin}. To allow them, add that origin to --cors"
+        "this server rejects requests from web pages of {origin}. To allow them, add that origin to --cors"
     )
 }
 
@@ -375,7 +373,7 @@ mod tests {
         }
         let several = from(host, &["http://a:1", "http://b"]);
         assert_eq!(named.foreign_origin(&several).as_deref(), Some("http://b"));
-        // TLS may end before the server, at the port that the scheme implies.
+        // A proxy may terminate TLS on the scheme's default port.
         for (host, is_own) in [("e", true), ("e:443", true), ("e:80", false), ("", false)] {
             let of_page = from(host, &["https://e"]);
             assert_eq!(named.foreign_origin(&of_page).is_none(), is_own, "{host}");

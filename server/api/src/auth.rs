@@ -1,4 +1,4 @@
-//! The Auth service: each call is a request that goes through the log.
+//! The Auth service. Each call is a request that goes through the raft log.
 
 use proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
@@ -19,7 +19,7 @@ use crate::{Backend, backend::AuthRequest, caller::Caller, gate, status};
 
 pub(crate) struct AuthService<B>(pub B);
 
-/// One call: its request as the backend takes it, its reply as the client does.
+/// Defines RPCs that convert the request for the backend, and the backend's reply for the client.
 macro_rules! calls {
     ($($method:ident, $request:ident, $response:ident, $of:expr, $reply:expr;)*) => {
         #[tonic::async_trait]
@@ -33,7 +33,7 @@ macro_rules! calls {
                 let of: fn($request) -> AuthRequest = $of;
                 let answered: fn(AuthReply) -> Option<$response> = $reply;
                 let reply = self.0.auth(&caller, of(request.into_inner())).await;
-                // The reply to another request would be a fault of the backend.
+                // A reply of the wrong type would be a bug in the backend.
                 let response = answered(reply.map_err(status::of)?);
                 let mut response = response.ok_or_else(|| status::of(Error::Stopped))?;
                 status::fill(&self.0, &mut response.header);
@@ -43,7 +43,7 @@ macro_rules! calls {
     };
 }
 
-/// Takes the header of a reply that has nothing else.
+/// Extracts the header of a reply that has no other fields.
 macro_rules! done {
     ($response:ident) => {
         |reply| match reply {

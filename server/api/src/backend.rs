@@ -1,5 +1,5 @@
-//! What the edge asks of the server runtime. Requests and responses are the wire's own types;
-//! a response header that the backend leaves out or at zero is completed by the edge.
+//! The interface between the API layer and the server runtime. Requests and responses are the protobuf types. The API
+//! layer completes a response header that the backend omits or leaves at zero.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -24,11 +24,11 @@ use tokio::sync::mpsc;
 
 use crate::{Caller, Meter, Slow, SnapshotFile};
 
-/// Why a watcher is refused, or ends, whose user may not read its keys: in the form of Go's gRPC errors.
+/// The cancel reason of a watcher whose user may not read its keys, formatted as a Go gRPC error.
 pub const PERMISSION_DENIED: &str =
     "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// Who answers. Constant while the process lives.
+/// The IDs of this member and its cluster. Constant for the life of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's ID.
@@ -37,7 +37,7 @@ pub struct Identity {
     pub member_id: u64,
 }
 
-/// Where this member stands now. Reading it takes no lock and does no I/O.
+/// This member's current raft state and revision. Reading it takes no lock and does no I/O.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
     /// The revision of the last published commit; an empty store has 1.
@@ -61,7 +61,7 @@ pub struct SnapshotRoom {
     pub needed: u64,
 }
 
-/// An entry of the log.
+/// The position of an entry in the raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     /// Its term.
@@ -70,18 +70,18 @@ pub struct LogEntry {
     pub index: u64,
 }
 
-/// Bounds that the edge enforces before it calls the backend.
+/// Limits that the API layer enforces before it calls the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Largest request, in bytes.
+    /// Maximum size of a request, in bytes.
     pub max_request_bytes: usize,
-    /// Most operations in one transaction.
+    /// Maximum number of operations in one transaction.
     pub max_txn_ops: usize,
-    /// Most streams on one connection.
+    /// Maximum number of streams on one connection.
     pub max_concurrent_streams: u32,
-    /// How long a stream that requires a leader outlives the last one.
+    /// How long a stream that requires a leader stays open after the leader is lost.
     pub leaderless_grace: Duration,
-    /// From when on calls are told of in the log.
+    /// The thresholds for logging slow requests.
     pub slow: Slow,
 }
 
@@ -96,38 +96,38 @@ pub struct Versions {
     pub storage: Option<String>,
 }
 
-/// The auth store's revision by which a read was permitted; `None` when nobody asks.
+/// The auth revision at which a read was permitted; `None` when no permission is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadPermit(pub Option<u64>);
 
-/// The user by whose rights a watch was permitted; `None` when authentication was off. Such a watch goes
-/// on when it is switched on, as in etcd: its client may have a user, and had nobody to tell.
+/// The user whose permissions allowed a watch; `None` if authentication was disabled. As in etcd, such a watch
+/// continues when authentication is enabled: its client may have credentials, but could not present them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Watching(pub Option<Arc<str>>);
 
-/// Why a member does not stream its journal, or no longer.
+/// Why a member refuses or ends a journal stream.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Unfollowed {
-    /// The log no longer has the next entry; this is the first one that it has.
+    /// The log no longer has the next entry. The value is the first index that it has.
     #[error("the log of this member begins at entry {0}: ask another member, or take a new base")]
     Gone(u64),
-    /// The log has another entry at this index, or ends before it.
+    /// The log has a different entry at this index, or ends before it.
     #[error("entry {0} is not the one that this cluster has there: it has another history")]
     OtherHistory(u64),
-    /// The last entry that was applied is not in the log: it came with a snapshot.
+    /// The last applied entry is not in the log, because it came with a snapshot.
     #[error(
         "the log of this member is empty: ask another member, or try again after the next write"
     )]
     Empty,
-    /// So many readers are served already.
+    /// The maximum number of readers is reached.
     #[error("{0} readers follow the journal of this member already: ask another member")]
     Busy(usize),
-    /// The member cannot say what is committed, or ends.
+    /// The member cannot determine the commit index, or is stopping.
     #[error(transparent)]
     Failed(#[from] Error),
 }
 
-/// What is about users and roles. Passwords are as clients send them.
+/// A request of the Auth service. Passwords are as clients send them.
 #[expect(missing_docs, reason = "each is the RPC of its name")]
 #[derive(Clone, PartialEq)]
 pub enum AuthRequest {
@@ -150,61 +150,60 @@ pub enum AuthRequest {
     RoleRevokePermission(AuthRoleRevokePermissionRequest),
 }
 
-/// The server as the edge sees it. Clones are cheap and name the same server.
+/// The server as the API layer sees it. Clones are cheap and refer to the same server.
 ///
-/// Static request checks are done before a call. Semantic errors, back-pressure and the request
-/// timeout are the backend's: every future ends in bounded time.
+/// The API layer validates requests before it calls. The backend handles semantic errors, backpressure and the request
+/// timeout: every future ends in bounded time.
 pub trait Backend: Clone + Send + Sync + 'static {
     /// One client's watch stream.
     type Watch: WatchHandle;
 
-    /// Who answers.
+    /// The IDs of this member and its cluster.
     fn identity(&self) -> Identity;
-    /// Where this member stands now.
+    /// This member's current raft state and revision.
     fn standing(&self) -> Standing;
-    /// The bounds in force.
+    /// The configured limits.
     fn limits(&self) -> Limits;
     /// The versions to show.
     fn versions(&self) -> Versions;
     /// The alarms that are raised, from local state.
     fn alarms(&self) -> Vec<AlarmMember>;
-    /// What the edge counts, for this server's metrics.
+    /// The API layer's counters, for this server's metrics.
     fn meter(&self) -> Arc<Meter>;
     /// Counts a read that took longer than [`Limits::slow`] allows.
-    fn read_slowly(&self);
+    fn count_slow_read(&self);
     /// The metrics in Prometheus' text format.
     fn metrics(&self) -> String;
 
-    /// Whether load balancers should send anybody here.
+    /// Whether load balancers should send clients to this member.
     fn is_serving(&self) -> bool;
-    /// Whether it counts who makes a call. Reading it costs next to nothing.
-    fn asks_who(&self) -> bool;
-    /// Looks whether a caller may read `[key, range_end)` now; without an end it is the one key.
-    /// What it returns is for [`Backend::recheck`].
+    /// Whether calls must identify their user, because authentication is enabled. Cheap to read.
+    fn needs_credentials(&self) -> bool;
+    /// Checks that a caller may read `[key, range_end)` now. An empty end means the single key. Pass the result to
+    /// [`Backend::recheck`].
     fn permit_read(
         &self,
         caller: &Caller,
         key: &[u8],
         range_end: &[u8],
     ) -> impl Future<Output = Result<ReadPermit, Error>> + Send;
-    /// Looks whether a caller may watch `[key, range_end)`. What it returns is for
-    /// [`WatchHandle::create`].
+    /// Checks that a caller may watch `[key, range_end)`. Pass the result to [`WatchHandle::create`].
     fn permit_watch(
         &self,
         caller: &Caller,
         key: &[u8],
         range_end: &[u8],
     ) -> impl Future<Output = Result<Watching, Error>> + Send;
-    /// Looks whether users and roles are still those that a permit was given by.
+    /// Checks that users and roles have not changed since a permit was issued.
     ///
     /// # Errors
-    /// `AuthOldRevision` when they are not.
+    /// `AuthOldRevision` if they have.
     fn recheck(&self, permit: ReadPermit) -> Result<(), Error>;
-    /// Looks whether a caller is a user, if it counts.
+    /// Checks that a caller is an authenticated user, if authentication is enabled.
     fn require_user(&self, caller: &Caller) -> impl Future<Output = Result<(), Error>> + Send;
-    /// Looks whether a caller has the rights of root, if it counts.
+    /// Checks that a caller has the root role, if authentication is enabled.
     fn require_root(&self, caller: &Caller) -> impl Future<Output = Result<(), Error>> + Send;
-    /// Carries out what is about users and roles.
+    /// Executes a request of the Auth service.
     fn auth(
         &self,
         caller: &Caller,
@@ -214,13 +213,13 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Waits until this member has applied all that was committed when the call began.
     fn linearizable(&self) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// A range; linearizable unless the request says serializable.
+    /// Reads a range: linearizable, unless the request is serializable.
     fn range(
         &self,
         caller: &Caller,
         r: RangeRequest,
     ) -> impl Future<Output = Result<framed::RangeResponse, Error>> + Send;
-    /// A range of what this member has applied, whatever the request says.
+    /// Reads a range from this member's applied state, even if the request is linearizable.
     fn read(&self, r: RangeRequest) -> impl Future<Output = Result<RangeResponse, Error>> + Send;
     /// Writes one key.
     fn put(
@@ -240,7 +239,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
         caller: &Caller,
         r: TxnRequest,
     ) -> impl Future<Output = Result<TxnResponse, Error>> + Send;
-    /// Compacts; with `physical` the future ends when the rows are gone.
+    /// Compacts history. With `physical` the future ends when the rows are deleted.
     fn compact(
         &self,
         caller: &Caller,
@@ -265,7 +264,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
         caller: &Caller,
         id: i64,
     ) -> impl Future<Output = Result<i64, Error>> + Send;
-    /// What is left of a lease; TTL -1 when there is none.
+    /// The remaining TTL of a lease; -1 if the lease does not exist.
     fn lease_time_to_live(
         &self,
         caller: &Caller,
@@ -282,20 +281,20 @@ pub trait Backend: Clone + Send + Sync + 'static {
         &self,
         r: MemberAddRequest,
     ) -> impl Future<Output = Result<(Member, Vec<Member>), Error>> + Send;
-    /// Removes a member; returns the rest.
+    /// Removes a member; returns the remaining members.
     fn member_remove(&self, id: u64) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
     /// Changes a member's peer URLs; returns all members.
     fn member_update(
         &self,
         r: MemberUpdateRequest,
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
-    /// Makes a learner a voter; returns all members. Another member may ask who the caller is.
+    /// Promotes a learner to a voter; returns all members. Another member may need the caller's credentials.
     fn member_promote(
         &self,
         caller: &Caller,
         id: u64,
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
-    /// All members, from local state unless `linearizable`, for whoever is a user.
+    /// All members, from local state unless `linearizable`. Any user may list them.
     fn member_list(
         &self,
         caller: &Caller,
@@ -308,36 +307,35 @@ pub trait Backend: Clone + Send + Sync + 'static {
         caller: &Caller,
         r: AlarmRequest,
     ) -> impl Future<Output = Result<AlarmResponse, Error>> + Send;
-    /// The member's status; answers without a leader too.
+    /// The member's status. Works without a leader.
     fn status(&self) -> impl Future<Output = Result<StatusResponse, Error>> + Send;
-    /// The last entry of this member's log that is durable, known to be committed or not; `None` when nobody can
-    /// say. Reading it does no I/O.
+    /// The last durable entry of this member's log, committed or not; `None` if it is unknown. Reading it does no I/O.
     fn last_entry(&self) -> Option<LogEntry>;
-    /// Space on this member's disk for a snapshot; `None` before the disk was looked at. Reading it does no I/O.
+    /// Space on this member's disk for a snapshot; `None` before the first disk check. Reading it does no I/O.
     fn snapshot_room(&self) -> Option<SnapshotRoom> {
         None
     }
-    /// The hash over the whole state, with the revision that it is of.
+    /// The hash of the whole state, with the revision at which it was computed.
     fn hash(&self) -> impl Future<Output = Result<HashResponse, Error>> + Send;
     /// The hash over the keys at a revision; 0 is the current one.
     fn hash_kv(
         &self,
         r: HashKvRequest,
     ) -> impl Future<Output = Result<HashKvResponse, Error>> + Send;
-    /// The state as a database file of etcd's.
+    /// The state as an etcd database file.
     fn snapshot(&self) -> impl Future<Output = Result<SnapshotFile, Error>> + Send;
-    /// Streams applied entries behind `after`, or behind the last one that is applied now. Its reader sets the pace.
+    /// Streams the applied entries that follow `after`, or else those that follow the last applied entry. The reader
+    /// sets the pace.
     fn journal(
         &self,
         after: Option<Position>,
     ) -> impl Future<Output = Result<mpsc::Receiver<Result<FollowResponse, Unfollowed>>, Unfollowed>>
     + Send;
-    /// Rewrites the local files to give space back.
+    /// Rewrites the local files to reclaim space.
     fn defragment(&self) -> impl Future<Output = Result<(), Error>> + Send;
-    /// Looks at, begins or calls off the job of going to the release before; returns the cluster's
-    /// version, as "3.7".
+    /// Validates, enables or cancels a downgrade to the previous release. Returns the cluster version, such as "3.7".
     fn downgrade(&self, r: DowngradeRequest) -> impl Future<Output = Result<String, Error>> + Send;
-    /// Hands leadership to `target`; `NotLeader` on any other member.
+    /// Transfers leadership to `target`; `NotLeader` if this member is not the leader.
     fn move_leader(&self, target: u64) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Opens a watch stream; dropping the handle closes it.
@@ -346,12 +344,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
 /// One watch stream. Responses need no cluster ID, member ID or term in their headers.
 pub trait WatchHandle: Send + 'static {
-    /// Asks for a watcher; the answer, also a refusal, comes through [`WatchHandle::next`]. It ends with
-    /// [`PERMISSION_DENIED`] when `by` may no longer read its keys.
+    /// Creates a watcher. The response, or the rejection, comes through [`WatchHandle::next`]. The watcher is canceled
+    /// with [`PERMISSION_DENIED`] when `by` may no longer read its keys.
     fn create(&mut self, r: WatchCreateRequest, by: Watching);
-    /// Answers that a watcher may not be, and why.
+    /// Rejects a create request with a reason.
     fn refuse(&mut self, reason: &str);
-    /// Ends a watcher; an unknown ID is ignored.
+    /// Cancels a watcher; an unknown ID is ignored.
     fn cancel(&mut self, watch_id: i64);
     /// Asks for a progress response once every watcher of the stream is synced.
     fn progress(&mut self);

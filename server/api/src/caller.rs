@@ -1,4 +1,4 @@
-//! Who makes a call: what the call says of it. Who that is, the backend finds out.
+//! The credentials that a call presents. The backend resolves them to a user.
 
 use std::{fmt, sync::Arc};
 
@@ -6,19 +6,19 @@ use tonic::{Request, metadata::MetadataMap};
 
 use crate::Backend;
 
-/// The keys under which a call brings its token; the first one counts.
+/// The metadata keys that can hold a token, in order of precedence.
 const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 /// What some clients write before a token.
 const BEARER: &str = "Bearer ";
-/// A gateway brings this; its certificate is the server's own and names no user.
+/// Marks calls from a JSON gateway. Its certificate is the server's own and identifies no user.
 const OF_GATEWAY: &str = "grpcgateway-accept";
 
-/// The common name of a verified client certificate. Whoever accepts connections puts it into the
-/// extensions of their requests, if certificates are to name users.
+/// The common name of a verified client certificate. The listener puts it into the request's extensions, if
+/// certificates authenticate users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommonName(pub Arc<str>);
 
-/// Who makes a call. Without authentication nothing is known of it.
+/// The credentials of a call. Empty while authentication is disabled.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Caller {
     token: Option<Arc<str>>,
@@ -28,7 +28,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The server itself, with the rights of root.
+    /// The server itself, with root permissions.
     pub fn server() -> Self {
         Self {
             internal: true,
@@ -36,7 +36,7 @@ impl Caller {
         }
     }
 
-    /// Who has only a token to show.
+    /// A caller that has only a token.
     pub fn with_token(token: &str) -> Self {
         let token = token.strip_prefix(BEARER).unwrap_or(token);
         Self {
@@ -45,16 +45,16 @@ impl Caller {
         }
     }
 
-    /// Of a call that is answered now.
+    /// The caller of a call that is answered immediately.
     pub(crate) fn of<B: Backend, T>(backend: &B, request: &Request<T>) -> Self {
-        if backend.asks_who() {
+        if backend.needs_credentials() {
             Self::of_stream(request)
         } else {
             Self::default()
         }
     }
 
-    /// Of a stream, which may outlast that authentication is off.
+    /// The caller of a stream. Credentials are always read, because authentication may be enabled while it is open.
     pub(crate) fn of_stream<T>(request: &Request<T>) -> Self {
         let metadata = request.metadata();
         let token = TOKEN_KEYS.iter().find_map(|&key| metadata.get(key));
@@ -66,17 +66,17 @@ impl Caller {
         caller
     }
 
-    /// The token that it shows.
+    /// The caller's token.
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
     }
 
-    /// The common name of its certificate, if that counts.
+    /// The common name of the caller's certificate, if certificates authenticate users.
     pub fn common_name(&self) -> Option<&str> {
         self.common_name.as_deref()
     }
 
-    /// Whether it is the server itself.
+    /// Whether the caller is the server itself.
     pub fn is_server(&self) -> bool {
         self.internal
     }
@@ -87,7 +87,7 @@ fn common_name<T>(request: &Request<T>, metadata: &MetadataMap) -> Option<Arc<st
     metadata.get(OF_GATEWAY).is_none().then(|| Arc::clone(name))
 }
 
-/// A token must not get into a log.
+/// Keeps the token out of logs.
 impl fmt::Debug for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Caller")
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_says_who_makes_it() {
+    fn credentials_are_read_from_a_call() {
         let mut request = Request::new(());
         assert_eq!(Caller::of_stream(&request), Caller::default());
         let name = CommonName("ann".into());

@@ -1,4 +1,4 @@
-//! What a request must be before the server looks at it: etcd's static checks, in its order.
+//! Request validation: etcd's static checks, in etcd's order.
 
 use std::collections::HashSet;
 
@@ -9,10 +9,10 @@ use proto::etcdserverpb::{
 };
 use state::Error;
 
-/// A range.
+/// Validates a range request.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first check that fails.
 pub fn range(r: &RangeRequest) -> Result<(), Error> {
     if r.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -25,10 +25,10 @@ pub fn range(r: &RangeRequest) -> Result<(), Error> {
     }
 }
 
-/// A put.
+/// Validates a put request.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first check that fails.
 pub fn put(r: &PutRequest) -> Result<(), Error> {
     if r.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -42,10 +42,10 @@ pub fn put(r: &PutRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// A delete.
+/// Validates a delete request.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first check that fails.
 pub fn delete_range(r: &DeleteRangeRequest) -> Result<(), Error> {
     if r.key.is_empty() {
         Err(Error::EmptyKey)
@@ -54,10 +54,10 @@ pub fn delete_range(r: &DeleteRangeRequest) -> Result<(), Error> {
     }
 }
 
-/// A transaction, which may have `max_ops` operations on each level, together with those around it.
+/// Validates a transaction. The operations of each level and of the levels around it may add up to `max_ops`.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first check that fails.
 pub fn txn(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     txn_shape(r, max_ops)?;
     Writes::of(&r.success)?;
@@ -78,7 +78,7 @@ fn txn_shape(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
             Some(Request::RequestPut(r)) => put(r)?,
             Some(Request::RequestDeleteRange(r)) => delete_range(r)?,
             Some(Request::RequestTxn(r)) => txn_shape(r, left)?,
-            // An operation that is none, in etcd's odd words.
+            // etcd returns this odd error for an empty operation.
             None => return Err(Error::KeyNotFound),
         }
     }
@@ -89,8 +89,8 @@ fn txn_shape(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
 #[derive(Default)]
 struct Writes<'a> {
     puts: HashSet<&'a [u8]>,
-    /// Key and range end. An end of one zero byte is taken literally here, as in etcd: such a
-    /// range is empty, so overlaps with it go unseen.
+    /// Key and range end. As in etcd, an end of one zero byte is taken literally here: such a range is empty, so
+    /// overlaps with it are not detected.
     deletes: Vec<(&'a [u8], &'a [u8])>,
 }
 
@@ -269,7 +269,7 @@ mod tests {
             vec![],
             Ok(()),
         );
-        // A nested transaction counts within the bound of its parent.
+        // A nested transaction counts toward the limit of its parent.
         let two = || nested(vec![put_op("x"), put_op("y")], vec![]);
         check(vec![two()], vec![], Ok(()));
         check(

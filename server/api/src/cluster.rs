@@ -12,9 +12,9 @@ use tonic::{Request, Response, Status};
 
 use crate::{Backend, caller::Caller, gate, status};
 
-/// What may stand in the host of a URL beside letters and digits.
+/// Characters allowed in the host of a URL besides letters and digits.
 const HOST_MARKS: &str = "-_.~!$&'()*+,;=<>\"";
-/// The same of its user.
+/// Characters allowed in the user info of a URL besides letters and digits.
 const USER_MARKS: &str = "-_.~!$&'()*+,;=:%@";
 
 pub(crate) struct ClusterService<B>(pub B);
@@ -63,7 +63,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let known = self.0.member_list(&caller, false).await;
         let known = known.map_err(status::of)?;
         if known.iter().any(|member| member.id == request.id) {
-            // etcd keeps them as they are; but those that it would not take ended its members for good.
+            // etcd stores these URLs unchecked, but invalid ones stopped its members permanently.
             peer_urls(&request.peer_ur_ls).map_err(status::of)?;
         }
         let members = self.0.member_update(request).await;
@@ -105,7 +105,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
     }
 }
 
-/// Peer URLs as etcd takes and keeps them, sorted.
+/// Validates and sorts peer URLs as etcd does.
 fn peer_urls(urls: &[String]) -> Result<Vec<String>, Error> {
     let taken: Option<Vec<String>> = urls.iter().map(|url| peer_url(url.trim())).collect();
     let mut taken = taken.filter(|urls| !urls.is_empty());
@@ -113,8 +113,8 @@ fn peer_urls(urls: &[String]) -> Result<Vec<String>, Error> {
     taken.ok_or(Error::MemberBadUrls)
 }
 
-/// A peer URL by the rules of Go's parser, which etcd goes by: with a host and a port, either of which
-/// may be empty, and without a path. A query may follow.
+/// Validates a peer URL by the rules of Go's parser, which etcd uses. It needs a host and a port, either of which may
+/// be empty, and no path. A query may follow.
 fn peer_url(url: &str) -> Option<String> {
     let (place, fragment) = url.split_once('#').unwrap_or((url, ""));
     let (scheme, rest) = place.split_once(':')?;
@@ -130,13 +130,13 @@ fn peer_url(url: &str) -> Option<String> {
     (is_good && is_text).then(|| format!("{scheme}:{rest}{mark}{fragment}"))
 }
 
-/// The port of what stands behind `//`, if that is a host with a port.
+/// The port of a URL's authority, if that is a valid host with a port.
 fn port(authority: &str) -> Option<&str> {
     let (user, place) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) = match place.strip_prefix('[') {
         Some(rest) => {
             let (address, port) = rest.split_once("]:")?;
-            // The machine's own name for one of its networks may follow.
+            // An IPv6 zone may follow.
             let (address, network) = address.split_once("%25").unwrap_or((address, "any"));
             address.parse::<Ipv6Addr>().ok()?;
             (!network.is_empty()).then_some((network, port))?

@@ -1,7 +1,8 @@
-//! What locks and elections rest on. A caller stands in a queue: it has a key of its own below a
-//! prefix, bound to its lease, and whose key was created first has the turn. The keys, and what is
-//! written when, are those of etcd's Go package `concurrency`, so that clients of either kind stand
-//! in one queue. All of it is done through the [`Backend`] with the rights of whoever calls.
+//! The queue behind locks and elections. Each caller has its own key under a prefix, attached to its lease. The key
+//! with the lowest create revision is first in the queue.
+//!
+//! The keys and the order of writes are those of etcd's Go package `concurrency`, so its clients share the same queue.
+//! All requests go through the [`Backend`] with the caller's permissions.
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,23 +25,22 @@ use crate::{
     checks, status,
 };
 
-/// The lease that the server makes for a caller who brings none, in seconds. Nobody renews it.
+/// The TTL in seconds of the lease that the server grants to a caller without one. It is never renewed.
 const LEASE_TTL: i64 = 60;
 
-/// A backend, as one caller may use it.
+/// A backend with the permissions of one caller.
 #[derive(Clone)]
 pub(crate) struct Client<B> {
     pub backend: B,
     pub caller: Caller,
 }
 
-/// etcd's server asks itself through its own client, which forgets the codes of errors.
-pub(crate) fn told(error: Error) -> Status {
+/// Converts an error to the code `Unknown`. etcd's server calls itself through its own client, which drops error codes.
+pub(crate) fn unknown_status(error: Error) -> Status {
     Status::unknown(error.text())
 }
 
-/// What holds of a key for a transaction to succeed: it was created at this revision; 0 says that
-/// there is none.
+/// A comparison that holds if the key was created at `revision`; 0 means that the key does not exist.
 fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
@@ -98,7 +98,7 @@ fn end_of(prefix: &[u8]) -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// Who has the turn.
+/// Reads the first key in the queue.
 pub(crate) fn first(prefix: &Bytes) -> RangeRequest {
     RangeRequest {
         range_end: end_of(prefix),
@@ -109,7 +109,7 @@ pub(crate) fn first(prefix: &Bytes) -> RangeRequest {
     }
 }
 
-/// Who came last, of those who came until a revision.
+/// Reads the last key in the queue that was created at or before `revision`.
 fn last_until(prefix: &Bytes, revision: i64) -> RangeRequest {
     RangeRequest {
         sort_order: SortOrder::Descend as i32,
@@ -118,19 +118,19 @@ fn last_until(prefix: &Bytes, revision: i64) -> RangeRequest {
     }
 }
 
-/// The queue of a name.
+/// The key prefix of a name's queue.
 pub(crate) fn prefix_of(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// The key of who stands in a queue with a lease, whose number is written as Go does.
+/// The queue key for a lease. The lease ID is formatted as in Go.
 pub(crate) fn key_of(prefix: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let lease = format!("{sign}{:x}", lease.unsigned_abs());
     [prefix, lease.as_bytes()].concat().into()
 }
 
-/// The answer of one of a transaction's ranges; empty where there is none.
+/// The keys that one range of a transaction returned; empty if there is no such range.
 pub(crate) fn range_of(response: &TxnResponse, at: usize) -> &[KeyValue] {
     match response.responses.get(at).map(|op| &op.response) {
         Some(Some(response_op::Response::ResponseRange(range))) => &range.kvs,
@@ -138,7 +138,7 @@ pub(crate) fn range_of(response: &TxnResponse, at: usize) -> &[KeyValue] {
     }
 }
 
-/// The revision of an answer.
+/// The revision in a response header.
 pub(crate) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
@@ -162,11 +162,11 @@ impl<B: Backend> Client<B> {
         checks::range(&r)?;
         let mut answer = self.backend.range(&self.caller, r).await?;
         status::fill(&self.backend, &mut answer.header);
-        // What this process has encoded can be read by it.
+        // Decoding cannot fail: this process encoded the message.
         RangeResponse::decode(&answer.encode_to_vec()[..]).map_err(|_| Error::Stopped)
     }
 
-    /// Does `then` if the key was created at a revision, and `otherwise` if not.
+    /// Runs `then` if the key was created at the given revision, and `otherwise` if not.
     pub async fn txn(
         &self,
         key: &Bytes,
@@ -185,13 +185,13 @@ impl<B: Backend> Client<B> {
         Ok(answer)
     }
 
-    /// Leaves a queue, if the key is still the one that was created then.
+    /// Leaves a queue: deletes the key if its create revision is still `created`.
     pub async fn leave(&self, key: &Bytes, created: i64) -> Result<TxnResponse, Error> {
         let then = vec![delete_op(key)];
         self.txn(key, created, then, Vec::new()).await
     }
 
-    /// Begins to watch a key, or a range of them, from a revision on.
+    /// Watches a key or a range, starting at a revision.
     pub async fn watch(
         &self,
         key: &Bytes,
@@ -219,7 +219,7 @@ impl<B: Backend> Client<B> {
         self.watch(prefix, end_of(prefix), revision).await
     }
 
-    /// Waits until all who came to a queue until a revision have left it.
+    /// Waits until all keys of the queue that were created at or before `revision` are deleted.
     async fn wait_turn(&self, prefix: &Bytes, revision: i64) -> Result<(), Error> {
         loop {
             let before = self.range(last_until(prefix, revision)).await?;
@@ -237,11 +237,11 @@ fn has_left(change: &Change) -> bool {
     change.kind == EventType::Delete
 }
 
-/// What happened to a key.
+/// One watch event.
 pub(crate) struct Change {
     pub kind: EventType,
     pub kv: KeyValue,
-    /// The header that came with it.
+    /// The header of its watch response.
     pub header: Option<ResponseHeader>,
 }
 
@@ -252,12 +252,11 @@ pub(crate) struct Changes<B: Backend> {
 }
 
 impl<B: Backend> Changes<B> {
-    /// What happened next; it may be nothing.
+    /// The next events; the list may be empty.
     ///
     /// # Errors
-    /// `PermissionDenied` when the caller's user may no longer read the keys,
-    /// `Compacted` when it can no longer be known, `TooManyRequests` when others hold too much already,
-    /// `Stopped` when the server ends.
+    /// `PermissionDenied` if the caller's user may no longer read the keys, `Compacted` if the events are compacted,
+    /// `TooManyRequests` if the memory budget is used up, `Stopped` if the server stops.
     pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
         let mut changes = Vec::new();
         for mut response in self.watch.next().await.ok_or(Error::Stopped)? {
@@ -284,8 +283,7 @@ impl<B: Backend> Changes<B> {
     }
 }
 
-/// A place in a queue. Whoever waits there and goes away without a word leaves it: a client that
-/// is gone must not have its turn.
+/// A place in a queue. Dropping it while it waits deletes its key, so a disconnected client never gets the lock.
 pub(crate) struct Place<B: Backend> {
     client: Client<B>,
     prefix: Bytes,
@@ -305,11 +303,11 @@ impl<B: Backend> Place<B> {
         }
     }
 
-    /// Waits until all who came before have left. From then on the place is given up when it is
-    /// dropped, unless it is kept.
+    /// Waits until all earlier keys are deleted. After this call, dropping the place deletes its key, unless
+    /// [`Place::keep`] was called.
     ///
     /// # Errors
-    /// The backend's, and `TooManyRequests` when others who wait hold too much already.
+    /// The backend's errors, and `TooManyRequests` if waiting callers have used up their memory budget.
     pub async fn wait_turn(&mut self) -> Result<(), Error> {
         self.waiting = true;
         let bytes = self.prefix.len() + self.key.len();
@@ -318,7 +316,7 @@ impl<B: Backend> Place<B> {
         self.client.wait_turn(&self.prefix, before).await
     }
 
-    /// The turn has come, and the caller is about to be told.
+    /// Keeps the key: the caller is first in the queue and is about to get its response.
     pub fn keep(mut self) {
         self.waiting = false;
     }
@@ -332,7 +330,7 @@ impl<B: Backend> Drop for Place<B> {
         let (client, created) = (self.client.clone(), self.created);
         let key = std::mem::take(&mut self.key);
         tokio::spawn(async move {
-            // If it cannot be given up now, the end of its lease does.
+            // If the delete fails, the key goes when its lease expires.
             let _ = client.leave(&key, created).await;
         });
     }

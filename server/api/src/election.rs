@@ -19,17 +19,17 @@ use crate::{
     caller::Caller,
     concurrency::{
         Change, Client, Place, first, get, get_op, key_of, prefix_of, put_op, range_of,
-        revision_of, told,
+        revision_of, unknown_status,
     },
     gate,
     stream::Leaderless,
 };
 
-/// In the words of etcd's server and its Go package.
+/// Error texts of etcd's server and its Go package.
 const NO_LEADER_KEY: &str = "\"leader\" field must be provided";
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER: &str = "election: no leader";
-/// Leaders that wait for a client that does not read them; then no more are looked for.
+/// Responses buffered for a slow client. When the buffer is full, observing pauses.
 const WAITING_LEADERS: usize = 1;
 
 type Leaders = mpsc::Sender<Result<LeaderResponse, Status>>;
@@ -41,7 +41,7 @@ impl<B: Backend> ElectionService<B> {
         gate::pass(&self.0, request.metadata(), false).await?;
         Ok(Client {
             backend: self.0.clone(),
-            // It may wait for long.
+            // The call may wait for a long time.
             caller: Caller::of_stream(request),
         })
     }
@@ -59,27 +59,27 @@ impl<B: Backend> Election for ElectionService<B> {
             lease,
             value,
         } = request.into_inner();
-        let lease = client.lease(lease).await.map_err(told)?;
+        let lease = client.lease(lease).await.map_err(unknown_status)?;
         let prefix = prefix_of(&name);
-        // The caller may wait for long, and should hold one copy of it.
+        // The caller may wait for a long time, so keep only one copy of the name.
         name = prefix.slice(..name.len());
         let key = key_of(&prefix, lease);
         let then = vec![put_op(&key, &value, lease)];
         let stood = client.txn(&key, 0, then, vec![get_op(get(&key))]).await;
-        let stood = stood.map_err(told)?;
+        let stood = stood.map_err(unknown_status)?;
         let mut leader = LeaderKey {
             name,
             key: key.clone(),
             rev: revision_of(stood.header.as_ref()),
             lease,
         };
-        // Who stands already goes on with the new value.
+        // An existing candidate keeps its place and gets the new value.
         if let (false, Some(own)) = (stood.succeeded, range_of(&stood, 0).first()) {
             leader.rev = own.create_revision;
             if own.value != value
                 && let Err(refusal) = proclaim(&client, &leader, value.clone(), lease).await
             {
-                // The first reason counts.
+                // Report the first error, not that of the cleanup.
                 let _ = client.leave(&key, leader.rev).await;
                 return Err(refusal);
             }
@@ -87,7 +87,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let header = stood.header;
         drop((stood.responses, value));
         let mut place = Place::new(client, prefix, key, leader.rev);
-        place.wait_turn().await.map_err(told)?;
+        place.wait_turn().await.map_err(unknown_status)?;
         place.keep();
         Ok(Response::new(CampaignResponse {
             header,
@@ -102,9 +102,9 @@ impl<B: Backend> Election for ElectionService<B> {
         let client = self.client(&request).await?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
-        let lease = client.lease(leader.lease).await.map_err(told)?;
-        let told = proclaim(&client, &leader, value, lease).await?;
-        let header = told.header;
+        let lease = client.lease(leader.lease).await.map_err(unknown_status)?;
+        let response = proclaim(&client, &leader, value, lease).await?;
+        let header = response.header;
         Ok(Response::new(ProclaimResponse { header }))
     }
 
@@ -114,7 +114,7 @@ impl<B: Backend> Election for ElectionService<B> {
     ) -> Result<Response<LeaderResponse>, Status> {
         let client = self.client(&request).await?;
         let prefix = prefix_of(&request.into_inner().name);
-        let found = client.range(first(&prefix)).await.map_err(told)?;
+        let found = client.range(first(&prefix)).await.map_err(unknown_status)?;
         let leader = found.kvs.into_iter().next();
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER))?;
         Ok(Response::new(LeaderResponse {
@@ -132,7 +132,11 @@ impl<B: Backend> Election for ElectionService<B> {
         let client = self.client(&request).await?;
         let leaderless = Leaderless::of(&self.0, request.metadata());
         let prefix = prefix_of(&request.into_inner().name);
-        let counted = self.0.meter().hold_waiting(prefix.len()).map_err(told)?;
+        let counted = self
+            .0
+            .meter()
+            .hold_waiting(prefix.len())
+            .map_err(unknown_status)?;
         let (leaders, receiver) = mpsc::channel(WAITING_LEADERS);
         let stream = observe(client, prefix, leaders.clone());
         tokio::spawn(async move {
@@ -142,7 +146,7 @@ impl<B: Backend> Election for ElectionService<B> {
                 ended = leaderless.wait() => ended,
                 () = leaders.closed() => return,
             };
-            // A client that is gone needs no reason.
+            // The send fails only if the client has disconnected.
             let _ = leaders.send(Err(ended)).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -155,16 +159,16 @@ impl<B: Backend> Election for ElectionService<B> {
         let client = self.client(&request).await?;
         let leader = request.into_inner().leader;
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
-        // As in etcd: nobody uses it.
-        client.lease(leader.lease).await.map_err(told)?;
-        // Whoever does not lead has nothing to give up.
+        // The lease is unused, as in etcd.
+        client.lease(leader.lease).await.map_err(unknown_status)?;
+        // Resigning is a no-op for a caller that is not the leader.
         let left = client.leave(&leader.key, leader.rev).await;
-        let header = left.map_err(told)?.header;
+        let header = left.map_err(unknown_status)?.header;
         Ok(Response::new(ResignResponse { header }))
     }
 }
 
-/// Gives a leader, or who stands, another value.
+/// Updates the value of a leader or candidate.
 async fn proclaim<B: Backend>(
     client: &Client<B>,
     leader: &LeaderKey,
@@ -173,7 +177,7 @@ async fn proclaim<B: Backend>(
 ) -> Result<TxnResponse, Status> {
     let then = vec![put_op(&leader.key, &value, lease)];
     let done = client.txn(&leader.key, leader.rev, then, Vec::new()).await;
-    let done = done.map_err(told)?;
+    let done = done.map_err(unknown_status)?;
     if done.succeeded {
         Ok(done)
     } else {
@@ -181,10 +185,10 @@ async fn proclaim<B: Backend>(
     }
 }
 
-/// Tells of each leader, and of each of its values, until the client goes or nothing more can be
-/// known; as in etcd the stream then ends without an error.
+/// Streams each leader and each of its values, until the client disconnects or the backend fails. As in etcd, the
+/// stream then ends without an error.
 async fn observe<B: Backend>(client: Client<B>, prefix: Bytes, leaders: Leaders) {
-    let tell = async |header: Option<ResponseHeader>, kv: KeyValue| {
+    let send_leader = async |header: Option<ResponseHeader>, kv: KeyValue| {
         let leader = LeaderResponse {
             header,
             kv: Some(kv),
@@ -200,7 +204,7 @@ async fn observe<B: Backend>(client: Client<B>, prefix: Bytes, leaders: Leaders)
                     let since = revision_of(found.header.as_ref());
                     let put = first_put(&client, &prefix, since).await?;
                     let header = put.header.map(|header| ResponseHeader {
-                        // Of this leader, not of all that came with it.
+                        // The revision of this leader's event, not of the whole batch.
                         revision: put.kv.mod_revision,
                         ..header
                     });
@@ -208,23 +212,23 @@ async fn observe<B: Backend>(client: Client<B>, prefix: Bytes, leaders: Leaders)
                 }
             };
             let (key, since) = (leader.key.clone(), revision_of(header.as_ref()) + 1);
-            tell(header, leader).await?;
+            send_leader(header, leader).await?;
             let mut changes = client.watch(&key, Bytes::new(), since).await?;
             'leads: loop {
                 for change in changes.next().await? {
                     if change.kind == EventType::Delete {
                         break 'leads;
                     }
-                    tell(change.header, change.kv).await?;
+                    send_leader(change.header, change.kv).await?;
                 }
             }
         }
     };
-    // Why it ended is not told.
+    // The client gets no error.
     let _ = until_gone().await;
 }
 
-/// Why nothing more is told: the client is gone, or the backend refused.
+/// Observing has ended: the client disconnected, or the backend returned an error.
 struct Gone;
 
 impl From<state::Error> for Gone {

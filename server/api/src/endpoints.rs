@@ -1,4 +1,4 @@
-//! The HTTP endpoints: health in etcd's three forms, the version, the metrics.
+//! The HTTP endpoints: etcd's three health checks, the version and the metrics.
 
 use std::collections::HashSet;
 
@@ -17,7 +17,7 @@ use tracing::warn;
 
 use crate::{Backend, caller::Caller};
 
-/// What Prometheus' text format calls itself.
+/// The content type of Prometheus' text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
@@ -34,7 +34,7 @@ pub(crate) fn metrics<B: Backend>(backend: B) -> Router {
         router = router.route(&format!("/{kind}"), get(all));
         for check in checks {
             let one = move |State(backend): State<B>, query: RawQuery| async move {
-                // Nothing is left out of what is asked for by its name.
+                // `exclude` does not apply to a check that is requested by name.
                 let query = Query::of(query).without("exclude");
                 probe(&backend, kind, &[*check], query).await
             };
@@ -52,7 +52,7 @@ pub(crate) fn client<B: Backend>(backend: B) -> Router {
     metrics(backend).merge(version)
 }
 
-/// Something that is only read: GET, and as in etcd nothing else, not even HEAD.
+/// A read-only route. As in etcd it accepts only GET, not even HEAD.
 pub fn get<H, T, B>(handler: H) -> MethodRouter<B>
 where
     H: Handler<T, B>,
@@ -73,13 +73,13 @@ async fn only_get(request: Request, next: Next) -> Response {
     response
 }
 
-/// An error as Go's net/http answers it: with a line's end.
+/// An error response as Go's net/http writes it, with a trailing newline.
 pub fn failed(status: StatusCode, text: String) -> Response {
     let headers = [(header::CONTENT_TYPE, TEXT), (NO_SNIFF, "nosniff")];
     (status, headers, text + "\n").into_response()
 }
 
-/// Nothing has this path.
+/// The response for an unknown path.
 pub(crate) fn not_found() -> Response {
     failed(StatusCode::NOT_FOUND, "404 page not found".to_owned())
 }
@@ -94,11 +94,11 @@ async fn version<B: Backend>(State(backend): State<B>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], json).into_response()
 }
 
-/// What `/version` answers, on client and peer ports alike.
+/// The body of `/version`, on both client and peer ports.
 pub fn versions_json<B: Backend>(backend: &B) -> String {
     let versions = backend.versions();
     let cluster = versions.cluster.as_deref().unwrap_or("not_decided");
-    // In the order of etcd's fields, which some scripts cut out as text.
+    // Keep etcd's field order: some scripts parse the body as text.
     let fields = [
         ("etcdserver", versions.server.as_str()),
         ("etcdcluster", cluster),
@@ -108,7 +108,7 @@ pub fn versions_json<B: Backend>(backend: &B) -> String {
     format!("{{{}}}", fields.join(","))
 }
 
-/// A query in parts; a key may come more than once.
+/// A parsed query string. A key may occur more than once.
 struct Query(Vec<(String, String)>);
 
 impl Query {
@@ -142,10 +142,10 @@ async fn health<B: Backend>(State(backend): State<B>, query: RawQuery) -> Respon
     let serializable = serializable.is_some_and(|(_, value)| value == "true");
     let reason = unhealthy(&backend, &query.all("exclude"), serializable).await;
     backend.meter().health(reason.is_none());
-    let (well, reason) = (reason.is_none(), json!(reason.unwrap_or_default()));
-    // The order of etcd's fields, which some probes compare as text.
-    let body = format!("{{\"health\":\"{well}\",\"reason\":{reason}}}");
-    if well {
+    let (is_healthy, reason) = (reason.is_none(), json!(reason.unwrap_or_default()));
+    // Keep etcd's field order: some probes compare the body as text.
+    let body = format!("{{\"health\":\"{is_healthy}\",\"reason\":{reason}}}");
+    if is_healthy {
         ([(header::CONTENT_TYPE, TEXT)], body).into_response()
     } else {
         let status = StatusCode::SERVICE_UNAVAILABLE;
@@ -176,7 +176,7 @@ async fn unhealthy<B: Backend>(
     read.err().map(|error| format!("RANGE ERROR:{error}"))
 }
 
-/// The cheapest read there is.
+/// The cheapest possible read.
 async fn read<B: Backend>(backend: &B, serializable: bool) -> Result<(), state::Error> {
     let request = RangeRequest {
         keys_only: true,
@@ -187,7 +187,7 @@ async fn read<B: Backend>(backend: &B, serializable: bool) -> Result<(), state::
     backend.range(&Caller::server(), request).await.map(|_| ())
 }
 
-/// What a probe looks at.
+/// One check of `/livez` or `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Check {
     DataCorruption,
@@ -263,7 +263,7 @@ async fn probe<B: Backend>(
     }
     if ill {
         let status = StatusCode::SERVICE_UNAVAILABLE;
-        // An error in etcd's log; but a member that starts, or waits for a leader, is none.
+        // etcd logs this as an error, but it is normal while a member starts or waits for a leader.
         warn!(
             path = format!("/{kind}"),
             reason = lines,

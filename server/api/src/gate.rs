@@ -1,4 +1,4 @@
-//! What is asked before any handler runs: whether this member may answer now.
+//! Checks that run before every handler: whether this member may serve the call now.
 
 use std::time::Duration;
 
@@ -8,26 +8,25 @@ use tonic::{Status, metadata::MetadataMap};
 
 use crate::{Backend, status};
 
-/// The key by which a client says which version of the API it speaks.
+/// The metadata key with the client's API version.
 pub(crate) const API_VERSION: &str = "client-api-version";
-/// The key by which a client asks for a member that knows a leader.
+/// The metadata key with which a client requires a member that has a leader.
 const HAS_LEADER: &str = "hasleader";
 
-/// How long a learner looks for its promotion before it refuses a call. Applying one takes a flush of the
-/// store.
-const PROMOTION: Duration = Duration::from_secs(1);
+/// How long a learner waits for its promotion before it rejects a call. Applying a promotion flushes the store.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether a client wants to hear of it when there is no leader.
+/// Whether the client wants the call to fail when there is no leader.
 pub(crate) fn requires_leader(metadata: &MetadataMap) -> bool {
     metadata
         .get(HAS_LEADER)
         .is_some_and(|value| value == "true")
 }
 
-/// Lets a call pass, or says why not. `on_learners` says whether a learner may answer it.
+/// Admits or rejects a call. `on_learners` is whether a learner may serve it.
 ///
-/// A promotion holds for all calls that begin after its caller was told: a learner that has yet to apply
-/// it asks the leader before it refuses.
+/// A promotion applies to all calls that begin after it was acknowledged. So a learner catches up with the leader
+/// before it rejects a call.
 pub(crate) async fn pass<B: Backend>(
     backend: &B,
     metadata: &MetadataMap,
@@ -36,10 +35,10 @@ pub(crate) async fn pass<B: Backend>(
     let mut standing = backend.standing();
     if standing.is_learner && !on_learners {
         if standing.leader != 0 {
-            // In a box: few calls come here, and all have room for it.
+            // Boxed: few calls get here, but the future would enlarge all of them.
             let caught_up = Box::pin(backend.linearizable());
-            // Without an answer it is still a learner, as far as anybody here knows.
-            let _ = timeout(PROMOTION, caught_up).await;
+            // On a timeout the member still counts as a learner.
+            let _ = timeout(PROMOTION_TIMEOUT, caught_up).await;
             standing = backend.standing();
         }
         if standing.is_learner {

@@ -1,4 +1,4 @@
-//! How long calls took, by method: what `--metrics=extensive` adds.
+//! Latency histograms by method, which `--metrics=extensive` adds.
 
 use std::{
     fmt::Write,
@@ -6,24 +6,24 @@ use std::{
     time::Duration,
 };
 
-/// Bounds of the buckets in seconds: those of Prometheus' Go library when nobody says.
+/// Bucket bounds in seconds: the defaults of Prometheus' Go library.
 const BOUNDS: [f64; 11] = [
     0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
-/// Nanoseconds of a second.
+/// Nanoseconds per second.
 const NANOS: f64 = 1e9;
 
-/// The times of one method.
+/// The latency histogram of one method.
 #[derive(Debug, Default)]
 pub(crate) struct Handling {
     buckets: [AtomicU64; BOUNDS.len()],
-    /// Beyond the last bucket.
+    /// Calls slower than the last bucket.
     beyond: AtomicU64,
     nanos: AtomicU64,
 }
 
 impl Handling {
-    /// A call that ended.
+    /// Records a finished call.
     pub fn observe(&self, took: Duration) {
         let seconds = took.as_secs_f64();
         let at = BOUNDS.iter().position(|bound| seconds <= *bound);
@@ -33,13 +33,13 @@ impl Handling {
         self.nanos.fetch_add(nanos, Relaxed);
     }
 
-    /// How many ended.
+    /// The number of finished calls.
     pub fn count(&self) -> u64 {
         let within: u64 = self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum();
         within + self.beyond.load(Relaxed)
     }
 
-    /// The values of the series with these labels.
+    /// Writes the series with these labels.
     pub fn write(&self, name: &str, labels: &str, text: &mut String) {
         let mut total = 0;
         for (bound, bucket) in BOUNDS.iter().zip(&self.buckets) {

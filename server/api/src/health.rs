@@ -1,5 +1,5 @@
-//! gRPC's health service: what kubelets and load balancers ask. It knows one name, the empty one of the
-//! server as a whole.
+//! The gRPC health service, for kubelets and load balancers. It knows only the empty service name, which means the
+//! whole server.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -13,8 +13,8 @@ use tonic::{Request, Response, Status};
 
 use crate::{Backend, gate, stream::Leaderless};
 
-/// How often a change is looked for on behalf of those who watch.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How often a health watch polls the status.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct HealthService<B>(pub B);
 
@@ -28,7 +28,7 @@ impl<B: Backend> HealthService<B> {
     }
 }
 
-fn told(status: ServingStatus) -> HealthCheckResponse {
+fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse {
         status: status as i32,
     }
@@ -43,7 +43,7 @@ impl<B: Backend> Health for HealthService<B> {
         gate::pass(&self.0, request.metadata(), false).await?;
         match self.of(&request.get_ref().service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
-            status => Ok(Response::new(told(status))),
+            status => Ok(Response::new(health_response(status))),
         }
     }
 
@@ -52,7 +52,7 @@ impl<B: Backend> Health for HealthService<B> {
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
         gate::pass(&self.0, request.metadata(), false).await?;
-        let statuses = HashMap::from([(String::new(), told(self.of("")))]);
+        let statuses = HashMap::from([(String::new(), health_response(self.of("")))]);
         Ok(Response::new(HealthListResponse { statuses }))
     }
 
@@ -72,11 +72,13 @@ impl<B: Backend> Health for HealthService<B> {
                 let mut last = None;
                 loop {
                     let status = health.of(&service);
-                    if last != Some(status) && sender.send(Ok(told(status))).await.is_err() {
+                    if last != Some(status)
+                        && sender.send(Ok(health_response(status))).await.is_err()
+                    {
                         return;
                     }
                     last = Some(status);
-                    tokio::time::sleep(LOOK_EVERY).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             let ended = tokio::select! {
@@ -84,7 +86,7 @@ impl<B: Backend> Health for HealthService<B> {
                 () = sender.closed() => return,
                 ended = leaderless.wait() => ended,
             };
-            // A client that is gone needs no reason.
+            // The send fails only if the client has disconnected.
             let _ = sender.send(Err(ended)).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver)))

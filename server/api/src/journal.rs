@@ -1,4 +1,4 @@
-//! The Journal service: applied entries, for backups. It is Cairn's own.
+//! The Journal service streams applied entries for backups. etcd does not have it.
 
 use std::pin::Pin;
 
@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{Backend, backend::Unfollowed, caller::Caller, gate, status};
 
-/// Names the first entry of the log to a reader that comes too late.
+/// The metadata key that gives the log's first index to a reader that is too far behind.
 const FIRST_INDEX: &str = "cairn-first-index";
 
 pub(crate) struct JournalService<B>(pub B);
@@ -29,7 +29,7 @@ impl<B: Backend> Journal for JournalService<B> {
         let responses = ReceiverStream::new(responses).then(move |response| {
             let (backend, caller) = (backend.clone(), caller.clone());
             async move {
-                // Rights end when they are revoked.
+                // Check for each response, so that revoking the role ends the stream.
                 backend.require_root(&caller).await.map_err(status::of)?;
                 response.map_err(refused)
             }

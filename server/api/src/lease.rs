@@ -17,8 +17,8 @@ use crate::{
     stream::{self, Leaderless},
 };
 
-/// Answers that may wait for a client that does not read them; then its requests wait too.
-const WAITING_ANSWERS: usize = 16;
+/// Responses buffered for a slow client. When the buffer is full, its requests wait too.
+const BUFFERED_RESPONSES: usize = 16;
 
 pub(crate) struct LeaseService<B>(pub B);
 
@@ -56,7 +56,7 @@ impl<B: Backend> Lease for LeaseService<B> {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         gate::pass(&self.0, request.metadata(), false).await?;
         let leaderless = Leaderless::of(&self.0, request.metadata());
-        let (answers, receiver) = mpsc::channel(WAITING_ANSWERS);
+        let (answers, receiver) = mpsc::channel(BUFFERED_RESPONSES);
         let caller = Caller::of_stream(&request);
         let stream = keep_alive(
             self.0.clone(),
@@ -71,7 +71,7 @@ impl<B: Backend> Lease for LeaseService<B> {
                 () = answers.closed() => Ok(()),
             };
             if let Err(status) = ended {
-                // A client that is gone needs no reason.
+                // The send fails only if the client has disconnected.
                 let _ = answers.send(Err(status)).await;
             }
         }));
@@ -112,7 +112,7 @@ impl<B: Backend> Lease for LeaseService<B> {
     }
 }
 
-/// Renews one lease after the other; one that does not exist is answered with no time left.
+/// Renews leases in order. A lease that does not exist gets a response with TTL 0.
 async fn keep_alive<B: Backend>(
     backend: B,
     caller: Caller,
@@ -121,14 +121,14 @@ async fn keep_alive<B: Backend>(
 ) -> Result<(), Status> {
     let unreceived = |status: &Status| {
         let count = Meter::keep_alive_failed;
-        stream::tell_unreceived(&backend, "lease keepalive", count, status);
+        stream::report_receive_error(&backend, "lease keepalive", count, status);
     };
     while let Some(request) = requests.message().await.inspect_err(unreceived)? {
         let mut response = LeaseKeepAliveResponse {
             id: request.id,
             ..LeaseKeepAliveResponse::default()
         };
-        // As in etcd the header is of the time before the renewal.
+        // As in etcd, the header is from before the renewal.
         status::fill(&backend, &mut response.header);
         response.ttl = match backend.lease_keep_alive(&caller, request.id).await {
             Ok(ttl) => ttl,

@@ -1,12 +1,11 @@
-//! The client edge: gRPC services and HTTP endpoints.
+//! The API layer: gRPC services and HTTP endpoints.
 //!
-//! Owns: what clients see of the server: the static checks of requests, etcd's errors as gRPC
-//! statuses, response headers, streams, health and metrics over HTTP; and the [`Backend`] that it
-//! asks for everything else.
+//! Owns: what clients see of the server: request validation, etcd's errors as gRPC statuses, response headers, streams,
+//! health and metrics over HTTP. It calls the [`Backend`] for everything else.
 //!
 //! Must never know: raft, the engine, how the store keeps its rows, or sockets.
 //!
-//! Start reading in `backend.rs`, then [`router`] and `kv.rs`.
+//! Start reading in `backend.rs`, then [`Edge::router`] and `kv.rs`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -64,9 +63,9 @@ pub use meter::{Counted, Meter};
 pub use slow::{Remote, Slow, stamp};
 pub use snapshot::SnapshotFile;
 
-/// What a request may be longer than `max_request_bytes`: its frame and its metadata, as in etcd.
+/// Bytes that a request may have beyond `max_request_bytes`, for framing and metadata, as in etcd.
 const REQUEST_OVERHEAD: usize = 512 << 10;
-/// The longest response, as in etcd.
+/// Maximum size of a response, as in etcd.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
 /// What a client port serves.
@@ -74,22 +73,22 @@ const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 pub enum Serves {
     /// gRPC and HTTP.
     All,
-    /// gRPC, where HTTP has ports of its own.
+    /// Only gRPC, because HTTP has its own ports.
     Grpc,
-    /// HTTP alone.
+    /// Only HTTP.
     Http,
 }
 
-/// How the client edge is set up.
+/// The settings of the API layer.
 #[derive(Clone, Debug)]
 pub struct Edge {
-    /// Who may ask over HTTP.
+    /// The allowed origins and hosts of HTTP requests.
     pub access: Access,
-    /// Whether there is a JSON gateway.
+    /// Whether the JSON gateway is enabled.
     pub gateway: bool,
-    /// What makes spans of gRPC calls, if there are any.
+    /// Creates spans for gRPC calls, if tracing is enabled.
     pub tracer: Option<Tracer>,
-    /// More endpoints, for HTTP ports.
+    /// Additional endpoints for HTTP ports.
     pub more: Router,
 }
 
@@ -97,7 +96,7 @@ impl Edge {
     /// The router of a client port.
     ///
     /// # Errors
-    /// When there can be no gateway, which is a mistake of ours.
+    /// The gateway cannot be built, which is a bug.
     pub fn router<B: Backend>(&self, backend: B, serves: Serves) -> Result<Router, gateway::Error> {
         let services = services(backend.clone(), self.tracer.clone());
         if serves == Serves::Grpc {
@@ -121,7 +120,7 @@ impl Edge {
     }
 }
 
-/// All services, behind what counts and traces their calls.
+/// All gRPC services, wrapped in metrics and tracing.
 fn services<B: Backend>(backend: B, tracer: Option<Tracer>) -> Router {
     let decoding = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
     macro_rules! limited {
@@ -163,7 +162,7 @@ fn services<B: Backend>(backend: B, tracer: Option<Tracer>) -> Router {
     counted(services, backend.meter(), backend.limits().slow, tracer)
 }
 
-/// A router whose gRPC calls a meter counts and a tracer follows, and of which slow ones are told.
+/// Wraps a router so that its gRPC calls are counted, traced, and logged if they are slow.
 pub fn counted(router: Router, meter: Arc<Meter>, slow: Slow, tracer: Option<Tracer>) -> Router {
     let watching = meter::Watching {
         meter,
@@ -179,7 +178,7 @@ pub fn metrics_router<B: Backend>(backend: B) -> Router {
     endpoints::metrics(backend).fallback(unknown)
 }
 
-/// What is asked for is not there: in gRPC's way for gRPC calls.
+/// Responds to an unknown path, with a gRPC status if the request is gRPC.
 async fn unknown(request: Request) -> axum::response::Response {
     if is_grpc(&request) {
         let service = request.uri().path().trim_start_matches('/');
@@ -189,7 +188,7 @@ async fn unknown(request: Request) -> axum::response::Response {
     endpoints::not_found().into_response()
 }
 
-/// gRPC is HTTP/2: a page that a browser was led to could send the rest of it over HTTP/1.1.
+/// gRPC requires HTTP/2. Check the version too: a web page could make a browser send the rest over HTTP/1.1.
 fn is_grpc<T>(request: &http::Request<T>) -> bool {
     let grpc = HeaderValue::from_static("application/grpc");
     let kind = request.headers().get(header::CONTENT_TYPE);

@@ -1,8 +1,8 @@
-//! What comes of a request behind its answer.
+//! Drains the rest of a request after its response was sent.
 //!
-//! HTTP/2 allows a server to answer a request that has not ended, and to reset its stream then. Some clients,
-//! such as curl, take that for a broken stream and lose the answer. So the rest of the request is read and
-//! dropped, for as long as [`TIME`] and [`BYTES`] allow.
+//! HTTP/2 allows a server to respond to an unfinished request and then reset the stream. Some clients, such as curl,
+//! treat that as a broken stream and lose the response. So the rest of the request is read and discarded, within the
+//! limits [`MAX_DRAIN_TIME`] and [`MAX_DRAIN_BYTES`].
 
 use std::{
     pin::Pin,
@@ -15,16 +15,16 @@ use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use tokio::{runtime::Handle, sync::Semaphore, time::timeout};
 
-/// How long the rest of a request is read.
-const TIME: Duration = Duration::from_secs(2);
-/// How much of it.
-const BYTES: usize = 32 << 20;
-/// The rest of so many requests is read at a time. Streams of more are reset.
-const REQUESTS: usize = 1000;
+/// Maximum time to drain a request.
+const MAX_DRAIN_TIME: Duration = Duration::from_secs(2);
+/// Maximum number of bytes to drain.
+const MAX_DRAIN_BYTES: usize = 32 << 20;
+/// Maximum number of requests that are drained at once. Further streams are reset.
+const MAX_DRAINS: usize = 1000;
 
-static ROOM: Semaphore = Semaphore::const_new(REQUESTS);
+static DRAINS: Semaphore = Semaphore::const_new(MAX_DRAINS);
 
-/// A request's body. When it is dropped before its end, the rest is read.
+/// A request body that is drained if it is dropped before its end.
 #[derive(Debug)]
 pub(crate) struct Lingering {
     body: Body,
@@ -46,7 +46,7 @@ impl HttpBody for Lingering {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
-        // Nothing comes behind an error.
+        // An error ends the body.
         self.ended |= matches!(polled, Poll::Ready(None | Some(Err(_))));
         polled
     }
@@ -65,20 +65,20 @@ impl Drop for Lingering {
         if self.ended || self.body.is_end_stream() {
             return;
         }
-        // Without a runtime the process ends.
-        if let (Ok(room), Ok(runtime)) = (ROOM.try_acquire(), Handle::try_current()) {
+        // Without a runtime the process is exiting.
+        if let (Ok(permit), Ok(runtime)) = (DRAINS.try_acquire(), Handle::try_current()) {
             let body = std::mem::take(&mut self.body);
             runtime.spawn(async move {
-                let _room = room;
-                // What is still not at its end is reset.
-                let _ = timeout(TIME, read(body)).await;
+                let _room = permit;
+                // A stream that is still unfinished is reset.
+                let _ = timeout(MAX_DRAIN_TIME, read(body)).await;
             });
         }
     }
 }
 
 async fn read(mut body: Body) {
-    let mut left = BYTES;
+    let mut left = MAX_DRAIN_BYTES;
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
     {
         let length = frame.data_ref().map_or(0, Bytes::len);
@@ -100,7 +100,7 @@ mod tests {
 
     type Pieces = mpsc::Sender<Result<Bytes, Infallible>>;
 
-    /// A body that is dropped at once, and its pieces.
+    /// Drops a body at once, and returns the sender of its chunks.
     fn dropped() -> Pieces {
         let (pieces, body) = mpsc::channel(1);
         drop(Lingering::new(Body::from_stream(ReceiverStream::new(body))));
@@ -115,7 +115,7 @@ mod tests {
         }
         let began = Instant::now();
         pieces.closed().await;
-        assert!(began.elapsed() >= TIME - Duration::from_millis(10));
+        assert!(began.elapsed() >= MAX_DRAIN_TIME - Duration::from_millis(10));
     }
 
     #[tokio::test(start_paused = true)]
@@ -126,8 +126,11 @@ mod tests {
         while pieces.send(Ok(piece.clone())).await.is_ok() {
             sent += piece.len();
         }
-        assert!((BYTES..=BYTES + 3 * piece.len()).contains(&sent), "{sent}");
-        assert!(began.elapsed() < TIME);
+        assert!(
+            (MAX_DRAIN_BYTES..=MAX_DRAIN_BYTES + 3 * piece.len()).contains(&sent),
+            "{sent}"
+        );
+        assert!(began.elapsed() < MAX_DRAIN_TIME);
     }
 
     #[tokio::test]

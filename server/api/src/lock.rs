@@ -12,12 +12,13 @@ use crate::{
     caller::Caller,
     checks,
     concurrency::{
-        Client, Place, first, get, get_op, key_of, prefix_of, put_op, range_of, revision_of, told,
+        Client, Place, first, get, get_op, key_of, prefix_of, put_op, range_of, revision_of,
+        unknown_status,
     },
     gate, status,
 };
 
-/// In the words of etcd's Go package.
+/// The error text of etcd's Go package.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
 pub(crate) struct LockService<B>(pub B);
@@ -28,13 +29,13 @@ impl<B: Backend> Lock for LockService<B> {
         gate::pass(&self.0, request.metadata(), false).await?;
         let client = Client {
             backend: self.0.clone(),
-            // It may wait for long.
+            // The call may wait for a long time.
             caller: Caller::of_stream(&request),
         };
         let LockRequest { name, lease } = request.into_inner();
-        let lease = client.lease(lease).await.map_err(told)?;
+        let lease = client.lease(lease).await.map_err(unknown_status)?;
         let prefix = prefix_of(&name);
-        // Names may be long, and there is one copy more in what the caller waits with.
+        // Names may be long, and the prefix already holds a copy while the caller waits.
         drop(name);
         let key = key_of(&prefix, lease);
         let owner = get_op(first(&prefix));
@@ -45,7 +46,7 @@ impl<B: Backend> Lock for LockService<B> {
             vec![put_op(&key, &Bytes::new(), lease), owner.clone()],
             vec![get_op(get(&key)), owner],
         );
-        let taken = taken.await.map_err(told)?;
+        let taken = taken.await.map_err(unknown_status)?;
         let created = match (taken.succeeded, range_of(&taken, 0).first()) {
             (false, Some(own)) => own.create_revision,
             _ => revision_of(taken.header.as_ref()),
@@ -57,9 +58,9 @@ impl<B: Backend> Lock for LockService<B> {
         }
         drop(taken);
         let mut place = Place::new(client.clone(), prefix, key.clone(), created);
-        place.wait_turn().await.map_err(told)?;
-        // The lease may have ended meanwhile, and the key with it.
-        let own = client.range(get(&key)).await.map_err(told)?;
+        place.wait_turn().await.map_err(unknown_status)?;
+        // The lease may have expired meanwhile, which deletes the key.
+        let own = client.range(get(&key)).await.map_err(unknown_status)?;
         if own.kvs.is_empty() {
             return Err(Status::unknown(SESSION_EXPIRED));
         }
@@ -78,9 +79,9 @@ impl<B: Backend> Lock for LockService<B> {
             key: request.into_inner().key,
             ..DeleteRangeRequest::default()
         };
-        checks::delete_range(&request).map_err(told)?;
+        checks::delete_range(&request).map_err(unknown_status)?;
         let deleted = self.0.delete_range(&caller, request).await;
-        let mut header = deleted.map_err(told)?.header;
+        let mut header = deleted.map_err(unknown_status)?.header;
         status::fill(&self.0, &mut header);
         Ok(Response::new(UnlockResponse { header }))
     }

@@ -10,14 +10,15 @@ use tonic::{Request, Response, Status};
 
 use crate::{Backend, caller::Caller, gate, snapshot, status};
 
-/// In etcd's words.
+/// etcd's error text.
 const UNKNOWN_METHOD: &str = "etcdserver: unknown method";
-/// Beside a status: term and index of the last entry of the member's log, as `7/8123`. The index in the status is, as
-/// in etcd, that of the last one that the member knows to be committed, so it does not tell who has the writes
-/// that were acknowledged last. The operator reads this (`operator/src/etcd.rs`); clients of etcd do not look.
+/// Metadata of a status response: term and index of the last entry in the member's log, such as `7/8123`. As in etcd,
+/// the index in the status itself is the commit index that the member knows. That does not show which member has the
+/// last acknowledged writes. The operator reads this (`operator/src/etcd.rs`); etcd's clients ignore it.
 const LAST_ENTRY: &str = "cairn-last-entry";
-/// Beside a status: free space on the member's disk, and how much of it a snapshot needs, as `12884901888/9663676416`
-/// bytes. A member that says it sends and takes engine files as snapshots. The operator reads this, too.
+/// Metadata of a status response: free bytes on the member's disk and the bytes that a snapshot needs, such as
+/// `12884901888/9663676416`. A member that reports it sends and receives snapshots as engine files. The operator reads
+/// this too.
 const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
 
 pub(crate) struct MaintenanceService<B>(pub B);
@@ -108,7 +109,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        // Of a learner too, as in etcd.
+        // Learners serve snapshots too, as in etcd.
         gate::pass(&self.0, request.metadata(), true).await?;
         self.require_root(&request).await?;
         snapshot::open(&self.0).await

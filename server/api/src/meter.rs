@@ -1,5 +1,5 @@
-//! What the client edge counts, under etcd's names: calls by method and outcome, messages, bytes,
-//! and the checks of health. Everything on the way of a request is an atomic of its own method.
+//! The metrics of the API layer, under etcd's names: calls by method and code, messages, bytes and health checks. The
+//! request path touches only atomics of its own method.
 
 use std::{
     collections::HashMap,
@@ -52,15 +52,15 @@ const CODES: [&str; 17] = [
 const CANCELED: usize = 1;
 const UNKNOWN: usize = 2;
 const DEADLINE_EXCEEDED: usize = 4;
-/// A client that gives up in time may hang up so much earlier than this side's clock says.
-const SAME_MOMENT: Duration = Duration::from_millis(5);
-/// Versions that clients name and that are counted apart; clients choose the text.
+/// A client that reaches its deadline may disconnect this much earlier by the server's clock.
+const DEADLINE_SLACK: Duration = Duration::from_millis(5);
+/// Maximum number of client versions that get their own series. Clients choose the text.
 const MAX_CLIENT_VERSIONS: usize = 32;
-/// The longest such text.
+/// Maximum length of a client version.
 const MAX_CLIENT_VERSION: usize = 32;
-/// A message's flag and length, before it.
+/// Length of a gRPC message's prefix: the compression flag and the length.
 const PREFIX: usize = 5;
-/// Requests that are shorter are not counted once they are here.
+/// Shorter requests do not count toward the memory budget once they are received.
 const LONG_REQUEST: usize = 16 << 10;
 /// How long a message may take from its first byte to its last.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,7 +69,7 @@ const UNARY: &str = "unary";
 const BIDI: &str = "bidi_stream";
 const SERVER: &str = "server_stream";
 
-/// All methods that a client port serves, or that etcd's does: service, method, kind.
+/// All methods that a client port of Cairn or etcd serves: service, method, kind.
 const METHODS: &[(&str, &str, &str)] = &[
     ("cairnpb.Journal", "Follow", SERVER),
     ("etcdserverpb.Auth", "AuthDisable", UNARY),
@@ -125,18 +125,18 @@ const METHODS: &[(&str, &str, &str)] = &[
     ("v3lockpb.Lock", "Lock", UNARY),
     ("v3lockpb.Lock", "Unlock", UNARY),
 ];
-/// Services that etcd does not have, or that come so late in its start that its metrics know nothing of them
-/// until they are used.
+/// Services that appear in metrics only after their first use. etcd either lacks them, or registers them after it
+/// initializes its metrics.
 const UNKNOWN_UNTIL_USED: [&str; 2] = ["cairnpb", "v3"];
 
-/// Whether a value of a service is shown.
+/// Whether a service's series is exported.
 fn is_shown(service: &str, value: u64) -> bool {
     value > 0 || !UNKNOWN_UNTIL_USED.iter().any(|of| service.starts_with(of))
 }
 
 const KV: &str = "etcdserverpb.KV";
-/// Its methods that say themselves what was slow.
-const TOLD_THERE: [&str; 4] = ["Range", "Put", "DeleteRange", "Txn"];
+/// The KV methods that log slow requests themselves.
+const SELF_LOGGING: [&str; 4] = ["Range", "Put", "DeleteRange", "Txn"];
 
 /// The counters of one method.
 #[derive(Debug, Default)]
@@ -151,35 +151,35 @@ struct Method {
 #[derive(Debug)]
 pub struct Meter {
     methods: Vec<Method>,
-    /// How long calls took, by method, where that is asked for.
+    /// Latency by method, with `--metrics=extensive`.
     handling: Option<Vec<Handling>>,
     paths: HashMap<String, usize>,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
-    /// Bytes of requests that are coming in, and of those that are here and not carried out.
+    /// Bytes of requests that are being received or wait to be executed.
     request_bytes: AtomicUsize,
-    /// Of them, those of callers who wait for others.
+    /// The part of `request_bytes` held by callers that wait for other callers.
     waiting_bytes: AtomicUsize,
-    /// How many there may be. Then what comes in is refused: to let it wait would hold up its connection,
-    /// and with it what must end first.
+    /// The memory budget for `request_bytes`. Requests beyond it are rejected. Making them wait would block their
+    /// connection, including the calls that must finish to free memory.
     max_request_bytes: usize,
     /// Calls by the client's version and by whether they are streams.
     clients: RwLock<Vec<Client>>,
     healthy: AtomicU64,
     unhealthy: AtomicU64,
-    /// The checks of `/livez` and `/readyz`: how often each went well and ill, and how it last went.
+    /// The checks of `/livez` and `/readyz`: counts of successes and failures, and the last result.
     checks: RwLock<HashMap<(&'static str, &'static str), Checked>>,
     /// Requests of streams that could not be received.
     watch_failures: AtomicU64,
     keep_alive_failures: AtomicU64,
 }
 
-/// Bytes of a request, which count until this is dropped.
+/// Counts a request's bytes toward the memory budget until it is dropped.
 #[derive(Debug)]
 pub struct Counted {
     meter: Arc<Meter>,
     bytes: usize,
-    /// Whether its caller waits for others.
+    /// Whether its caller waits for other callers.
     waits: bool,
 }
 
@@ -201,7 +201,7 @@ struct Client {
 
 #[derive(Debug, Default)]
 struct Checked {
-    well: AtomicU64,
+    is_healthy: AtomicU64,
     ill: AtomicU64,
     last: AtomicU64,
 }
@@ -230,8 +230,8 @@ impl Default for Meter {
 }
 
 impl Meter {
-    /// A meter that also takes the time of each call, if it is to be `extensive`. Requests that are not
-    /// carried out take at most `max_request_bytes` together, about.
+    /// Creates a meter. With `extensive` it also records the latency of each call. Pending requests may use about
+    /// `max_request_bytes` of memory in total.
     pub fn new(extensive: bool, max_request_bytes: usize) -> Self {
         let handling = || METHODS.iter().map(|_| Handling::default()).collect();
         Self {
@@ -241,17 +241,17 @@ impl Meter {
         }
     }
 
-    /// Counts a stream of watches that ended with a request that could not be received.
+    /// Counts a watch stream that ended because a request could not be received.
     pub(crate) fn watch_failed(&self) {
         self.watch_failures.fetch_add(1, Relaxed);
     }
 
-    /// The same of a stream that keeps leases alive.
+    /// Counts a lease keepalive stream that ended because a request could not be received.
     pub(crate) fn keep_alive_failed(&self) {
         self.keep_alive_failures.fetch_add(1, Relaxed);
     }
 
-    /// Counts a request that is here and not carried out, if it is long.
+    /// Counts a pending request toward the memory budget, if it is large.
     pub fn hold(self: &Arc<Self>, bytes: usize) -> Option<Counted> {
         (bytes >= LONG_REQUEST).then(|| {
             self.request_bytes.fetch_add(bytes, Relaxed);
@@ -263,10 +263,10 @@ impl Meter {
         })
     }
 
-    /// The same of a request whose caller waits for others, perhaps for ever.
+    /// Like [`Meter::hold`], for a request that waits for other callers, possibly forever.
     ///
     /// # Errors
-    /// `TooManyRequests` when such requests take half of the room there is for all.
+    /// `TooManyRequests` when such requests use half of the memory budget.
     pub(crate) fn hold_waiting(self: &Arc<Self>, bytes: usize) -> Result<Option<Counted>, Error> {
         let Some(mut counted) = self.hold(bytes) else {
             return Ok(None);
@@ -279,18 +279,26 @@ impl Meter {
         Ok(Some(counted))
     }
 
-    /// Counts an answer of `/health`.
-    pub(crate) fn health(&self, well: bool) {
-        let of = if well { &self.healthy } else { &self.unhealthy };
+    /// Counts a response of `/health`.
+    pub(crate) fn health(&self, is_healthy: bool) {
+        let of = if is_healthy {
+            &self.healthy
+        } else {
+            &self.unhealthy
+        };
         of.fetch_add(1, Relaxed);
     }
 
     /// Counts a check of `/livez` or `/readyz`.
-    pub(crate) fn check(&self, probe: &'static str, check: &'static str, well: bool) {
+    pub(crate) fn check(&self, probe: &'static str, check: &'static str, is_healthy: bool) {
         let count = |checked: &Checked| {
-            let of = if well { &checked.well } else { &checked.ill };
+            let of = if is_healthy {
+                &checked.is_healthy
+            } else {
+                &checked.ill
+            };
             of.fetch_add(1, Relaxed);
-            checked.last.store(u64::from(well), Relaxed);
+            checked.last.store(u64::from(is_healthy), Relaxed);
         };
         if let Some(checked) = self.checks.read().get(&(probe, check)) {
             return count(checked);
@@ -301,7 +309,7 @@ impl Meter {
     fn client(&self, headers: &HeaderMap, stream: bool) {
         let version = headers.get(API_VERSION).map(|of| of.to_str().unwrap_or(""));
         let version = version.unwrap_or("unknown");
-        // What is no version is refused later; what is too long is counted with the unknown.
+        // An invalid version is rejected later. One that is too long is counted as unknown.
         let version = match version.len() {
             1..=MAX_CLIENT_VERSION => version,
             _ => "unknown",
@@ -327,7 +335,7 @@ impl Meter {
         });
     }
 
-    /// All of it in Prometheus' text form.
+    /// Writes all metrics in Prometheus' text format.
     pub fn write(&self, text: &mut String) {
         self.write_methods(text);
         if let Some(handling) = &self.handling {
@@ -481,7 +489,7 @@ impl Meter {
         let help = "The total number of each kind of healthcheck.";
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
         for ((probe, check), checked) in checks.iter() {
-            for (status, count) in [("success", &checked.well), ("error", &checked.ill)] {
+            for (status, count) in [("success", &checked.is_healthy), ("error", &checked.ill)] {
                 let value = count.load(Relaxed);
                 if value > 0 {
                     let _ = writeln!(
@@ -499,17 +507,16 @@ fn find<'a>(clients: &'a [Client], version: &str, stream: bool) -> Option<&'a Cl
     clients.find(|client| client.version == version && client.stream == stream)
 }
 
-/// What looks at all calls.
+/// The state of the layer that counts, times and traces all calls.
 #[derive(Clone)]
 pub(crate) struct Watching {
     pub meter: Arc<Meter>,
     pub slow: Slow,
-    /// `None` when there are no spans.
+    /// `None` when tracing is disabled.
     pub tracer: Option<Tracer>,
 }
 
-/// The layer before all services: counts a call from its first byte to its last, and has its span
-/// made.
+/// The layer in front of all services. It counts a call from its first byte to its last, and creates its span.
 pub(crate) async fn count(
     State(Watching {
         meter,
@@ -521,25 +528,25 @@ pub(crate) async fn count(
 ) -> Response<Body> {
     let request = request.map(Lingering::new);
     if request.version() != Version::HTTP_2 {
-        // Nobody has looked at the host that it was sent to.
+        // The request has not passed the host check.
         return endpoints::not_found();
     }
     let path = request.uri().path();
     let Some(&at) = meter.paths.get(path) else {
-        // Of a service that there is: calls to others do not come here.
+        // The service exists: calls to unknown services do not get here.
         let name = path.trim_start_matches('/').split_once('/');
         let (service, method) = name.unwrap_or_default();
-        let told = format!("unknown method {method} for service {service}");
-        return Status::unimplemented(told).into_http();
+        let message = format!("unknown method {method} for service {service}");
+        return Status::unimplemented(message).into_http();
     };
     meter.methods[at].started.fetch_add(1, Relaxed);
     let (service, method, kind) = METHODS[at];
     meter.client(request.headers(), kind != UNARY);
-    let tells = kind == UNARY && !(service == KV && TOLD_THERE.contains(&method));
-    let clock = tells.then(|| Clock::of(slow, request.extensions().get::<Remote>().copied()));
+    let logs_slow = kind == UNARY && !(service == KV && SELF_LOGGING.contains(&method));
+    let clock = logs_slow.then(|| Clock::of(slow, request.extensions().get::<Remote>().copied()));
     let traced = tracer.and_then(|tracer| tracer.call(&request));
     let whole = traced.as_ref().map(spans::Call::whole).unwrap_or_default();
-    // Made before the call: one whose client goes away is dropped with it, and counts.
+    // Created before the call, so that it is dropped and counted if the client disconnects.
     let mut call = Call {
         deadline: deadline_of(request.headers()),
         began: meter.handling.is_some().then(Instant::now),
@@ -561,13 +568,13 @@ pub(crate) async fn count(
     let answered = whole.run(next.run(request));
     let response = match call.deadline {
         None => answered.await,
-        // What is under way goes on, if it is in the log; nobody hears of it.
+        // On a timeout, a request that is already in the log is still applied, but gets no response.
         Some(deadline) => match timeout_at(deadline, answered).await {
             Ok(response) => response,
-            Err(_) => too_late().into_http(),
+            Err(_) => deadline_exceeded().into_http(),
         },
     };
-    let response = refusals::in_gos_words(response);
+    let response = refusals::use_go_error_text(response);
     call.answered(response.headers());
     response.map(|body| {
         Body::new(Sent {
@@ -582,7 +589,7 @@ pub(crate) async fn count(
     })
 }
 
-/// When a client gives up, by the header that says how long it waits: digits and a unit.
+/// The client's deadline, from its timeout header: digits and a unit.
 fn deadline_of(headers: &HeaderMap) -> Option<time::Instant> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -599,8 +606,8 @@ fn deadline_of(headers: &HeaderMap) -> Option<time::Instant> {
     time::Instant::now().checked_add(limit)
 }
 
-/// What a call is told that its client has given up by now.
-fn too_late() -> Status {
+/// The status of a call whose deadline has passed.
+fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
@@ -610,28 +617,28 @@ fn code_of(headers: &HeaderMap) -> Option<usize> {
     Some(if code < CODES.len() { code } else { UNKNOWN })
 }
 
-/// A call that is under way; how it ended is counted when it is dropped.
+/// A call in progress. Its outcome is counted when it is dropped.
 struct Call {
     meter: Arc<Meter>,
-    /// When its client gives up, if it said so.
+    /// The client's deadline, if it sent one.
     deadline: Option<time::Instant>,
     at: usize,
-    /// `None` until the end: a call without one was given up by its client.
+    /// `None` until the call ends. A call dropped without a code was abandoned by its client.
     code: Option<usize>,
-    /// Of one that is told of when it was slow.
+    /// Set if this layer logs the call when it is slow.
     clock: Option<Clock>,
-    /// When it began, if its time is taken.
+    /// The start time, if latency is recorded.
     began: Option<Instant>,
     /// Its span, if it is sampled.
     traced: Option<spans::Call>,
 }
 
 impl Call {
-    /// Takes how it ended from headers or trailers, if they say so.
-    fn answered(&mut self, said: &HeaderMap) {
-        self.code = code_of(said);
+    /// Records the outcome from headers or trailers, if they have one.
+    fn answered(&mut self, headers: &HeaderMap) {
+        self.code = code_of(headers);
         if let (Some(traced), Some(code)) = (&self.traced, self.code)
-            && let Some(status) = Status::from_header_map(said)
+            && let Some(status) = Status::from_header_map(headers)
         {
             traced.answered(code, status.message());
         }
@@ -640,8 +647,8 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        // Who gives up in time hangs up at the same moment as it is told.
-        let is_late = |deadline| deadline <= time::Instant::now() + SAME_MOMENT;
+        // A client that reaches its deadline disconnects at about the time that the server would report it.
+        let is_late = |deadline| deadline <= time::Instant::now() + DEADLINE_SLACK;
         let code = self.code.unwrap_or(if self.deadline.is_some_and(is_late) {
             DEADLINE_EXCEEDED
         } else {
@@ -661,14 +668,14 @@ impl Drop for Call {
     }
 }
 
-/// Finds messages in a body's bytes, which come in any pieces.
+/// Finds message boundaries in a body that arrives in arbitrary chunks.
 #[derive(Debug, Default)]
 struct Messages {
     prefix: [u8; PREFIX],
     filled: usize,
-    /// What is left of the message under way.
+    /// Remaining bytes of the current message.
     left: usize,
-    /// Whether the last that began is compressed.
+    /// Whether the current message is compressed.
     compressed: bool,
 }
 
@@ -678,7 +685,7 @@ impl Messages {
         self.left > 0 || self.filled > 0
     }
 
-    /// Returns how many messages begin in a piece, and how long they are together.
+    /// Returns the number and total length of the messages that begin in a chunk.
     fn feed(&mut self, mut piece: &[u8]) -> (u64, u64) {
         let (mut count, mut bytes) = (0, 0);
         while !piece.is_empty() {
@@ -706,7 +713,7 @@ impl Messages {
     }
 }
 
-/// Bytes that are there of a request that has not ended.
+/// The bytes received so far of an incomplete request.
 struct Begun {
     meter: Arc<Meter>,
     bytes: usize,
@@ -717,7 +724,7 @@ impl Begun {
         Self { meter, bytes: 0 }
     }
 
-    /// Some more came.
+    /// Counts more received bytes.
     fn add(&mut self, bytes: usize) -> Result<(), Status> {
         self.bytes += bytes;
         let before = self.meter.request_bytes.fetch_add(bytes, Relaxed);
@@ -742,7 +749,7 @@ impl Drop for Begun {
     }
 }
 
-/// Counts what comes of a body, until it is dropped, with the requests that have not ended.
+/// Counts a body's bytes as an incomplete request, until the body is dropped.
 pub(crate) fn counted(meter: &Arc<Meter>, body: Body) -> Body {
     let mut begun = Begun::new(Arc::clone(meter));
     let pieces = body.into_data_stream().map(move |piece| {
@@ -759,12 +766,12 @@ struct Received {
     at: usize,
     messages: Messages,
     begun: Begun,
-    /// When it has taken too long.
+    /// The timeout of the current message.
     late: Option<Pin<Box<Sleep>>>,
 }
 
 impl Received {
-    /// Counts a piece, and what it leaves waiting for more.
+    /// Counts a chunk, and the incomplete message that it leaves.
     fn take(&mut self, piece: &[u8]) -> Result<(), Status> {
         let (count, bytes) = self.messages.feed(piece);
         let meter = &self.begun.meter;
@@ -772,7 +779,7 @@ impl Received {
         meter.received_bytes.fetch_add(bytes, Relaxed);
         if !self.messages.is_begun() {
             self.end();
-            // Much more may come out of a compressed one than has come.
+            // A compressed message may expand to many times its size.
             return if self.messages.compressed {
                 self.begun.add(0)
             } else {
@@ -787,7 +794,7 @@ impl Received {
         self.begun.add(piece.len())
     }
 
-    /// Nothing is left of a message that had begun.
+    /// Stops counting the current message.
     fn end(&mut self) {
         self.begun.end();
         self.late = None;
@@ -829,14 +836,14 @@ impl HttpBody for Received {
 fn late_message() -> Status {
     let seconds = MESSAGE_TIMEOUT.as_secs();
     Status::deadline_exceeded(format!(
-        "the request did not come within {seconds} s; send it at once"
+        "the request was not received within {seconds} s; send it without pauses"
     ))
 }
 
 /// A response's body.
 struct Sent {
     body: Body,
-    /// Ends it when its client has given up.
+    /// Ends the body at the client's deadline.
     late: Option<Pin<Box<Sleep>>>,
     call: Call,
     messages: Messages,
@@ -864,12 +871,12 @@ impl HttpBody for Sent {
         let late = self.late.as_mut().filter(|_| polled.is_pending());
         if late.is_some_and(|late| late.as_mut().poll(cx).is_ready()) {
             self.late = None;
-            // What served it ends now.
+            // Drop the inner body, which ends the handler.
             self.body = Body::empty();
             let mut trailers = HeaderMap::new();
-            let told = too_late().add_header(&mut trailers);
+            let added = deadline_exceeded().add_header(&mut trailers);
             self.call.answered(&trailers);
-            return Poll::Ready(told.is_ok().then(|| Ok(Frame::trailers(trailers))));
+            return Poll::Ready(added.is_ok().then(|| Ok(Frame::trailers(trailers))));
         }
         polled
     }
@@ -903,7 +910,7 @@ mod tests {
         }
     }
 
-    /// A request whose bytes come in these pieces, and which then does not go on.
+    /// A request that sends these chunks and then stalls.
     fn received(meter: &Arc<Meter>, pieces: &[usize]) -> Received {
         let pieces = pieces.iter().map(|length| {
             // A message of 1 MiB.
@@ -940,7 +947,7 @@ mod tests {
         assert!(status.message().contains("within 60 s"), "{status}");
         drop(body);
         assert_eq!(meter.request_bytes.load(Relaxed), 0);
-        // Nobody waits for the end of what has not begun.
+        // The timeout starts only with a message's first byte.
         let mut body = received(&meter, &[]);
         let waited = tokio::time::timeout(2 * MESSAGE_TIMEOUT, frame(&mut body)).await;
         assert!(waited.is_err());
@@ -953,10 +960,10 @@ mod tests {
         let others = meter.hold(1 << 20);
         let status = frame(&mut received(&meter, &[1000])).await.unwrap_err();
         assert_eq!(status.message(), "etcdserver: too many requests");
-        // What is whole at once passes.
+        // A request that arrives in one chunk is accepted.
         let mut whole = received(&meter, &[]);
         whole.take(&[0, 0, 0, 0, 1, 7]).unwrap();
-        // But not what may become much more.
+        // Unless it is compressed and may expand.
         let status = whole.take(&[1, 0, 0, 0, 1, 7]).unwrap_err();
         assert_eq!(status.message(), "etcdserver: too many requests");
         drop(others);
@@ -965,7 +972,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_leaves_room_for_others() {
+    fn waiting_callers_leave_memory_for_others() {
         let meter = Arc::new(Meter::new(false, 2 << 20));
         let waits = meter.hold_waiting(1 << 20).unwrap();
         let refused = meter.hold_waiting(LONG_REQUEST).unwrap_err();

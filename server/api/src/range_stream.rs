@@ -1,6 +1,6 @@
-//! KV.RangeStream: a range in pieces. All pieces are of one revision; nothing is held between
-//! them, so a client that reads slowly costs one piece of memory. When its revision is compacted
-//! meanwhile, the stream ends with that error and the client has to forget what it has.
+//! KV.RangeStream: a range in pieces, all at one revision. Nothing is held between pieces, so a slow client costs one
+//! piece of memory. If the revision is compacted meanwhile, the stream ends with that error, and the client must
+//! discard what it has received.
 
 use proto::etcdserverpb::{
     RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
@@ -13,17 +13,17 @@ use tonic::{Request, Response, Status};
 
 use crate::{Backend, caller::Caller, checks, gate, status, stream::Leaderless};
 
-/// Keys of the first piece. The next ones grow or shrink towards the largest request's size.
+/// Number of keys in the first piece. Later pieces grow or shrink toward the maximum request size.
 const FIRST_KEYS: i64 = 10;
-/// Pieces that wait for the connection.
+/// Pieces buffered for the connection.
 const WAITING_PIECES: usize = 1;
-/// What a key takes in a piece beside its bytes, about.
+/// Approximate bytes that a key takes in a piece besides its data.
 const KEY_OVERHEAD: usize = 32;
 
 pub(crate) type Pieces = ReceiverStream<Result<RangeStreamResponse, Status>>;
 type Sender = mpsc::Sender<Result<RangeStreamResponse, Status>>;
 
-/// Answers the call: what is wrong with the request is said at once, all else in the stream.
+/// Starts the stream. Validation errors are returned at once, all other errors in the stream.
 pub(crate) async fn open<B: Backend>(
     backend: &B,
     request: Request<RangeRequest>,
@@ -45,7 +45,7 @@ pub(crate) async fn open<B: Backend>(
     let stream = async move {
         let _until_its_end = part;
         served.await?;
-        // What was read meanwhile may be what is no longer permitted.
+        // Permissions may have changed during the read.
         backend.recheck(permit).map_err(status::of)
     };
     tokio::spawn(async move {
@@ -55,14 +55,14 @@ pub(crate) async fn open<B: Backend>(
             () = pieces.closed() => Ok(()),
         };
         if let Err(status) = ended {
-            // A client that is gone needs no reason.
+            // The send fails only if the client has disconnected.
             let _ = pieces.send(Err(status)).await;
         }
     });
     Ok(Response::new(ReceiverStream::new(receiver)))
 }
 
-/// etcd's span of what such a stream does.
+/// etcd's span for a range stream.
 fn part_of(r: &RangeRequest) -> Part {
     spans::part("range_streaming", || {
         [
@@ -75,7 +75,7 @@ fn part_of(r: &RangeRequest) -> Part {
     })
 }
 
-/// Pieces come in the order of keys, so no other order can be had, nor filters.
+/// Pieces come in key order, so other sort orders and filters are rejected.
 fn check(r: &RangeRequest) -> Result<(), Status> {
     checks::range(r).map_err(status::of)?;
     let by_key = r.sort_target() == SortTarget::Key && r.sort_order() == SortOrder::Ascend;
@@ -105,8 +105,8 @@ async fn serve<B: Backend>(backend: B, mut r: RangeRequest, pieces: Sender) -> R
     let mut header = None;
     let mut sent = 0;
     loop {
-        // The room first: nothing is read for a client that does not.
-        let Ok(room) = pieces.reserve().await else {
+        // Reserve buffer space first, so that nothing is read for a client that does not read.
+        let Ok(slot) = pieces.reserve().await else {
             return Ok(());
         };
         let read = backend.read(r.clone()).await.map_err(status::of)?;
@@ -126,10 +126,10 @@ async fn serve<B: Backend>(backend: B, mut r: RangeRequest, pieces: Sender) -> R
         if done {
             piece.header = Some(header);
             piece.more = read.more;
-            // What was read began behind what was sent before.
+            // This read counted only the keys after those already sent.
             piece.count = sent + read.count;
         }
-        room.send(Ok(RangeStreamResponse {
+        slot.send(Ok(RangeStreamResponse {
             range_response: Some(piece),
         }));
         let (Some(behind), false) = (behind, done) else {
@@ -141,7 +141,7 @@ async fn serve<B: Backend>(backend: B, mut r: RangeRequest, pieces: Sender) -> R
     }
 }
 
-/// The state in which the stream begins. A request that names no revision is held to its.
+/// The header of the stream's first read. A request without a revision is pinned to that read's revision.
 fn first_header<B: Backend>(
     backend: &B,
     r: &mut RangeRequest,
@@ -155,7 +155,7 @@ fn first_header<B: Backend>(
     header
 }
 
-/// The first key behind `key`.
+/// The first key after `key`.
 fn after(key: &[u8]) -> Vec<u8> {
     let mut after = Vec::with_capacity(key.len() + 1);
     after.extend_from_slice(key);
@@ -169,7 +169,7 @@ fn size(read: &RangeResponse) -> usize {
         .sum()
 }
 
-/// Twice or half as many keys, as long as a piece is not about `wanted` bytes large.
+/// Doubles or halves the number of keys until a piece has about `wanted` bytes.
 fn next_limit(limit: i64, size: usize, wanted: usize) -> i64 {
     if size < wanted / 2 {
         limit.saturating_mul(2)

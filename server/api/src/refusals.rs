@@ -1,24 +1,23 @@
-//! Requests that tonic refuses before a service sees them, in grpc-go's words: tools tell what is wrong
-//! by them.
+//! Gives grpc-go's error texts to requests that tonic rejects before a service sees them. Tools match on these texts.
 
 use axum::response::Response;
 use tonic::{Code, Status};
 
-/// Rewrites tonic's refusal of a request that is too long, or compressed in a way that is not known.
-pub(crate) fn in_gos_words(mut response: Response) -> Response {
+/// Rewrites tonic's error for a request that is too large or uses an unknown compression.
+pub(crate) fn use_go_error_text(mut response: Response) -> Response {
     let headers = response.headers_mut();
     if !headers.contains_key(Status::GRPC_MESSAGE) {
         return response;
     }
     let refused = Status::from_header_map(headers);
-    if let Some(refusal) = refused.and_then(|refused| gos(refused.message())) {
-        // Its own words are as good as any, should these not fit into a header.
+    if let Some(refusal) = refused.and_then(|refused| go_status(refused.message())) {
+        // If the new text does not fit into a header, tonic's text stays.
         let _ = refusal.add_header(headers);
     }
     response
 }
 
-fn gos(message: &str) -> Option<Status> {
+fn go_status(message: &str) -> Option<Status> {
     let between = |begin, end| message.strip_prefix(begin)?.strip_suffix(end);
     let exhausted = |text| Some(Status::new(Code::ResourceExhausted, text));
     let too_long = between("Error, decoded message length too large: found ", " bytes");
@@ -48,7 +47,7 @@ mod tests {
 
     #[test]
     fn only_tonics_refusals_are_rewritten() {
-        let gos = |text| gos(text).map(|status| status.message().to_owned());
+        let go_status = |text| go_status(text).map(|status| status.message().to_owned());
         for (tonics, expected) in [
             (
                 "Error, decoded message length too large: found 9 bytes, the limit is: 5 bytes",
@@ -63,8 +62,8 @@ mod tests {
                 "grpc: Decompressor is not installed for grpc-encoding \"br\"",
             ),
         ] {
-            assert_eq!(gos(tonics).as_deref(), Some(expected));
+            assert_eq!(go_status(tonics).as_deref(), Some(expected));
         }
-        assert_eq!(gos("etcdserver: no leader"), None);
+        assert_eq!(go_status("etcdserver: no leader"), None);
     }
 }

@@ -1,5 +1,5 @@
-//! Calls that take long, in etcd's words: `request stats` for any unary call, and `apply request
-//! took too long` for what was only read.
+//! Logs slow requests with etcd's messages: `request stats` for any unary call, and `apply request took too long` for
+//! reads.
 
 use std::{
     fmt::Display,
@@ -22,20 +22,20 @@ use tracing::{Level, debug, enabled, warn};
 
 use crate::Backend;
 
-/// Where a connection comes from. Whoever accepts it puts this into the extensions of its requests.
+/// The client's address. The listener puts it into the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remote(pub SocketAddr);
 
-/// From when on calls are told of.
+/// The thresholds for logging slow requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slow {
-    /// Calls of one request and one answer, as `--warning-unary-request-duration`.
+    /// For unary calls: `--warning-unary-request-duration`.
     pub unary: Duration,
-    /// Reads, as `--warning-apply-duration`.
+    /// For reads: `--warning-apply-duration`.
     pub apply: Duration,
 }
 
-/// A time as lines of the log have it: the clock of the zone, and how far it is from UTC.
+/// Formats a time for log lines: local time with the offset from UTC.
 pub fn stamp(time: Timestamp, zone: &TimeZone) -> String {
     let time = time.to_zoned(zone.clone());
     let form = if time.offset().is_zero() {
@@ -46,14 +46,14 @@ pub fn stamp(time: Timestamp, zone: &TimeZone) -> String {
     time.strftime(form).to_string()
 }
 
-/// A call that is under way.
+/// Times a call in progress.
 pub(crate) struct Clock {
     began: Instant,
     remote: Option<SocketAddr>,
     slow: Slow,
 }
 
-/// What `request stats` says of a call; -1 where it has nothing to say.
+/// The fields of `request stats`; -1 means unknown.
 struct Stats {
     request_count: i64,
     request_size: i64,
@@ -63,7 +63,7 @@ struct Stats {
 }
 
 impl Clock {
-    /// A call begins.
+    /// Starts timing a call.
     pub fn of(slow: Slow, remote: Option<Remote>) -> Self {
         Self {
             began: Instant::now(),
@@ -72,8 +72,12 @@ impl Clock {
         }
     }
 
-    /// It has ended. Returns whether it was a read that took long.
-    fn end<Q: Told>(&self, request: &Q, answer: &Result<Response<Q::Answer>, Status>) -> bool {
+    /// Logs the finished call if it was slow. Returns whether it was a slow read.
+    fn end<Q: LoggedRequest>(
+        &self,
+        request: &Q,
+        answer: &Result<Response<Q::Reply>, Status>,
+    ) -> bool {
         let took = self.began.elapsed();
         let answer = answer.as_ref();
         let slow_read = request.read_only().filter(|_| took > self.slow.apply);
@@ -90,17 +94,17 @@ impl Clock {
                 "apply request took too long"
             );
         }
-        if self.tells(took) {
+        if self.should_log(took) {
             let answer = answer.ok().map(Response::get_ref);
-            self.tell(Q::METHOD, took, &stats(request, answer));
+            self.log_stats(Q::METHOD, took, &stats(request, answer));
         }
         slow_read.is_some()
     }
 
-    /// One has ended of which no more is known than its method.
+    /// Logs a finished call of which only the method is known, if it was slow.
     pub fn end_of(&self, method: std::fmt::Arguments<'_>) {
         let took = self.began.elapsed();
-        if self.tells(took) {
+        if self.should_log(took) {
             let stats = Stats {
                 request_count: -1,
                 request_size: -1,
@@ -108,20 +112,20 @@ impl Clock {
                 response_size: -1,
                 content: String::new(),
             };
-            self.tell(&method.to_string(), took, &stats);
+            self.log_stats(&method.to_string(), took, &stats);
         }
     }
 
-    fn tells(&self, took: Duration) -> bool {
+    fn should_log(&self, took: Duration) -> bool {
         took > self.slow.unary || enabled!(Level::DEBUG)
     }
 
-    fn tell(&self, method: &str, took: Duration, stats: &Stats) {
+    fn log_stats(&self, method: &str, took: Duration, stats: &Stats) {
         let start = Timestamp::now().saturating_sub(took).unwrap_or_default();
         let start = stamp(start, &TimeZone::system());
         let remote = self.remote.map(|remote| remote.to_string());
         let remote = remote.unwrap_or_else(|| "No remote client info.".to_owned());
-        macro_rules! tell {
+        macro_rules! log_stats {
             ($level:ident) => {
                 $level!(
                     "start time" = start,
@@ -137,62 +141,62 @@ impl Clock {
                 )
             };
         }
-        // As etcd: one that is told anyway is no warning.
+        // As in etcd, this is no warning at debug level, where every call is logged.
         if enabled!(Level::DEBUG) {
-            tell!(debug)
+            log_stats!(debug)
         } else {
-            tell!(warn)
+            log_stats!(warn)
         }
     }
 }
 
-/// Makes a call, and tells of it when it took long.
-pub(crate) async fn timed<B: Backend, Q: Told + Clone, F>(
+/// Runs a call, and logs it if it was slow.
+pub(crate) async fn timed<B: Backend, Q: LoggedRequest + Clone, F>(
     backend: &B,
     request: Request<Q>,
     call: impl FnOnce(Request<Q>) -> F,
-) -> Result<Response<Q::Answer>, Status>
+) -> Result<Response<Q::Reply>, Status>
 where
-    F: Future<Output = Result<Response<Q::Answer>, Status>>,
+    F: Future<Output = Result<Response<Q::Reply>, Status>>,
 {
     let clock = Clock::of(
         backend.limits().slow,
         request.extensions().get::<Remote>().copied(),
     );
-    // The call takes the request with it; keys and values are shared.
+    // The call consumes the request. The clone shares keys and values.
     let asked = request.get_ref().clone();
     let answer = call(request).await;
     if clock.end(&asked, &answer) {
-        backend.read_slowly();
+        backend.count_slow_read();
     }
     answer
 }
 
-/// A request of which `request stats` tells more.
-pub(crate) trait Told {
-    /// What answers it.
-    type Answer;
+/// A request for which `request stats` logs details.
+pub(crate) trait LoggedRequest {
+    /// Its response type.
+    type Reply;
     /// Its gRPC path.
     const METHOD: &str;
 
     /// The request as text, without values.
     fn content(&self) -> impl Display;
 
-    /// How many there are in the request and in the answer, and how long these are.
-    fn counts(&self, answer: Option<&Self::Answer>) -> (i64, usize, i64, usize);
+    /// Count and size of the request, then count and size of the response.
+    fn counts(&self, answer: Option<&Self::Reply>) -> (i64, usize, i64, usize);
 
-    /// What reads are called in the log; `None` of what writes.
+    /// The log prefix of a read; `None` for a write.
     fn read_only(&self) -> Option<&'static str> {
         None
     }
 
-    /// What the log says of a read's answer.
-    fn read(_: &Self::Answer) -> String {
+    /// The summary of a read's response for the log.
+    fn read(_: &Self::Reply) -> String {
         String::new()
     }
 }
 
-fn stats<Q: Told>(request: &Q, answer: Option<&Q::Answer>) -> Stats {
+fn stats<Q: LoggedRequest>(request: &Q, answer: Option<&Q::Reply>) -> Stats {
     let (request_count, request_size, response_count, response_size) = request.counts(answer);
     let size = |size| i64::try_from(size).unwrap_or(i64::MAX);
     Stats {
@@ -208,8 +212,8 @@ fn length<M: Message>(message: Option<&M>) -> usize {
     message.map_or(0, Message::encoded_len)
 }
 
-impl Told for RangeRequest {
-    type Answer = RangeResponse;
+impl LoggedRequest for RangeRequest {
+    type Reply = RangeResponse;
     const METHOD: &str = "/etcdserverpb.KV/Range";
 
     fn content(&self) -> impl Display {
@@ -231,8 +235,8 @@ impl Told for RangeRequest {
     }
 }
 
-impl Told for PutRequest {
-    type Answer = PutResponse;
+impl LoggedRequest for PutRequest {
+    type Reply = PutResponse;
     const METHOD: &str = "/etcdserverpb.KV/Put";
 
     fn content(&self) -> impl Display {
@@ -244,8 +248,8 @@ impl Told for PutRequest {
     }
 }
 
-impl Told for DeleteRangeRequest {
-    type Answer = DeleteRangeResponse;
+impl LoggedRequest for DeleteRangeRequest {
+    type Reply = DeleteRangeResponse;
     const METHOD: &str = "/etcdserverpb.KV/DeleteRange";
 
     fn content(&self) -> impl Display {
@@ -258,15 +262,15 @@ impl Told for DeleteRangeRequest {
     }
 }
 
-impl Told for TxnRequest {
-    type Answer = TxnResponse;
+impl LoggedRequest for TxnRequest {
+    type Reply = TxnResponse;
     const METHOD: &str = "/etcdserverpb.KV/Txn";
 
     fn content(&self) -> impl Display {
         Text(self)
     }
 
-    /// Of the branch that was taken.
+    /// Counts only the branch that ran.
     fn counts(&self, answer: Option<&TxnResponse>) -> (i64, usize, i64, usize) {
         let Some(answer) = answer else {
             return (0, 0, 0, 0);
@@ -320,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_etcds() {
+    fn request_stats_match_etcds() {
         let range = RangeRequest {
             key: "k".into(),
             ..RangeRequest::default()

@@ -1,5 +1,4 @@
-//! Maintenance.Snapshot: the state as a database file of etcd's, piece by piece, and its SHA-256
-//! behind it.
+//! Maintenance.Snapshot: streams the state as an etcd database file, followed by its SHA-256.
 
 use std::{io, time::Instant};
 
@@ -13,32 +12,32 @@ use tracing::info;
 
 use crate::{Backend, status};
 
-/// Bytes of the file in one response, as in etcd: clients may have a limit for a message.
+/// Bytes of the file in one response, as in etcd. Clients may limit the message size.
 const BLOB_BYTES: usize = 32 << 10;
-/// Responses that wait for the connection.
+/// Responses buffered for the connection.
 const WAITING: usize = 8;
 
-/// A database file that is being made.
+/// A database file that is being generated.
 #[derive(Debug)]
 pub struct SnapshotFile {
     /// Its length.
     pub bytes: u64,
-    /// The storage version of what is in it.
+    /// The storage version of its content.
     pub version: String,
-    /// Its pieces; an error ends them.
+    /// Its chunks; an error ends them.
     pub pieces: mpsc::Receiver<io::Result<Bytes>>,
 }
 
 pub(crate) type Blobs = ReceiverStream<Result<SnapshotResponse, Status>>;
 type Sender = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
-/// Answers the call.
+/// Starts the stream.
 pub(crate) async fn open<B: Backend>(backend: &B) -> Result<Response<Blobs>, Status> {
     let file = backend.snapshot().await.map_err(status::of)?;
     let (blobs, receiver) = mpsc::channel(WAITING);
     tokio::spawn(async move {
         if let Err(status) = serve(file, &blobs).await {
-            // A client that is gone needs no reason.
+            // The send fails only if the client has disconnected.
             let _ = blobs.send(Err(status)).await;
         }
     });
@@ -80,7 +79,7 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
     Ok(())
 }
 
-/// Whether the client is still there.
+/// Returns whether the client is still connected.
 async fn send(blobs: &Sender, remaining_bytes: u64, blob: Bytes, version: &str) -> bool {
     let response = SnapshotResponse {
         header: None,

@@ -1,4 +1,4 @@
-//! etcd's errors as gRPC statuses, and what every response header holds.
+//! Maps etcd's errors to gRPC statuses, and fills in response headers.
 
 use proto::etcdserverpb::ResponseHeader;
 use state::{Code, Error};
@@ -25,7 +25,7 @@ pub(crate) fn of(error: Error) -> Status {
     Status::new(code, error.text())
 }
 
-/// Completes a header with who answers; the revision is the current one where there is none yet.
+/// Fills in a header's IDs and term, and the current revision if it has none.
 pub(crate) fn fill<B: Backend>(backend: &B, header: &mut Option<ResponseHeader>) {
     let header = header.get_or_insert_default();
     complete(backend, header);
@@ -41,12 +41,12 @@ pub(crate) fn header<B: Backend>(backend: &B) -> Option<ResponseHeader> {
     Some(header)
 }
 
-/// Writes who answers, and in which term.
+/// Sets the cluster ID, the member ID and the term.
 pub(crate) fn complete<B: Backend>(backend: &B, header: &mut ResponseHeader) {
     complete_all(backend, std::iter::once(header));
 }
 
-/// The same for answers that go out together.
+/// Like [`complete`], for responses that are sent together.
 pub(crate) fn complete_all<'a, B: Backend>(
     backend: &B,
     headers: impl Iterator<Item = &'a mut ResponseHeader>,

@@ -1,4 +1,4 @@
-//! What ends a stream from the server's side, and what of its end is told.
+//! Ends streams that have lost the leader, and logs receive errors.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use tracing::warn;
 
 use crate::{Backend, Meter, gate, status};
 
-/// How often a stream that requires a leader looks for one.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How often a stream that requires a leader checks for one.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Ends a stream that requires a leader when there has been none for too long.
 pub(crate) struct Leaderless<B> {
-    /// `None` when the client does not ask for it.
+    /// `None` if the client does not require a leader.
     backend: Option<B>,
 }
 
@@ -24,14 +24,14 @@ impl<B: Backend> Leaderless<B> {
         }
     }
 
-    /// Returns when the stream must end, with what the client is told.
+    /// Waits until the stream must end, and returns the status for the client.
     pub async fn wait(self) -> Status {
         let Some(backend) = self.backend else {
             return std::future::pending().await;
         };
         let grace = backend.limits().leaderless_grace;
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let leaderless = backend.standing().leaderless_for;
             if leaderless.is_some_and(|time| time > grace) {
                 return status::of(Error::NoLeader);
@@ -40,15 +40,15 @@ impl<B: Backend> Leaderless<B> {
     }
 }
 
-/// Counts and tells in etcd's words that a request of a stream could not be received, unless its
-/// client or the connection went away, which is no news.
-pub(crate) fn tell_unreceived<B: Backend>(
+/// Counts and logs, with etcd's message, that a request of a stream could not be received. Disconnects and
+/// cancellations are normal and are skipped.
+pub(crate) fn report_receive_error<B: Backend>(
     backend: &B,
     what: &str,
     count: impl FnOnce(&Meter),
     status: &Status,
 ) {
-    // What the connection says comes with its cause; what a message is like has none.
+    // Connection errors have a source; errors about a message have none.
     let of_connection = std::error::Error::source(status).is_some();
     let of_client = matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded);
     if of_client || of_connection {

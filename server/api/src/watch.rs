@@ -1,5 +1,4 @@
-//! The Watch service: requests of a stream go to its handle, responses of the handle to the
-//! client.
+//! The Watch service passes a stream's requests to its handle, and the handle's responses to the client.
 
 use std::{
     pin::Pin,
@@ -27,11 +26,11 @@ use crate::{
 };
 use state::Error;
 
-/// Batches of responses between the hub and the connection. More wait in the hub, which bounds
-/// them and the batches.
+/// Batches of responses buffered between the hub and the connection. Further responses wait in the hub, which limits
+/// their size and that of the batches.
 const WAITING_BATCHES: usize = 1;
 
-/// What a watcher without a key begins with.
+/// The start key of a watcher without a key.
 const SMALLEST_KEY: &[u8] = b"\0";
 
 /// Responses that leave the hub together.
@@ -64,7 +63,7 @@ impl<B: Backend> Watch for WatchService<B> {
                 () = responses.closed() => Ok(()),
             };
             if let Err(status) = ended {
-                // A client that is gone needs no reason.
+                // The send fails only if the client has disconnected.
                 let _ = responses.send(Err(status)).await;
             }
         }));
@@ -75,7 +74,7 @@ impl<B: Backend> Watch for WatchService<B> {
     }
 }
 
-/// The responses of a stream, one by one: those that are there at once share a frame.
+/// The responses of a stream, one by one. Responses that are ready together share a frame.
 pub(crate) struct Responses {
     batches: mpsc::Receiver<Batch>,
     batch: vec::IntoIter<WatchResponse>,
@@ -98,8 +97,8 @@ impl Stream for Responses {
     }
 }
 
-/// Serves a stream until the client or the server ends it. Requests are taken at all times, also
-/// while the client does not read: unread requests would use up the connection's window.
+/// Serves a stream until the client or the server ends it. Requests are read even while the client does not read
+/// responses: unread requests would use up the connection's flow-control window.
 async fn serve<B: Backend>(
     backend: B,
     caller: Caller,
@@ -107,29 +106,30 @@ async fn serve<B: Backend>(
     responses: mpsc::Sender<Batch>,
 ) -> Result<(), Status> {
     let mut watch = backend.watch();
-    // As in etcd a stream goes on when nothing more is asked of it.
+    // As in etcd, the stream continues after the client closes its sending side.
     let mut asked = true;
-    let unreceived =
-        |status: &Status| stream::tell_unreceived(&backend, "watch", Meter::watch_failed, status);
+    let unreceived = |status: &Status| {
+        stream::report_receive_error(&backend, "watch", Meter::watch_failed, status)
+    };
     loop {
         let next = async {
-            // The room first: what has been taken must be sent.
-            let room = responses.reserve().await;
-            (room, watch.next().await)
+            // Reserve buffer space first: responses taken from the hub must be sent.
+            let slot = responses.reserve().await;
+            (slot, watch.next().await)
         };
         tokio::select! {
             request = requests.message(), if asked => match request.inspect_err(unreceived)? {
                 Some(request) => handle(&backend, &caller, &mut watch, request).await,
                 None => asked = false,
             },
-            (room, batch) = next => match (room, batch) {
-                (Ok(room), Some(mut batch)) => {
+            (slot, batch) = next => match (slot, batch) {
+                (Ok(slot), Some(mut batch)) => {
                     let headers = batch.iter_mut().map(|r| r.header.get_or_insert_default());
                     status::complete_all(&backend, headers);
                     if let Some(pause) = failpoint::BEFORE_SEND_WATCH_RESPONSE.pause() {
                         tokio::time::sleep(pause).await;
                     }
-                    room.send(Ok(batch));
+                    slot.send(Ok(batch));
                 }
                 (Ok(_), None) => return Err(status::of(state::Error::Stopped)),
                 (Err(_), _) => return Ok(()),
@@ -138,7 +138,7 @@ async fn serve<B: Backend>(
     }
 }
 
-/// A request that is none of these is ignored, as in etcd.
+/// A request of an unknown type is ignored, as in etcd.
 async fn handle<B: Backend>(
     backend: &B,
     caller: &Caller,
@@ -150,7 +150,7 @@ async fn handle<B: Backend>(
             if r.key.is_empty() {
                 r.key = Bytes::from_static(SMALLEST_KEY);
             }
-            // As in etcd what cannot be is said first.
+            // As in etcd, an invalid revision is reported before a permission error.
             let permitted = if r.start_revision < 0 {
                 Ok(Watching::default())
             } else {
@@ -167,7 +167,7 @@ async fn handle<B: Backend>(
     }
 }
 
-/// By whose rights a watcher may be, or why it may not, in the form of Go's gRPC errors.
+/// The user whose permissions allow the watcher, or the cancel reason, formatted as a Go gRPC error.
 async fn permit<B: Backend>(
     backend: &B,
     caller: &Caller,

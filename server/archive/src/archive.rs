@@ -31,22 +31,22 @@ use crate::{
     seal::{Key as SealKey, Seal},
 };
 
-/// Bytes of entries in one log object, about: it holds at least one entry.
+/// The approximate size of the entries in one log object, in bytes. It holds at least one entry.
 pub const MAX_LOG_BYTES: usize = 4 << 20;
 /// The longest small object that is read: a history or a manifest.
 const MAX_JSON_BYTES: u64 = 1 << 20;
 /// The longest log object that is read.
 const MAX_OBJECT_BYTES: u64 = 1 << 30;
-/// Log objects in one history, at most: more than a year of them. Their names take 100 bytes each.
+/// Maximum number of log objects in one history: more than a year of them. Their names take 100 bytes each.
 const MAX_LOGS: usize = 4_000_000;
-/// Small objects that are read at once.
-const AT_ONCE: usize = 8;
+/// How many small objects are read concurrently.
+const MAX_CONCURRENT_READS: usize = 8;
 /// Parts of a base that wait to be uploaded, or to be decompressed.
-const WAITING: usize = 1;
+const MAX_QUEUED_PARTS: usize = 1;
 /// Parts that are uploaded at once.
-const UPLOADS: usize = 2;
-/// How long a store may send nothing, or take for a page of a listing.
-const SILENCE: Duration = Duration::from_secs(120);
+const MAX_CONCURRENT_UPLOADS: usize = 2;
+/// How long a store may send nothing, or take for one page of a listing.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An archive that is open. Clones are cheap.
 #[derive(Clone, Debug)]
@@ -108,10 +108,10 @@ impl Listing {
 }
 
 impl Archive {
-    /// Opens the archive at `place`, and looks whether it can be read. With `create` it may be a new one.
+    /// Opens the archive at `place`, and checks that it can be read. With `create` it may be a new one.
     ///
     /// # Errors
-    /// Why there is none, with what to do.
+    /// Why there is no archive, with what to do.
     pub async fn open(place: &Place, variables: &Variables, create: bool) -> Result<Self, Error> {
         let archive = Self {
             store: place.open(variables, create)?,
@@ -129,7 +129,7 @@ impl Archive {
         }
         if !create && !formats.iter().any(|name| name == FORMAT) {
             return Err(Error::Place(format!(
-                "there is no archive in {place}. Look whether the bucket, the folder and the prefix are those that the \
+                "there is no archive in {place}. Check that the bucket, the folder and the prefix are those that the \
                  backup was written to"
             )));
         }
@@ -192,15 +192,17 @@ impl Archive {
     /// All histories, the oldest first.
     ///
     /// # Errors
-    /// The store's, or a damaged object.
+    /// An error of the store, or a damaged object.
     pub async fn histories(&self) -> Result<Vec<History>, Error> {
         let names = self.folders(&Key::from(FORMAT)).await?;
         let ids = names.iter().filter_map(|name| name.parse().ok());
         let read = ids.map(|id: HistoryId| async move {
             self.get_json::<History>(&folder(id).join(HISTORY)).await
         });
-        let found: Vec<Option<History>> =
-            stream::iter(read).buffered(AT_ONCE).try_collect().await?;
+        let found: Vec<Option<History>> = stream::iter(read)
+            .buffered(MAX_CONCURRENT_READS)
+            .try_collect()
+            .await?;
         let mut found: Vec<History> = found.into_iter().flatten().collect();
         found.sort_by_key(|history| (history.created, history.id));
         Ok(found)
@@ -209,7 +211,7 @@ impl Archive {
     /// Begins a history.
     ///
     /// # Errors
-    /// The store's.
+    /// An error of the store.
     pub async fn begin(&self, history: &History) -> Result<(), Error> {
         self.put_json(&folder(history.id).join(HISTORY), history)
             .await
@@ -243,7 +245,7 @@ impl Archive {
     /// Records the result of a test restore beside its base.
     ///
     /// # Errors
-    /// The store's.
+    /// An error of the store.
     pub async fn put_verification(
         &self,
         history: HistoryId,
@@ -257,7 +259,7 @@ impl Archive {
     /// Lists all histories, the oldest first. This takes one request for 1000 log objects, and two for each base.
     ///
     /// # Errors
-    /// The store's, or a damaged object.
+    /// An error of the store, or a damaged object.
     pub async fn list_all(&self) -> Result<Vec<Listing>, Error> {
         let mut all = Vec::new();
         for history in self.histories().await? {
@@ -269,12 +271,12 @@ impl Archive {
     /// Lists one history.
     ///
     /// # Errors
-    /// The store's.
+    /// An error of the store.
     pub async fn list(&self, history: History) -> Result<Listing, Error> {
         let id = history.id;
         let names = self.base_names(id).await?;
         let read = stream::iter(names).map(|name| async move { (name, self.base(id, name).await) });
-        let mut read = read.buffered(AT_ONCE);
+        let mut read = read.buffered(MAX_CONCURRENT_READS);
         let (mut bases, mut incomplete, mut damaged) = (Vec::new(), Vec::new(), Vec::new());
         while let Some((name, base)) = read.next().await {
             match base {
@@ -304,7 +306,7 @@ impl Archive {
         let mut objects = self.store.list(Some(&folder));
         let (mut found, mut bytes) = (Vec::new(), 0);
         loop {
-            let next = timeout(SILENCE, objects.try_next()).await;
+            let next = timeout(STALL_TIMEOUT, objects.try_next()).await;
             let next = next.map_err(|_| Error::timeout(what()))?;
             match next.map_err(|error| Error::store(what(), &error))? {
                 None => break,
@@ -327,7 +329,7 @@ impl Archive {
     /// Writes a log object.
     ///
     /// # Errors
-    /// The store's.
+    /// An error of the store.
     pub async fn put_log(
         &self,
         history: HistoryId,
@@ -344,7 +346,7 @@ impl Archive {
     /// Reads a log object.
     ///
     /// # Errors
-    /// The store's, or that it is damaged.
+    /// An error of the store, or a damaged object.
     pub async fn get_log(&self, history: HistoryId, name: &LogName) -> Result<LogObject, Error> {
         let key = folder(history).join(LOG).join(name.to_string());
         let seal = self.seal(&key, name.sealed)?;
@@ -354,10 +356,11 @@ impl Archive {
         object.map_err(io::Error::other)?
     }
 
-    /// Writes a base. The manifest, which makes it one, comes last; sizes and checksum in it are filled in here.
+    /// Writes a base. The manifest, which makes it complete, is written last; its sizes and checksum are filled in
+    /// here.
     ///
     /// # Errors
-    /// The store's or the file's; there is no base then.
+    /// An error of the store or of the file; there is no base then.
     pub async fn put_base(
         &self,
         history: HistoryId,
@@ -376,7 +379,7 @@ impl Archive {
         let key = folder.clone().join(manifest.database());
         let seal = self.seal(&key, manifest.sealed)?;
         let failed = |error: object_store::Error| Error::store(format!("write {key}"), &error);
-        let (parts, receiver) = mpsc::channel(WAITING);
+        let (parts, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
         let compressing = spawn_blocking(move || compress(database, seal.as_ref(), &parts));
         let mut upload = self.store.put_multipart(&key).await.map_err(failed)?;
         let uploaded = upload_parts(&mut *upload, receiver, &self.transferred).await;
@@ -415,21 +418,21 @@ impl Archive {
     /// Writes the database of a base to the file `to`.
     ///
     /// # Errors
-    /// The store's or the file's, or that the base is damaged.
+    /// An error of the store or of the file, or a damaged base.
     pub async fn get_base(&self, history: HistoryId, base: &Base, to: &Path) -> Result<(), Error> {
         let key = base_folder(history, base.name).join(base.manifest.database());
         let seal = self.seal(&key, base.manifest.sealed)?;
-        let (pieces, receiver) = mpsc::channel(WAITING);
+        let (pieces, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
         let (to, limit) = (to.to_owned(), base.manifest.bytes);
         let writing = spawn_blocking(move || decompress(receiver, seal.as_ref(), &to, limit));
         let what = || format!("read {key}");
         let read: Result<(), Error> = async {
-            let found = timeout(SILENCE, self.store.get(&key)).await;
+            let found = timeout(STALL_TIMEOUT, self.store.get(&key)).await;
             let found = found.map_err(|_| Error::timeout(what()))?;
             let found = found.map_err(|error| Error::store(what(), &error))?;
             let mut stream = found.into_stream();
             loop {
-                let piece = timeout(SILENCE, stream.next()).await;
+                let piece = timeout(STALL_TIMEOUT, stream.next()).await;
                 match piece.map_err(|_| Error::timeout(what()))? {
                     None => return Ok(()),
                     Some(piece) => {
@@ -471,7 +474,7 @@ impl Archive {
     /// Deletes bases, then log objects.
     ///
     /// # Errors
-    /// The store's. A later call deletes the rest.
+    /// An error of the store. A later call deletes the rest.
     pub async fn remove(
         &self,
         history: HistoryId,
@@ -491,7 +494,7 @@ impl Archive {
     /// Deletes what is left of a history without bases.
     ///
     /// # Errors
-    /// The store's.
+    /// An error of the store.
     pub async fn remove_history(&self, history: HistoryId) -> Result<(), Error> {
         self.delete_folder(&folder(history)).await
     }
@@ -499,7 +502,7 @@ impl Archive {
     /// Deletes what interrupted uploads have left. An upload counts as interrupted when two later bases are complete.
     ///
     /// # Errors
-    /// The store's.
+    /// An error of the store.
     pub async fn remove_incomplete(&self, listing: &Listing) -> Result<(), Error> {
         let (id, [.., later, _]) = (listing.history.id, &listing.bases[..]) else {
             return Ok(());
@@ -526,7 +529,7 @@ impl Archive {
             .store
             .list(Some(folder))
             .map_ok(|object| object.location);
-        let keys = timeout(SILENCE, keys.try_collect()).await;
+        let keys = timeout(STALL_TIMEOUT, keys.try_collect()).await;
         let keys = keys.map_err(|_| Error::timeout(what()))?;
         self.delete(keys.map_err(|error| Error::store(what(), &error))?)
             .await
@@ -537,7 +540,7 @@ impl Archive {
         let keys = stream::iter(keys).map(Ok).boxed();
         let mut deleted = self.store.delete_stream(keys);
         loop {
-            let next = timeout(SILENCE, deleted.next()).await;
+            let next = timeout(STALL_TIMEOUT, deleted.next()).await;
             match next.map_err(|_| Error::timeout(what()))? {
                 None => return Ok(()),
                 Some(Ok(_) | Err(object_store::Error::NotFound { .. })) => {}
@@ -549,7 +552,7 @@ impl Archive {
     /// The names of the folders in one.
     async fn folders(&self, key: &Key) -> Result<Vec<String>, Error> {
         let what = || format!("list {}", self.place);
-        let listed = timeout(SILENCE, self.store.list_with_delimiter(Some(key))).await;
+        let listed = timeout(STALL_TIMEOUT, self.store.list_with_delimiter(Some(key))).await;
         let listed = listed.map_err(|_| Error::timeout(what()))?;
         let listed = listed.map_err(|error| Error::store(what(), &error))?;
         let names = listed.common_prefixes.iter();
@@ -574,7 +577,7 @@ impl Archive {
                 Ok(None)
             }
         };
-        let read = timeout(SILENCE, read).await;
+        let read = timeout(STALL_TIMEOUT, read).await;
         let read = read.map_err(|_| Error::timeout(what()))?;
         let read = read.map_err(|error| Error::store(what(), &error))?;
         read.ok_or_else(|| Error::Damaged {
@@ -623,7 +626,7 @@ async fn upload_parts(
         bytes += part.len() as u64;
         transferred.fetch_add(part.len() as u64, Ordering::Relaxed);
         uploads.push(upload.put_part(part.into()));
-        if uploads.len() >= UPLOADS {
+        if uploads.len() >= MAX_CONCURRENT_UPLOADS {
             uploads.try_next().await?;
         }
     }

@@ -1,4 +1,4 @@
-//! Databases on their way into an archive and out of it, in bounded memory.
+//! Compresses databases for an archive and decompresses them, in bounded memory.
 
 use std::{
     fs::File,
@@ -22,7 +22,7 @@ const MAX_PARTS: u64 = 9_000;
 /// Bytes that are read at once.
 const CHUNK: usize = 1 << 20;
 
-/// What was read of a database.
+/// The length and checksum of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sum {
     pub bytes: u64,
@@ -60,7 +60,7 @@ fn compress_to<W: Write>(file: File, to: W) -> io::Result<(Sum, W)> {
     Ok((sum, encoder.finish()?))
 }
 
-/// Writes what comes compressed in `pieces` to a file, up to `limit` bytes of it.
+/// Decompresses `pieces` into a file, up to `limit` bytes.
 pub(crate) fn decompress(
     pieces: mpsc::Receiver<Bytes>,
     seal: Option<&Seal>,
@@ -139,7 +139,7 @@ impl Write for Parts<'_> {
     }
 }
 
-/// Reads what comes in pieces. Their end is the end: whoever sends them says whether they were all.
+/// Reads from a channel of pieces, until it is closed. The sender reports whether they were complete.
 struct Pieces {
     piece: Bytes,
     pieces: mpsc::Receiver<Bytes>,

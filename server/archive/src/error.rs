@@ -7,7 +7,7 @@ use crate::seal::Unopened;
 /// Why an archive cannot be read or written. Each text says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The place is none where an archive can be, or the settings for it are incomplete.
+    /// The location cannot hold an archive, or its settings are incomplete.
     #[error("{0}")]
     Place(String),
     /// The store refused a request, or did not answer.
@@ -38,7 +38,7 @@ pub enum Error {
     Sealed(String),
     /// An object was encrypted with another key, or changed since.
     #[error(
-        "{0} does not open with this key: give the key that it was written with. If that is this one, the object is damaged"
+        "{0} cannot be decrypted with this key: give the key that it was written with. If the key is correct, the object is damaged"
     )]
     WrongKey(String),
     /// The archive was written by a newer version.
@@ -60,7 +60,7 @@ impl Error {
             object_store::Error::Unauthenticated { .. } => {
                 "the store does not accept the credentials".to_owned()
             }
-            error => said(&innermost(error)),
+            error => extract_message(&innermost(error)),
         };
         Self::Store {
             what,
@@ -106,8 +106,8 @@ impl Error {
     }
 }
 
-/// What the store or the system said, of a text that also has the whole request and the store's XML.
-fn said(text: &str) -> String {
+/// Extracts the store's or the system's message from a text that also has the whole request and the store's XML.
+fn extract_message(text: &str) -> String {
     let element = |name: &str| {
         let (_, rest) = text.split_once(&format!("<{name}>"))?;
         rest.split_once(&format!("</{name}>"))
@@ -136,18 +136,18 @@ fn innermost(error: &dyn StdError) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::said;
+    use super::extract_message;
 
     #[test]
     fn people_read_what_the_store_said() {
         let request = "Error performing GET http://127.0.0.1:1/b?prefix=x - Server returned non-2xx status code: 404 Not Found: ";
         let xml =
             "<Error><Code>NoSuchBucket</Code><Message>The bucket does not exist.</Message></Error>";
-        let text = said(&format!("{request}{xml}"));
+        let text = extract_message(&format!("{request}{xml}"));
         assert_eq!(text, "The bucket does not exist. (NoSuchBucket)");
         let refused =
             "Error performing GET http://127.0.0.1:1/b in 7ms - HTTP error: Connection refused";
-        assert_eq!(said(refused), "HTTP error: Connection refused");
-        assert_eq!(said("disk full"), "disk full");
+        assert_eq!(extract_message(refused), "HTTP error: Connection refused");
+        assert_eq!(extract_message("disk full"), "disk full");
     }
 }

@@ -1,4 +1,4 @@
-//! The HTTP client by which object stores are reached: the process's own TLS, and no library besides.
+//! The HTTP client for object stores. It uses the process's own TLS, and no other TLS library.
 
 use std::{
     error::Error as StdError, fmt, future::Future, net::IpAddr, pin::Pin, sync::Arc, time::Duration,
@@ -21,14 +21,14 @@ use object_store::{
 use tls::Tls;
 use tokio::time::timeout;
 
-/// How long a connection may take to be made.
-const CONNECT: Duration = Duration::from_secs(10);
-/// How long a store may take to take a request and to begin its answer: the largest one is a part of a base.
-const ANSWER: Duration = Duration::from_secs(120);
-/// A connection whose other side takes nothing for so long ends.
-const WRITE: Duration = Duration::from_secs(60);
+/// The connect timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a store may take to receive a request and begin its response. The largest request is a part of a base.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// A connection is closed when the other side accepts no data for this long.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Stores close idle connections after some 20 s.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes clients for the library.
 #[derive(Clone)]
@@ -56,13 +56,13 @@ impl HttpConnector for Connector {
             source: error.into(),
         })?;
         let plain = address::Connector::new(Dial {
-            timeout: CONNECT,
+            timeout: CONNECT_TIMEOUT,
             local: None,
-            write_timeout: Some(WRITE),
+            write_timeout: Some(WRITE_TIMEOUT),
         });
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .build(HttpsConnector::from((plain, config)));
         Ok(HttpClient::new(Service(client)))
     }
@@ -76,10 +76,11 @@ impl fmt::Debug for Service {
     }
 }
 
-type Answer<'a> = Pin<Box<dyn Future<Output = Result<HttpResponse, HttpError>> + Send + 'a>>;
+type ResponseFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<HttpResponse, HttpError>> + Send + 'a>>;
 
 impl HttpService for Service {
-    fn call<'a, 'b>(&'a self, request: HttpRequest) -> Answer<'b>
+    fn call<'a, 'b>(&'a self, request: HttpRequest) -> ResponseFuture<'b>
     where
         'a: 'b,
         Self: 'b,
@@ -87,11 +88,13 @@ impl HttpService for Service {
         Box::pin(async move {
             let host = request.uri().host().unwrap_or_default();
             if is_link_local(host) {
-                // Clouds hand out credentials there. Only people who know that they want this may ask for it.
-                let refused = std::io::Error::other(format!("{host} is no address of a store"));
+                // Cloud metadata services hand out credentials at these addresses, so they are never contacted
+                // implicitly.
+                let refused =
+                    std::io::Error::other(format!("{host} is a link-local or metadata address"));
                 return Err(HttpError::new(HttpErrorKind::Unknown, refused));
             }
-            let response = match timeout(ANSWER, self.0.request(request)).await {
+            let response = match timeout(RESPONSE_TIMEOUT, self.0.request(request)).await {
                 Ok(response) => response.map_err(|error| {
                     let kind = if error.is_connect() {
                         HttpErrorKind::Connect
@@ -110,7 +113,7 @@ impl HttpService for Service {
     }
 }
 
-/// What went wrong below a request, in the words of whoever knows most.
+/// The innermost cause of a failed request.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Cause(String);
@@ -123,7 +126,7 @@ fn innermost(error: &dyn StdError) -> String {
     cause.to_string()
 }
 
-/// Whether a host is an address of the kind at which clouds answer their machines.
+/// Whether a host is a link-local address, or another address of a cloud metadata service.
 pub(crate) fn is_link_local(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse() {
         Ok(IpAddr::V4(address)) => address.is_link_local(),
@@ -131,7 +134,7 @@ pub(crate) fn is_link_local(host: &str) -> bool {
             let mapped = address.to_ipv4_mapped();
             mapped.is_some_and(|address| address.is_link_local())
                 || address.is_unicast_link_local()
-                // Amazon's own, which are of no kind that has a name.
+                // Amazon's metadata range, which is not a standard class of addresses.
                 || address.segments()[..2] == [0xfd00, 0xec2]
         }
         Err(_) => false,

@@ -1,5 +1,5 @@
-//! Where what lies in an archive. The layout is a format: other versions and other programs read it, so what stands here
-//! only changes together with [`FORMAT`].
+//! The layout of an archive. It is a format that other versions and other programs read, so change it only together
+//! with [`FORMAT`].
 //!
 //! ```text
 //! v1/<history>/history.json
@@ -95,7 +95,7 @@ pub struct History {
 pub struct Parent {
     /// The other one.
     pub history: HistoryId,
-    /// The last entry of it that was archived when the cluster was found to have others.
+    /// Its last archived entry at the time when the cluster was found to have diverged.
     pub index: u64,
 }
 
@@ -160,7 +160,7 @@ fn end_of(sealed: bool) -> &'static str {
 pub struct BaseName {
     /// The last entry in the database.
     pub index: u64,
-    /// Tells bases of one index apart.
+    /// Distinguishes bases with the same index.
     pub unique: u32,
 }
 
@@ -182,7 +182,7 @@ impl BaseName {
     }
 }
 
-/// A base that is whole.
+/// A complete base.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
     /// Its folder.
@@ -208,13 +208,13 @@ pub struct LogName {
     pub before: Position,
     /// The last entry.
     pub last: Position,
-    /// The earliest time that its moments know, in milliseconds since 1970; 0 when they know none.
+    /// The earliest time in its moments, in milliseconds since 1970; 0 when they have none.
     pub since: i64,
-    /// The last one.
+    /// The latest time.
     pub until: i64,
     /// The revision of the last moment; 0 when there is none.
     pub revision: i64,
-    /// Tells objects of the same entries apart.
+    /// Distinguishes objects with the same entries.
     pub unique: u32,
     /// Whether it is encrypted.
     pub sealed: bool,
@@ -263,7 +263,7 @@ impl LogName {
             unique: u32::from_str_radix(parts.next()?, 16).ok()?,
             sealed: text.ends_with(SEALED_END),
         };
-        // Also refuses other spellings of the same numbers, and what has no sense.
+        // Also rejects other spellings of the same numbers, and an empty range.
         (name.to_string() == text && before.index < last.index).then_some(name)
     }
 }

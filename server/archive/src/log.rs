@@ -75,9 +75,7 @@ pub(crate) fn decode(
     let object = LogObject::decode(bytes::Bytes::from(content));
     let object = object.map_err(|error| damaged(error.to_string()))?;
     if object.before != Some(name.before) || object.last != Some(name.last) {
-        return Err(damaged(
-            "it is another object than its name says".to_owned(),
-        ));
+        return Err(damaged("its content does not match its name".to_owned()));
     }
     let expected = (name.before.index..name.last.index).map(|index| index + 1);
     if !object.entries.iter().map(Entry::index).eq(expected) {

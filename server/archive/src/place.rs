@@ -13,12 +13,12 @@ use crate::{
     http::{Connector, is_link_local},
 };
 
-/// A request that fails for a moment is made again, at most so often and for so long.
+/// A request that fails temporarily is retried, at most this often and for this long.
 const RETRIES: usize = 5;
 const RETRY_FOR: Duration = Duration::from_secs(30);
-/// The region that stores take that have none.
+/// The region for stores that have no regions.
 const DEFAULT_REGION: &str = "us-east-1";
-/// Nothing answers here. Where the library looks for credentials when it has none, should it ever.
+/// An address where nothing answers. If the library ever looks for credentials on the network, it asks here.
 const NOWHERE: &str = "http://127.0.0.1:1";
 
 /// Where an archive is.
@@ -51,7 +51,7 @@ impl FromStr for Place {
     fn from_str(text: &str) -> Result<Self, Error> {
         let unusable = |problem: &str| {
             Err(Error::Place(format!(
-                "{text:?} is no place for an archive: {problem}. Give a folder or s3://BUCKET/PREFIX"
+                "{text:?} is not a valid archive location: {problem}. Give a folder or s3://BUCKET/PREFIX"
             )))
         };
         match text.split_once("://") {
@@ -81,8 +81,8 @@ impl FromStr for Place {
 pub type Variables = BTreeMap<String, String>;
 
 impl Place {
-    /// Opens the store. With `create` a folder is made, though not the one above it: a volume that is not mounted has
-    /// none.
+    /// Opens the store. With `create` a folder is created, but not its parent: a missing parent means that the volume
+    /// is not mounted.
     ///
     /// # Errors
     /// What is missing or wrong, with what to do.
@@ -121,8 +121,9 @@ impl Place {
     }
 }
 
-/// Reaches a bucket as the variables of Amazon's own tools say. The credentials are always named: the library would
-/// otherwise ask the network for some, at an address that is the cloud's on one machine and anybody's on another.
+/// Connects to a bucket as the environment variables of Amazon's own tools specify. Credentials are always passed
+/// explicitly. Otherwise the library would ask the metadata address, which belongs to the cloud on one machine and
+/// could be any host on another.
 fn s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3, Error> {
     let get = |name: &str| {
         // A Secret that was made of a file, or with `echo`, ends with a line break.
@@ -165,7 +166,7 @@ fn s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3
             Some(host) if !is_link_local(&host) => {}
             _ => {
                 return Err(Error::Place(format!(
-                    "AWS_ENDPOINT_URL is {endpoint:?}, which leads to no store: give http:// or https://, host and port"
+                    "AWS_ENDPOINT_URL is {endpoint:?}, which is not a valid endpoint: give http:// or https://, host and port"
                 )));
             }
         }
@@ -211,7 +212,7 @@ fn s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3
         _ => {
             return Err(Error::Place(
                 "there are no credentials for the bucket: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
-                 AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN. Those of a machine's own role are not looked for"
+                 AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN. The credentials of the instance role are not used"
                     .to_owned(),
             ));
         }

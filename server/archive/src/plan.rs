@@ -29,7 +29,7 @@ pub enum Stop {
     Revision(i64),
 }
 
-/// What leads to a moment: a database, and the log objects to be applied to it, in order.
+/// How to restore a moment: a database, and the log objects to apply to it, in order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan<'a> {
     /// The database.
@@ -40,13 +40,13 @@ pub struct Plan<'a> {
     pub stop: Stop,
 }
 
-/// Why nothing leads to a moment.
+/// Why a moment cannot be restored.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Unreachable {
     /// There is no base.
-    #[error("there is no whole base in this history yet")]
+    #[error("there is no complete base in this history yet")]
     NoBase,
-    /// The moment lies before the first base.
+    /// The moment is before the first base.
     #[error("the first moment that can be restored is revision {revision}, index {index}{}", at(*taken))]
     TooEarly {
         /// The revision of the first base.
@@ -56,7 +56,7 @@ pub enum Unreachable {
         /// When it was taken.
         taken: i64,
     },
-    /// The moment lies behind the last entry.
+    /// The moment is after the last entry.
     #[error("the archive ends at index {index}{}; leave out --to for the newest moment", at(*until))]
     TooLate {
         /// The last entry.
@@ -65,7 +65,7 @@ pub enum Unreachable {
         until: i64,
     },
     /// Entries are missing before the moment.
-    #[error("the entries behind index {index}{} are missing in the archive; restore the moment before with --to index={index}, or one after the next base", at(*until))]
+    #[error("the entries after index {index}{} are missing in the archive; restore the moment before with --to index={index}, or one after the next base", at(*until))]
     Gap {
         /// The last entry before the gap.
         index: u64,
@@ -85,7 +85,7 @@ pub enum Unreachable {
     UnknownTime {
         /// The last time that is known before it; 0 when there is none.
         from: i64,
-        /// The first one behind it.
+        /// The first known time after it.
         to: i64,
     },
     /// A clock showed the time twice.
@@ -144,10 +144,10 @@ pub fn chain(logs: &[LogName], index: u64, term: u64) -> Vec<&LogName> {
     }
 }
 
-/// Chooses the newest base that is not behind `stop`, and the objects from there on. `bases` and `logs` are sorted.
+/// Chooses the newest base that is not after `stop`, and the objects from there on. `bases` and `logs` are sorted.
 ///
 /// # Errors
-/// Why nothing leads there.
+/// Why `stop` cannot be reached.
 pub fn choose<'a>(
     bases: &'a [Base],
     logs: &'a [LogName],
@@ -208,7 +208,7 @@ pub fn choose<'a>(
     }
 }
 
-/// Says where a history begins.
+/// The error for a moment before the history begins.
 pub fn too_early(bases: &[Base]) -> Unreachable {
     let first = bases.first().map(|base| &base.manifest);
     first.map_or(Unreachable::NoBase, |first| Unreachable::TooEarly {
@@ -248,7 +248,7 @@ pub fn stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
         }
         let chain = chain(logs, index, manifest.term);
         let timed = chain.iter().rfind(|log| log.until != 0);
-        // The archiver's clock was ahead if the whole log behind the base is older than the base.
+        // The archiver's clock was ahead if the whole log after the base is older than the base.
         let is_from_future = timed.is_some_and(|log| log.until < manifest.taken);
         let behind = chain
             .iter()
@@ -267,8 +267,9 @@ pub fn stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
     found
 }
 
-/// The base from which `base` is verified, with the log between the two: the last earlier one that had a test restore, so
-/// that no part of the log is left out, or else the one before. `None` when no log leads to `base`.
+/// The plan that verifies `base`: an earlier base, and the log between the two. It starts at the last earlier base that
+/// had a test restore, so that no part of the log is skipped, or else at the previous base. `None` when no log leads to
+/// `base`.
 pub fn leading_to<'a>(bases: &'a [Base], logs: &'a [LogName], base: &Base) -> Option<Plan<'a>> {
     let earlier = &bases[..bases.iter().position(|other| other.name == base.name)?];
     let tested = earlier.iter().rfind(|other| other.verification.is_some());
@@ -277,7 +278,7 @@ pub fn leading_to<'a>(bases: &'a [Base], logs: &'a [LogName], base: &Base) -> Op
     candidates.find_map(|from| choose(std::slice::from_ref(from), logs, stop).ok())
 }
 
-/// The last entry that was archived, of those that continue each other up to the highest index. `logs` are sorted.
+/// The archived entry with the highest index.
 pub fn last(logs: &[LogName]) -> Option<Position> {
     let newest = logs.iter().max_by_key(|log| log.last.index);
     newest.map(|log| log.last)
@@ -426,7 +427,7 @@ pub(crate) mod tests {
         let gap = choose(&bases[..1], &logs, Stop::Index(15)).unwrap_err();
         assert!(matches!(gap, Unreachable::Gap { index: 10, .. }), "{gap}");
         assert!(choose(&bases, &logs, Stop::Index(25)).is_ok());
-        // The newest moment is never an older one without a word.
+        // Restoring the newest moment never silently restores an older one.
         assert_eq!(choose(&bases[..1], &logs, Stop::End), Err(gap));
         assert_eq!(stretches(&bases, &logs).len(), 2);
         let late = choose(&bases, &logs, Stop::Index(31)).unwrap_err();

@@ -9,17 +9,17 @@ use crate::{Base, BaseName, HistoryId, Listing, LogName};
 /// Minimum age of a history before anything of earlier ones is deleted. A cluster that is recreated empty by mistake must
 /// not delete the old backups at its start.
 const SUCCESSOR_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
-/// A base that is newer than the clock by so many milliseconds was taken by a wrong clock.
+/// A base that is ahead of the clock by this many milliseconds was taken with a wrong clock.
 const FUTURE_MS: i64 = 3_600_000;
 
 /// What is kept. An object stays if any rule keeps it. Without any rule everything stays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// Every moment of this time.
+    /// Every moment within this duration.
     pub within: Duration,
-    /// So many of the newest bases.
+    /// This many of the newest bases.
     pub last: usize,
-    /// The last base of each of so many hours that have one.
+    /// The last base of each hour, for this many hours that have one.
     pub hourly: usize,
     /// The same for days, in UTC.
     pub daily: usize,
@@ -43,8 +43,8 @@ pub struct Expired {
 }
 
 impl Retention {
-    /// What is deleted at `now`, in milliseconds since 1970, of the `current` history and of those that ended before it.
-    /// The newest base, the last verified one and the log behind them always stay.
+    /// What is deleted at `now`, in milliseconds since 1970, of the `current` history and of those that ended before
+    /// it. The newest base, the last verified one and the log after them are always kept.
     pub fn expired(&self, all: &[Listing], current: HistoryId, now: i64) -> Vec<Expired> {
         let current = all.iter().find(|listing| listing.history.id == current);
         let Some(current) = current.filter(|_| *self != Self::default()) else {
@@ -91,8 +91,8 @@ impl Retention {
             .iter()
             .map(|listing| expire(listing, listing.bases.len()))
             .collect();
-        // Only old bases in a row count: after a clock was set back a new base can look old. One from the future does not
-        // end the row, or nothing would be deleted until its time.
+        // Only an unbroken run of old bases counts: after a clock was set back, a new base can look old. A base from
+        // the future does not end the run, or nothing would be deleted until its time.
         let is_old = |base: &Base| base.manifest.taken <= ago(self.within);
         let row = current
             .bases

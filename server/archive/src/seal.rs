@@ -1,6 +1,6 @@
-//! Encryption of what leaves the machine: AES-256-GCM in Tink's streaming layout (`AES256_GCM_HKDF_1MB`), so that Go, Java
-//! and Python open an object without Cairn. The associated data are the object's path in the archive: an object in the
-//! place of another one does not open.
+//! Encryption of uploaded objects: AES-256-GCM in Tink's streaming format (`AES256_GCM_HKDF_1MB`), so that Go, Java and
+//! Python can decrypt an object without Cairn. The associated data is the object's path in the archive, so an object
+//! cannot be swapped for another.
 
 use std::{
     fmt, fs,
@@ -126,7 +126,7 @@ pub(crate) struct Sealed<W> {
     segments: Segments,
     /// Of the segment that is being filled.
     plain: Vec<u8>,
-    room: usize,
+    capacity: usize,
 }
 
 impl<W: Write> Sealed<W> {
@@ -148,7 +148,7 @@ impl<W: Write> Sealed<W> {
             to,
             segments,
             plain: Vec::with_capacity(SEGMENT_BYTES),
-            room: SEGMENT_BYTES - TAG_BYTES - HEADER_BYTES,
+            capacity: SEGMENT_BYTES - TAG_BYTES - HEADER_BYTES,
         })
     }
 
@@ -159,11 +159,11 @@ impl<W: Write> Sealed<W> {
         sealed.map_err(io::Error::other)?;
         self.to.write_all(&self.plain)?;
         self.plain.clear();
-        self.room = SEGMENT_BYTES - TAG_BYTES;
+        self.capacity = SEGMENT_BYTES - TAG_BYTES;
         Ok(())
     }
 
-    /// Writes the last segment, without which nothing opens.
+    /// Writes the last segment, without which decryption fails.
     pub fn finish(mut self) -> io::Result<W> {
         self.seal(true)?;
         Ok(self.to)
@@ -176,10 +176,10 @@ impl<W: Write> Write for Sealed<W> {
             return Ok(0);
         }
         // The last segment is never empty, unless there is no other: so a full one waits for the next byte.
-        if self.plain.len() == self.room {
+        if self.plain.len() == self.capacity {
             self.seal(false)?;
         }
-        let n = bytes.len().min(self.room - self.plain.len());
+        let n = bytes.len().min(self.capacity - self.plain.len());
         self.plain.extend_from_slice(&bytes[..n]);
         Ok(n)
     }
@@ -193,9 +193,10 @@ impl<W: Write> Write for Sealed<W> {
 pub(crate) struct Opened<R> {
     from: R,
     segments: Segments,
-    /// What is read and not decrypted: one byte more than the next segment, which tells whether that is the last one.
+    /// Bytes that are read and not yet decrypted. It holds one byte more than the next segment, which shows whether
+    /// that is the last one.
     sealed: Vec<u8>,
-    room: usize,
+    capacity: usize,
     plain: Vec<u8>,
     at: usize,
     is_over: bool,
@@ -219,7 +220,7 @@ impl<R: Read> Opened<R> {
             from,
             segments,
             sealed: Vec::with_capacity(SEGMENT_BYTES + 1),
-            room: SEGMENT_BYTES - HEADER_BYTES,
+            capacity: SEGMENT_BYTES - HEADER_BYTES,
             plain: Vec::new(),
             at: 0,
             is_over: false,
@@ -227,16 +228,16 @@ impl<R: Read> Opened<R> {
     }
 
     fn open(&mut self) -> io::Result<()> {
-        let missing = (self.room + 1 - self.sealed.len()) as u64;
+        let missing = (self.capacity + 1 - self.sealed.len()) as u64;
         self.from
             .by_ref()
             .take(missing)
             .read_to_end(&mut self.sealed)?;
-        self.is_over = self.sealed.len() <= self.room;
+        self.is_over = self.sealed.len() <= self.capacity;
         let next = if self.is_over {
             Vec::new()
         } else {
-            self.sealed.split_off(self.room)
+            self.sealed.split_off(self.capacity)
         };
         let nonce = self.segments.nonce(self.is_over)?;
         let opening = &self.segments.key;
@@ -245,7 +246,7 @@ impl<R: Read> Opened<R> {
         self.plain = std::mem::replace(&mut self.sealed, next);
         self.plain.truncate(length);
         self.at = 0;
-        self.room = SEGMENT_BYTES;
+        self.capacity = SEGMENT_BYTES;
         Ok(())
     }
 }
@@ -265,9 +266,9 @@ impl<R: Read> Read for Opened<R> {
     }
 }
 
-/// A segment does not open.
+/// A segment cannot be decrypted.
 #[derive(Debug, thiserror::Error)]
-#[error("it does not open with this key")]
+#[error("it cannot be decrypted with this key")]
 pub(crate) struct Unopened;
 
 fn unopened() -> io::Error {

@@ -11,8 +11,8 @@ use crate::{
     plan::Unreachable,
 };
 
-/// Members note once a second which entry is the last one. With more milliseconds than this between two notes, the member
-/// did not run or its clock jumped.
+/// Members record their last applied entry once a second. If two records are more milliseconds apart than this, the
+/// member was not running or its clock jumped.
 pub const MAX_STEP_MS: i64 = 5_000;
 
 /// The objects whose moments may reach `time`. After a jump of a clock these can be far apart in the log.
@@ -37,8 +37,8 @@ pub fn index_at(objects: &[Vec<Moment>], time: i64) -> Result<u64, Unreachable> 
     };
     let first = noted().min_by_key(|moment| moment.index);
     if let Some((&first, &last)) = first.zip(noted().max_by_key(|moment| moment.index)) {
-        // Two members note at different times within a second. The earlier entry then counts: a restore must not bring
-        // what came after the moment.
+        // Two members record at different times within a second. The earlier entry then counts: a restore must not
+        // include writes from after the moment.
         let (early, late) = (
             time.saturating_sub(MAX_STEP_MS),
             time.saturating_add(MAX_STEP_MS),
@@ -73,7 +73,7 @@ pub fn index_at(objects: &[Vec<Moment>], time: i64) -> Result<u64, Unreachable> 
 pub fn idle_at(bases: &[Base], logs: &[LogName], time: i64) -> Option<u64> {
     let by_base = |base: &&Base| base.manifest.taken <= time;
     let by_log = |log: &&LogName| log.until != 0 && log.until <= time;
-    // The last entry that is known to be older. A base from the future does not hide those behind it.
+    // The last entry that is known to be older. A base from the future does not hide later bases.
     let bases_before = bases.iter().filter(by_base);
     let bases_before = bases_before.map(|base| (base.name.index, base.manifest.revision));
     let logs_before = logs.iter().filter(by_log);
@@ -90,7 +90,7 @@ pub fn idle_at(bases: &[Base], logs: &[LogName], time: i64) -> Option<u64> {
     (!is_set_back).then_some(first_later.name.index)
 }
 
-/// Says why a time cannot be restored that no log object reaches.
+/// The error for a time that no log object covers.
 pub fn not_covered(listing: &Listing, time: i64) -> Unreachable {
     let Listing { bases, logs, .. } = listing;
     let newest = logs.iter().rfind(|log| log.until != 0);

@@ -11,10 +11,9 @@ use crate::{
     read::{Walk, bucket_of_root},
 };
 
-/// Most buckets in buckets. etcd has none.
+/// Maximum depth of nested buckets. etcd has none.
 const MAX_NESTED: usize = 8;
-/// In place of the count of a freelist that is longer than a header can say; the list then begins
-/// with its length.
+/// The count in the header of a freelist that is too long for that field. The list then begins with its length.
 const LONG_FREELIST: u16 = u16::MAX;
 /// Page numbers of the freelist that are read at once.
 const FREELIST_CHUNK: u64 = 8192;
@@ -27,11 +26,11 @@ impl<R: ReadAt> Database<R> {
         self.meta().high_water * self.page_bytes() as u64
     }
 
-    /// Reads every page that is in use and refuses the file at the first fault: a page in two
-    /// places, lost or free though in use, keys out of order, anything outside of its bounds.
+    /// Reads every page in use, and rejects the file at the first fault: a page that is used twice, leaked, or both
+    /// used and free; keys out of order; anything out of bounds.
     ///
-    /// Takes two bits for each page. bbolt keeps no checksums of rows, so a flipped bit in a value
-    /// is not seen.
+    /// Needs two bits of memory for each page. bbolt keeps no checksums of rows, so a flipped bit in a value is not
+    /// detected.
     pub fn check(&self) -> Result<(), Error> {
         let pages = self.meta().high_water;
         let mut used = Marks::new(pages);
@@ -133,11 +132,11 @@ struct Marks(Vec<u64>);
 
 impl Marks {
     fn new(pages: u64) -> Self {
-        // The file is as long as these pages, so this is a small part of it.
+        // The file really has this many pages, so the allocation is a small fraction of its size.
         Self(vec![0; pages.div_ceil(64) as usize])
     }
 
-    /// Marks pages; says which of them was marked before, if any. They must be within the file.
+    /// Marks pages, and returns one that was already marked, if any. They must be within the file.
     fn set(&mut self, first: u64, pages: u64) -> Option<u64> {
         let mut before = None;
         for page in first..first + pages {

@@ -8,12 +8,12 @@ const SHOWN_BYTES: usize = 40;
 /// Why a file cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operating system refused.
+    /// An operating system call failed.
     #[error("bolt: cannot {action}: {source}")]
     Io {
         /// What was tried.
         action: &'static str,
-        /// The operating system's answer.
+        /// The operating system's error.
         source: io::Error,
     },
     /// Neither meta page is valid.
@@ -33,10 +33,10 @@ pub enum Error {
         /// Bytes that there are.
         found: u64,
     },
-    /// A page that no writer of such files leaves behind.
+    /// A page that no bbolt writer produces.
     #[error(
         "bolt: page {page} is damaged: {problem}. Use another copy of the file, or take a new \
-         snapshot from a member that is well"
+         snapshot from a healthy member"
     )]
     Damaged {
         /// Number of the page.
@@ -44,7 +44,7 @@ pub enum Error {
         /// What is wrong with it.
         problem: String,
     },
-    /// The file is whole, but holds what this crate does not take.
+    /// The file is intact, but holds something that this crate does not support.
     #[error("bolt: {0}. etcd writes no such file: check where it is from")]
     Unsupported(String),
     /// A bucket or row that such a file cannot hold, or that is not in order. Nothing of it was
@@ -52,10 +52,10 @@ pub enum Error {
     #[error("bolt: refused: {0}")]
     Refused(String),
     /// The second pass differs from the first; the file that was begun is of no use.
-    #[error("bolt: the rows are not those that were planned: {0}. Begin anew with the first pass")]
+    #[error("bolt: the rows are not those that were planned: {0}. Restart with the first pass")]
     PlanDiffers(String),
     /// An earlier call failed; the file that was begun is of no use.
-    #[error("bolt: an earlier write failed. Begin anew with the first pass")]
+    #[error("bolt: an earlier write failed. Restart with the first pass")]
     Failed,
 }
 

@@ -1,10 +1,10 @@
-//! The bytes: page headers, meta pages, bucket headers. All numbers are little-endian, as bbolt
-//! writes them on every machine that Cairn runs on.
+//! The file format: page headers, meta pages, bucket headers. All numbers are little-endian, as bbolt writes them on
+//! every machine that Cairn runs on.
 //!
-//! A page is a header of 16 bytes (number, kind, how many elements, how many pages follow that
-//! belong to it), then one element of 16 bytes for each row, then the rows' keys and values, one
-//! behind the other. An element says where its key lies, counted from the element itself. Pages 0
-//! and 1 are meta pages: of those that are valid, the one with the higher transaction ID counts.
+//! A page starts with a header of 16 bytes: its number, its kind, the number of elements, and the number of overflow
+//! pages. Then comes one element of 16 bytes for each row, and then the rows' keys and values, back to back. An element
+//! holds the offset of its key, counted from the element itself. Pages 0 and 1 are meta pages; the valid one with the
+//! higher transaction ID is current.
 
 use bytes::{Buf, BufMut};
 
@@ -14,11 +14,11 @@ pub const PAGE_BYTES: usize = 4096;
 pub const MAX_KEY_BYTES: usize = 32_768;
 /// Longest value.
 pub const MAX_VALUE_BYTES: usize = (1 << 31) - 2;
-/// How far a row may reach from its element, with which it begins: bbolt cannot address more.
+/// Maximum distance from the start of a row's element to the end of its value: bbolt cannot address more.
 pub const MAX_ROW_BYTES: usize = (1 << 31) - 1;
 /// Longest file: the most that bbolt can map.
 pub const MAX_FILE_BYTES: u64 = (1 << 48) - 1;
-/// Most buckets of one file. etcd has ten or so; a limit bounds what a list of them takes.
+/// Maximum number of buckets in a file, which bounds the memory for a list of them. etcd has about ten.
 pub const MAX_BUCKETS: usize = 4096;
 
 /// Page sizes that are read: powers of two. bbolt takes that of the system, 4 to 64 KiB.
@@ -34,7 +34,7 @@ pub(crate) const HEADER: usize = 16;
 pub(crate) const ELEMENT: usize = 16;
 /// Bytes of a bucket's header, which is the value of a row with the flag [`BUCKET`].
 pub(crate) const BUCKET_HEADER: usize = 16;
-/// Bytes of a meta page that count, behind its header.
+/// Bytes of a meta page's content, after its header.
 pub(crate) const META: usize = 64;
 
 /// Kinds of pages.
@@ -52,7 +52,7 @@ pub(crate) const META_PAGES: u64 = 2;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Where a meta page's checksum stands; it covers what is before.
+/// The offset of a meta page's checksum, which covers the bytes before it.
 const CHECKSUM_AT: usize = META - 8;
 
 /// What every page begins with.
@@ -62,7 +62,7 @@ pub(crate) struct PageHeader {
     pub(crate) kind: u16,
     /// Elements, or pages in the freelist.
     pub(crate) count: u16,
-    /// Pages behind this one that belong to it.
+    /// The number of following pages that belong to this one.
     pub(crate) overflow: u32,
 }
 
@@ -89,7 +89,7 @@ impl PageHeader {
 /// Where a bucket's rows are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BucketHeader {
-    /// Its root page; 0 when the rows lie in a page behind this header, in the same value.
+    /// Its root page; 0 for an inline bucket, whose page follows this header in the same value.
     pub(crate) root: u64,
     /// bbolt's counter for its users; etcd has no use for it.
     pub(crate) sequence: u64,
@@ -138,7 +138,7 @@ impl Meta {
         out.put_u64_le(checksum);
     }
 
-    /// From what is behind the page's header. The error says why it does not count.
+    /// Parses the bytes after the page's header. The error says why they are invalid.
     pub(crate) fn get(bytes: &[u8]) -> Result<Self, String> {
         let Some(all) = bytes.get(..META) else {
             return Err("too short".to_owned());

@@ -1,7 +1,7 @@
-//! One leaf or branch that was read, and every doubt about it.
+//! Parses and validates one leaf or branch.
 //!
-//! Keys and values must lie one behind the other, as every version of bbolt writes them, so that no
-//! element can claim the bytes of another: what a page gives is never more than what it holds.
+//! Keys and values must be contiguous, as every version of bbolt writes them. So no element can claim the bytes of
+//! another, and a page never yields more data than it holds.
 
 use bytes::{Buf, Bytes};
 
@@ -71,8 +71,8 @@ pub(crate) fn elements_end(header: &PageHeader) -> usize {
     HEADER + ELEMENT * usize::from(header.count)
 }
 
-/// Checks all elements, of which `head` holds at least as many bytes as [`elements_end`] says, and
-/// says where the last key or value ends: at most `span`, the bytes that belong to the page.
+/// Checks all elements, and returns where the last key or value ends: at most at `span`, the number of bytes that
+/// belong to the page. `head` must hold at least [`elements_end`] bytes.
 pub(crate) fn data_end(
     page: u64,
     header: &PageHeader,
@@ -104,7 +104,7 @@ pub(crate) fn data_end(
 }
 
 impl Node {
-    /// A page of which `data` holds all up to [`data_end`], which found no fault.
+    /// `data` must hold the page up to [`data_end`], which must have succeeded.
     pub(crate) fn new(page: u64, header: PageHeader, data: Bytes) -> Result<Self, Error> {
         let node = Self { page, header, data };
         for i in 1..node.count() {
@@ -118,7 +118,7 @@ impl Node {
         Ok(node)
     }
 
-    /// The leaf in the value of an inline bucket, behind the bucket's header.
+    /// The leaf in the value of an inline bucket, after the bucket's header.
     pub(crate) fn inline(page: u64, data: Bytes) -> Result<Self, Error> {
         let header = PageHeader::get(&data).filter(|header| header.kind == LEAF_PAGE);
         let Some(header) = header.filter(|header| elements_end(header) <= data.len()) else {
@@ -159,7 +159,7 @@ impl Node {
         &self.data[at..at + element.key as usize]
     }
 
-    /// The key of element `i`, which must be below the count, as in all that follow.
+    /// The key of element `i`. Here and in the following methods, `i` must be below the count.
     pub(crate) fn key(&self, i: usize) -> Bytes {
         let (element, at) = self.element(i);
         self.data.slice(at..at + element.key as usize)
@@ -182,7 +182,7 @@ impl Node {
         }
     }
 
-    /// Refuses keys outside of what the branch above says: from `low` to before `high`.
+    /// Rejects keys outside the range that the parent branch gives: `low <= key < high`.
     pub(crate) fn check_range(&self, low: &[u8], high: Option<&[u8]>) -> Result<(), Error> {
         let Some(last) = self.count().checked_sub(1) else {
             return Err(Error::damaged(self.page, "is empty, and no root"));

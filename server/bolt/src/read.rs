@@ -1,6 +1,6 @@
-//! Opening a file and reading its rows, by reads at offsets. Nothing that the file says is believed:
-//! pages must be what they are called, and each branch must keep to the range of its parent. So no
-//! page is read twice for one bucket, and no walk is longer than the file.
+//! Opens a file and reads its rows, with positional reads. Nothing in the file is trusted: a page must have the number
+//! that it was reached by, and each branch must stay within the range of its parent. So no page is read twice for one
+//! bucket, and no walk is longer than the file.
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 
@@ -16,10 +16,10 @@ use crate::{
     node::{Node, Row, data_end, elements_end},
 };
 
-/// Most levels of one tree; with two children for each branch that is more than any file holds.
+/// Maximum depth of a tree. Even with two children for each branch, no file holds a deeper one.
 const MAX_DEPTH: usize = 48;
 
-/// What is read at offsets.
+/// A source that can be read at offsets.
 pub trait ReadAt {
     /// Its length now.
     fn file_bytes(&self) -> io::Result<u64>;
@@ -84,11 +84,11 @@ impl<R: ReadAt + ?Sized> ReadAt for &R {
     }
 }
 
-/// A bbolt file, as of the last transaction that was committed to it. Nobody may write to the file
-/// meanwhile: stop the etcd that it belongs to.
+/// A bbolt file, as of its last committed transaction. Nothing may write to the file meanwhile: stop the etcd that it
+/// belongs to.
 ///
-/// Any page size, and a freelist that is not in the file (as etcd leaves it), are taken. Memory is
-/// bounded by the pages of one path through a tree; a leaf takes its rows' length, at most 2 GiB.
+/// Any page size is supported, and so is a freelist that is not stored in the file (as with etcd). Memory is bounded by
+/// the pages of one path through a tree; a leaf needs the length of its rows, at most 2 GiB.
 #[derive(Debug)]
 pub struct Database<R> {
     file: R,
@@ -137,10 +137,9 @@ impl<R: ReadAt> Database<R> {
         Ok(names)
     }
 
-    /// The rows of a bucket, in the order of their keys; none when there is no such bucket.
+    /// The rows of a bucket, in key order; none when there is no such bucket.
     ///
-    /// Keys and values share the memory of the page that they came from, so whoever keeps one keeps
-    /// the page.
+    /// Keys and values share the memory of their page, so keeping one keeps the whole page.
     pub fn rows(&self, bucket: &[u8]) -> Result<Rows<'_, R>, Error> {
         let mut root = self.root(&mut unseen)?;
         let mut walk = None;
@@ -157,7 +156,7 @@ impl<R: ReadAt> Database<R> {
         })
     }
 
-    /// Walks the buckets; `seen` is told of each page.
+    /// Walks the buckets, and calls `seen` for each page.
     pub(crate) fn root(&self, seen: &mut impl Seen) -> Result<Walk<'_, R>, Error> {
         Walk::of_page(self, self.meta.root.root, seen)
     }
@@ -241,8 +240,8 @@ impl<R: ReadAt> Database<R> {
     }
 }
 
-/// The newer of the valid meta pages. The second one lies at the page size, which only the first one
-/// tells; without it all sizes are tried.
+/// The newer of the valid meta pages. The second one is at the offset of the page size, which only the first one holds.
+/// If the first is invalid, all sizes are tried.
 fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
     let meta_at = |offset: u64| -> Result<Result<Meta, String>, Error> {
         let mut page = [0; HEADER + META];
@@ -284,7 +283,7 @@ fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
     )))
 }
 
-/// The bucket that a row of the root holds. There is nothing else in there.
+/// The bucket in a row of the root. The root holds only buckets.
 pub(crate) fn bucket_of_root(row: &Row) -> Result<BucketHeader, Error> {
     let header = BucketHeader::get(&row.value).filter(|_| row.is_bucket);
     header.ok_or_else(|| {
@@ -293,7 +292,7 @@ pub(crate) fn bucket_of_root(row: &Row) -> Result<BucketHeader, Error> {
     })
 }
 
-/// Is told of each page that a walk comes to, before what is in there is walked.
+/// Is called for each page that a walk reaches, before the page's content is walked.
 pub(crate) trait Seen: FnMut(&Node) -> Result<(), Error> {}
 impl<F: FnMut(&Node) -> Result<(), Error>> Seen for F {}
 
@@ -314,7 +313,7 @@ struct Step {
     node: Node,
     /// The element that is next.
     next: usize,
-    /// All keys in there are before this one.
+    /// All keys in the page are less than this one.
     high: Option<Bytes>,
 }
 
@@ -340,7 +339,7 @@ impl<'a, R: ReadAt> Walk<'a, R> {
         }
     }
 
-    /// Of the bucket in that row.
+    /// A walk over the bucket in that row.
     pub(crate) fn new(
         database: &'a Database<R>,
         row: &Row,
@@ -380,7 +379,7 @@ impl<'a, R: ReadAt> Walk<'a, R> {
         }
     }
 
-    /// Passes over all rows but the last one, and reads only the pages above that.
+    /// Skips all rows but the last, and reads only the pages on the path to it.
     fn skip_to_last(&mut self, seen: &mut impl Seen) -> Result<(), Error> {
         while let Some(step) = self.stack.last_mut() {
             let Some(last) = step.node.count().checked_sub(1) else {
@@ -407,7 +406,7 @@ impl<'a, R: ReadAt> Walk<'a, R> {
     ) -> Result<(), Error> {
         let from = self.stack.last().map_or(0, |step| step.node.page());
         if self.stack.iter().any(|step| step.node.page() == page) {
-            let problem = format!("names page {page}, which it is below of itself");
+            let problem = format!("names page {page}, which is its own ancestor");
             return Err(Error::damaged(from, problem));
         }
         if self.stack.len() == MAX_DEPTH {

@@ -1,12 +1,11 @@
-//! How rows become pages. Both passes run this code, the first with lengths only, so what the first
-//! one counts is what the second one writes.
+//! How rows become pages. Both passes run this code, the first with lengths only, so what the first one counts is what
+//! the second one writes.
 //!
-//! Rows fill a leaf; a full leaf is emitted, gets the next page number and becomes a row (first
-//! key, page) of the branch above, which fills up in turn. So one page of each level is in memory.
+//! Rows fill a leaf. A full leaf is emitted, gets the next page number, and becomes a row (first key, page) of the
+//! branch above, which fills up in turn. So one page of each level is in memory.
 //!
-//! Every branch gets at least two children: bbolt panics when the only child of one becomes so small
-//! that it is to be merged with its neighbour. A full branch therefore keeps its last child back, so
-//! that the next one has two.
+//! Every branch gets at least two children: bbolt panics when an only child becomes small enough to be merged with its
+//! neighbour. A full branch therefore holds back its last child, so that the next branch has two.
 
 use std::{mem, ops::Range};
 
@@ -27,9 +26,9 @@ pub(crate) trait Pass {
     /// A key or a value: its length, or its bytes.
     type Text<'a>: Copy;
     fn bytes(text: Self::Text<'_>) -> usize;
-    /// Adds it to what a page keeps.
+    /// Appends a key or value to a page's data.
     fn keep(text: Self::Text<'_>, kept: &mut Vec<u8>);
-    /// Takes it from there.
+    /// Reads it back from there.
     fn kept(kept: &[u8], range: Range<usize>) -> Self::Text<'_>;
     /// Takes a page that is complete.
     fn page(&mut self, id: u64, draft: &Draft) -> Result<(), Error>;
@@ -102,7 +101,7 @@ impl Draft {
         P::keep(key, &mut self.kept);
     }
 
-    /// The first key. Only what is empty has none, and that is never asked.
+    /// The first key. Never called on an empty draft.
     fn first<P: Pass>(&self) -> P::Text<'_> {
         let bytes = self.elements.first().map_or(0, |element| element.key);
         P::kept(&self.kept, 0..bytes)
@@ -178,8 +177,7 @@ impl<P: Pass> Pages<P> {
         self.next
     }
 
-    /// Emits a page and says its number. After an error no other one is taken: what was to be in
-    /// that page is gone.
+    /// Emits a page and returns its number. After an error no further page is accepted: that page's content is lost.
     pub(crate) fn emit(&mut self, draft: &Draft) -> Result<u64, Error> {
         if self.failed {
             return Err(Error::Failed);
@@ -202,7 +200,7 @@ impl<P: Pass> Pages<P> {
 /// The rows of one bucket.
 pub(crate) struct Tree {
     leaf: Draft,
-    /// Those right above the leaves are the first.
+    /// One for each level, starting right above the leaves.
     branches: Vec<Draft>,
 }
 
@@ -268,7 +266,7 @@ impl Tree {
         let mut draft = self.leaf;
         self.leaf = Draft::new(LEAF_PAGE);
         let mut level = 0;
-        // A level that is not the last has emitted a page before, so the one above has two.
+        // Every level but the top one has already emitted a page, so the branch above gets at least two children.
         while level < self.branches.len() {
             let id = pages.emit(&draft)?;
             self.child(pages, level, draft.first::<P>(), id)?;

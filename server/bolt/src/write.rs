@@ -1,5 +1,5 @@
-//! The two passes. The file is: both meta pages, an empty freelist, then the pages of all buckets as
-//! they fill, and last the root of the tree that names the buckets.
+//! The two passes. The file consists of both meta pages, an empty freelist, the pages of all buckets in the order in
+//! which they fill, and last the root of the tree of buckets.
 
 use std::{io::Write, ops::Range};
 
@@ -108,7 +108,7 @@ impl<W: Write> Writer<W> {
         })
     }
 
-    /// Begins a bucket, whose name must be behind that of the one before.
+    /// Begins a bucket. Its name must sort after that of the previous bucket.
     pub fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         self.unless_failed(|writer| {
             in_order(&mut writer.last_bucket, name, "bucket")?;
@@ -117,7 +117,7 @@ impl<W: Write> Writer<W> {
         })
     }
 
-    /// Adds a row to the bucket; its key must be behind that of the one before.
+    /// Adds a row to the bucket. Its key must sort after that of the previous row.
     pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.unless_failed(|writer| {
             in_order(&mut writer.last, key, "key")?;
@@ -145,9 +145,10 @@ impl<W: Write> Writer<W> {
                 found.rows,
                 planned.buckets,
                 planned.rows,
-                match (found.buckets, found.rows) == (planned.buckets, planned.rows) {
-                    true => ", with other lengths",
-                    false => "",
+                if (found.buckets, found.rows) == (planned.buckets, planned.rows) {
+                    ", with other lengths"
+                } else {
+                    ""
                 }
             )));
         }
@@ -171,7 +172,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Refuses what is not behind `last`, otherwise keeps it there.
+/// Rejects `next` unless it sorts after `last`, and stores it as the new `last`.
 fn in_order(last: &mut Option<Vec<u8>>, next: &[u8], what: &str) -> Result<(), Error> {
     match last {
         Some(last) if last.as_slice() < next => {
@@ -326,7 +327,7 @@ fn within(what: &str, found: usize, least: usize, most: usize) -> Result<(), Err
     }
 }
 
-/// What came: how much, and a hash of all lengths in their order.
+/// What was added: counts, and a hash of all lengths in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Tally {
     buckets: usize,
@@ -388,7 +389,7 @@ struct Stream<W> {
     sink: W,
     /// The page that is being written.
     page: Vec<u8>,
-    /// No page may reach beyond this one: the root, and only at the end the high water.
+    /// No page may reach beyond this one. It is the root's page, and only for the root itself the high-water mark.
     end: u64,
 }
 

@@ -17,17 +17,17 @@ use crate::{
     pflags::{PCommand, PFlag, PGroup, Takes},
 };
 
-/// The word that asks for what concerns backups.
+/// The sub-command's name.
 pub(crate) const BACKUP: &str = "backup";
 
-/// What is to be done with an archive.
+/// A parsed `cairn backup` command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {
-    /// Where it is: a folder, or `s3://BUCKET/PREFIX`.
+    /// The archive's location: a directory, or `s3://BUCKET/PREFIX`.
     pub archive: String,
-    /// The key that it is encrypted with, if it is.
+    /// The file with the encryption key, if the archive is encrypted.
     pub key_file: Option<PathBuf>,
-    /// Where temporary files go. If `None`, the system's folder, or beside the output of a restore.
+    /// The directory for temporary files. `None` means the system's, or beside the output of a restore.
     pub scratch_dir: Option<PathBuf>,
     /// Whether the output is JSON.
     pub json: bool,
@@ -35,34 +35,34 @@ pub struct Backup {
     pub result_file: Option<PathBuf>,
     /// Whether all members of the cluster are used, and not only the endpoints.
     pub all_members: bool,
-    /// What to do.
+    /// The sub-command to run.
     pub task: BackupTask,
 }
 
-/// What can be done with an archive.
+/// The sub-commands of `cairn backup`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupTask {
-    /// To write the log of a cluster to it for as long as the process runs, and a base now and then.
+    /// Archive the cluster's log continuously, and write a base periodically.
     Run(Client, Box<BackupRun>),
-    /// To write a base to it.
+    /// Write one base.
     Now(Client),
-    /// To show what can be restored.
+    /// Show what can be restored.
     List,
-    /// To restore bases as a test.
+    /// Test-restore bases.
     Verify {
         /// The history; the newest one when empty.
         history: String,
         /// Whether all its bases are verified, and not only the newest.
         all: bool,
     },
-    /// To show the changes of a key.
+    /// Show the changes of a key.
     Log {
         /// The key.
         key: String,
         /// The history; the newest one when empty.
         history: String,
     },
-    /// To restore a moment.
+    /// Restore to a point in time.
     Restore(Box<BackupRestore>),
 }
 
@@ -71,9 +71,9 @@ pub enum BackupTask {
 pub struct BackupRun {
     /// Time between two bases.
     pub base_interval: Duration,
-    /// How long each moment can be restored.
+    /// How long point-in-time restore stays possible.
     pub keep: Duration,
-    /// Numbers of bases to keep besides: the last ones, hourly, daily, weekly and monthly.
+    /// Numbers of additional bases to keep: newest, hourly, daily, weekly and monthly.
     pub keep_bases: [usize; 5],
     /// Whether each new base is verified.
     pub verify: bool,
@@ -81,20 +81,20 @@ pub struct BackupRun {
     pub listen: Option<Url>,
 }
 
-/// What is restored, and what it becomes.
+/// The settings of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupRestore {
-    /// The moment, as it was given: a time, `revision=N` or `index=N`; the newest one when empty.
+    /// The restore point as given: a time, `revision=N` or `index=N`; the newest when empty.
     pub to: String,
-    /// The history; the only one that has the moment when empty.
+    /// The history; when empty, the only one that contains the restore point.
     pub history: String,
-    /// Whether users and roles are those of the newest moment.
+    /// Whether users and roles are taken from the newest restore point.
     pub keep_users: bool,
-    /// What comes of it.
+    /// What the restore creates.
     pub output: RestoreOutput,
 }
 
-/// What a restore makes.
+/// What a restore creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreOutput {
     /// A snapshot, for `etcdutl snapshot restore` and the like.
@@ -103,13 +103,13 @@ pub enum RestoreOutput {
     Member {
         /// The data directory.
         data_dir: PathBuf,
-        /// Where its log goes; beside the data when `None`.
+        /// The WAL directory; inside the data directory when `None`.
         wal_dir: Option<PathBuf>,
-        /// Its name.
+        /// The member's name.
         name: String,
         /// All members of the new cluster: name to peer URLs.
         initial_cluster: BTreeMap<String, BTreeSet<String>>,
-        /// What the cluster's ID is made of, besides the members.
+        /// The cluster token. The cluster ID is derived from it and the members.
         token: String,
         /// Under an operator: the UID of the object that the cluster belongs to.
         cluster_uid: Option<String>,
@@ -120,7 +120,7 @@ const ARCHIVE: PFlag = PFlag::new(
     "archive",
     Takes::Text,
     "",
-    "where the archive is: a folder, or s3://BUCKET/PREFIX",
+    "location of the archive: a directory, or s3://BUCKET/PREFIX",
 );
 const ENCRYPTION_KEY_FILE: PFlag = PFlag::new(
     "encryption-key-file",
@@ -132,7 +132,7 @@ const SCRATCH_DIR: PFlag = PFlag::new(
     "scratch-dir",
     Takes::Text,
     "",
-    "folder for temporary files, with room for the database",
+    "directory for temporary files; it needs enough free space for the database",
 );
 
 const WRITE_OUT: PFlag = PFlag::new(
@@ -169,20 +169,20 @@ const fn count(name: &'static str, usage: &'static str) -> PFlag {
 
 const COMMANDS: PGroup = PGroup {
     name: BACKUP,
-    short: "Back up a cluster, and restore it to any moment",
+    short: "Back up a cluster, and restore it to any point in time",
     commands: &[
         PCommand {
             group: BACKUP,
             name: "run",
             words: "",
-            short: "Back up a cluster continuously: its log every 10 seconds, and a base now and then",
+            short: "Back up a cluster continuously: its log every 10 seconds, and a full backup (base) periodically",
             flags: &[
                 ARCHIVE,
                 PFlag::new(
                     "base-interval",
                     Takes::Duration,
                     "24h0m0s",
-                    "time between two bases; a restore starts from one and applies the log behind it",
+                    "interval between full backups (bases); a restore starts from a base and replays the log after it",
                 ),
                 CACERT,
                 CERT,
@@ -196,7 +196,7 @@ const COMMANDS: PGroup = PGroup {
                     "keep",
                     Takes::Duration,
                     "0s",
-                    "how long each moment can be restored, such as 336h; without any --keep flag nothing is deleted",
+                    "how long point-in-time restore stays possible, such as 336h; without any --keep flag nothing is deleted",
                 ),
                 count("keep-daily", "also keep the last base of this many days"),
                 count("keep-hourly", "also keep the last base of this many hours"),
@@ -228,7 +228,7 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "now",
             words: "",
-            short: "Write one base: the database as it is now",
+            short: "Write one full backup (base) of the current database",
             flags: &[
                 ARCHIVE,
                 CACERT,
@@ -252,7 +252,7 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "list",
             words: "",
-            short: "Show what can be restored, from when to when",
+            short: "Show the time ranges that can be restored",
             flags: &[ARCHIVE, ENCRYPTION_KEY_FILE, OUTPUT, WRITE_OUT],
         },
         PCommand {
@@ -279,7 +279,7 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "log",
             words: "",
-            short: "Show who changed a key, when, and to what",
+            short: "Show the changes of a key: user, time and value",
             flags: &[
                 ARCHIVE,
                 ENCRYPTION_KEY_FILE,
@@ -294,7 +294,7 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "restore",
             words: "",
-            short: "Restore a moment: as the data directory of a new member, or as a snapshot file",
+            short: "Restore to a point in time: as the data directory of a new member, or as a snapshot file",
             flags: &[
                 ARCHIVE,
                 PFlag::new(
@@ -314,7 +314,7 @@ const COMMANDS: PGroup = PGroup {
                     "history",
                     Takes::Text,
                     "",
-                    "ID of the history to restore from, as 'cairn backup list' shows it, if several have the moment",
+                    "ID of the history to restore from, as 'cairn backup list' shows it, if several contain the restore point",
                 ),
                 PFlag::new(
                     "initial-cluster",
@@ -332,7 +332,7 @@ const COMMANDS: PGroup = PGroup {
                     "keep-users",
                     Takes::Bool,
                     "false",
-                    "take users, roles and passwords from the newest moment of the archive",
+                    "take users, roles and passwords from the newest restore point of the archive",
                 ),
                 PFlag::new(
                     "name",
@@ -353,7 +353,7 @@ const COMMANDS: PGroup = PGroup {
                     "to",
                     Takes::Text,
                     "",
-                    "moment to restore: a time such as 2026-12-24T18:00:00Z, revision=N or index=N (default the newest)",
+                    "restore point: a time such as 2026-12-24T18:00:00Z, revision=N or index=N (default the newest)",
                 ),
                 PFlag::new(
                     "wal-dir",
@@ -367,10 +367,10 @@ const COMMANDS: PGroup = PGroup {
     ],
 };
 
-/// Bases that come more often cost more than a longer replay.
-const SHORTEST_INTERVAL: Duration = Duration::from_secs(60);
+/// More frequent bases cost more than a longer replay.
+const MIN_BASE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Reads what stands behind `backup`.
+/// Parses the arguments after `backup`.
 pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Command, Error> {
     let (command, values) = match COMMANDS.parse(args)? {
         Ok(parsed) => parsed,
@@ -405,8 +405,8 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
     let task = match command.name {
         "run" => {
             let base_interval = command.duration(&values, "base-interval");
-            if base_interval < SHORTEST_INTERVAL {
-                return invalid("--base-interval is less than a minute");
+            if base_interval < MIN_BASE_INTERVAL {
+                return invalid("--base-interval must be at least 1m");
             }
             if text("keep").starts_with('-') {
                 return invalid("--keep is negative: give a time such as 336h");
@@ -458,11 +458,11 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
                 },
                 (None, None) => {
                     return invalid(
-                        "say what to create: --data-dir for a member, or --snapshot for a file",
+                        "specify what to create: --data-dir for a member, or --snapshot for a file",
                     );
                 }
                 (Some(_), Some(_)) => {
-                    return invalid("--data-dir and --snapshot do not go together");
+                    return invalid("--data-dir and --snapshot are mutually exclusive");
                 }
             };
             BackupTask::Restore(Box::new(BackupRestore {
@@ -524,7 +524,7 @@ mod tests {
         assert_eq!(given.user, Some(("ann".to_owned(), "x".to_owned())));
         assert_eq!(given.ca, Some("c".into()));
         assert!(!format!("{given:?}").contains("\"x\""));
-        // Flags win.
+        // Flags take precedence over variables.
         let given = client(
             &["--endpoints", "c:3", "--user=bob:y:z", "--password="],
             &env,
@@ -538,7 +538,7 @@ mod tests {
         for (args, part) in [
             (&["now"][..], "--archive"),
             (&["later", "--archive=/a"], "no command"),
-            (&["list", "--archive=/a", "more"], "belongs to no flag"),
+            (&["list", "--archive=/a", "more"], "unexpected argument"),
             (&["list", "--archive=/a", "-w", "yaml"], "--write-out"),
             (&["log", "--archive=/a"], "--key"),
             (&["verify", "--archive=/a", "-o", "yaml"], "--output"),

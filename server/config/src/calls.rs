@@ -1,4 +1,4 @@
-//! The flags by which commands reach the members of a cluster: those of etcdctl, with its environment variables.
+//! The connection flags of sub-commands: those of etcdctl, with its environment variables.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -7,29 +7,29 @@ use crate::{
     pflags::{PCommand, PFlag, PValues, Takes},
 };
 
-/// The beginning of the variables that stand for flags.
+/// The prefix of the environment variables.
 const VARIABLE: &str = "ETCDCTL_";
 
-/// How a command reaches the members of a cluster.
+/// How a command connects to the members of a cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Client {
     /// Members, as `host:port`, with a scheme or without.
     pub endpoints: Vec<String>,
-    /// What members are shown when they ask.
+    /// The client certificate.
     pub certificate: Option<KeyPair>,
-    /// Who signed the certificates of members.
+    /// The CA bundle that verifies the members' certificates.
     pub ca: Option<PathBuf>,
     /// Whether any certificate is trusted.
     pub insecure_skip_verify: bool,
     /// Name and password of the user.
     pub user: Option<(String, String)>,
-    /// How long a connection may take to be made.
+    /// The timeout for connecting.
     pub dial_timeout: Duration,
-    /// How long a short call may take.
+    /// The timeout for a short call.
     pub command_timeout: Duration,
 }
 
-/// A password must not get into a log.
+/// Keeps the password out of logs.
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Client")
@@ -95,10 +95,10 @@ pub(crate) const USER: PFlag = PFlag::new(
 );
 
 impl Client {
-    /// Reads the flags of `command` that are here, or else their variables.
+    /// Reads the connection flags of `command`, with environment variables as the fallback.
     ///
     /// # Errors
-    /// What does not go together.
+    /// Settings that are invalid or conflict.
     pub(crate) fn of(
         command: &PCommand,
         values: &PValues,
@@ -125,7 +125,7 @@ impl Client {
             crate::values::duration(&text(name))
                 .filter(|time| !time.is_zero())
                 .ok_or_else(|| {
-                    Error::Command(format!("Error: --{name} is no time: give one such as 5s"))
+                    Error::Command(format!("Error: --{name} must be a duration such as 5s"))
                 })
         };
         let (user, password) = (text("user"), text("password"));
@@ -135,7 +135,9 @@ impl Client {
             (Some((name, password)), true) => Some((name.to_owned(), password.to_owned())),
             (None, false) => Some((user, password)),
             (Some(_), false) => {
-                return invalid("the password stands in --user and in --password".to_owned());
+                return invalid(
+                    "both --user and --password have a password: remove one".to_owned(),
+                );
             }
             (None, true) => {
                 return invalid(
@@ -156,7 +158,7 @@ impl Client {
             .filter(|endpoint| !endpoint.is_empty())
             .collect();
         if endpoints.is_empty() {
-            return invalid("--endpoints names no member".to_owned());
+            return invalid("--endpoints is empty: give at least one member".to_owned());
         }
         Ok(Self {
             endpoints,

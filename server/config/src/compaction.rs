@@ -6,18 +6,18 @@ use crate::{Error, values};
 
 const RETENTION: &str = "auto-compaction-retention";
 
-/// What of the history is kept without anybody asking.
+/// How much history auto-compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// What was current in this time.
+    /// The history of this period.
     Periodic(Duration),
-    /// So many revisions.
+    /// This number of revisions.
     Revisions(i64),
 }
 
 impl AutoCompaction {
-    /// `None` keeps everything. A number alone counts hours or revisions; in the mode of revisions a
-    /// duration counts its nanoseconds, as in etcd.
+    /// `None` keeps everything. A bare number counts hours or revisions. As in etcd, a duration in revision mode counts
+    /// as its number of nanoseconds.
     pub(crate) fn of(mode: &str, retention: &str) -> Result<Option<Self>, Error> {
         let too_long = || Error::Invalid(format!("--{RETENTION}[{retention}] is out of range"));
         let by_revision = match mode {

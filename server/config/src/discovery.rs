@@ -1,10 +1,10 @@
-//! Where the founding members are found out: DNS, or another cluster.
+//! Discovery of the initial members, through DNS or another cluster.
 
 use std::{fmt, path::PathBuf, time::Duration};
 
 use crate::{Error, KeyPair, Values, security};
 
-/// Where the founding members are found out.
+/// How the initial members are discovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
     /// SRV records of a domain.
@@ -18,40 +18,40 @@ pub enum Discovery {
 pub struct Srv {
     /// The domain.
     pub domain: String,
-    /// What stands behind the name of the service; nothing when empty.
+    /// The suffix of the service name; none when empty.
     pub service_name: String,
 }
 
 /// Keys in another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
-    /// What the keys are told by.
+    /// The discovery token, which identifies this cluster's keys.
     pub token: String,
-    /// Members of the other cluster, in order, none twice.
+    /// Endpoints of the discovery cluster, in order, without duplicates.
     pub endpoints: Vec<String>,
-    /// Time that a connection may take.
+    /// The timeout for connecting.
     pub dial_timeout: Duration,
-    /// Time that a request may take.
+    /// The timeout for a request.
     pub request_timeout: Duration,
-    /// Time after which a connection without traffic is asked whether it lives.
+    /// Idle time before a keepalive ping.
     pub keepalive_time: Duration,
-    /// Time that it has to answer.
+    /// The keepalive response timeout.
     pub keepalive_timeout: Duration,
-    /// Whether an endpoint without a scheme is plain, unless a file below says otherwise.
+    /// Whether an endpoint without a scheme uses no TLS, unless a TLS file below is set.
     pub insecure_transport: bool,
-    /// Whether any certificate is believed.
+    /// Whether any certificate is trusted.
     pub insecure_skip_verify: bool,
-    /// What this member shows.
+    /// This member's client certificate.
     pub certificate: Option<KeyPair>,
-    /// Who signed what the other cluster shows.
+    /// The CA bundle that verifies the discovery cluster's certificates.
     pub ca: Option<PathBuf>,
-    /// Whose name it is done in; nobody's when empty.
+    /// The user to authenticate as; none when empty.
     pub user: String,
     /// The user's password.
     pub password: Secret,
 }
 
-/// A text that no log shows.
+/// A string that is hidden in logs.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(pub String);
 
@@ -62,7 +62,7 @@ impl fmt::Debug for Secret {
 }
 
 impl Discovery {
-    /// What the flags say; `None` when they name the members themselves.
+    /// Reads the discovery flags; `None` when the flags list the members.
     pub(crate) fn of(v: &Values<'_>) -> Result<Option<Self>, Error> {
         let invalid = |problem: &str| Err(Error::Invalid(problem.to_owned()));
         if v.text("discovery-fallback") == "proxy" {

@@ -1,19 +1,19 @@
-//! The table of all flags: etcd 3.7's names, kinds and defaults, and what each does here.
+//! The table of all flags: etcd 3.7's names, types and defaults, and each flag's effect in Cairn.
 
-/// What values a flag takes.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Any text.
     Text,
     /// `true` or `false`; given alone it means `true`.
     Bool,
-    /// A whole number.
+    /// An integer.
     Int,
-    /// A whole number that is not negative.
+    /// An unsigned integer.
     Uint,
-    /// The same of 32 bits.
+    /// An unsigned 32-bit integer.
     Uint32,
-    /// Time in Go's notation, as `1h30m` or `100ms`.
+    /// A duration in Go's notation, such as `1h30m` or `100ms`.
     Duration,
     /// URLs, separated by commas.
     Urls,
@@ -21,7 +21,7 @@ pub enum Kind {
     Origins,
     /// Feature gates with `true` or `false`, separated by commas.
     Gates,
-    /// How much is logged.
+    /// A log level.
     Level,
     /// One of these words.
     OneOf(&'static [&'static str]),
@@ -30,26 +30,26 @@ pub enum Kind {
 /// What a flag does in this version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// What etcd's does.
+    /// It works as in etcd.
     Full,
-    /// Nothing: what it tunes does not exist here.
+    /// It is accepted and ignored: what it tunes does not exist in Cairn.
     Never,
-    /// Nothing, as in etcd, whose help names it and which does not know it.
+    /// It is rejected. etcd lists it in its help, but rejects it too.
     Refused,
 }
 
 /// One flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flag {
-    /// Without dashes.
+    /// The name, without leading dashes.
     pub name: &'static str,
-    /// What it takes.
+    /// The type of its value.
     pub kind: Kind,
-    /// What it is when it is not given, as `--help` prints it.
+    /// The default, as `--help` prints it.
     pub default: &'static str,
-    /// What it does.
+    /// Its effect in Cairn.
     pub effect: Effect,
-    /// What it is for, as `--help` says it.
+    /// The help text. It must be understandable without the texts of other flags.
     pub about: &'static str,
     /// The section of `--help`.
     pub section: &'static str,
@@ -75,273 +75,273 @@ macro_rules! flags {
 }
 
 flags! {
-    /// All flags of etcd's, in the order of `--help`.
+    /// All of etcd's flags, in the order of `--help`.
     FLAGS:
     "Member" {
         "name" Text, "default", Full,
-            "The member's name. No two members of a cluster have the same.";
+            "Name of this member. It must be unique in the cluster.";
         "data-dir" Text, "", Full,
-            "The folder with the member's data; NAME.etcd when empty.";
+            "Path to the data directory; NAME.etcd when empty, where NAME is --name.";
         "wal-dir" Text, "", Full,
-            "The folder with its log; within the data when empty.";
+            "Path to the write-ahead log (WAL) directory; inside the data directory when empty.";
         "snapshot-count" Uint, "10000", Never,
-            "Entries between two snapshots.";
+            "Number of log entries between two raft snapshots in etcd.";
         "heartbeat-interval" Uint, "100", Full,
-            "Milliseconds between two heartbeats of the leader.";
+            "Interval between the leader's heartbeats, in milliseconds.";
         "election-timeout" Uint, "1000", Full,
-            "Milliseconds without a leader after which others are elected.";
+            "Time without a leader before a member starts a leader election, in milliseconds.";
         "initial-election-tick-advance" Bool, "true", Full,
-            "Whether a member that starts waits less for the first election.";
+            "Shorten the first election timeout after a start, so that a leader is elected sooner.";
         "listen-peer-urls" Urls, "http://localhost:2380", Full,
-            "Where other members connect.";
+            "Comma-separated URLs to listen on for traffic from other members.";
         "listen-client-urls" Urls, "http://localhost:2379", Full,
-            "Where clients connect: with gRPC, and with HTTP unless that has URLs of its own.";
+            "Comma-separated URLs to listen on for gRPC clients, and for HTTP unless --listen-client-http-urls is set.";
         "listen-client-http-urls" Urls, "", Full,
-            "Where clients connect with HTTP alone.";
+            "Comma-separated URLs to listen on for HTTP clients. If set, --listen-client-urls serves only gRPC.";
         "max-snapshots" Uint, "5", Never,
-            "Files with snapshots that are kept.";
+            "Maximum number of snapshot files that etcd keeps.";
         "max-wals" Uint, "5", Never,
-            "Files of the log that are kept.";
+            "Maximum number of WAL files that etcd keeps.";
         "memory-mlock" Bool, "false", Full,
-            "Keep the process out of the swap space.";
+            "Lock the process's memory in RAM, so that it is never swapped out.";
         "quota-backend-bytes" Int, "0", Full,
-            "Bytes that the data may take before writes are refused; 0 is 2 GiB.";
+            "Storage quota in bytes. Beyond it the NOSPACE alarm is raised and writes are rejected; 0 means 2 GiB.";
         "backend-bbolt-freelist-type" Text, "map", Never,
-            "How etcd's database keeps its free pages.";
+            "Type of the free page list in etcd's bbolt database.";
         "backend-batch-interval" Duration, "0s", Never,
-            "Time between two commits of etcd's database.";
+            "Maximum time between two commits of etcd's bbolt database.";
         "backend-batch-limit" Int, "0", Never,
-            "Operations between two commits of etcd's database.";
+            "Maximum number of operations between two commits of etcd's bbolt database.";
         "max-txn-ops" Uint, "128", Full,
-            "Operations in one transaction, at most.";
+            "Maximum number of operations in one transaction.";
         "max-request-bytes" Uint, "1572864", Full,
-            "Bytes of one request, at most.";
+            "Maximum size of a client request, in bytes.";
         "max-concurrent-streams" Uint32, "4294967295", Full,
-            "Calls at a time on one connection, at most.";
+            "Maximum number of concurrent gRPC streams on one client connection.";
         "grpc-keepalive-min-time" Duration, "5s", Full,
-            "Clients that ask more often whether the server lives are sent away.";
+            "Minimum interval between a client's keepalive pings. Clients that ping more often are disconnected.";
         "grpc-keepalive-interval" Duration, "2h0m0s", Full,
-            "After so long without a word a client is asked whether it lives.";
+            "Idle time after which the server sends a keepalive ping to a client.";
         "grpc-keepalive-timeout" Duration, "20s", Full,
-            "So long it has to answer.";
+            "Time to wait for a client's response to a keepalive ping before closing the connection.";
         "socket-reuse-port" Bool, "false", Full,
-            "Let several processes listen on one port.";
+            "Set SO_REUSEPORT on listeners, so that several processes can listen on one port.";
         "socket-reuse-address" Bool, "false", Full,
-            "Listen on an address whose last connections are not quite gone.";
+            "Set SO_REUSEADDR on listeners, to bind a port with connections in TIME_WAIT. Cairn always sets it.";
         "enable-grpc-gateway" Bool, "true", Full,
-            "Answer JSON over HTTP.";
+            "Serve the API as JSON over HTTP, under /v3/.";
         "raft-read-timeout" Duration, "5s", Full,
-            "A connection between members that brings nothing for so long is left.";
+            "Close a peer connection that receives no data for this long; at least 5s.";
         "raft-write-timeout" Duration, "5s", Full,
-            "A connection between members that takes nothing for so long is left.";
+            "Close a peer connection whose writes block for this long; at least 5s.";
         "feature-gates" Gates, "", Full,
-            "Switches for single features, as Name=true,Other=false.";
+            "Feature gates to enable or disable, such as LeaseCheckpoint=true,CompactHashCheck=false.";
     }
     "Clustering" {
         "initial-advertise-peer-urls" Urls, "http://localhost:2380", Full,
-            "Where other members are told to connect.";
+            "Comma-separated peer URLs of this member to advertise to the other members.";
         "initial-cluster" Text, "default=http://localhost:2380", Full,
-            "The members that found the cluster, as name=URL,name=URL.";
+            "Names and peer URLs of the members at bootstrap, as name=URL,name=URL.";
         "initial-cluster-state" OneOf(&["new", "existing"]), "new", Full,
-            "'new' to found a cluster, 'existing' to join one.";
+            "'new' to bootstrap a cluster, 'existing' to join one.";
         "initial-cluster-token" Text, "etcd-cluster", Full,
-            "Tells clusters apart that have the same URLs.";
+            "Token from which the cluster ID is derived at bootstrap. It distinguishes clusters with the same URLs.";
         "advertise-client-urls" Urls, "http://localhost:2379", Full,
-            "Where clients are told to connect.";
+            "Comma-separated client URLs of this member to advertise in the member list.";
         "discovery" Text, "", Refused,
-            "The URL of a discovery service of version 2.";
+            "URL of a v2 discovery service. Use --discovery-token and --discovery-endpoints instead.";
         "discovery-token" Text, "", Full,
-            "What the founding members find each other by, at another cluster.";
+            "Token under which the initial members register with the v3 discovery service (another cluster).";
         "discovery-endpoints" Text, "", Full,
-            "Where that cluster is, separated by commas.";
+            "Comma-separated endpoints of the v3 discovery service.";
         "discovery-dial-timeout" Duration, "2s", Full,
-            "Time to connect to it.";
+            "Timeout for connecting to the discovery service.";
         "discovery-request-timeout" Duration, "5s", Full,
-            "Time for each request to it.";
+            "Timeout for each request to the discovery service.";
         "discovery-keepalive-time" Duration, "2s", Full,
-            "After so long without a word it is asked whether it lives.";
+            "Idle time after which a keepalive ping is sent to the discovery service. Values below 10s count as 10s.";
         "discovery-keepalive-timeout" Duration, "6s", Full,
-            "So long it has to answer.";
+            "Time to wait for the discovery service's response to a keepalive ping.";
         "discovery-insecure-transport" Bool, "true", Full,
-            "Speak with it without TLS.";
+            "Connect to the discovery service without TLS.";
         "discovery-insecure-skip-tls-verify" Bool, "false", Full,
-            "Believe any certificate of it.";
+            "Skip verification of the discovery service's certificate. This is insecure.";
         "discovery-cert" Text, "", Full,
-            "The certificate that it is shown.";
+            "Path to the client certificate for connections to the discovery service.";
         "discovery-key" Text, "", Full,
-            "The key of that certificate.";
+            "Path to the private key of --discovery-cert.";
         "discovery-cacert" Text, "", Full,
-            "Who signed its certificates.";
+            "Path to the CA bundle that verifies the discovery service's certificate.";
         "discovery-user" Text, "", Full,
-            "The user that asks it.";
+            "User name for authenticating to the discovery service.";
         "discovery-password" Text, "", Full,
-            "That user's password.";
+            "Password of --discovery-user.";
         "discovery-fallback" OneOf(&["exit", "proxy"]), "exit", Full,
-            "What to do when discovery of version 2 fails; only 'exit' is left.";
+            "Action when v2 discovery fails. Only 'exit' is still accepted.";
         "discovery-proxy" Text, "", Refused,
-            "The way to a discovery service of version 2.";
+            "HTTP proxy for a v2 discovery service.";
         "discovery-srv" Text, "", Full,
-            "The domain whose SRV records name the founding members.";
+            "DNS domain whose SRV records list the initial members.";
         "discovery-srv-name" Text, "", Full,
-            "What stands behind the service's name in those records.";
+            "Suffix of the service name in the SRV records of --discovery-srv.";
         "strict-reconfig-check" Bool, "true", Full,
-            "Refuse changes of members that could cost the majority.";
+            "Reject membership changes that could cause a loss of quorum.";
         "pre-vote" Bool, "true", Full,
-            "Let a member that comes back ask before it begins an election.";
+            "Enable raft's pre-vote phase, so that a rejoining member does not force a leader election.";
         "auto-compaction-retention" Text, "0", Full,
-            "How much history is kept: a time, hours, or revisions; 0 keeps all.";
+            "History that auto-compaction keeps: a duration or hours in periodic mode, revisions in revision mode; 0 disables it.";
         "auto-compaction-mode" Text, "periodic", Full,
-            "'periodic' to keep history for a time, 'revision' to keep so many revisions.";
+            "Meaning of --auto-compaction-retention: 'periodic' for a time, 'revision' for a number of revisions.";
         "v2-deprecation" OneOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", Never,
-            "What is left of the store of version 2.";
+            "Deprecation stage of etcd's v2 store.";
     }
     "Security" {
         "cert-file" Text, "", Full,
-            "The certificate that clients are shown.";
+            "Path to the server certificate for client connections.";
         "key-file" Text, "", Full,
-            "The key of that certificate.";
+            "Path to the private key of --cert-file.";
         "client-cert-auth" Bool, "false", Full,
-            "Let in only clients that show a certificate.";
+            "Require clients to present a certificate signed by a CA in --trusted-ca-file.";
         "client-cert-file" Text, "", Full,
-            "The certificate that the member shows as a client of itself.";
+            "Path to the certificate that the member presents as a client of itself; --cert-file when empty.";
         "client-key-file" Text, "", Full,
-            "The key of that certificate.";
+            "Path to the private key of --client-cert-file.";
         "client-crl-file" Text, "", Full,
-            "Clients' certificates that are good no longer.";
+            "Path to the certificate revocation list (CRL) for client certificates.";
         "client-cert-allowed-hostname" Text, "", Full,
-            "Host names that clients' certificates may have, separated by commas.";
+            "Comma-separated host names. If set, a client certificate must be valid for one of them.";
         "trusted-ca-file" Text, "", Full,
-            "Who signs clients' certificates.";
+            "Path to the CA bundle that verifies client certificates. If set, clients must present a certificate.";
         "auto-tls" Bool, "false", Full,
-            "Serve clients with a certificate that the member makes for itself.";
+            "Generate a self-signed certificate for client connections.";
         "peer-cert-file" Text, "", Full,
-            "The certificate that other members are shown.";
+            "Path to the certificate for peer connections.";
         "peer-key-file" Text, "", Full,
-            "The key of that certificate.";
+            "Path to the private key of --peer-cert-file.";
         "peer-client-cert-auth" Bool, "false", Full,
-            "Let in only members that show a certificate.";
+            "Require other members to present a certificate signed by a CA in --peer-trusted-ca-file.";
         "peer-client-cert-file" Text, "", Full,
-            "The certificate that the member shows when it calls others.";
+            "Path to the client certificate for outgoing peer connections; --peer-cert-file when empty.";
         "peer-client-key-file" Text, "", Full,
-            "The key of that certificate.";
+            "Path to the private key of --peer-client-cert-file.";
         "peer-trusted-ca-file" Text, "", Full,
-            "Who signs members' certificates.";
+            "Path to the CA bundle that verifies the certificates of other members.";
         "peer-cert-allowed-cn" Text, "", Full,
-            "Common names that members' certificates may have, separated by commas.";
+            "Comma-separated common names. If set, a peer certificate must have one of them.";
         "peer-cert-allowed-hostname" Text, "", Full,
-            "Host names that members' certificates may have, separated by commas.";
+            "Comma-separated host names. If set, a peer certificate must be valid for one of them.";
         "peer-auto-tls" Bool, "false", Full,
-            "Serve members with a certificate that the member makes for itself.";
+            "Generate a self-signed certificate for peer connections.";
         "self-signed-cert-validity" Uint, "1", Full,
-            "Years for which certificates are good that the member makes.";
+            "Validity of the certificates that --auto-tls and --peer-auto-tls generate, in years.";
         "peer-crl-file" Text, "", Full,
-            "Members' certificates that are good no longer.";
+            "Path to the certificate revocation list (CRL) for peer certificates.";
         "cipher-suites" Text, "", Full,
-            "Cipher suites of TLS 1.2, by Go's names; all good ones when empty.";
+            "Comma-separated TLS 1.2 cipher suites, by Go's names; all supported suites when empty.";
         "cors" Origins, "*", Full,
-            "Web pages that may ask, by their origins; * is all.";
+            "Comma-separated origins of web pages that may send requests (CORS); * allows all.";
         "host-whitelist" Text, "*", Full,
-            "Hosts that requests without TLS may be sent to; * is all.";
+            "Comma-separated host names that HTTP requests without TLS may have in their Host header; * allows all.";
         "tls-min-version" Text, "TLS1.2", Full,
-            "The oldest version of TLS that is spoken: TLS1.2 or TLS1.3.";
+            "Minimum TLS version: TLS1.2 or TLS1.3.";
         "tls-max-version" Text, "", Full,
-            "The newest version of TLS that is spoken.";
+            "Maximum TLS version: TLS1.2 or TLS1.3; no limit when empty.";
     }
     "Auth" {
         "auth-token" Text, "simple", Full,
-            "Which tokens users get: 'simple', or 'jwt' with its options.";
+            "Type of auth tokens: 'simple', or 'jwt' with options, such as jwt,sign-method=RS256,priv-key=FILE,ttl=10m.";
         "bcrypt-cost" Uint, "10", Full,
-            "How much work the hash of a password is; one more doubles it.";
+            "Cost of bcrypt password hashes. Each increment doubles the work.";
         "auth-token-ttl" Uint, "300", Full,
-            "Seconds for which a token is good that nobody uses.";
+            "Time after which an unused simple auth token expires, in seconds.";
     }
     "Profiling and Monitoring" {
         "enable-pprof" Bool, "false", Full,
-            "Let profiles be taken at /debug/pprof/.";
+            "Serve profiles at /debug/pprof/.";
         "metrics" Text, "basic", Full,
-            "'extensive' to tell also how long calls take.";
+            "Detail of metrics: 'basic', or 'extensive' to add gRPC latency histograms.";
         "listen-metrics-urls" Urls, "", Full,
-            "Where metrics and health are served besides.";
+            "Comma-separated additional URLs to listen on for metrics and health checks.";
     }
     "Logging" {
         "logger" Text, "zap", Full,
-            "Only 'zap'.";
+            "Logger to use. Only 'zap' is accepted.";
         "log-outputs" Text, "default", Full,
-            "Where the log goes: stderr, stdout, systemd/journal or files, separated by commas.";
+            "Comma-separated log destinations: stderr, stdout, systemd/journal or file paths.";
         "log-level" Level, "info", Full,
-            "debug, info, warn, error, panic or fatal.";
+            "Log level: debug, info, warn, error, panic or fatal.";
         "log-format" Text, "json", Full,
-            "'json', or 'console' for people.";
+            "Log format: 'json', or the human-readable 'console'.";
         "enable-log-rotation" Bool, "false", Full,
-            "Put the file of the log aside when it is full.";
+            "Rotate the log file in --log-outputs, as --log-rotation-config-json specifies.";
         "log-rotation-config-json" Text, "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", Full,
-            "When it is full, and what is kept of those before.";
+            "Log rotation settings: maxsize (megabytes), maxage (days), maxbackups (files), localtime and compress.";
         "warning-unary-request-duration" Duration, "300ms", Full,
-            "Requests that take longer are told of in the log.";
+            "Log a warning for unary requests that take longer than this.";
     }
     "Distributed tracing" {
         "enable-distributed-tracing" Bool, "false", Full,
             "Send traces of requests to an OpenTelemetry collector.";
         "distributed-tracing-address" Text, "localhost:4317", Full,
-            "Where the collector is, as host:port.";
+            "Address of the OpenTelemetry collector (OTLP over gRPC), as host:port.";
         "distributed-tracing-service-name" Text, "etcd", Full,
-            "What it knows all members by.";
+            "Service name in traces. Use the same one for all members.";
         "distributed-tracing-instance-id" Text, "", Full,
-            "What it knows this member by.";
+            "Instance ID in traces. Use a different one for each member.";
         "distributed-tracing-sampling-rate" Int, "0", Full,
-            "How many of a million requests are traced.";
+            "Number of requests to trace per million.";
     }
     "Features" {
         "corrupt-check-time" Duration, "0s", Full,
-            "Time between two comparisons of all members' keys; 0 is never.";
+            "Interval of the corruption check, which compares the keys of all members; 0 disables it.";
         "compact-hash-check-time" Duration, "1m0s", Full,
-            "Time between two comparisons of what compactions left, with the feature gate CompactHashCheck.";
+            "Interval for comparing the members' compaction hashes. Requires the feature gate CompactHashCheck.";
         "compaction-batch-limit" Int, "1000", Never,
-            "Revisions that a compaction removes at a time.";
+            "Maximum number of revisions that etcd deletes in one compaction batch.";
         "peer-skip-client-san-verification" Bool, "false", Full,
-            "Let members' certificates name other addresses than theirs.";
+            "Do not check that a peer certificate's SANs match the address that the connection comes from.";
         "watch-progress-notify-interval" Duration, "10m0s", Full,
-            "Time between two notes to watchers that nothing has happened.";
+            "Interval between progress notifications to idle watchers that requested them.";
         "warning-apply-duration" Duration, "100ms", Full,
-            "Reads and writes that take longer are told of in the log.";
+            "Log a warning for reads and writes that take longer than this to apply.";
         "bootstrap-defrag-threshold-megabytes" Uint, "0", Never,
-            "Defragment at the start when that frees so many megabytes.";
+            "Minimum space to reclaim, in megabytes, for etcd to defragment at startup.";
         "max-learners" Int, "1", Full,
-            "Members that learn at a time, at most.";
+            "Maximum number of learner members in the cluster.";
         "compaction-sleep-interval" Duration, "10ms", Never,
-            "The rest that a compaction takes between two batches.";
+            "Pause between two compaction batches in etcd.";
         "downgrade-check-time" Duration, "5s", Full,
-            "Time between two looks whether a downgrade is done.";
+            "Interval for checking whether a cluster downgrade has finished.";
         "snapshot-catchup-entries" Uint, "5000", Full,
-            "Entries of the log that are kept for members that lag.";
+            "Number of log entries to keep, so that a lagging member can catch up without a snapshot.";
     }
     "Unsafe feature" {
         "force-new-cluster" Bool, "false", Full,
-            "Go on alone with this member's data, when all others are lost.";
+            "Start a single-member cluster from this member's data. Use it only when all other members are lost.";
         "unsafe-no-fsync" Bool, "false", Full,
-            "Never wait for the disk: a power cut may lose or damage all data.";
+            "Disable fsync. A power failure can then lose or corrupt all data.";
     }
 }
 
 flags! {
-    /// Cairn's own. They begin with `cairn-`, and their variables with `CAIRN_`, so that none ever
-    /// meets one of etcd's.
+    /// Cairn's own flags. They begin with `cairn-`, and their variables with `CAIRN_`, so they never collide with
+    /// etcd's.
     OWN:
     "Cairn" {
         "cairn-bootstrap-record" Text, "", Full,
-            "The file with the operator's record for this member.";
+            "Set by the operator: path to the bootstrap record, which allows a member without data to start.";
         "cairn-bootstrap-marks" Text, "", Full,
-            "A folder that lives as long as the pod, for records that were acted on.";
+            "Set by the operator: a directory with the pod's lifetime, where used bootstrap records are marked.";
         "cairn-pod-uid" Text, "", Full,
-            "The pod's UID.";
+            "Set by the operator: UID of this member's pod.";
         "cairn-cluster-uid" Text, "", Full,
-            "The UID of the EtcdCluster.";
+            "Set by the operator: UID of the EtcdCluster that this member belongs to.";
         "cairn-termination-log" Text, "/dev/termination-log", Full,
-            "Where the kubelet finds why the member ended.";
+            "Path to the file from which the kubelet reads why the member exited.";
         "cairn-wal-segment-bytes" Uint, "67108864", Full,
-            "Bytes of one file of the log.";
+            "Size of one write-ahead log (WAL) file, in bytes.";
         "cairn-client-memory-bytes" Uint, "0", Full,
-            "Memory for requests, answers and events that wait; 0 is a quarter of what there is.";
+            "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
     }
 }
 
@@ -350,12 +350,12 @@ pub fn all() -> impl Iterator<Item = &'static Flag> {
     FLAGS.iter().chain(OWN)
 }
 
-/// Those that are read: all but what only etcd's help knows.
+/// The accepted flags: all except those that exist only in etcd's help.
 pub(crate) fn known() -> impl Iterator<Item = &'static Flag> {
     all().filter(|flag| flag.effect != Refused)
 }
 
-/// Flags of past versions, which are taken and do nothing.
+/// Flags of past versions, which are accepted and ignored.
 pub const IGNORED: &[&str] = &[
     "cluster-active-size",
     "cluster-remove-delay",
@@ -372,12 +372,12 @@ pub const IGNORED: &[&str] = &[
     "vv",
 ];
 
-/// The flag of a name, if it is read.
+/// Finds an accepted flag by name.
 pub fn find(name: &str) -> Option<&'static Flag> {
     known().find(|flag| flag.name == name)
 }
 
-/// What a flag is without a word; nothing for one that does not exist.
+/// The default of a flag; empty for an unknown flag.
 pub fn default_of(name: &str) -> &'static str {
     find(name).map_or("", |flag| flag.default)
 }

@@ -8,98 +8,98 @@ use crate::{
     security::{TLS12, TLS13},
 };
 
-/// How a proxy for gRPC runs: it takes clients' requests, and asks members for what it does not know.
+/// The settings of the gRPC proxy, which serves clients from its cache or forwards to members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcProxy {
     /// Where clients connect, as `host:port`.
     pub listen_addr: String,
-    /// A URL by which metrics and health are served besides; none when empty.
+    /// An additional URL for metrics and health; none when empty.
     pub metrics_addr: String,
-    /// How clients' connections are secured; `None` when they are not.
+    /// TLS for client connections; `None` without TLS.
     pub listen_tls: Option<ListenTls>,
-    /// Below it lie certificates that the proxy makes for itself.
+    /// The directory for the proxy's self-signed certificates.
     pub data_dir: PathBuf,
-    /// Streams of one connection, at most.
+    /// Maximum number of streams on one connection.
     pub max_concurrent_streams: u32,
-    /// The least time between two pings of a client on one connection; 0 is what Go's gRPC has.
+    /// Minimum interval between a client's pings on one connection; 0 means grpc-go's default.
     pub keepalive_min_time: Duration,
-    /// After so long without a frame a client is asked whether it lives; never when zero.
+    /// Idle time before a client is pinged; never when zero.
     pub keepalive_interval: Duration,
-    /// How long it has to answer.
+    /// The keepalive response timeout.
     pub keepalive_timeout: Duration,
-    /// Members to ask when no records say which, as `host:port`, with a scheme or without.
+    /// The members to use without SRV discovery, as `host:port` with an optional scheme.
     pub endpoints: Vec<String>,
-    /// The domain whose SRV records say which members there are; none when empty.
+    /// The domain whose SRV records list the members; none when empty.
     pub discovery_srv: String,
-    /// What stands behind the name of the service in those.
+    /// The suffix of the service name in those records.
     pub discovery_srv_name: String,
-    /// Whether members are taken that do not speak TLS, and without trying whether they are there.
+    /// Whether to accept discovered members without TLS, and without a test connection.
     pub insecure_discovery: bool,
-    /// How members are called.
+    /// The settings for connections to members.
     pub calls: Calls,
-    /// The address that clients are told; none when empty.
+    /// The address advertised to clients; none when empty.
     pub advertise_client_url: String,
-    /// Below it proxies tell each other of themselves in the store; none when empty.
+    /// The key prefix under which proxies register themselves; none when empty.
     pub resolver_prefix: String,
-    /// How long a proxy that is gone stays there, in seconds; 0 without a prefix.
+    /// The TTL of a proxy's registration, in seconds; 0 without a prefix.
     pub resolver_ttl: i64,
-    /// What stands before all keys in the store.
+    /// The prefix added to all keys.
     pub namespace: String,
-    /// Where owners of keys are named; empty when this proxy owns none.
+    /// The key prefix that records the owners of keys; empty disables leasing.
     pub leasing_prefix: String,
     /// Whether profiles are served.
     pub enable_pprof: bool,
-    /// Whether a read of what a member has is never older than the one before.
+    /// Whether a serializable read never returns an older revision than an earlier read.
     pub ordering: bool,
-    /// Whether each request is told of in the log.
+    /// Whether each request is logged.
     pub log_requests: bool,
-    /// Whether the log has all details.
+    /// Whether debug logging is enabled.
     pub debug: bool,
 }
 
-/// How connections of clients are secured.
+/// TLS for client connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenTls {
-    /// What is shown; made by the proxy itself when `None`.
+    /// The server certificate; self-signed when `None`.
     pub certificate: Option<KeyPair>,
-    /// Who signed the certificates that clients must show; they need none when `None`.
+    /// The CA bundle that verifies client certificates; when `None`, clients need none.
     pub trusted_ca: Option<PathBuf>,
-    /// Certificates that are believed no longer.
+    /// The revocation list (CRL).
     pub crl: Option<PathBuf>,
-    /// Cipher suites of TLS 1.2 by Go's names; all that are good when empty.
+    /// TLS 1.2 cipher suites by Go's names; all supported ones when empty.
     pub cipher_suites: Vec<String>,
-    /// Whether TLS 1.2 is not spoken.
+    /// Whether TLS 1.2 is disabled.
     pub min_is_13: bool,
-    /// Whether TLS 1.3 is not spoken.
+    /// Whether TLS 1.3 is disabled.
     pub max_is_12: bool,
-    /// For how many years certificates that the proxy makes are good.
+    /// The validity of self-signed certificates, in years.
     pub self_made_years: u32,
 }
 
-/// How members are called.
+/// The settings for connections to members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Calls {
-    /// What members are shown when they ask.
+    /// The client certificate.
     pub certificate: Option<KeyPair>,
-    /// Who signed the certificates of members.
+    /// The CA bundle that verifies the members' certificates.
     pub ca: Option<PathBuf>,
-    /// Whether any certificate is believed.
+    /// Whether any certificate is trusted.
     pub insecure_skip_verify: bool,
-    /// Time between two looks at which members there are; never when zero.
+    /// The interval for refreshing the member list; never when zero.
     pub auto_sync_interval: Duration,
-    /// After so long without a frame a member is asked whether it lives; never when zero.
+    /// Idle time before a member is pinged; never when zero.
     pub keepalive_time: Duration,
-    /// How long it has to answer.
+    /// The keepalive response timeout.
     pub keepalive_timeout: Duration,
-    /// Whether it is asked while nothing is under way.
+    /// Whether to ping while no call is active.
     pub permit_without_stream: bool,
-    /// The longest request, in bytes.
+    /// Maximum size of a request, in bytes.
     pub max_send_bytes: usize,
-    /// The longest answer, in bytes.
+    /// Maximum size of a response, in bytes.
     pub max_recv_bytes: usize,
 }
 
-/// The word that asks for what concerns proxies for gRPC.
+/// The sub-command's name.
 pub(crate) const GRPC_PROXY: &str = "grpc-proxy";
 
 const COMMAND: PCommand = PCommand {
@@ -352,12 +352,12 @@ const COMMAND: PCommand = PCommand {
     ],
 };
 
-/// A message of gRPC is never longer, since its length is a number of 32 bits with a sign in Go.
-const LONGEST_MESSAGE: usize = i32::MAX as usize;
-/// The longest request when the flag says 0, as in etcd's client.
+/// The maximum size of a gRPC message: Go holds its length in a signed 32-bit integer.
+const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
+/// The maximum request size when the flag is 0, as in etcd's client.
 const DEFAULT_MAX_SEND: usize = 2 << 20;
 
-/// Reads what stands behind `grpc-proxy`.
+/// Parses the arguments after `grpc-proxy`.
 pub(crate) fn parse(args: &[String]) -> Result<Command, Error> {
     let values = match COMMAND.of_group(args)? {
         Ok(values) => values,
@@ -394,7 +394,7 @@ pub(crate) fn parse(args: &[String]) -> Result<Command, Error> {
     })))
 }
 
-/// Looks at what must fit together, in etcd's order and words.
+/// Checks that the flags are consistent, in etcd's order and with its messages.
 fn check(values: &PValues) -> Result<(), String> {
     let text = |name| COMMAND.text(values, name);
     let (prefix, ttl) = (
@@ -440,12 +440,12 @@ fn path(values: &PValues, name: &str) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
-/// A certificate and its key; neither can be without the other.
+/// A certificate and its key. Both or neither must be set.
 fn pair(values: &PValues, certificate: &str, key: &str) -> Result<Option<KeyPair>, Error> {
     match (path(values, certificate), path(values, key)) {
         (None, None) => Ok(None),
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
-        // As in etcd the one that is missing stands as an empty word.
+        // As in etcd, the missing one is printed as an empty string.
         (certificate, key) => {
             let text = |path: Option<PathBuf>| path.unwrap_or_default().display().to_string();
             Err(Error::Command(format!(
@@ -488,7 +488,7 @@ fn calls(values: &PValues) -> Result<Calls, Error> {
         let number = COMMAND.number(values, name);
         match usize::try_from(number) {
             Ok(0) | Err(_) => default,
-            Ok(number) => number.min(LONGEST_MESSAGE),
+            Ok(number) => number.min(MAX_MESSAGE_BYTES),
         }
     };
     Ok(Calls {
@@ -500,7 +500,7 @@ fn calls(values: &PValues) -> Result<Calls, Error> {
         keepalive_timeout: COMMAND.duration(values, "dial-keepalive-timeout"),
         permit_without_stream: COMMAND.bool(values, "permit-without-stream"),
         max_send_bytes: limit("max-send-bytes", DEFAULT_MAX_SEND),
-        max_recv_bytes: limit("max-recv-bytes", LONGEST_MESSAGE),
+        max_recv_bytes: limit("max-recv-bytes", MAX_MESSAGE_BYTES),
     })
 }
 
@@ -527,7 +527,7 @@ mod tests {
         assert_eq!(found.keepalive_interval, Duration::from_secs(7200));
         assert_eq!(found.max_concurrent_streams, u32::MAX);
         assert_eq!(found.calls.max_send_bytes, 3 << 19);
-        assert_eq!(found.calls.max_recv_bytes, LONGEST_MESSAGE);
+        assert_eq!(found.calls.max_recv_bytes, MAX_MESSAGE_BYTES);
         assert_eq!((found.listen_tls, found.calls.certificate), (None, None));
     }
 

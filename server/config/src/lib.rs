@@ -1,8 +1,8 @@
-//! etcd's flags, environment and config file, as a struct.
+//! Parses etcd's flags, environment variables and config file into a struct.
 //!
-//! Owns: every flag of etcd 3.7 with its default, Go's way to write flags and values, which
-//! source wins, and the checks that need nothing but the values. Go's single dash before long
-//! names is why no command-line library does this.
+//! Owns: every flag of etcd 3.7 with its default, Go's syntax for flags and values, the precedence of sources, and the
+//! checks that need only the values. No command-line library is used, because Go allows a single dash before long
+//! names.
 //!
 //! Must never know: files (the caller reads them), sockets, or what a value is used for.
 //!
@@ -52,72 +52,71 @@ pub use tracing::Tracing;
 
 /// The longest election timeout, in milliseconds.
 const MAX_ELECTION_MS: u64 = 50_000;
-/// The shortest time that a silent connection between members is kept.
+/// The minimum read or write timeout of a peer connection.
 const MIN_PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a token is good for, when the flag says 0.
+/// The token TTL when the flag is 0.
 const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(300);
 
-/// Why there is nothing to run.
+/// Why the configuration was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The command line is not understood: exit code 2.
+    /// The command line cannot be parsed: exit code 2.
     #[error("{0}")]
     Usage(String),
-    /// The values are no configuration: exit code 1.
+    /// The values are invalid: exit code 1.
     #[error("{0}")]
     Invalid(String),
-    /// The same, but what they say of the log is good, and it is told there.
+    /// The values are invalid, but the log settings are valid, so the error goes to that log.
     #[error("{0}")]
     Logged(String, Box<Log>),
-    /// The command line of a sub-command of etcd's is not understood. The text is whole, with how the
-    /// command is used: exit code 1.
+    /// The command line of a sub-command cannot be parsed: exit code 1. The text is complete and includes the usage.
     #[error("{0}")]
     Command(String),
 }
 
-/// What the command line asks for.
+/// The command to run.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// To run a server.
+    /// Run a server.
     Run(Box<Config>),
-    /// To write the data of a server that does not run so that etcd starts on them.
+    /// Convert the data of a stopped server into a data directory for etcd.
     Export {
-        /// Where the data are.
+        /// Locates the data.
         config: Box<Config>,
-        /// The data directory to be made.
+        /// The data directory to create.
         output: PathBuf,
     },
-    /// To read all data of a server that does not run, and say whether they are whole.
+    /// Read all data of a stopped server and report any corruption.
     Check {
-        /// Where the data are.
+        /// Locates the data.
         config: Box<Config>,
-        /// Whether it is said in JSON.
+        /// Whether the output is JSON.
         json: bool,
     },
-    /// To lead clients' connections to members.
+    /// Forward client connections to members.
     TcpGateway(TcpGateway),
-    /// To answer clients' requests with what members say.
+    /// Run the gRPC proxy.
     GrpcProxy(Box<GrpcProxy>),
-    /// To write an archive of a cluster, or to read it.
+    /// Write or read a cluster's backup archive.
     Backup(Box<Backup>),
-    /// To save a snapshot of a member, or to use the file of one.
+    /// Save a member's snapshot, or use a snapshot file.
     Snapshot(Box<Snapshot>),
-    /// To say a text: a sub-command's help.
+    /// Print a sub-command's help.
     Say(String),
-    /// To say the version.
+    /// Print the version.
     Version,
-    /// To say what flags there are.
+    /// Print the help.
     Help,
 }
 
-/// How a server runs.
+/// The configuration of a server.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
     /// This member's name.
     pub name: String,
-    /// Where its data is.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Where its log is; beside the data when not set.
+    /// The WAL directory; inside the data directory when not set.
     pub wal_dir: Option<PathBuf>,
     /// Time between two heartbeats of the leader: one tick of raft.
     pub heartbeat: Duration,
@@ -125,149 +124,148 @@ pub struct Config {
     pub election_ticks: usize,
     /// Whether a restarted member waits less for a leader.
     pub election_tick_advance: bool,
-    /// Whether a member asks before it disturbs.
+    /// Whether raft's pre-vote phase is enabled.
     pub pre_vote: bool,
     /// Where other members connect.
     pub listen_peer: Vec<Url>,
     /// Where clients connect.
     pub listen_client: Vec<Url>,
-    /// Where clients connect that speak HTTP and no gRPC; then [`Config::listen_client`] is for gRPC
-    /// alone.
+    /// Where HTTP clients connect. If set, [`Config::listen_client`] serves only gRPC.
     pub listen_client_http: Vec<Url>,
-    /// Where probes and scrapers connect besides.
+    /// Additional listeners for metrics and probes.
     pub listen_metrics: Vec<Url>,
-    /// Origins of pages that may ask over HTTP; `*` is all.
+    /// The allowed origins of web pages; `*` allows all.
     pub cors: BTreeSet<String>,
-    /// Hosts that plain HTTP requests may be sent to; `*` is all.
+    /// The allowed hosts of HTTP requests without TLS; `*` allows all.
     pub host_whitelist: BTreeSet<String>,
-    /// Whether there is a JSON gateway.
+    /// Whether the JSON gateway is enabled.
     pub gateway: bool,
     /// Whether profiles can be taken over HTTP.
     pub enable_pprof: bool,
-    /// Whether metrics say how long calls took, by method.
+    /// Whether metrics include latency histograms by method.
     pub extensive_metrics: bool,
-    /// Where spans of calls go, if there are any.
+    /// The tracing settings, if tracing is enabled.
     pub tracing: Option<Tracing>,
-    /// How clients' connections are secured.
+    /// TLS for client connections.
     pub client_tls: Security,
-    /// How other members' connections are secured.
+    /// TLS for peer connections.
     pub peer_tls: Security,
-    /// What is the same for both.
+    /// TLS settings shared by client and peer connections.
     pub tls: TlsLimits,
-    /// What other members are told to connect to.
+    /// The advertised peer URLs.
     pub advertise_peer: Vec<String>,
-    /// What clients are told to connect to.
+    /// The advertised client URLs.
     pub advertise_client: Vec<String>,
-    /// The founding members: name to peer URLs.
+    /// The initial members: name to peer URLs.
     pub initial_cluster: BTreeMap<String, BTreeSet<String>>,
-    /// Why `--initial-cluster` could not be read. As in etcd a member with data does not mind.
+    /// Why `--initial-cluster` could not be parsed. As in etcd, a member with data ignores this.
     pub bad_cluster: Option<Error>,
-    /// Where the founding members are found out, when the flags do not list them. Until then
-    /// [`Config::initial_cluster`] holds nobody or this member alone.
+    /// How the initial members are discovered when the flags do not list them. Until then [`Config::initial_cluster`]
+    /// is empty or holds only this member.
     pub discovery: Option<Discovery>,
     /// Whether the cluster exists and this member joins it.
     pub join: bool,
-    /// What the cluster's and members' IDs are made of besides URLs.
+    /// The cluster token. Cluster and member IDs are derived from it and the URLs.
     pub cluster_token: String,
-    /// Whether a change of members that endangers the quorum is refused.
+    /// Whether a membership change that endangers the quorum is rejected.
     pub strict_reconfig: bool,
-    /// Which tokens users get.
+    /// The type of auth tokens.
     pub auth_token: AuthToken,
-    /// The cost of a password's hash.
+    /// The bcrypt cost of password hashes.
     pub bcrypt_cost: u32,
-    /// How long a token that nobody uses is good for; etcd's default in place of 0.
+    /// How long an unused token stays valid; etcd's default if the flag is 0.
     pub auth_token_ttl: Duration,
-    /// Bytes that the store may take; see etcd's quota.
+    /// The storage quota, in bytes.
     pub quota_bytes: i64,
-    /// An apply or a read that takes longer is told of in the log.
+    /// An apply or a read that takes longer is logged.
     pub warning_apply: Duration,
-    /// A call of one request and one answer that takes longer is told of in the log.
+    /// A unary call that takes longer is logged.
     pub warning_unary_request: Duration,
-    /// Operations in one transaction, at most.
+    /// Maximum number of operations in one transaction.
     pub max_txn_ops: usize,
-    /// Bytes of one request, at most.
+    /// Maximum size of a request, in bytes.
     pub max_request_bytes: usize,
-    /// Streams on one connection, at most.
+    /// Maximum number of streams on one connection.
     pub max_concurrent_streams: u32,
-    /// Learners in the cluster, at most.
+    /// Maximum number of learners in the cluster.
     pub max_learners: usize,
-    /// Entries of the log that are kept for members that lag.
+    /// Number of log entries kept for lagging members.
     pub catch_up_entries: u64,
-    /// Length of a segment of the log, in bytes; how much of it is kept follows from this.
+    /// The size of a WAL segment, in bytes. It also determines how much of the log is kept.
     pub wal_segment_bytes: u64,
-    /// What requests, answers and events may take of the process' memory, about, while they wait for
-    /// clients or to be carried out; 0 is for a quarter of what there is.
+    /// The approximate memory budget for pending requests and for buffered responses and events. 0 means a quarter of
+    /// the available memory.
     pub client_memory_bytes: u64,
-    /// etcd's feature gates as they are set: name, stage, whether it is open.
+    /// etcd's feature gates: name, stage, and whether the gate is enabled.
     pub feature_gates: Vec<(&'static str, &'static str, bool)>,
-    /// Whether keys are compared with the other members' before anybody is served.
+    /// Whether the member compares its keys with those of other members before it serves clients.
     pub initial_corrupt_check: bool,
-    /// Time between two comparisons of all members' keys; zero for none.
+    /// The interval of the periodic corruption check; zero disables it.
     pub corrupt_check_time: Duration,
-    /// Time between two comparisons of what members keep of compactions.
+    /// The interval for comparing the members' compaction hashes.
     pub compact_hash_check_time: Option<Duration>,
-    /// What of the history is kept without anybody asking; `None` keeps all of it.
+    /// How much history auto-compaction keeps; `None` keeps all.
     pub auto_compaction: Option<AutoCompaction>,
-    /// Whether the leader tells others what is left of leases.
+    /// Whether the leader checkpoints the remaining TTLs of leases.
     pub lease_checkpoint: bool,
-    /// Whether a lease that is known is renewed also while entries wait to be applied.
+    /// Whether a known lease is renewed without waiting for pending entries to be applied.
     pub fast_lease_keep_alive: bool,
-    /// Whether leases are revoked also while other requests are refused, since too many entries wait.
+    /// Whether leases are still revoked while an apply backlog causes other requests to be rejected.
     pub priority_request: bool,
-    /// Whether the health service says that nobody is served during a defragmentation.
+    /// Whether the health service reports NOT_SERVING during defragmentation.
     pub stop_service_on_defrag: bool,
-    /// Whether other members are called from an address that they are told.
+    /// Whether outgoing peer connections use an advertised address as their source.
     pub set_member_local_addr: bool,
-    /// Time between two looks whether a downgrade is done; zero for none.
+    /// The interval for checking whether a downgrade is done; zero disables it.
     pub downgrade_check_time: Duration,
     /// Time between two progress notifications of a watcher.
     pub progress_interval: Duration,
-    /// The least time between two pings of a client; 0 is for Go's default.
+    /// Minimum interval between a client's pings; 0 means Go's default.
     pub keepalive_min_time: Duration,
-    /// Time after which an idle connection is asked whether it lives.
+    /// Idle time before a client is pinged.
     pub keepalive_interval: Duration,
-    /// Time that it has to answer.
+    /// The keepalive response timeout.
     pub keepalive_timeout: Duration,
     /// Whether several processes may listen on one port.
     pub reuse_port: bool,
-    /// What is logged, how and where.
+    /// The log settings.
     pub log: Log,
-    /// Whether the process keeps its memory out of the swap space.
+    /// Whether the process locks its memory to prevent swapping.
     pub memory_mlock: bool,
-    /// After so long a connection of another member that brings nothing is left.
+    /// A peer connection that receives nothing for this long is closed.
     pub raft_read_timeout: Duration,
-    /// After so long a connection to another member that takes nothing is left.
+    /// A peer connection whose writes block for this long is closed.
     pub raft_write_timeout: Duration,
-    /// Whether to go on as a cluster of one, with this member's data.
+    /// Whether to start as a single-member cluster with this member's data.
     pub force_new_cluster: bool,
-    /// Whether the disk is never asked to sync.
+    /// Whether fsync is disabled.
     pub unsafe_no_fsync: bool,
-    /// Under an operator: how it is kept from beginning anew on a lost disk.
+    /// Under an operator: the guard that stops a member with a lost disk from bootstrapping again.
     pub guard: Option<Guard>,
-    /// The config file that all settings are from, if there is one: flags and variables count for nothing then.
+    /// The config file, if there is one. Flags and variables are then ignored.
     pub file: Option<String>,
-    /// Variables that were taken for flags, with what may be shown of their values.
+    /// The environment variables that were used, with their values as they may be logged.
     pub variables: Vec<(String, String)>,
-    /// What the operator should know: flags without effect, variables that nobody knows.
+    /// Warnings to log, such as flags without effect and unrecognized variables.
     pub warnings: Vec<String>,
 }
 
-/// What the bootstrap guard needs to know.
+/// The settings of the bootstrap guard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guard {
     /// The file with the record that the operator wrote for this member.
     pub record: PathBuf,
-    /// A folder that lives as long as the pod: records that were acted on are marked there.
+    /// A directory that lives as long as the pod. Records that were used are marked there.
     pub marks: PathBuf,
     /// UID of the pod.
     pub pod_uid: String,
     /// UID of the object that the cluster belongs to.
     pub cluster_uid: String,
-    /// Where the kubelet finds the container's last words; written only where it exists.
+    /// The container's termination log; written only if the file exists.
     pub termination_log: PathBuf,
 }
 
-/// The guard's settings.
+/// The guard's flags.
 const GUARD: [&str; 4] = [
     "cairn-bootstrap-record",
     "cairn-bootstrap-marks",
@@ -275,7 +273,7 @@ const GUARD: [&str; 4] = [
     "cairn-cluster-uid",
 ];
 
-/// Below, a segment is little more than its head; above, a start would read too much.
+/// A smaller segment is little more than its header. With a larger one, a start reads too much.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = (64 << 10)..=(1 << 30);
 
 fn segment_bytes(bytes: u64) -> Result<u64, Error> {
@@ -288,21 +286,21 @@ fn segment_bytes(bytes: u64) -> Result<u64, Error> {
     )))
 }
 
-/// With less there is no room for one large request and its answer.
-const LEAST_CLIENT_MEMORY: u64 = 64 << 20;
+/// Less does not hold one large request and its response.
+const MIN_CLIENT_MEMORY: u64 = 64 << 20;
 
 fn client_memory(bytes: u64) -> Result<u64, Error> {
     match bytes {
-        0 | LEAST_CLIENT_MEMORY.. => Ok(bytes),
+        0 | MIN_CLIENT_MEMORY.. => Ok(bytes),
         _ => Err(Error::Invalid(format!(
-            "--cairn-client-memory-bytes is {bytes}; give at least {LEAST_CLIENT_MEMORY}, or 0 for a \
-             quarter of the memory that there is"
+            "--cairn-client-memory-bytes is {bytes}; give at least {MIN_CLIENT_MEMORY}, or 0 for a \
+             quarter of the available memory"
         ))),
     }
 }
 
 impl Guard {
-    /// The four settings belong together.
+    /// All four flags or none must be set.
     fn of(v: &Values<'_>) -> Result<Option<Self>, Error> {
         let [record, marks, pod_uid, cluster_uid] = GUARD.map(|name| v.text(name));
         let given = [&record, &marks, &pod_uid, &cluster_uid];
@@ -326,18 +324,18 @@ impl Guard {
     }
 }
 
-/// Reads the command line (without the program's name), the environment, and, if one is named,
-/// the config file, by `read_file`. A file stands alone: flags and variables are ignored beside it.
+/// Parses the command line (without the program name), the environment and the config file, which `read_file` reads.
+/// With a config file, flags and variables are ignored.
 ///
 /// # Errors
-/// What is wrong, with what to do.
+/// The problem, and how to fix it.
 pub fn parse(
     args: impl Iterator<Item = String>,
     env: impl Iterator<Item = (String, String)>,
     read_file: impl FnOnce(&str) -> std::io::Result<Vec<u8>>,
 ) -> Result<Command, Error> {
     let mut args: Vec<String> = args.collect();
-    // As in etcd these two come first of all.
+    // As in etcd, these two are checked first.
     match args.first().map(String::as_str) {
         Some(tcp_gateway::GATEWAY) => return tcp_gateway::parse(&args[1..]),
         Some(grpc_proxy::GRPC_PROXY) => return grpc_proxy::parse(&args[1..]),
@@ -377,7 +375,7 @@ pub fn parse(
                 .map_err(|error| Error::Invalid(format!("the config file {path}: {error}")))?;
             let mut values = sources::file(path, &bytes, &mut warnings)?;
             if values.contains_key(LISTEN_CLIENT) {
-                // Only who says the one in flags must say the other there.
+                // An advertise URL is required only if the listen URLs are set by a flag.
                 let advertised = || flags::default_of(ADVERTISE_CLIENT).to_owned();
                 values.entry(ADVERTISE_CLIENT).or_insert_with(advertised);
             }
@@ -392,13 +390,13 @@ pub fn parse(
     let log = Log::of(&v)?;
     match (Config::of(&v, log.clone(), variables, warnings), path) {
         (Ok(config), file) => Ok(Command::Run(Box::new(Config { file, ..config }))),
-        // As in etcd what a file says of the log counts only when all of it is good.
+        // As in etcd, a file's log settings apply only if the whole file is valid.
         (Err(error), Some(_)) => Err(error),
         (Err(error), None) => Err(Error::Logged(error.to_string(), Box::new(log))),
     }
 }
 
-/// The word that asks for an export.
+/// The sub-command's name.
 const EXPORT: &str = "export";
 
 fn export(
@@ -419,7 +417,7 @@ fn export(
     }
 }
 
-/// The word that asks for a check.
+/// The sub-command's name.
 const CHECK: &str = "check";
 
 fn check(
@@ -446,7 +444,7 @@ fn check(
         Some("json") => true,
         Some(_) => return Err(Error::Usage(usage.to_owned())),
     };
-    // Nobody means the folder that a server without flags would make.
+    // Require the flag: a server's default directory is unlikely to be the intended one.
     let names_data = |arg: &String| arg.trim_start_matches('-').starts_with("data-dir");
     let env: Vec<_> = env.collect();
     let from_env = env.iter().any(|(name, _)| name == "ETCD_DATA_DIR");
@@ -465,17 +463,17 @@ pub fn help() -> String {
     let mut text = String::from(
         "Usage:\n\n  cairn [flags]\n    Start a cairn server.\n\n  \
          cairn export --data-dir DIRECTORY [--wal-dir DIRECTORY] NEW-DIRECTORY\n    \
-         Write the data of a server that does not run so that etcd starts on them.\n\n  \
+         Convert the data of a stopped server into a data directory for etcd.\n\n  \
          cairn check --data-dir DIRECTORY [--wal-dir DIRECTORY] [-w simple|json]\n    \
-         Read all data of a server that does not run, and say whether they are whole.\n\n  \
+         Read all data of a stopped server, and report any corruption.\n\n  \
          cairn gateway start [--help]\n    \
-         Lead clients' connections to the members of a cluster.\n\n  \
+         Start a TCP gateway that forwards client connections to the members of a cluster.\n\n  \
          cairn grpc-proxy start [--help]\n    \
-         Answer clients with what members say, and ask those once for what many want.\n\n  \
+         Start a gRPC proxy that caches reads and coalesces watches and lease renewals.\n\n  \
          cairn snapshot save|status|verify|restore [--help]\n    \
          Save, inspect, check and restore snapshots of a cluster.\n\n  \
          cairn backup run|now|list|verify|log|restore [--help]\n    \
-         Back up a cluster, and restore it to any moment.\n",
+         Back up a cluster, and restore it to any point in time.\n",
     );
     let mut section = "";
     for flag in flags::all() {
@@ -485,25 +483,25 @@ pub fn help() -> String {
         }
         let note = match flag.effect {
             Effect::Full => "",
-            Effect::Never => "  (no effect: nothing here needs it)",
-            Effect::Refused => "  (gone: refused)",
+            Effect::Never => "  (accepted for compatibility; no effect in Cairn)",
+            Effect::Refused => "  (removed; not accepted)",
         };
         let (name, default, about) = (flag.name, flag.default, flag.about);
         text += &format!("  --{name} '{default}'{note}\n    {about}\n");
     }
-    text + "\nBesides:\n  --config-file ''\n    A file with all settings, in YAML or JSON; flags and \
-            variables count for nothing beside it.\n  --version\n    Say the version.\n  --help\n    \
-            Say this.\n"
+    text + "\nOther:\n  --config-file ''\n    Path to a config file in YAML or JSON. If set, other flags \
+            and environment variables are ignored.\n  --version\n    Print the version.\n  --help\n    \
+            Print this help.\n"
 }
 
-/// Longer requests hold up those of others, as in etcd.
+/// Larger requests delay other requests. The value is etcd's.
 const RECOMMENDED_REQUEST_BYTES: usize = 10 << 20;
 
-/// Flags of which the one wants the other.
+/// Setting the first flag requires the second.
 const LISTEN_CLIENT: &str = "listen-client-urls";
 const ADVERTISE_CLIENT: &str = "advertise-client-urls";
 
-/// Of `--cors`: every web page may ask.
+/// The value of `--cors` that allows all origins.
 const ALL_ORIGINS: &str = "*";
 
 /// The flag of feature gates.
@@ -537,7 +535,7 @@ impl Values<'_> {
         values::duration(&self.text(name)).unwrap_or_default()
     }
 
-    /// The same of a flag for which 0 is what it is without a word.
+    /// Like `duration`, for a flag where 0 means the default.
     fn duration_or_default(&self, name: &str) -> Duration {
         match self.duration(name) {
             Duration::ZERO => values::duration(flags::default_of(name)).unwrap_or_default(),
@@ -545,18 +543,18 @@ impl Values<'_> {
         }
     }
 
-    /// Whether a feature gate is open.
+    /// Whether a feature gate is enabled.
     fn gate(&self, name: &str) -> bool {
         let gates = self.text(GATES);
         let gate = values::GATES.iter().find(|gate| gate.name == name);
-        gate.is_some_and(|gate| values::is_open(&gates, gate))
+        gate.is_some_and(|gate| values::is_enabled(&gates, gate))
     }
 
     fn urls(&self, name: &str) -> Result<Vec<Url>, Error> {
         values::urls(&self.text(name)).map_err(Error::Invalid)
     }
 
-    /// Words that are separated by commas.
+    /// A comma-separated list.
     fn list(&self, name: &str) -> Vec<String> {
         let text = self.text(name);
         let words = text.split(',').map(str::trim);
@@ -564,8 +562,8 @@ impl Values<'_> {
         words.map(str::to_owned).collect()
     }
 
-    /// The same of a flag that says who may: one without a word is for nobody, and not for everybody.
-    /// Launchers write it so when a variable is missing.
+    /// An allowlist. A flag that is set but empty allows nothing, rather than everything. Launchers pass an empty value
+    /// when a variable is missing.
     fn allowed(&self, name: &str) -> Vec<String> {
         let words = self.list(name);
         if words.is_empty() && self.set(name) {
@@ -580,7 +578,7 @@ impl Values<'_> {
         (!path.is_empty()).then(|| PathBuf::from(path))
     }
 
-    /// URLs as etcd writes them, each once: IDs are made of the text.
+    /// URLs as etcd formats them, without duplicates. IDs are derived from this text.
     fn url_texts(&self, name: &str) -> Result<Vec<String>, Error> {
         let urls: BTreeSet<Url> = self.urls(name)?.into_iter().collect();
         Ok(urls.iter().map(Url::to_string).collect())
@@ -594,7 +592,7 @@ impl Config {
         variables: Vec<(String, String)>,
         mut warnings: Vec<String>,
     ) -> Result<Self, Error> {
-        without_effect(v, &mut warnings);
+        warn_ineffective_flags(v, &mut warnings);
         let heartbeat_ms: u64 = v.number("heartbeat-interval")?;
         let election_ms: u64 = v.number("election-timeout")?;
         if heartbeat_ms == 0 {
@@ -643,11 +641,11 @@ impl Config {
                     BTreeMap::new()
                 }),
                 (Some(Discovery::Srv(_)), _) => BTreeMap::new(),
-                // As in etcd: half of what names a domain leaves nobody.
+                // As in etcd, `--discovery-srv-name` without a domain leaves the list empty.
                 (None, false) if v.set("discovery-srv-name") => BTreeMap::new(),
                 _ => {
                     let urls = advertise_peer.iter().cloned().collect();
-                    // As in etcd a member without a name is not among them, and founds nothing.
+                    // As in etcd, a member with an empty name is not in the default list, and cannot bootstrap.
                     let founder = match name.as_str() {
                         "" => flags::default_of("name"),
                         name => name,
@@ -747,8 +745,8 @@ impl Config {
         };
         if config.max_request_bytes > RECOMMENDED_REQUEST_BYTES {
             config.warnings.push(format!(
-                "exceeded recommended request limit: --max-request-bytes is {}, the most that is \
-                 recommended is {RECOMMENDED_REQUEST_BYTES}",
+                "exceeded recommended request limit: --max-request-bytes is {}, the recommended \
+                 maximum is {RECOMMENDED_REQUEST_BYTES}",
                 config.max_request_bytes
             ));
         }
@@ -757,11 +755,11 @@ impl Config {
         Ok(config)
     }
 
-    /// Begins as somebody else says and not as the flags do: founds the cluster that
-    /// `cluster_text` (in the notation of `--initial-cluster`) describes, or joins it.
+    /// Overrides the bootstrap flags: creates or joins the cluster that `cluster_text` describes, in the notation of
+    /// `--initial-cluster`.
     ///
     /// # Errors
-    /// What is wrong with the text.
+    /// The text is invalid.
     pub fn begin(&mut self, join: bool, cluster_text: &str, token: &str) -> Result<(), Error> {
         self.initial_cluster = initial_cluster(cluster_text)?;
         self.bad_cluster = None;
@@ -771,16 +769,16 @@ impl Config {
         self.check_founding()
     }
 
-    /// Takes the founding members that discovery found, in the notation of `--initial-cluster`.
+    /// Sets the initial members that discovery found, in the notation of `--initial-cluster`.
     ///
     /// # Errors
-    /// What is wrong with the text.
+    /// The text is invalid.
     pub fn discovered(&mut self, cluster_text: &str) -> Result<(), Error> {
         self.initial_cluster = initial_cluster(cluster_text)?;
         Ok(())
     }
 
-    /// Whether two founding members have a peer URL in common; no cluster comes of that.
+    /// Whether two initial members share a peer URL, which prevents bootstrapping.
     pub fn has_duplicate_url(&self) -> bool {
         let urls = || self.initial_cluster.values().flatten();
         urls().count() > urls().collect::<BTreeSet<_>>().len()
@@ -789,7 +787,7 @@ impl Config {
     /// The URLs of this member in `--initial-cluster`.
     ///
     /// # Errors
-    /// In etcd's words: what is wrong with the flag, or that this member is not there.
+    /// The flag is invalid or does not list this member. The texts are etcd's.
     pub fn listed(&self) -> Result<&BTreeSet<String>, Error> {
         if let Some(bad) = &self.bad_cluster {
             return Err(bad.clone());
@@ -802,11 +800,11 @@ impl Config {
         })
     }
 
-    /// Checks that this member is one of those that found the cluster, under the URLs that it tells
-    /// others. Only a member without data needs that: later the log says who is in the cluster.
+    /// Checks that `--initial-cluster` lists this member with its advertised URLs. Only a member without data needs
+    /// this: later the log defines the membership.
     ///
     /// # Errors
-    /// In etcd's words.
+    /// The mismatch, with etcd's text.
     pub fn check_founding(&self) -> Result<(), Error> {
         let own = self.listed()?;
         let advertised: BTreeSet<String> = self.advertise_peer.iter().cloned().collect();
@@ -831,8 +829,8 @@ impl Config {
             let host = url.host_str().unwrap_or_default();
             if is_http && !can_bind(host) {
                 return Err(Error::Invalid(format!(
-                    "expected IP in URL for binding ({url}): {host:?} is no address; listen on an \
-                     address or on 0.0.0.0"
+                    "expected IP in URL for binding ({url}): {host:?} is not an IP address; listen on \
+                     an IP address or on 0.0.0.0"
                 )));
             }
         }
@@ -885,8 +883,8 @@ impl Config {
     }
 }
 
-/// Whether a host is this machine's own name, or an address: as in Go not one in an odd notation, as `127.1`.
-/// Behind an address may be the name of the interface that it belongs to.
+/// Whether a host is `localhost` or an IP address, with an optional zone. As in Go, unusual notations such as `127.1`
+/// are rejected.
 fn can_bind(host: &str) -> bool {
     let (address, interface) = host.split_once('%').unwrap_or((host, ""));
     let is_address = match interface {
@@ -896,17 +894,17 @@ fn can_bind(host: &str) -> bool {
     is_address || host.eq_ignore_ascii_case("localhost")
 }
 
-/// Whether two URLs name one address to listen on.
+/// Whether two URLs name the same listen address.
 fn same_address(one: &Url, other: &Url) -> bool {
     let address = |url: &Url| {
         let host = url.host_str().map(str::to_owned);
-        // Of a socket the path counts, which others do not have.
+        // The path identifies a unix socket. Other URLs have none.
         (host, url.port_or_known_default(), url.path().to_owned())
     };
     address(one) == address(other)
 }
 
-/// Flags that etcd is about to drop, with its words. As there it says so whatever they are set to.
+/// Deprecated flags with etcd's warnings. As in etcd, the warning does not depend on the value.
 const DEPRECATED: [(&str, &str); 2] = [
     (
         "max-snapshots",
@@ -919,28 +917,27 @@ const DEPRECATED: [(&str, &str); 2] = [
     ),
 ];
 
-/// Says of every flag that was set and does nothing, or will soon be gone, that it is so.
-fn without_effect(v: &Values<'_>, warnings: &mut Vec<String>) {
+/// Warns about each flag that is set and has no effect or is deprecated.
+fn warn_ineffective_flags(v: &Values<'_>, warnings: &mut Vec<String>) {
     let deprecated = DEPRECATED.iter().filter(|(name, _)| v.set(name));
     warnings.extend(deprecated.map(|(_, words)| (*words).to_owned()));
     for flag in flags::all().filter(|flag| flag.effect == Effect::Never) {
         if v.text(flag.name) != flag.default {
             warnings.push(format!(
-                "--{} has no effect: nothing here needs it",
+                "--{} has no effect in Cairn; you can remove it",
                 flag.name
             ));
         }
     }
     let gates = v.text(GATES);
     for gate in values::GATES.iter().filter(|gate| !gate.works) {
-        if values::is_open(&gates, gate) != values::is_open_by_default(gate) {
+        if values::is_enabled(&gates, gate) != values::is_enabled_by_default(gate) {
             warnings.push(format!("the feature gate {} has no effect", gate.name));
         }
     }
 }
 
-/// A time that a connection between members may do nothing for: heartbeats of the link come often,
-/// but not more often than this allows.
+/// Reads a peer connection timeout. It has a minimum, so that it stays above the link's heartbeat interval.
 fn peer_timeout(v: &Values<'_>, flag: &str, warnings: &mut Vec<String>) -> Duration {
     let given = v.duration(flag);
     if given < MIN_PEER_TIMEOUT {
@@ -952,7 +949,7 @@ fn peer_timeout(v: &Values<'_>, flag: &str, warnings: &mut Vec<String>) -> Durat
     given.max(MIN_PEER_TIMEOUT)
 }
 
-/// The founding members, as `name=URL` pairs; a name may come several times.
+/// Parses the initial members from `name=URL` pairs. A name may occur several times.
 fn initial_cluster(text: &str) -> Result<BTreeMap<String, BTreeSet<String>>, Error> {
     let mut cluster: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for pair in text
@@ -962,7 +959,7 @@ fn initial_cluster(text: &str) -> Result<BTreeMap<String, BTreeSet<String>>, Err
     {
         let (name, url) = pair.split_once('=').ok_or_else(|| {
             Error::Invalid(format!(
-                "--initial-cluster: {pair:?} has not the form name=URL"
+                "--initial-cluster: {pair:?} does not have the form name=URL"
             ))
         })?;
         let url = values::url(url.trim())

@@ -1,21 +1,21 @@
-//! Where log lines go, and how a file of them is kept from growing.
+//! Log outputs and log rotation.
 
 use serde_json::Value;
 
 use crate::{Error, Values, values};
 
-/// The output that etcd allows alone only.
+/// The output that etcd does not allow together with others.
 const DEFAULT: &str = "default";
 /// The output that is systemd's journal.
 pub const JOURNAL: &str = "systemd/journal";
-/// Outputs that are no files. As in etcd the journal is not among them.
+/// Outputs that are not files. As in etcd, the journal is not among them.
 const NO_FILES: [&str; 3] = [DEFAULT, "stderr", "stdout"];
-/// Megabytes of a file when nobody says.
+/// The default size limit of a log file, in megabytes.
 const DEFAULT_MEGABYTES: u64 = 100;
-/// Where a file of lines would be longer than any disk: a mistake, and the bytes would not fit.
+/// A larger limit exceeds any disk, so it is a mistake. It would also overflow in bytes.
 const MAX_MEGABYTES: u64 = 1 << 40;
 
-/// What is logged, how and where.
+/// The log settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Log {
     /// debug, info, warn, error, panic or fatal.
@@ -24,23 +24,23 @@ pub struct Log {
     pub json: bool,
     /// Where lines go: default, stderr, stdout, [`JOURNAL`], or files; each once.
     pub outputs: Vec<String>,
-    /// When a file of lines is put aside; it grows when not set.
+    /// The rotation settings. Without them the file grows without limit.
     pub rotation: Option<LogRotation>,
 }
 
-/// When a file of log lines is put aside, and what is kept of those: the rules of lumberjack, the
-/// library that etcd's are.
+/// When a log file is rotated, and which old files are kept. The rules are those of lumberjack, the library that etcd
+/// uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogRotation {
-    /// Megabytes that a file may hold.
+    /// Maximum size of a file, in megabytes.
     pub megabytes: u64,
-    /// Days that files are kept; `None` for no limit.
+    /// Days to keep old files; `None` for no limit.
     pub days: Option<u32>,
-    /// Files that are kept; `None` for no limit.
+    /// Number of old files to keep; `None` for no limit.
     pub backups: Option<usize>,
-    /// Whether their names say the local time, and not UTC.
+    /// Whether the names of old files use local time instead of UTC.
     pub local_time: bool,
-    /// Whether they are compressed.
+    /// Whether old files are compressed.
     pub compress: bool,
 }
 
@@ -96,7 +96,7 @@ fn outputs(v: &Values<'_>) -> Result<Vec<String>, Error> {
 }
 
 impl LogRotation {
-    /// What the flags say; `None` when files grow.
+    /// Reads the rotation flags; `None` when rotation is disabled.
     fn of(v: &Values<'_>, outputs: &[String]) -> Result<Option<Self>, Error> {
         if !v.bool("enable-log-rotation") {
             return Ok(None);
@@ -105,7 +105,7 @@ impl LogRotation {
             .iter()
             .filter(|output| !NO_FILES.contains(&output.as_str()));
         let files = files.count();
-        // As in etcd two outputs that are no files are let pass: nothing grows.
+        // As in etcd, several outputs without a file are accepted: there is nothing to rotate.
         if files > 1 || (files == 0 && outputs.len() == 1) {
             return invalid(
                 "--log-outputs requires a single file path when --log-rotate-config-json is \
@@ -123,12 +123,16 @@ impl LogRotation {
         let mut rotation = Self::default();
         let fields = match parsed {
             Value::Object(fields) => fields,
-            // As Go's library has it this sets nothing.
+            // As in Go's library, `null` sets nothing.
             Value::Null => serde_json::Map::new(),
-            other => return invalid(format!("invalid log rotation config: {other} is no object")),
+            other => {
+                return invalid(format!(
+                    "invalid log rotation config: {other} is not an object"
+                ));
+            }
         };
         for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
-            // Go's library takes names in any case, and knows no wrong ones.
+            // Go's library ignores the case of names, and ignores unknown names.
             match name.to_ascii_lowercase().as_str() {
                 "maxsize" => rotation.megabytes = size(name, value)?,
                 "maxage" => rotation.days = limit(name, value)?,
@@ -153,7 +157,7 @@ fn number(name: &str, value: &Value) -> Result<i64, Error> {
     })
 }
 
-/// etcd writes no line at all below zero.
+/// Rejects a negative size, with which etcd writes no log at all.
 fn size(name: &str, value: &Value) -> Result<u64, Error> {
     let size = u64::try_from(number(name, value)?).ok();
     match size.filter(|size| *size <= MAX_MEGABYTES) {
@@ -165,10 +169,10 @@ fn size(name: &str, value: &Value) -> Result<u64, Error> {
     }
 }
 
-/// Zero and below are no limit.
+/// Zero or less means no limit.
 fn limit<N: TryFrom<i64>>(name: &str, value: &Value) -> Result<Option<N>, Error> {
     let number = number(name, value)?;
-    // What is too large for the type is no limit either.
+    // A value too large for the type also means no limit.
     Ok((number > 0).then(|| N::try_from(number).ok()).flatten())
 }
 

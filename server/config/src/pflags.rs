@@ -1,18 +1,18 @@
-//! Flags of etcd's sub-commands. Those are read by another library than the server's own flags, with
-//! other rules, other words and another exit code: two dashes, and the usage behind each error.
+//! Flags of sub-commands. etcd parses them with a different library than the server's flags, so the rules, messages and
+//! exit code differ. Flags need two dashes, and the usage follows each error.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{Command, Error, values};
 
-/// The word behind a group's that starts what it is about.
+/// The command that starts a gateway or proxy.
 pub(crate) const START: &str = "start";
 
-/// What a flag of a sub-command takes.
+/// The value type of a sub-command's flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Takes {
     Text,
-    /// Texts, separated by commas; given again they come behind those before.
+    /// A comma-separated list. Repeating the flag appends to it.
     Texts,
     Bool,
     Duration,
@@ -27,9 +27,9 @@ pub(crate) struct PFlag {
     pub name: &'static str,
     pub takes: Takes,
     pub default: &'static str,
-    /// What it is for, in etcd's words: people compare the two.
+    /// The help text. It is etcd's where etcd has the flag, because users compare the two.
     pub usage: &'static str,
-    /// The letter that stands for it behind a single dash.
+    /// The single-letter shorthand.
     pub letter: Option<char>,
 }
 
@@ -49,7 +49,7 @@ impl PFlag {
         }
     }
 
-    /// The same with a letter that stands for it.
+    /// Adds a single-letter shorthand.
     pub const fn or(self, letter: char) -> Self {
         Self {
             letter: Some(letter),
@@ -58,30 +58,30 @@ impl PFlag {
     }
 }
 
-/// Sub-commands about one thing.
+/// A group of related sub-commands.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PGroup {
-    /// The word before theirs, as `backup`.
+    /// The group's name, such as `backup`.
     pub name: &'static str,
     pub short: &'static str,
     pub commands: &'static [PCommand],
 }
 
-/// A sub-command: its group's word, then its own.
+/// A sub-command: the group's name, then its own.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PCommand {
-    /// The group's word, as `gateway`.
+    /// The group's name, such as `gateway`.
     pub group: &'static str,
-    /// Its own, as `start`.
+    /// The command's name, such as `start`.
     pub name: &'static str,
-    /// What it takes besides flags, for its usage; nothing when empty.
+    /// Its positional arguments, as the usage shows them; none when empty.
     pub words: &'static str,
     pub short: &'static str,
-    /// In the order of the alphabet.
+    /// In alphabetical order.
     pub flags: &'static [PFlag],
 }
 
-/// What a line asks for.
+/// The result of parsing a command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Parsed {
     Values(PValues),
@@ -93,15 +93,15 @@ pub(crate) enum Parsed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PValues {
     flags: BTreeMap<&'static str, Vec<String>>,
-    /// What is no flag, nor the value of one.
+    /// The positional arguments.
     pub words: Vec<String>,
 }
 
 impl PGroup {
-    /// Reads what stands behind the group's word: a command with its values, or what is said instead.
+    /// Parses the arguments after the group's name. Returns a command with its values, or the help to print.
     ///
     /// # Errors
-    /// A command or a flag that is not understood, with the usage.
+    /// An unknown command or an invalid flag, with the usage.
     pub fn parse(
         &self,
         args: &[String],
@@ -116,13 +116,13 @@ impl PGroup {
             _ => return Ok(Err(Command::Say(self.usage()))),
         };
         let Some(command) = self.commands.iter().find(|command| command.name == word) else {
-            let problem = format!("there is no command {word:?} of cairn {}", self.name);
+            let problem = format!("cairn {} has no command {word:?}", self.name);
             return refused(&problem, &self.usage());
         };
         match parse(args, command.flags) {
             Ok(Parsed::Help) => Ok(Err(Command::Say(command.help()))),
             Ok(Parsed::Values(values)) if command.words.is_empty() && !values.words.is_empty() => {
-                let problem = format!("{:?} belongs to no flag", values.words[0]);
+                let problem = format!("unexpected argument {:?}", values.words[0]);
                 refused(&problem, &command.usage())
             }
             Ok(Parsed::Values(values)) => Ok(Ok((command, values))),
@@ -148,14 +148,14 @@ impl PGroup {
 }
 
 impl PCommand {
-    /// Reads what stands behind the group's word: the values of the command, or what is said instead.
+    /// Parses the arguments after the group's name. Returns this command's values, or the help to print.
     ///
     /// # Errors
-    /// A flag that is not understood, with the usage.
+    /// An invalid flag, with the usage.
     pub fn of_group(&self, args: &[String]) -> Result<Result<PValues, Command>, Error> {
         let refused = |problem: String, usage: String| Err(self.refusal(&problem, &usage));
         let Some(at) = start_of(args) else {
-            // The group by itself takes no flag but the one for help.
+            // The group itself accepts only the help flag.
             return match parse(args, &[]) {
                 Err(problem) => refused(problem, self.group_usage()),
                 Ok(_) => {
@@ -177,7 +177,7 @@ impl PCommand {
         Error::Command(format!("Error: {problem}\n{usage}\n{problem}"))
     }
 
-    /// How what concerns the group is used.
+    /// The usage of the group.
     fn group_usage(&self) -> String {
         let group = self.group;
         format!(
@@ -188,7 +188,7 @@ impl PCommand {
         )
     }
 
-    /// How it is used, with all flags.
+    /// The usage of the command, with all flags.
     fn usage(&self) -> String {
         let left = |flag: &PFlag| {
             let letter = match flag.letter {
@@ -216,7 +216,7 @@ impl PCommand {
             };
             (left(flag), format!("{}{default}", flag.usage))
         });
-        // Help stands where the alphabet has it.
+        // `--help` is listed in alphabetical order too.
         let before = |flag: &&PFlag| flag.name < "help";
         let at = self.flags.iter().filter(before).count();
         let mut lines: Vec<(String, String)> = lines.collect();
@@ -255,17 +255,17 @@ impl PCommand {
         given.unwrap_or_else(|| texts(self.default(name)))
     }
 
-    /// The value of a switch.
+    /// The value of a boolean flag.
     pub fn bool(&self, values: &PValues, name: &str) -> bool {
         values::bool(&self.text(values, name)).unwrap_or_default()
     }
 
-    /// The value of a flag that takes a time.
+    /// The value of a duration flag.
     pub fn duration(&self, values: &PValues, name: &str) -> Duration {
         values::duration(&self.text(values, name)).unwrap_or_default()
     }
 
-    /// The value of a flag that takes a number, or the largest that there is here.
+    /// The value of an integer flag, capped at `i64::MAX`.
     pub fn number(&self, values: &PValues, name: &str) -> i64 {
         let number: i128 = values::integer(&self.text(values, name)).unwrap_or_default();
         number.try_into().unwrap_or(i64::MAX)
@@ -277,9 +277,9 @@ impl PCommand {
     }
 }
 
-/// The place of the word that starts what the group is about, if that is the first one that is neither a flag nor
-/// the value of one: flags may stand before it. As in etcd's library each flag without `=` is taken to have a
-/// value behind it, which is wrong for switches, and must not be the last but one.
+/// The index of `start`, if it is the first positional argument. Flags may come before it. Like etcd's library, this
+/// assumes that each flag without `=` is followed by a value, which is wrong for boolean flags. `start` must follow
+/// that value.
 fn start_of(args: &[String]) -> Option<usize> {
     let mut at = 0;
     loop {
@@ -308,13 +308,13 @@ impl PValues {
     }
 }
 
-/// Reads flags. Words that are none are kept apart.
+/// Parses flags, and collects positional arguments separately.
 ///
 /// # Errors
-/// The first flag that is not understood.
+/// The first invalid flag.
 fn parse(args: &[String], flags: &[PFlag]) -> Result<Parsed, String> {
     let mut values = PValues::default();
-    // A flag like others: errors behind it are still reported.
+    // Parsing continues after `--help`, so later errors are still reported.
     let mut help = false;
     let mut args = args.iter();
     while let Some(arg) = args.next() {
@@ -399,13 +399,13 @@ fn texts(value: &str) -> Vec<String> {
     }
 }
 
-/// What is wrong with a number, in the words of the function of Go's that reads it.
+/// The error for an invalid number, with the text of the Go function that parses it.
 fn no_number<N: TryFrom<i128>>(function: &str, value: &str) -> Option<String> {
     let problem = values::integer::<N>(value).err()?;
     Some(format!("strconv.{function}: parsing {value:?}: {problem}"))
 }
 
-/// What is wrong with a value, in Go's words.
+/// The error for an invalid value, with Go's text.
 fn problem(takes: Takes, value: &str) -> Option<String> {
     match takes {
         Takes::Int => no_number::<i64>("ParseInt", value),
@@ -416,7 +416,7 @@ fn problem(takes: Takes, value: &str) -> Option<String> {
             .is_none()
             .then(|| format!("strconv.ParseBool: parsing {value:?}: invalid syntax")),
         Takes::Duration => values::duration(value).is_none().then(|| {
-            // Go tells these apart.
+            // Go has different messages for these cases.
             let number = value.starts_with(|c: char| c.is_ascii_digit());
             let unit = value.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
             match (number, unit) {

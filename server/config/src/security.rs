@@ -1,4 +1,4 @@
-//! How clients' and peers' connections are secured, as flags say it.
+//! The TLS flags for client and peer connections.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use address::Url;
 
 use crate::{Config, Error, Values, sources::CLIENT_ALLOWED_CN};
 
-/// Schemes of URLs that are secured.
+/// URL schemes that use TLS.
 const SECURE: &[&str] = &["https", "unixs"];
 
 /// Whether a URL is served with TLS.
@@ -23,40 +23,39 @@ pub struct KeyPair {
     pub key: PathBuf,
 }
 
-/// One side: clients or peers.
+/// The TLS settings of one side: clients or peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
-    /// What listeners show.
+    /// The certificate of listeners.
     pub certificate: Option<KeyPair>,
-    /// What calls show instead.
+    /// A separate certificate for outgoing connections.
     pub client_certificate: Option<KeyPair>,
-    /// Who signed the certificates that are believed.
+    /// The trusted CA bundle.
     pub trusted_ca: Option<PathBuf>,
-    /// Whether everybody who connects must show a certificate.
+    /// Whether incoming connections must present a certificate.
     pub client_cert_auth: bool,
-    /// Certificates that are believed no longer.
+    /// The revocation list (CRL).
     pub crl: Option<PathBuf>,
     /// Common names that are allowed; all when empty.
     pub allowed_cns: Vec<String>,
     /// Host names that are allowed; all when empty.
     pub allowed_hostnames: Vec<String>,
-    /// Whether listeners show a certificate that the member makes for itself. Never together with
-    /// `certificate`.
+    /// Whether listeners use a self-signed certificate. Never set together with `certificate`.
     pub self_made: bool,
-    /// Whether a certificate need not be good for the address that it comes from.
+    /// Whether to skip checking a certificate's SANs against the remote address.
     pub skip_san_check: bool,
 }
 
-/// What is the same for both sides.
+/// TLS settings shared by client and peer connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsLimits {
-    /// Whether only TLS 1.3 is spoken.
+    /// Whether only TLS 1.3 is enabled.
     pub min_is_13: bool,
-    /// Whether only TLS 1.2 is spoken.
+    /// Whether only TLS 1.2 is enabled.
     pub max_is_12: bool,
-    /// Cipher suites of TLS 1.2 by Go's names; the good ones when empty.
+    /// TLS 1.2 cipher suites by Go's names; all supported ones when empty.
     pub cipher_suites: Vec<String>,
-    /// How many years a certificate is made for.
+    /// The validity of self-signed certificates, in years.
     pub self_made_years: u32,
 }
 
@@ -64,10 +63,10 @@ pub struct TlsLimits {
 pub(crate) const TLS12: &str = "TLS1.2";
 pub(crate) const TLS13: &str = "TLS1.3";
 
-/// The words of one side's flags and messages.
+/// How flags and messages name one side.
 #[derive(Clone, Copy)]
 struct Side {
-    /// Before the names of flags.
+    /// The prefix of flag names.
     prefix: &'static str,
     name: &'static str,
 }
@@ -108,7 +107,7 @@ impl Security {
     fn of(v: &Values<'_>, side: Side, warnings: &mut Vec<String>) -> Result<Self, Error> {
         let Side { prefix, name } = side;
         let flag = |name: &str| format!("{prefix}{name}");
-        // Not the prefix of the others.
+        // These flags use the side's name, not its prefix.
         let hostnames = format!("{name}-cert-allowed-hostname");
         let crl = format!("{name}-crl-file");
         let mut security = Self {
@@ -146,8 +145,8 @@ impl Security {
         ))
     }
 
-    /// etcd drops all that says who may connect when it makes its own certificates, and lets in
-    /// everybody. Nobody means that.
+    /// With auto TLS, etcd ignores all access restrictions and accepts every client. That is never intended, so the
+    /// combination is rejected.
     fn check_self_made(&self, Side { prefix, name }: Side) -> Result<(), Error> {
         let restricted = self.client_cert_auth
             || self.trusted_ca.is_some()
@@ -157,7 +156,7 @@ impl Security {
             || !self.allowed_hostnames.is_empty();
         if self.self_made && restricted {
             return invalid(format!(
-                "--{prefix}auto-tls lets everybody connect, but other flags say who may: give \
+                "--{prefix}auto-tls accepts any client, but other flags restrict access: give \
                  --{prefix}cert-file and --{prefix}key-file, or only --{prefix}auto-tls for {name} \
                  connections"
             ));
@@ -165,12 +164,12 @@ impl Security {
         Ok(())
     }
 
-    /// Whether listeners have something to show.
+    /// Whether listeners have a certificate.
     pub fn can_listen(&self) -> bool {
         self.certificate.is_some() || self.self_made
     }
 
-    /// What etcd warns of for a listener without TLS.
+    /// Adds etcd's warnings for a listener without TLS.
     fn warn_plain(&self, url: &Url, side: Side, warnings: &mut Vec<String>) {
         let (scheme, auth) = match side.name {
             "peer" => ("HTTP", "--peer-client-cert-auth"),
@@ -193,7 +192,7 @@ impl Security {
     }
 }
 
-/// What may be absent of a pair, which decides over etcd's words.
+/// Which files of a pair may be absent. This selects etcd's error text.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Absent {
     Neither,
@@ -263,7 +262,7 @@ impl TlsLimits {
     }
 }
 
-/// Checks each listener's URL against what there is to show.
+/// Checks that each TLS listener has a certificate.
 pub(crate) fn check(config: &mut Config) -> Result<(), Error> {
     let mut warnings = Vec::new();
     for url in config
@@ -307,8 +306,8 @@ pub(crate) fn check(config: &mut Config) -> Result<(), Error> {
     ] {
         if security.client_cert_auth && security.trusted_ca.is_none() {
             warnings.push(format!(
-                "client certificates are asked for without {flag}: everybody with a certificate \
-                 of one of the system's CAs is let in"
+                "client certificates are required without {flag}: any certificate signed by one \
+                 of the system's CAs is accepted"
             ));
         }
     }

@@ -11,36 +11,36 @@ use crate::{
     pflags::{PCommand, PFlag, PGroup, Takes},
 };
 
-/// The word that asks for what concerns snapshot files.
+/// The sub-command's name.
 pub(crate) const SNAPSHOT: &str = "snapshot";
 
-/// What is to be done with a snapshot file.
+/// A parsed `cairn snapshot` command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
-    /// The words that are no flags. There should be one: the file.
+    /// The positional arguments. There should be one: the file.
     pub files: Vec<String>,
-    /// What to do.
+    /// The sub-command to run.
     pub task: SnapshotTask,
 }
 
-/// What can be done with a snapshot file.
+/// The sub-commands of `cairn snapshot`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SnapshotTask {
-    /// To write one from a running member.
+    /// Save a snapshot of a running member.
     Save {
-        /// How the member is reached.
+        /// How to connect to the member.
         client: Client,
-        /// How long it may take; `None` for as long as needed.
+        /// The timeout; `None` for no limit.
         limit: Option<Duration>,
     },
-    /// To print what is in it.
+    /// Print a summary of the file.
     Status {
         /// The format, as it was given.
         write_out: String,
     },
-    /// To check all of it.
+    /// Verify the whole file.
     Verify,
-    /// To make a data directory of it.
+    /// Create a data directory from the file.
     Restore(Box<SnapshotRestore>),
 }
 
@@ -49,15 +49,15 @@ pub enum SnapshotTask {
 pub struct SnapshotRestore {
     /// The member that will start on the data, as its own flags describe it.
     pub member: Config,
-    /// Whether a file is taken that has no checksum or another one.
+    /// Whether to accept a file whose checksum is missing or wrong.
     pub skip_hash_check: bool,
-    /// By how much the newest revision rises.
+    /// The amount added to the latest revision.
     pub bump_revision: u64,
-    /// Whether history up to there is compacted.
+    /// Whether history up to the new revision is marked as compacted.
     pub mark_compacted: bool,
 }
 
-/// What a file is called in usages.
+/// The placeholder for the file in usage texts.
 const FILE: &str = "<filename>";
 
 /// Flags of `restore` that describe the member. The server has the same ones.
@@ -183,7 +183,7 @@ const COMMANDS: PGroup = PGroup {
     ],
 };
 
-/// Reads what stands behind `snapshot`.
+/// Parses the arguments after `snapshot`.
 pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Command, Error> {
     let (command, values) = match COMMANDS.parse(args)? {
         Ok(parsed) => parsed,
@@ -192,7 +192,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
     let task = match command.name {
         "save" => SnapshotTask::Save {
             client: Client::of(command, &values, env)?,
-            // A snapshot takes as long as it takes, unless a limit was set.
+            // Saving has no timeout unless one was set explicitly.
             limit: (values.has("command-timeout") || env.contains_key("ETCDCTL_COMMAND_TIMEOUT"))
                 .then(|| command.duration(&values, "command-timeout")),
         },
@@ -220,13 +220,13 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
     })))
 }
 
-/// The member that a server with these flags is.
+/// The configuration of a server with these flags.
 fn member(flags: impl Iterator<Item = String>) -> Result<Config, Error> {
     let no_file = |_: &str| Err(std::io::ErrorKind::NotFound.into());
     match crate::parse(flags, std::iter::empty(), no_file) {
         Ok(Command::Run(config)) => Ok(*config),
         Ok(_) => Err(Error::Command(
-            "Error: these flags are no member's".to_owned(),
+            "Error: these flags do not describe a member".to_owned(),
         )),
         Err(error) => Err(Error::Command(format!("Error: {error}"))),
     }

@@ -1,4 +1,4 @@
-//! Where values come from: the command line, the environment, or a file alone.
+//! The sources of values: the command line and the environment, or else a config file.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{
 
 /// The prefix of the variables of etcd's flags.
 const PREFIX: &str = "ETCD_";
-/// Variables that are no flags and yet known.
+/// Known variables that have no flag.
 const KNOWN_VARIABLES: &[&str] = &["ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY"];
 
 /// What was given on the command line.
@@ -24,14 +24,14 @@ pub(crate) struct CommandLine {
 }
 
 impl CommandLine {
-    /// Takes a value of a flag, which may have been given before.
+    /// Records a value of a flag that may have been given before.
     fn take(&mut self, flag: &Flag, value: String) {
         let before = self.values.get(flag.name);
         let before = before.map_or(flag.default, String::as_str);
         let value = match flag.kind {
             Kind::Gates => values::more_gates(before, &value),
-            // As in etcd nothing is changed by no URL, which launchers write with an empty variable,
-            // nor by one that is there already.
+            // As in etcd, a duplicate URL changes nothing. Nor does an empty one, which launchers pass for an empty
+            // variable.
             Kind::Urls if value.is_empty() || before.split(',').any(|url| url == value) => {
                 before.to_owned()
             }
@@ -41,8 +41,7 @@ impl CommandLine {
     }
 }
 
-/// Reads the command line as Go's flag package does: one dash or two, `-x=v` or `-x v`, and `--` behind
-/// the last.
+/// Parses the command line as Go's flag package does: one dash or two, `-x=v` or `-x v`, and `--` after the last flag.
 pub(crate) fn command_line(mut args: impl Iterator<Item = String>) -> Result<CommandLine, Error> {
     let mut line = CommandLine::default();
     while let Some(arg) = args.next() {
@@ -76,7 +75,7 @@ pub(crate) fn command_line(mut args: impl Iterator<Item = String>) -> Result<Com
                 line.version = values::bool(&value).ok_or_else(|| no_bool(name, &value))?;
             }
             "config-file" => line.config_file = Some(needed(value)?),
-            // These may have a value, and need none.
+            // These take an optional value.
             ignored if IGNORED.contains(&ignored) => {}
             name => {
                 let flag = find(name).ok_or_else(|| {
@@ -95,7 +94,7 @@ pub(crate) fn command_line(mut args: impl Iterator<Item = String>) -> Result<Com
     Ok(line)
 }
 
-/// The place of the first argument that is neither a flag nor the value of one, as [`command_line`] reads them.
+/// The index of the first positional argument, by the rules of [`command_line`].
 pub(crate) fn first_word(args: &[String]) -> Option<usize> {
     let mut at = 0;
     loop {
@@ -117,12 +116,12 @@ fn no_bool(flag: &str, value: &str) -> Error {
     ))
 }
 
-/// What became of a flag of before, to be said behind its name.
+/// A hint to append to the error for a flag that was removed or renamed.
 fn renamed(name: &str) -> String {
     let mut gone = FLAGS.iter().filter(|flag| flag.effect == Effect::Refused);
     if gone.any(|flag| flag.name == name) {
-        let heirs = "--discovery-token and --discovery-endpoints took its place";
-        return format!(": it is gone with etcd's second version; {heirs}");
+        let advice = "use --discovery-token and --discovery-endpoints instead";
+        return format!(": it was removed with v2 discovery; {advice}");
     }
     let Some(name) = name.strip_prefix("experimental-") else {
         return String::new();
@@ -162,11 +161,11 @@ pub(crate) fn variable(flag: &str) -> String {
     }
 }
 
-/// Flags whose values no log shows. The user may come with the password.
+/// Flags whose values are never logged. The user name may include the password.
 const SECRETS: [&str; 2] = ["discovery-password", "discovery-user"];
 
-/// Adds what the environment says, and returns the variables that count, with what may be shown of their
-/// values. A flag and its variable together are refused: one of them was meant to be gone.
+/// Adds values from the environment. Returns the variables that were used, with their values as they may be logged.
+/// Setting both a flag and its variable is an error: one of them is probably a leftover.
 pub(crate) fn environment(
     line: &mut CommandLine,
     env: &BTreeMap<String, String>,
@@ -212,9 +211,9 @@ pub(crate) fn environment(
 const CLIENT_TLS: &str = "client-transport-security";
 const PEER_TLS: &str = "peer-transport-security";
 const SOCKETS: &str = "socket-options";
-/// The flag that etcd does not look for in the file, where its sample has it with a value of old.
+/// etcd ignores this key in the file, and its sample file sets it to an obsolete value.
 const NOT_IN_FILES: &str = "discovery-fallback";
-/// Flags that are what they are without a word when the file leaves them empty, as URLs are.
+/// Flags that keep their default when the file sets them to an empty value, as URL flags do.
 const EMPTY_IN_FILES: [&str; 7] = [
     "client-cert-allowed-hostname",
     "discovery-endpoints",
@@ -224,10 +223,10 @@ const EMPTY_IN_FILES: [&str; 7] = [
     "peer-cert-allowed-cn",
     "peer-cert-allowed-hostname",
 ];
-/// The section of the file for discovery, in the form of the configuration of etcd's client.
+/// The file's discovery section. It has the format of etcd's client configuration.
 const DISCOVERY: &str = "discovery-config";
 
-/// Common names of clients that are allowed: what only the file can say, no flag does.
+/// The allowed common names of clients. Only the file can set them; there is no flag.
 pub(crate) const CLIENT_ALLOWED_CN: &str = "client-transport-security.allowed-cn";
 
 /// Reads a config file: YAML, or JSON, which is YAML too. Keys are the names of flags, in any case, as in Go's
@@ -267,9 +266,9 @@ pub(crate) fn file(
         };
         let entries = match value {
             Node::Section(entries) => entries,
-            // Whose settings are all commented out.
+            // A section whose settings are all commented out.
             null if null.is_null() => continue,
-            other => return Err(bad(format!("invalid {key}: {other} is no section"))),
+            other => return Err(bad(format!("invalid {key}: {other} is not a section"))),
         };
         for (key, value) in entries {
             let key = key.to_ascii_lowercase();
@@ -294,8 +293,7 @@ struct Settings<'a> {
 }
 
 impl Settings<'_> {
-    /// Takes the value of a flag, unless it is null. Of a flag that comes twice the last value counts, as in
-    /// etcd.
+    /// Sets a flag, unless the value is null. As in etcd, the last value of a duplicate key wins.
     fn put(&mut self, key: &str, value: &Node) -> Result<(), Error> {
         let path = self.path;
         let bad = |problem| {
@@ -333,14 +331,14 @@ impl Settings<'_> {
             return Err(bad(format!(", {text:?}: {problem}{hint}")));
         }
         if self.found.insert(name, text).is_some() {
-            let twice = format!("{key:?} is twice in the config file; the last one counts");
+            let twice = format!("{key:?} occurs twice in the config file; the last value is used");
             self.warnings.push(twice);
         }
         Ok(())
     }
 }
 
-/// Flags that the section for discovery sets: the client's settings lie one or two levels deeper there.
+/// The flags that the discovery section sets. Its client settings are nested one or two levels deep.
 fn discovery(section: &Node) -> Vec<(String, &Node)> {
     let within = |path: &[&str]| {
         let mut keys = path.iter();
@@ -373,7 +371,7 @@ fn discovery(section: &Node) -> Vec<(String, &Node)> {
     given.collect()
 }
 
-/// A value of the file in the notation of the command line. Durations are nanoseconds there.
+/// Converts a value of the file to command-line notation. In the file, a numeric duration counts nanoseconds.
 fn scalar(kind: Kind, value: &Node) -> Option<String> {
     let scalar = match value {
         Node::Scalar(scalar) => scalar,

@@ -7,26 +7,26 @@ use crate::{
     pflags::{PCommand, PFlag, START, Takes},
 };
 
-/// How a gateway runs: it takes clients' connections and leads each to a member.
+/// The settings of the TCP gateway, which forwards each client connection to a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpGateway {
     /// Where clients connect, as `host:port`.
     pub listen_addr: String,
-    /// Members to lead to when no records say which, as `host:port`, with a scheme or without.
+    /// The members to use without SRV discovery, as `host:port` with an optional scheme.
     pub endpoints: Vec<String>,
-    /// The domain whose SRV records say which members there are; none when empty.
+    /// The domain whose SRV records list the members; none when empty.
     pub discovery_srv: String,
-    /// What stands behind the name of the service in those.
+    /// The suffix of the service name in those records.
     pub discovery_srv_name: String,
-    /// Whether members are taken that do not speak TLS, and without trying whether they are there.
+    /// Whether to accept discovered members without TLS, and without a test connection.
     pub insecure_discovery: bool,
-    /// Time until a member that could not be reached is tried again; etcd's own when zero.
+    /// The delay before an unreachable member is retried; etcd's default when zero.
     pub retry_delay: Duration,
-    /// The CAs of members that records name.
+    /// The CA bundle that verifies discovered members.
     pub trusted_ca: Option<PathBuf>,
 }
 
-/// The word that asks for what concerns gateways.
+/// The sub-command's name.
 pub(crate) const GATEWAY: &str = "gateway";
 
 const COMMAND: PCommand = PCommand {
@@ -81,7 +81,7 @@ const COMMAND: PCommand = PCommand {
     ],
 };
 
-/// Reads what stands behind `gateway`.
+/// Parses the arguments after `gateway`.
 pub(crate) fn parse(args: &[String]) -> Result<Command, Error> {
     let values = match COMMAND.of_group(args)? {
         Ok(values) => values,
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(gateway.endpoints, ["a:1", "b:2", "c:3"]);
         assert!(gateway.insecure_discovery);
         assert_eq!(gateway.retry_delay, Duration::from_millis(1500));
-        // Flags may stand before the word that starts it.
+        // Flags may come before `start`.
         for before in [
             &["--endpoints=a:1", "start"][..],
             &["--endpoints", "a:1", "start"],

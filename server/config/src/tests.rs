@@ -89,8 +89,8 @@ fn checks_of_corruption_are_switched_on_as_in_etcd() {
     let minute = Duration::from_secs(60);
     assert_eq!(on.corrupt_check_time, minute);
     assert_eq!(on.compact_hash_check_time, Some(minute));
-    let told = ["the feature gate LeaseCheckpointPersist has no effect"];
-    assert_eq!(on.warnings, told);
+    let expected = ["the feature gate LeaseCheckpointPersist has no effect"];
+    assert_eq!(on.warnings, expected);
     assert!(on.lease_checkpoint && !off.lease_checkpoint);
 }
 
@@ -174,7 +174,7 @@ fn what_is_wrong_is_said() {
     );
     check(
         &["--discovery-proxy=http://a:1"],
-        "flag provided but not defined: -discovery-proxy: it is gone",
+        "flag provided but not defined: -discovery-proxy: it was removed",
     );
     check(
         &["--cors=http://a.example"],
@@ -250,11 +250,10 @@ fn the_environment_fills_in_and_never_shadows() {
             assert_eq!(
                 config.warnings,
                 [
-                    "unrecognized environment variable ETCD_DISCOVERY_PROXY: it is gone with \
-                     etcd's second version; --discovery-token and --discovery-endpoints took its \
-                     place",
+                    "unrecognized environment variable ETCD_DISCOVERY_PROXY: it was removed with \
+                     v2 discovery; use --discovery-token and --discovery-endpoints instead",
                     "unrecognized environment variable ETCD_ON_K8S",
-                    "--snapshot-count has no effect: nothing here needs it"
+                    "--snapshot-count has no effect in Cairn; you can remove it"
                 ]
             );
         }
@@ -268,7 +267,7 @@ fn the_environment_fills_in_and_never_shadows() {
 #[test]
 fn a_file_stands_alone() {
     let file = "name: f\nheartbeat-interval: 50\nwatch-progress-notify-interval: 5000000000\n\
-                log-outputs: [stderr]\nauto-compaction-retention: \"0\"\nnobody: 1\n\
+                log-outputs: [stderr]\nauto-compaction-retention: \"0\"\nnonsense: 1\n\
                 client-transport-security:\n  client-cert-auth: false\n  cert-file:\n";
     match run(
         &["--name=m", "--config-file=x"],
@@ -283,7 +282,7 @@ fn a_file_stands_alone() {
             assert_eq!(config.progress_interval.as_secs(), 5);
             assert_eq!(config.log.outputs, ["stderr"]);
             assert_eq!(config.file.as_deref(), Some("x"));
-            let unknown = ["unrecognized key \"nobody\" in the config file"];
+            let unknown = ["unrecognized key \"nonsense\" in the config file"];
             assert_eq!(config.warnings, unknown);
         }
         other => panic!("{other:?}"),
@@ -305,7 +304,7 @@ fn nothing_and_zero_mean_what_they_mean_to_etcd() {
     assert_eq!(zeros.warning_unary_request.as_millis(), 300);
     assert_eq!(zeros.check_founding(), Ok(()));
 
-    // What a launcher writes with variables that are not set.
+    // What a launcher passes when its variables are not set.
     let urls = "http://127.0.0.1:1";
     let empty = config(&[
         &format!("--listen-client-urls={urls}"),
@@ -318,7 +317,7 @@ fn nothing_and_zero_mean_what_they_mean_to_etcd() {
     assert_eq!(empty.advertise_client, ["http://localhost:2379"]);
     assert_eq!(empty.listen_peer, zeros.listen_peer);
     assert!(config(&["--name="]).check_founding().is_err());
-    // But who is named by no word is nobody.
+    // But an empty allowlist allows nothing.
     let closed = config(&["--host-whitelist=", "--peer-cert-allowed-cn="]);
     assert_eq!(closed.host_whitelist, [String::new()].into());
     assert_eq!(closed.peer_tls.allowed_cns, [""]);
@@ -343,10 +342,10 @@ fn nothing_and_zero_mean_what_they_mean_to_etcd() {
     assert_eq!(sparse.advertise_client, ["http://localhost:2379"]);
     assert!(!sparse.join && sparse.log.json);
 
-    // Who has data knows the cluster.
+    // A member with data does not need the flag, so the error is deferred.
     let unread = config(&["--initial-cluster=x"]);
     let bad = unread.check_founding().unwrap_err().to_string();
-    assert!(bad.contains("has not the form name=URL"), "{bad}");
+    assert!(bad.contains("does not have the form name=URL"), "{bad}");
 }
 
 const PAIR: [&str; 2] = ["--cert-file=c.pem", "--key-file=k.pem"];
@@ -398,14 +397,11 @@ fn what_would_leave_connections_unsafe_is_said_in_etcds_words() {
         "--client-crl-file=crl",
         "--client-cert-allowed-hostname=h",
     ] {
-        check(
-            &[&["--auto-tls", more]],
-            "--auto-tls lets everybody connect",
-        );
+        check(&[&["--auto-tls", more]], "--auto-tls accepts any client");
     }
     check(
         &[&["--peer-auto-tls", "--peer-cert-allowed-cn=a"]],
-        "--peer-auto-tls lets everybody connect",
+        "--peer-auto-tls accepts any client",
     );
     check(
         &[&["--auto-tls", "--self-signed-cert-validity=0"]],
@@ -555,8 +551,8 @@ fn what_is_ignored_beside_plain_listeners_is_said() {
          for this URL (http://localhost:2379)",
         "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for \
          this URL (http://localhost:2380)",
-        "client certificates are asked for without --peer-trusted-ca-file: everybody with a \
-         certificate of one of the system's CAs is let in",
+        "client certificates are required without --peer-trusted-ca-file: any certificate signed \
+         by one of the system's CAs is accepted",
     ];
     assert_eq!(ignored.warnings, expected);
     let file = "peer-transport-security: {cert-file: c, key-file: k, client-cert-file: cc, \
@@ -570,7 +566,7 @@ fn what_is_ignored_beside_plain_listeners_is_said() {
 }
 
 #[test]
-fn who_founds_is_checked_when_there_are_no_data() {
+fn the_initial_cluster_is_checked_when_there_is_no_data() {
     let check = |cluster: &str, expected: &str| {
         let error = config(&[cluster]).check_founding().unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
@@ -764,13 +760,13 @@ fn files_are_taken_as_tools_write_them() {
         let config = of_file(&file);
         assert_eq!((config.name.as_str(), config.pre_vote), ("m", false));
     }
-    // Words of texts are no numbers.
+    // String flags are not parsed as numbers.
     let texts = of_file(b"name: 0010\ninitial-cluster-token: 1e3\nauto-compaction-retention: 1\n");
     assert_eq!(
         (texts.name.as_str(), texts.cluster_token.as_str()),
         ("0010", "1e3")
     );
-    for (file, told) in [
+    for (file, expected) in [
         (
             "quota-backend-bytes: 8.5",
             "the value of \"quota-backend-bytes\", \"8.5\"",
@@ -787,7 +783,7 @@ fn files_are_taken_as_tools_write_them() {
         ("- name: m", "write name: value"),
     ] {
         let error = run(&["--config-file=x"], &[], file).unwrap_err();
-        assert!(error.to_string().contains(told), "{file}: {error}");
+        assert!(error.to_string().contains(expected), "{file}: {error}");
     }
 }
 
@@ -799,7 +795,7 @@ fn urls_are_those_of_go() {
         "--initial-advertise-peer-urls=HTTP://Host:80,http://[fe80::1%25eth0]:2380",
         "--initial-cluster=a=http://[fe80::1%25eth0]:2380,a=http://Host:80,b=unix://b:1",
     ]);
-    // IDs are made of these.
+    // IDs are derived from these.
     assert_eq!(
         member.advertise_peer,
         ["http://Host:80", "http://[fe80::1%25eth0]:2380"]
@@ -812,7 +808,7 @@ fn urls_are_those_of_go() {
         .map(crate::Url::host_str)
         .collect();
     assert_eq!(hosts, [Some("fe80::1%eth0"), Some("127.0.0.1")]);
-    for (flag, told) in [
+    for (flag, expected) in [
         (
             "listen-peer-urls=http://127.1:1",
             "expected IP in URL for binding (http://127.1:1)",
@@ -847,12 +843,12 @@ fn urls_are_those_of_go() {
         ),
     ] {
         let error = run(&[&format!("--{flag}")], &[], "").unwrap_err();
-        assert!(error.to_string().contains(told), "{flag}: {error}");
+        assert!(error.to_string().contains(expected), "{flag}: {error}");
     }
 }
 
 #[test]
-fn what_etcd_will_drop_is_told_in_its_words() {
+fn deprecated_flags_get_etcds_warnings() {
     let deprecated = config(&["--max-snapshots=5", "--v2-deprecation=write-only"]).warnings;
     assert_eq!(deprecated.len(), 2, "{deprecated:?}");
     let file = of_file(b"max-snapshots: 7\n").warnings;
@@ -860,7 +856,7 @@ fn what_etcd_will_drop_is_told_in_its_words() {
         file,
         [
             "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
-            "--max-snapshots has no effect: nothing here needs it"
+            "--max-snapshots has no effect in Cairn; you can remove it"
         ]
     );
 }

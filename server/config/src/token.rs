@@ -1,23 +1,23 @@
-//! `--auth-token`: which tokens users get.
+//! `--auth-token`: the type of auth tokens.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use crate::values;
 
-/// How long a signed token is good for, when the flag does not say it.
+/// The default TTL of a JWT.
 const SIGNED_TTL: Duration = Duration::from_secs(300);
-/// How tokens may be signed.
+/// The supported signing methods.
 const METHODS: [&str; 13] = [
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
     "HS256", "HS384", "HS512",
 ];
 
-/// Which tokens users get.
+/// The type of auth tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthToken {
-    /// Random ones, which members know of each other.
+    /// Random tokens, known to all members.
     Simple,
-    /// Signed ones, which say what they are worth.
+    /// Signed, self-contained tokens.
     Jwt(Jwt),
 }
 
@@ -26,19 +26,19 @@ pub enum AuthToken {
 pub struct Jwt {
     /// The algorithm, by its name in tokens.
     pub method: String,
-    /// The file with the key by which tokens are checked; it may be missing beside the private one.
+    /// The file with the verification key; optional if the private key is set.
     pub public_key: Option<PathBuf>,
-    /// The file with the key that signs, or with the shared secret; without it no token is given.
+    /// The file with the signing key or the shared secret. Without it no tokens are issued.
     pub private_key: Option<PathBuf>,
-    /// How long a token is good for.
+    /// How long a token is valid.
     pub ttl: Duration,
 }
 
 impl AuthToken {
-    /// Reads the flag's value.
+    /// Parses the flag's value.
     ///
     /// # Errors
-    /// What is wrong with it, and what to do.
+    /// The problem, and how to fix it.
     pub(crate) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Self, String> {
         let wrong = |what: &str| format!("--auth-token[{text}]: {what}");
         let mut parts = text.split(',');
@@ -48,15 +48,15 @@ impl AuthToken {
             let pair = part.split_once('=').filter(|(_, v)| !v.contains('='));
             let (key, value) = pair.ok_or_else(|| wrong("options are written as key=value"))?;
             if options.insert(key, value).is_some() {
-                return Err(wrong(&format!("{key} is there twice")));
+                return Err(wrong(&format!("{key} is given twice")));
             }
         }
         match kind {
             "simple" => Ok(Self::Simple),
             "jwt" => Jwt::parse(options, warnings)
                 .map_or_else(|e| Err(wrong(&e)), |jwt| Ok(Self::Jwt(jwt))),
-            "" => Err(wrong("nobody could log in; say simple or jwt")),
-            _ => Err(wrong("there are simple and jwt")),
+            "" => Err(wrong("no user could log in; use simple or jwt")),
+            _ => Err(wrong("unknown token type; use simple or jwt")),
         }
     }
 }
@@ -88,7 +88,7 @@ impl Jwt {
         }
         let ttl = match options.remove("ttl").unwrap_or_default() {
             "" => SIGNED_TTL,
-            text => values::duration(text).ok_or("ttl is no duration, as 10m is one")?,
+            text => values::duration(text).ok_or("ttl must be a duration such as 10m")?,
         };
         if !options.is_empty() {
             let unknown: Vec<&str> = options.into_keys().collect();
@@ -120,23 +120,23 @@ mod tests {
             ttl: Duration::from_secs(600),
         };
         assert_eq!(parse(text), Ok(AuthToken::Jwt(jwt)));
-        for (text, told) in [
-            ("", "say simple or jwt"),
-            ("other", "there are simple and jwt"),
+        for (text, expected) in [
+            ("", "use simple or jwt"),
+            ("other", "unknown token type"),
             ("jwt", "sign-method must be one of"),
             ("jwt,sign-method=none", "sign-method must be one of"),
             ("jwt,sign-method=RS256", "or pub-key=FILE"),
             ("jwt,sign-method=HS256", "give priv-key=FILE"),
             ("jwt,sign-method", "key=value"),
             ("jwt,a=b=c", "key=value"),
-            ("jwt,a=1,a=1", "a is there twice"),
+            ("jwt,a=1,a=1", "a is given twice"),
             (
                 "jwt,sign-method=HS256,priv-key=a,ttl=x",
-                "ttl is no duration",
+                "ttl must be a duration",
             ),
         ] {
             let error = parse(text).unwrap_err();
-            assert!(error.contains(told), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
         assert_eq!(warnings, ["--auth-token has no option later"]);
     }

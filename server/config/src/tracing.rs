@@ -2,24 +2,24 @@
 
 use crate::{Error, Values, values};
 
-/// What the sampling rate counts of.
+/// The denominator of the sampling rate.
 const MILLION: u32 = 1_000_000;
 
-/// Where spans of calls go, and how many there are.
+/// The tracing settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tracing {
     /// Host and port of a collector that speaks OTLP over gRPC.
     pub address: String,
-    /// What spans say of their origin; the same for all members.
+    /// The service name in spans; the same for all members.
     pub service_name: String,
-    /// The same, for this member alone; `None` says nothing.
+    /// The instance ID in spans, which identifies this member; omitted when `None`.
     pub instance_id: Option<String>,
-    /// Of a million calls that are part of nobody's trace so many begin one.
+    /// How many of a million calls without a parent span start a trace.
     pub per_million: u32,
 }
 
 impl Tracing {
-    /// What the flags say; `None` when there are no spans. As in etcd nothing is checked then.
+    /// Reads the tracing flags; `None` when tracing is disabled. As in etcd, nothing is validated then.
     pub(crate) fn of(v: &Values<'_>) -> Result<Option<Self>, Error> {
         if !v.bool("enable-distributed-tracing") {
             return Ok(None);
@@ -50,12 +50,12 @@ impl Tracing {
     }
 }
 
-/// etcd takes any text here, and where it leads nowhere no span ever arrives.
+/// Validates the address. etcd accepts any text, and with a bad one no span ever arrives.
 fn address(text: String) -> Result<String, Error> {
     match values::urls(&format!("http://{text}")) {
         Ok(urls) if urls.len() == 1 => Ok(text),
         _ => Err(Error::Invalid(format!(
-            "--distributed-tracing-address={text} is no address of a collector: give its host and \
+            "--distributed-tracing-address={text} is not a collector address: give its host and \
              port alone, as localhost:4317"
         ))),
     }

@@ -1,4 +1,4 @@
-//! Values of flags as Go writes them.
+//! Flag values in Go's syntax.
 
 use std::{num::IntErrorKind, time::Duration};
 
@@ -15,7 +15,7 @@ pub fn bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Reads how much is logged: in any case, and also by the names that etcd's library has besides.
+/// Parses a log level. It ignores case, and accepts the aliases of etcd's logging library.
 pub fn level(text: &str) -> Option<&'static str> {
     Some(match text.to_ascii_lowercase().as_str() {
         "debug" => "debug",
@@ -28,16 +28,15 @@ pub fn level(text: &str) -> Option<&'static str> {
     })
 }
 
-/// Go's words for what is no number.
+/// Go's error text for an invalid number.
 const NO_NUMBER: &str = "invalid syntax";
-/// Its words for one that is too large or too small.
+/// Go's error text for a number that is too large or too small.
 const OUT_OF_RANGE: &str = "value out of range";
 
-/// Reads a number as Go does: in the base that its beginning says, with underscores between digits, and
-/// with a sign where there are numbers below zero.
+/// Parses an integer as Go does: with a base prefix, underscores between digits, and a sign if the type is signed.
 ///
 /// # Errors
-/// What is wrong, in Go's words.
+/// Go's error text.
 pub(crate) fn integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static str> {
     let is_signed = N::try_from(-1).is_ok();
     let (sign, digits) = match text.as_bytes().first() {
@@ -52,7 +51,7 @@ pub(crate) fn integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static str> {
         Some(two) if two.starts_with('0') => (8, &digits[1..]),
         _ => (10, digits),
     };
-    // What says the base counts as a digit before the first underscore.
+    // The base prefix counts as a digit before the first underscore.
     let mut parts = digits.split('_').skip(usize::from(base != 10));
     let digits = digits.replace('_', "");
     if parts.any(str::is_empty) || digits.starts_with(['+', '-']) {
@@ -66,7 +65,7 @@ pub(crate) fn integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static str> {
     N::try_from(number).map_err(|_| OUT_OF_RANGE)
 }
 
-/// What is wrong with a number, in the words of Go's package of flags.
+/// The error for an invalid number, with the text of Go's flag package.
 fn no_number<N: TryFrom<i128>>(text: &str) -> Option<String> {
     let problem = match integer::<N>(text).err()? {
         NO_NUMBER => "parse error",
@@ -103,19 +102,19 @@ pub fn duration(text: &str) -> Option<Duration> {
     fits.then(|| Duration::from_nanos(nanos as u64))
 }
 
-/// Reads URLs separated by commas: http or https with host and port and nothing behind, or unix sockets.
+/// Parses comma-separated URLs: http or https with only a host and a port, or unix sockets.
 ///
 /// # Errors
-/// What is wrong, in etcd's words.
+/// etcd's error text.
 pub fn urls(text: &str) -> Result<Vec<Url>, String> {
     let texts = text.split(',').map(str::trim);
     texts.filter(|text| !text.is_empty()).map(url).collect()
 }
 
-/// The same of a single URL.
+/// Like [`urls`], for a single URL.
 pub(crate) fn url(text: &str) -> Result<Url, String> {
     let url = Url::parse(text).map_err(|error| {
-        // The most frequent mistake with these.
+        // An unescaped IPv6 zone is the most common mistake.
         let zone = text.contains("://[") && text.contains('%') && !text.contains("%25");
         let hint = if zone {
             ": write %25 before the name of an interface"
@@ -138,34 +137,34 @@ pub(crate) fn url(text: &str) -> Result<Url, String> {
     }
 }
 
-/// Gates that set all others of a stage that are not set by themselves.
+/// Gates that set all gates of a stage, except those that are set explicitly.
 const ALL_ALPHA: &str = "AllAlpha";
 const ALL_BETA: &str = "AllBeta";
 const ALPHA: &str = "ALPHA";
 const BETA: &str = "BETA";
 /// Members compare their keys with others' before they serve.
 pub(crate) const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
-/// The leader tells others what is left of leases.
+/// The leader checkpoints the remaining TTLs of leases.
 pub(crate) const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
-/// The leader compares what members keep of compactions.
+/// The leader compares the members' compaction hashes.
 pub(crate) const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
-/// A lease that is known is renewed also while entries wait to be applied.
+/// A known lease is renewed without waiting for pending entries to be applied.
 pub(crate) const FAST_LEASE_KEEP_ALIVE: &str = "FastLeaseKeepAlive";
-/// Of old it had what is left of leases kept, which is always done now.
+/// It used to persist the remaining TTLs of leases, which is now always done.
 pub(crate) const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
-/// Leases are revoked also while other requests are refused for want of time.
+/// Leases are still revoked while an apply backlog causes other requests to be rejected.
 pub(crate) const PRIORITY_REQUEST: &str = "PriorityRequest";
-/// Other members are called from an address that they are told.
+/// Outgoing peer connections use an advertised address as their source.
 pub(crate) const SET_MEMBER_LOCAL_ADDR: &str = "SetMemberLocalAddr";
-/// Load balancers are told to go elsewhere during a defragmentation.
+/// The health service reports NOT_SERVING during defragmentation.
 pub(crate) const STOP_SERVICE_ON_DEFRAG: &str = "StopGRPCServiceOnDefrag";
 
-/// A feature gate of etcd's.
+/// One of etcd's feature gates.
 pub(crate) struct Gate {
     pub name: &'static str,
     /// Beta gates are on by default, and alpha gates off.
     is_beta: bool,
-    /// Whether it does anything here.
+    /// Whether it has an effect in Cairn.
     pub works: bool,
 }
 
@@ -177,7 +176,7 @@ const fn gate(name: &'static str, is_beta: bool, works: bool) -> Gate {
     }
 }
 
-/// etcd's feature gates, besides those that stand for many.
+/// etcd's feature gates, except `AllAlpha` and `AllBeta`.
 pub(crate) const GATES: &[Gate] = &[
     gate(COMPACT_HASH_CHECK, false, true),
     gate(FAST_LEASE_KEEP_ALIVE, true, true),
@@ -190,24 +189,24 @@ pub(crate) const GATES: &[Gate] = &[
     gate("TxnModeWriteWithSharedBuffer", true, false),
 ];
 
-/// Stands between the lists of a flag that is given several times.
+/// Separates the lists of a flag that is given several times.
 const AND: char = '\n';
 
-/// What a list of gates is together with one that is given after it.
+/// Appends a list of gates to the lists given before.
 pub(crate) fn more_gates(before: &str, list: &str) -> String {
     format!("{before}{AND}{list}")
 }
 
-/// Whether a gate is open, by lists that [`problem`] has passed. One that is named is not changed
-/// by those that stand for many, and these change only what no list before has set.
-pub(crate) fn is_open(gates: &str, gate: &Gate) -> bool {
+/// Whether a gate is enabled, given lists that [`problem`] has accepted. `AllAlpha` and `AllBeta` do not override a
+/// gate that is set by name, or by an earlier list.
+pub(crate) fn is_enabled(gates: &str, gate: &Gate) -> bool {
     let stage = if gate.is_beta { ALL_BETA } else { ALL_ALPHA };
     let of_stage = || gates.split(AND).find_map(|list| set(list, stage));
     let own = set(gates, gate.name);
     own.or_else(of_stage).unwrap_or(gate.is_beta)
 }
 
-/// What lists set a name to; of one that comes twice the last counts.
+/// The value that the lists give a gate. The last one wins.
 fn set(gates: &str, name: &str) -> Option<bool> {
     let pairs = gates.split([',', AND]);
     let pairs = pairs.filter_map(|pair| pair.split_once('='));
@@ -215,24 +214,24 @@ fn set(gates: &str, name: &str) -> Option<bool> {
     last.and_then(|(_, value)| bool(value.trim()))
 }
 
-/// All gates, those that stand for many among them: name, stage, whether it is open.
+/// All gates, including `AllAlpha` and `AllBeta`: name, stage, and whether the gate is enabled.
 pub(crate) fn all_gates(gates: &str) -> Vec<(&'static str, &'static str, bool)> {
-    // These follow nobody.
+    // No other gate affects these.
     let many = [(ALL_ALPHA, ALPHA), (ALL_BETA, BETA)];
     let many = many.map(|(name, stage)| (name, stage, set(gates, name) == Some(true)));
     let each = GATES.iter().map(|gate| {
         let stage = if gate.is_beta { BETA } else { ALPHA };
-        (gate.name, stage, is_open(gates, gate))
+        (gate.name, stage, is_enabled(gates, gate))
     });
     many.into_iter().chain(each).collect()
 }
 
-/// Whether a gate is open when nobody says anything.
-pub(crate) fn is_open_by_default(gate: &Gate) -> bool {
+/// Whether a gate is enabled by default.
+pub(crate) fn is_enabled_by_default(gate: &Gate) -> bool {
     gate.is_beta
 }
 
-/// What is wrong with a list of gates, as `Name=true,Other=false`.
+/// The error in a list of gates such as `Name=true,Other=false`, if any.
 fn gates_problem(text: &str) -> Option<String> {
     let pairs = text
         .split(',')
@@ -256,7 +255,7 @@ fn gates_problem(text: &str) -> Option<String> {
     None
 }
 
-/// What is wrong with a value of a kind, in Go's words; `None` when nothing is.
+/// The error for an invalid value of a type, with Go's text; `None` if the value is valid.
 pub(crate) fn problem(kind: Kind, value: &str) -> Option<String> {
     let parse_error = || "parse error".to_owned();
     match kind {
@@ -264,7 +263,7 @@ pub(crate) fn problem(kind: Kind, value: &str) -> Option<String> {
         Kind::Bool => bool(value).is_none().then(parse_error),
         Kind::Int => no_number::<i64>(value),
         Kind::Uint => no_number::<u64>(value),
-        // etcd reads these by itself.
+        // etcd has its own parser for this type.
         Kind::Uint32 => integer::<u32>(value)
             .err()
             .map(|problem| format!("strconv.ParseUint: parsing {value:?}: {problem}")),
@@ -362,7 +361,7 @@ mod tests {
         }
         let check = |gates: &str, name: &str, expected: bool| {
             let gate = GATES.iter().find(|gate| gate.name == name).unwrap();
-            assert_eq!(is_open(gates, gate), expected, "{gates} {name}");
+            assert_eq!(is_enabled(gates, gate), expected, "{gates} {name}");
         };
         let all = all_gates("AllAlpha=true,InitialCorruptCheck=false");
         assert_eq!(all.len(), GATES.len() + 2);

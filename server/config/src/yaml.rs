@@ -1,40 +1,39 @@
-//! Config files as etcd's YAML reader takes them: the first document of a stream, in UTF-8 or UTF-16, with the
-//! booleans and numbers of YAML 1.1. What a plain word means depends on the flag, so it is kept as it is written.
+//! Parses config files as etcd's YAML reader does: the first document of a stream, in UTF-8 or UTF-16, with the
+//! booleans and numbers of YAML 1.1. The meaning of a plain scalar depends on the flag, so its text is kept.
 
 use std::{collections::HashMap, fmt};
 
 use granit_parser::{Event, Parser, ScalarStyle, options};
 
-/// Nodes of a file, those that aliases repeat included. A config file has some hundred.
+/// Maximum number of nodes in a file, including those that aliases repeat. A config file has a few hundred.
 const MAX_NODES: usize = 10_000;
 
-/// Something in a file.
+/// A YAML node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Node {
     Scalar(Scalar),
     List(Vec<Node>),
-    /// Of equal keys the last one counts.
+    /// The last of duplicate keys wins.
     Section(Vec<(String, Node)>),
 }
 
-/// A word or a text.
+/// A YAML scalar.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Scalar {
     pub text: String,
-    /// Whether it has neither quotes nor a tag, and so may be a number, a boolean or nothing.
+    /// Whether it has neither quotes nor a tag, and so may be a number, a boolean or null.
     pub is_plain: bool,
 }
 
 impl Scalar {
-    /// Whether it stands for no value.
     fn is_null(&self) -> bool {
         self.is_plain && matches!(self.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
     }
 
-    /// The boolean of YAML 1.1 that it is, in the notation of flags.
+    /// Its value as a YAML 1.1 boolean, in flag notation.
     pub fn boolean(&self) -> Option<&'static str> {
         let word = self.text.as_str();
-        // Words are in small letters, in capitals, or begin with one.
+        // A boolean is in lower case, in upper case, or capitalized.
         let (first, rest) = word.split_at_checked(1)?;
         let capitals = word == word.to_ascii_uppercase();
         let is_word = capitals || rest == rest.to_ascii_lowercase();
@@ -50,8 +49,7 @@ impl Scalar {
         }
     }
 
-    /// The number that it is, in the notation of flags: helm and others write large ones as
-    /// `8.589934592e+09`.
+    /// Its value as a number, in flag notation. Helm and other tools write large numbers as `8.589934592e+09`.
     pub fn number(&self) -> Option<String> {
         let digits = if self.is_plain {
             self.text.replace('_', "")
@@ -76,7 +74,7 @@ impl Node {
         matches!(self, Self::Scalar(scalar) if scalar.is_null())
     }
 
-    /// What a section has under a key; nothing, like a null, where it has none.
+    /// The value of a key in a section; `None` if it is missing, which is treated like null.
     pub fn get(&self, key: &str) -> Option<&Self> {
         let Self::Section(entries) = self else {
             return None;
@@ -105,14 +103,14 @@ impl fmt::Display for Node {
     }
 }
 
-/// The text of a file. PowerShell writes UTF-16, and editors on Windows put a mark before UTF-8.
+/// Decodes a file. PowerShell writes UTF-16, and editors on Windows add a byte order mark to UTF-8.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes.as_chunks::<2>();
         let text: Result<String, _> = char::decode_utf16(units.iter().copied().map(unit)).collect();
         match text {
             Ok(text) if rest.is_empty() => Ok(text),
-            _ => Err("it begins as UTF-16 and is none: save it as UTF-8".to_owned()),
+            _ => Err("it begins as UTF-16 but is not valid UTF-16: save it as UTF-8".to_owned()),
         }
     };
     match bytes {
@@ -137,7 +135,7 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     }
 }
 
-/// A list or section whose end has not come.
+/// A list or section that is still being parsed.
 struct Open {
     node: Node,
     anchor: usize,
@@ -145,10 +143,10 @@ struct Open {
     key: Option<String>,
 }
 
-/// What the first document of a file holds; `None` when it holds nothing.
+/// Parses the first document of a file; `None` if it is empty.
 ///
 /// # Errors
-/// What is wrong with the file, and where.
+/// The problem, and where it is.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
     let text = decode(bytes)?;
     let options = options! { emit_comments: false };
@@ -212,7 +210,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
     Ok(root)
 }
 
-/// Takes the entries of a section, or of a list of them, into another one.
+/// Merges the entries of a section, or of a list of sections, into another section.
 fn merge(entries: &mut Vec<(String, Node)>, node: Node) {
     match node {
         Node::Section(more) => entries.extend(more),
@@ -264,8 +262,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_told_with_what_to_do() {
-        for (file, told) in [
+    fn unreadable_files_get_actionable_errors() {
+        for (file, expected) in [
             (
                 &b"a: 1\nb: \xe4\n"[..],
                 "line 2 has a byte that is not UTF-8",
@@ -278,7 +276,7 @@ mod tests {
             (b"a: &a [*a]", "alias"),
         ] {
             let error = parse(file).unwrap_err();
-            assert!(error.contains(told), "{told}: {error}");
+            assert!(error.contains(expected), "{expected}: {error}");
         }
         let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x]\n".to_owned();
         for at in 1..9 {

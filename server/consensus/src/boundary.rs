@@ -1,5 +1,5 @@
-//! What other members may send. raft-rs trusts its messages: some of these would end the process,
-//! some would commit what etcd cannot apply.
+//! Validates messages from other members. raft-rs trusts its input: some messages would make it panic, and some would
+//! commit entries that etcd cannot apply.
 
 use proto::raftpb;
 use protobuf::ProtobufEnum;
@@ -10,10 +10,10 @@ use raft::{
 
 use crate::{Error, codec, store::LogStore};
 
-/// No real log comes near; keeps sums of indices from overflowing.
+/// Keeps sums of indices from overflowing. No real log comes near it.
 const MAX_INDEX: u64 = u64::MAX / 4;
 
-/// A message that raft can take, or why not.
+/// Converts a message for raft, or returns why raft must not see it.
 pub(crate) fn check(
     node: &RawNode<LogStore>,
     mut message: raftpb::Message,
@@ -24,7 +24,7 @@ pub(crate) fn check(
     if message.to != Some(node.raft.id) {
         return malformed("addressed to another member");
     }
-    // What this member forwarded to a former leader comes back when that one now follows it.
+    // A request that this member forwarded to a former leader comes back if this member is now the leader.
     let forwarded = [T::MsgPropose, T::MsgReadIndex].map(|kind| Some(kind.value()));
     if from == 0 || (from == node.raft.id && !forwarded.contains(&message.r#type)) {
         return malformed("no sender, or this member itself");
@@ -35,7 +35,7 @@ pub(crate) fn check(
         if let Some(problem) = problem {
             return malformed(problem);
         }
-        // Nobody asks raft for it: what is installed was received beside it.
+        // Raft does not need the data: the state to install was received separately.
         sent.map(|snapshot| snapshot.data.take());
     }
     let mut message =
@@ -55,13 +55,13 @@ pub(crate) fn check(
         T::MsgHup | T::MsgBeat | T::MsgUnreachable | T::MsgSnapStatus | T::MsgCheckQuorum => {
             return malformed("a message that never leaves a process");
         }
-        // Without a term raft-rs takes a message for one of its own.
+        // raft-rs treats a message without a term as a local one.
         _ if message.term == 0 => return malformed("no term"),
         _ => {}
     }
     match message.msg_type {
         T::MsgPropose => proposal(node, &message)?,
-        T::MsgReadIndex | T::MsgTransferLeader => known(node, from)?,
+        T::MsgReadIndex | T::MsgTransferLeader => check_member(node, from)?,
         T::MsgAppend => append(node, &message)?,
         T::MsgSnapshot => snapshot(node, &message)?,
         T::MsgHeartbeat => heartbeat(node, &message)?,
@@ -71,7 +71,7 @@ pub(crate) fn check(
     Ok(message)
 }
 
-fn known(node: &RawNode<LogStore>, from: u64) -> Result<(), Error> {
+fn check_member(node: &RawNode<LogStore>, from: u64) -> Result<(), Error> {
     match node.raft.prs().get(from) {
         Some(_) => Ok(()),
         None => Err(Error::UnknownPeer(from)),
@@ -79,7 +79,7 @@ fn known(node: &RawNode<LogStore>, from: u64) -> Result<(), Error> {
 }
 
 fn proposal(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
-    known(node, message.from)?;
+    check_member(node, message.from)?;
     if message.entries.iter().all(|entry| !entry.data.is_empty()) {
         Ok(())
     } else {
@@ -106,11 +106,11 @@ fn append(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     }
     let raft = &node.raft;
     if message.term < raft.term || !raft.raft_log.match_term(message.index, message.log_term) {
-        // raft refuses it, politely.
+        // raft rejects it without a panic.
         return Ok(());
     }
     let committed = raft.raft_log.committed;
-    // What was compacted cannot be compared, and raft does not look at it.
+    // Compacted entries cannot be compared, and raft ignores them.
     let kept = raft.raft_log.first_index() - 1..=committed;
     let differs = |entry: &&Entry| {
         kept.contains(&entry.index) && !raft.raft_log.match_term(entry.index, entry.term)
@@ -124,8 +124,8 @@ fn append(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     }
 }
 
-/// Whether these numbers can belong to a snapshot. raft-rs panics about a membership that it cannot
-/// build, and about a commit index without an entry.
+/// Validates the metadata of a snapshot. raft-rs panics on a membership that it cannot build, and on a commit index
+/// without an entry.
 pub(crate) fn metadata(metadata: Option<&raftpb::SnapshotMetadata>) -> Result<(), codec::Problem> {
     let Some(metadata) = metadata else {
         return Err("a snapshot without metadata");
@@ -146,7 +146,7 @@ pub(crate) fn metadata(metadata: Option<&raftpb::SnapshotMetadata>) -> Result<()
     ids.extend(&members.learners);
     ids.sort_unstable();
     if members.voters.is_empty() || ids[0] == 0 || ids.windows(2).any(|two| two[0] == two[1]) {
-        return Err("a snapshot without voters, or with a member that is none or named twice");
+        return Err("a snapshot without voters, or with a member ID that is 0 or listed twice");
     }
     Ok(())
 }
@@ -164,8 +164,8 @@ fn snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
         return malformed("a snapshot of a later term than its message's");
     }
     if !is_member(metadata.get_conf_state(), node.raft.id) {
-        // raft would say that it has it, and be sent it for ever.
-        return malformed("a snapshot in which this member is none");
+        // raft would acknowledge it without restoring it, and the leader would send it again forever.
+        return malformed("a snapshot whose membership lacks this member");
     }
     if message.term < node.raft.term {
         return Ok(());
@@ -178,7 +178,7 @@ fn snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
             Ok(term) if term > metadata.term => diverged(committed),
             _ => Ok(()),
         },
-        // Stale, and raft says so, if it is not of another log.
+        // The snapshot is stale, and raft responds so, unless it belongs to a different log.
         index if index + 1 >= log.first_index() && !log.match_term(index, metadata.term) => {
             diverged(index)
         }

@@ -1,10 +1,10 @@
-//! When elections begin.
+//! The election timer.
 //!
-//! raft-rs draws its timeouts from the thread's random numbers. So that a run can be repeated, its
-//! draw is pinned to one value, the largest, and this clock lets it pass earlier.
+//! raft-rs draws its timeouts from the thread's random number generator. To make runs repeatable, its timeout is pinned
+//! to the largest value, and this clock makes it expire earlier.
 
-/// Of the ticks between two polls, this share of an election timeout counts: after a pause of the
-/// process the caller's ticks come in a burst, before the messages that waited.
+/// Between two polls, at most an election timeout divided by this many ticks count. After a pause of the process, the
+/// caller's ticks arrive in a burst, before the messages that queued up.
 const BURST_DIVISOR: usize = 2;
 
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl Clock {
         clock
     }
 
-    /// What raft-rs is told: its own timeout is always this, and never earlier than ours.
+    /// The timeout that raft-rs is configured with. It is never shorter than ours.
     pub(crate) fn pinned(election_ticks: usize) -> usize {
         2 * election_ticks - 1
     }
@@ -42,13 +42,13 @@ impl Clock {
         self.burst = 0;
     }
 
-    /// Whether a member that has waited for `elapsed` ticks stands for election with the next one.
-    /// `alone` is a member whose own vote is a majority: nobody is worth waiting for.
-    pub(crate) fn runs_out(&self, elapsed: usize, alone: bool) -> bool {
+    /// Whether a member that has waited for `elapsed` ticks campaigns on the next tick. `alone` means that its own vote
+    /// is a majority, so it need not wait.
+    pub(crate) fn expires(&self, elapsed: usize, alone: bool) -> bool {
         alone || elapsed + 1 >= self.timeout
     }
 
-    /// The next wait, from one up to two election timeouts, exclusively.
+    /// Draws the next timeout: at least one election timeout, and less than two.
     pub(crate) fn draw(&mut self) {
         // splitmix64: one multiplication chain, good enough to spread members.
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);

@@ -1,9 +1,8 @@
-//! etcd's messages to raft-rs's and back.
+//! Converts between etcd's raft messages and those of raft-rs.
 //!
-//! The two agree on almost all numbers. They differ in the kinds of a `ConfChange`: raft-rs parses
-//! one when it is proposed, with its own numbers, and would refuse a learner under etcd's. So
-//! inside of raft a membership entry carries raft-rs's form as its data, and etcd's own bytes, which
-//! are the ones that leave the process and that are applied, as its context.
+//! The two agree on almost all numbers, but not on the types of a `ConfChange`. raft-rs parses a proposed change with
+//! its own numbers, and would reject a learner under etcd's. So inside raft, a membership entry has the raft-rs
+//! encoding as its data and etcd's bytes as its context. Only etcd's bytes are applied or leave the process.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -11,7 +10,7 @@ use proto::raftpb;
 use protobuf::{Message as _, ProtobufEnum};
 use raft::eraftpb;
 
-/// What is wrong with bytes from outside.
+/// Why external input is invalid.
 pub(crate) type Problem = &'static str;
 
 pub(crate) fn entry_in(entry: raftpb::Entry) -> Result<eraftpb::Entry, Problem> {
@@ -31,7 +30,7 @@ pub(crate) fn entry_in(entry: raftpb::Entry) -> Result<eraftpb::Entry, Problem> 
             translated.context = data;
         }
         Ok(raftpb::EntryType::EntryConfChangeV2) => {
-            return Err("a membership change of the second kind, which etcd cannot apply");
+            return Err("a ConfChangeV2, which etcd cannot apply");
         }
         Err(_) => return Err("an entry of unknown kind"),
     }
@@ -41,7 +40,7 @@ pub(crate) fn entry_in(entry: raftpb::Entry) -> Result<eraftpb::Entry, Problem> 
 pub(crate) fn entry_out(entry: eraftpb::Entry) -> raftpb::Entry {
     let (kind, data) = match entry.entry_type {
         eraftpb::EntryType::EntryNormal => (raftpb::EntryType::EntryNormal, entry.data),
-        // The second kind is never proposed and refused from others.
+        // ConfChangeV2 is never proposed, and is rejected from other members.
         eraftpb::EntryType::EntryConfChange | eraftpb::EntryType::EntryConfChangeV2 => {
             (raftpb::EntryType::EntryConfChange, entry.context)
         }
@@ -64,7 +63,7 @@ pub(crate) fn change_entry(change: &raftpb::ConfChange) -> Result<eraftpb::Entry
     })
 }
 
-/// What raft-rs reads when a change is proposed. It only looks at whether there is one.
+/// The data that raft-rs parses when a change is proposed. It only checks that there is a change.
 fn proposed_change(change: &raftpb::ConfChange) -> Result<Bytes, Problem> {
     let stands_in = change_in(change)?.unwrap_or_else(|| eraftpb::ConfChange {
         node_id: change.node_id.unwrap_or_default(),
@@ -76,7 +75,7 @@ fn proposed_change(change: &raftpb::ConfChange) -> Result<Bytes, Problem> {
         .into())
 }
 
-/// The change as raft-rs carries it out; `None` for an update, which concerns addresses only.
+/// The change as raft-rs applies it. `None` for an update, which changes only addresses.
 pub(crate) fn change_in(
     change: &raftpb::ConfChange,
 ) -> Result<Option<eraftpb::ConfChange>, Problem> {
@@ -97,11 +96,11 @@ pub(crate) fn change_in(
 }
 
 pub(crate) fn message_in(message: raftpb::Message) -> Result<eraftpb::Message, Problem> {
-    // Both enums have the same numbers up to 18; above lie messages that never leave a process.
+    // Both enums have the same numbers up to 18. Higher numbers are messages that never leave a process.
     let kind = eraftpb::MessageType::from_i32(message.r#type.unwrap_or_default())
         .ok_or("a message of unknown kind")?;
     let entries: Result<Vec<_>, _> = message.entries.into_iter().map(entry_in).collect();
-    // Fields 13 and above mean other things to raft-rs; etcd 3.6 writes a 13 into everything.
+    // Fields 13 and above have other meanings in raft-rs, and etcd 3.6 writes field 13 into every message.
     Ok(eraftpb::Message {
         msg_type: kind,
         to: message.to.unwrap_or_default(),
@@ -154,7 +153,7 @@ fn snapshot_out(snapshot: eraftpb::Snapshot) -> raftpb::Snapshot {
     }
 }
 
-/// Every number is written, zeros too, as etcd 3.6 does and as all read.
+/// Writes every number, zeros too, as etcd 3.6 does. All versions can read that.
 pub(crate) fn message_out(message: eraftpb::Message) -> raftpb::Message {
     raftpb::Message {
         r#type: Some(message.msg_type.value()),
@@ -191,7 +190,7 @@ pub(crate) fn hard_state_out(state: &eraftpb::HardState) -> raftpb::HardState {
     }
 }
 
-/// Only voters and learners: a joint state, which etcd's members never enter, is `None`.
+/// Converts voters and learners. Returns `None` for a joint configuration, which etcd members never enter.
 pub(crate) fn conf_state_in(state: &raftpb::ConfState) -> Option<eraftpb::ConfState> {
     if !state.voters_outgoing.is_empty() || !state.learners_next.is_empty() {
         return None;
@@ -199,7 +198,7 @@ pub(crate) fn conf_state_in(state: &raftpb::ConfState) -> Option<eraftpb::ConfSt
     Some((state.voters.clone(), state.learners.clone()).into())
 }
 
-/// In ascending order, whatever raft-rs's hash tables yield.
+/// Sorts the IDs: raft-rs yields them in the order of its hash tables.
 pub(crate) fn conf_state_out(state: &eraftpb::ConfState) -> raftpb::ConfState {
     let sorted = |ids: &[u64]| {
         let mut ids = ids.to_vec();

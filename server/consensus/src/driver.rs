@@ -1,4 +1,4 @@
-//! The node and its inputs. What comes out of it is in `outputs.rs`.
+//! The node and its inputs. Its outputs are in `outputs.rs`.
 
 use std::{cmp, collections::VecDeque};
 
@@ -24,14 +24,14 @@ use crate::{
 
 /// One member of a raft group.
 ///
-/// Give it inputs (`tick`, `step`, `propose`, `persisted`, ...), then call [`Driver::poll`] until
-/// it is empty. Nothing here waits; all state that must survive is in the outputs.
+/// Give it inputs (`tick`, `step`, `propose`, `persisted`, ...), then call [`Driver::poll`] until it returns `None`.
+/// Nothing here blocks. All state that must survive a crash is in the outputs.
 ///
-/// A panic from inside means that an invariant of raft is broken: the process must end.
+/// A panic means that a raft invariant is broken: the process must exit.
 pub struct Driver {
     pub(crate) node: RawNode<LogStore>,
     pub(crate) removed: Removed,
-    /// The newest term that is durable. A leader of a newer one waits with its messages.
+    /// The newest durable term. A leader of a newer term holds back its messages.
     pub(crate) durable_term: u64,
     pub(crate) config: Config,
     pub(crate) clock: Clock,
@@ -43,7 +43,7 @@ pub struct Driver {
     /// What raft last reported, to notice a change.
     pub(crate) reported: (SoftState, HardState),
     pub(crate) announced: bool,
-    /// A state in which only the commit index changed; goes with the next write, or with a tick.
+    /// A hard state in which only the commit index changed. It is written with the next append, or on a tick.
     pub(crate) unwritten: Option<HardState>,
     /// A tick has passed since the last poll.
     pub(crate) ticked: bool,
@@ -54,10 +54,10 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Starts from what the disk holds.
+    /// Starts from the state on disk.
     ///
     /// # Errors
-    /// [`Error::Boot`] when that is no state of raft, or the configuration makes no sense.
+    /// [`Error::Boot`] when that is not a valid raft state, or the configuration is invalid.
     pub fn new(config: Config, boot: Boot) -> Result<Self, Error> {
         let applied = boot.applied;
         let raft_config = raft::Config {
@@ -114,14 +114,14 @@ impl Driver {
         })
     }
 
-    /// One tick of the caller's clock.
+    /// Advances time by one tick of the caller's clock.
     ///
-    /// `oldest_append_age_ticks` is how long the oldest [`crate::Append`] that is not reported as persisted
-    /// has been waiting; 0 when there is none. From one election timeout on, this member neither
-    /// ticks, sends, votes nor takes messages, until a tick with less or until all is persisted: a
-    /// leader with a hung disk would otherwise lead for ever and commit nothing of its own.
+    /// `oldest_append_age_ticks` is the age of the oldest [`crate::Append`] that is not yet reported as persisted, or 0
+    /// if there is none. Once it reaches an election timeout, this member is stalled: it does not tick, send, vote or
+    /// accept messages. That ends with a tick with a lower age, or when everything is persisted. Otherwise a leader
+    /// with a hung disk would stay leader forever and commit nothing of its own.
     ///
-    /// Of ticks without a [`Driver::poll`] between them, half an election timeout's worth counts.
+    /// At most half an election timeout of ticks counts between two calls of [`Driver::poll`].
     pub fn tick(&mut self, oldest_append_age_ticks: usize) {
         self.stalled = oldest_append_age_ticks >= self.config.election_ticks;
         if self.stalled || !self.clock.admits() {
@@ -140,25 +140,25 @@ impl Driver {
             return;
         }
         if outstays {
-            // It votes as soon as a leader is lost, and does not stand itself.
+            // It votes as soon as the leader is lost, but does not campaign.
             self.node.raft.election_elapsed += 1;
             return;
         }
         let elapsed = self.node.raft.election_elapsed;
         let alone = self.is_alone();
-        if self.node.raft.promotable() && self.clock.runs_out(elapsed, alone) {
+        if self.node.raft.promotable() && self.clock.expires(elapsed, alone) {
             if !self.may_campaign() {
                 return;
             }
             self.clock.draw();
-            // raft's own clock is pinned to a later end: set it to just before that.
+            // raft's own timeout is pinned to a later time: advance its timer to just before that.
             self.node.raft.election_elapsed = Clock::pinned(self.config.election_ticks) - 1;
         }
         self.node.tick();
     }
 
-    /// Lets `ticks` of the wait for a leader pass at once, but no whole election timeout: for a
-    /// restart, when the others are known to be there or a leader to be lost.
+    /// Advances the election timer by `ticks`, but to less than a whole election timeout. Use it after a restart, when
+    /// the other members are known to be up or the leader is known to be lost.
     pub fn advance_election_clock(&mut self, ticks: usize) {
         let elapsed = self.node.raft.election_elapsed.saturating_add(ticks);
         self.node.raft.election_elapsed = cmp::min(elapsed, self.config.election_ticks - 1);
@@ -169,10 +169,9 @@ impl Driver {
         self.node.raft.promotable() && self.node.raft.prs().is_singleton()
     }
 
-    /// raft-rs stands for election only with no committed membership change unapplied; it would
-    /// read all unapplied entries to find out, and panic when they are gone with a snapshot that is
-    /// yet to be applied. A member that is alone wins on the spot, which raft-rs does only when all
-    /// of its entries are durable.
+    /// Whether raft-rs can campaign without a panic. It campaigns only when every committed membership change is
+    /// applied. To check that, it reads all unapplied entries, and panics if a pending snapshot has replaced them. A
+    /// single voter wins at once, which raft-rs allows only when all its entries are durable.
     fn may_campaign(&self) -> bool {
         if self.installs.any() {
             return false;
@@ -186,12 +185,12 @@ impl Driver {
         !pending && (!self.is_alone() || (durable && log.persisted == log.last_index()))
     }
 
-    /// Whether the log has not been written for so long that this member takes no part.
+    /// Whether a log write has been pending for so long that this member has stopped participating.
     pub fn is_stalled(&self) -> bool {
         self.stalled
     }
 
-    pub(crate) fn usable(&self) -> Result<(), Error> {
+    pub(crate) fn check_usable(&self) -> Result<(), Error> {
         if self.removed.oneself {
             return Err(Error::Removed);
         }
@@ -202,24 +201,24 @@ impl Driver {
         }
     }
 
-    /// Proposes entries in this order; without a leader here, they are forwarded to it. That they
-    /// were taken does not say that they will be committed.
+    /// Proposes entries in this order. A follower forwards them to the leader. Success does not mean that they will be
+    /// committed.
     ///
     /// # Errors
-    /// Nothing was proposed. [`Error::Overloaded`] and [`Error::Transferring`] pass with time.
+    /// Nothing was proposed. [`Error::Overloaded`] and [`Error::Transferring`] are temporary.
     pub fn propose(&mut self, entries: Vec<Bytes>) -> Result<(), Error> {
-        self.usable()?;
+        self.check_usable()?;
         if entries.is_empty() {
             return Ok(());
         }
         if entries.iter().any(Bytes::is_empty) {
-            return Err(self.own_fault("an empty proposal"));
+            return Err(self.malformed_input("an empty proposal"));
         }
         let leads = self.node.raft.state == StateRole::Leader;
         let (mut message, mut bytes) = (Vec::new(), 0);
         for data in entries {
-            // Answers to heartbeats go the same way, and must not wait long behind these. Raft takes
-            // the next message as it took the first: nothing comes between them.
+            // Heartbeat responses use the same connection, and must not wait long behind proposals. If raft accepts the
+            // first message it accepts the next: nothing happens in between.
             if !leads && bytes > 0 && bytes + data.len() as u64 > self.config.max_size_per_msg {
                 self.propose_entries(std::mem::take(&mut message))?;
                 bytes = 0;
@@ -233,11 +232,11 @@ impl Driver {
         self.propose_entries(message)
     }
 
-    /// Proposes what this member has decided by its own clock, as the leader of `term`. Such entries are
-    /// taken at once or worth nothing: the next leader decides for itself, and may know better.
+    /// Proposes entries that this member decided on by its own clock, as the leader of `term`. They are never
+    /// forwarded: the next leader decides for itself, and may have newer information.
     ///
     /// # Errors
-    /// As [`Driver::propose`]; [`Error::NoLeader`] when this member does not lead in that term.
+    /// As [`Driver::propose`]; [`Error::NoLeader`] when this member is not the leader in that term.
     pub fn propose_as_leader(&mut self, term: u64, entries: Vec<Bytes>) -> Result<(), Error> {
         let raft = &self.node.raft;
         if raft.state == StateRole::Leader && raft.term == term {
@@ -247,14 +246,14 @@ impl Driver {
         }
     }
 
-    /// Proposes a membership change, of etcd's first kind.
+    /// Proposes a membership change (a `ConfChange`, never a `ConfChangeV2`).
     ///
     /// # Errors
-    /// As [`Driver::propose`]; and [`Error::ConfChangePending`] while this member leads and an
-    /// earlier one is not applied. A leader elsewhere drops it silently then.
+    /// As [`Driver::propose`]; [`Error::ConfChangePending`] when this member is the leader and an earlier change is not
+    /// yet applied. If another member is the leader, it silently drops the change in that case.
     pub fn propose_conf_change(&mut self, change: &raftpb::ConfChange) -> Result<(), Error> {
-        self.usable()?;
-        let entry = codec::change_entry(change).map_err(|problem| self.own_fault(problem))?;
+        self.check_usable()?;
+        let entry = codec::change_entry(change).map_err(|problem| self.malformed_input(problem))?;
         let raft = &self.node.raft;
         if raft.state == StateRole::Leader && raft.has_pending_conf() {
             return Err(Error::ConfChangePending);
@@ -262,7 +261,7 @@ impl Driver {
         self.propose_entries(vec![entry])
     }
 
-    pub(crate) fn own_fault(&self, problem: &'static str) -> Error {
+    pub(crate) fn malformed_input(&self, problem: &'static str) -> Error {
         let from = self.node.raft.id;
         Error::Malformed { from, problem }
     }
@@ -270,7 +269,7 @@ impl Driver {
     fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
         let raft = &self.node.raft;
         if self.is_leaderless() {
-            // raft would log each attempt, and the caller tries again with each tick.
+            // raft would log each attempt, and the caller retries on each tick.
             return Err(Error::NoLeader);
         }
         let uncommitted = raft.uncommitted_size() as u64;
@@ -291,7 +290,7 @@ impl Driver {
         result.map_err(|_| self.dropped())
     }
 
-    /// Whether raft drops whatever is for a leader.
+    /// Whether raft drops requests because there is no leader.
     fn is_leaderless(&self) -> bool {
         let raft = &self.node.raft;
         match raft.state {
@@ -311,10 +310,9 @@ impl Driver {
         }
     }
 
-    /// Asks for the index that a linearizable read must wait for. The answer is in
-    /// [`crate::Output::reads`], under `ctx`, which must be unique in the cluster. It may never come, after
-    /// a change of leader or a lost message; ask again then, under the same `ctx` or another. It
-    /// comes as often as was asked, at most.
+    /// Requests the index that a linearizable read must wait for. The result appears in [`crate::Output::reads`] under
+    /// `ctx`, which must be unique in the cluster. After a leader change or a lost message it may never arrive: retry
+    /// then, with the same `ctx` or a new one. There is at most one result for each request.
     ///
     /// # Errors
     /// [`Error::Removed`].
@@ -326,9 +324,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether [`Driver::commit`] is such an index, and nobody has to be asked: this member leads by
-    /// its vote alone, and has committed an entry of its term. Another one can lead only when this
-    /// one has voted for it, and says so before its vote leaves it.
+    /// Whether [`Driver::commit`] is a valid read index without a ReadIndex round: this member is the leader and the
+    /// only voter, and has committed an entry in its term. Another member can become leader only with this member's
+    /// vote, and this returns false before that vote is sent.
     pub fn reads_alone(&self) -> bool {
         let raft = &self.node.raft;
         raft.state == StateRole::Leader
@@ -337,15 +335,15 @@ impl Driver {
             && raft.commit_to_current_term()
     }
 
-    /// Takes a message from another member. It may hold what the state machine cannot decode: the
-    /// entries of a `MsgProp` are to be admitted by the caller first.
+    /// Processes a message from another member. The caller must validate the entries of a `MsgProp` first: they may
+    /// hold data that the state machine cannot decode.
     ///
-    /// A `MsgSnap` comes when all that it stands for is there: it is handed out by its metadata
-    /// only, in [`crate::Append::snapshot`] and then in [`crate::Output::install`]. See
-    /// [`Driver::installing`] for whether it was needed.
+    /// Pass a `MsgSnap` only after all its data has been received. Only its metadata is handed out, in
+    /// [`crate::Append::snapshot`] and then in [`crate::Output::install`]. [`Driver::installing`] shows whether it was
+    /// needed.
     ///
     /// # Errors
-    /// The message was dropped. Only with [`Error::is_fatal`] must anything be done about it.
+    /// The message was dropped. The caller must act only if [`Error::is_fatal`].
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), Error> {
         if self.stalled {
             return Err(Error::Stalled);
@@ -376,9 +374,9 @@ impl Driver {
                 return Err(Error::NoLeader);
             }
             MessageType::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
-            MessageType::MsgHeartbeat => self.correct_leader(&message),
-            // A vote that overtook the report of the write it answers to; it counts as lost, since
-            // raft-rs becomes leader with all entries durable or not at all.
+            MessageType::MsgHeartbeat => self.repeat_lost_acknowledgement(&message),
+            // This vote arrived before the write of its request was reported as persisted. Treat it as lost: raft-rs
+            // can become leader only when all its entries are durable.
             MessageType::MsgRequestVoteResponse if !self.is_durable() => return Ok(()),
             _ => {}
         }
@@ -388,15 +386,15 @@ impl Driver {
         })
     }
 
-    /// A leader tells with a heartbeat how much of the log it knows this member to have. Where that is
-    /// too little and no acknowledgement is on its way, one was lost, as when this member ended right
-    /// after it had taken a snapshot. The leader would send it a second one, of all keys, and one that has
-    /// no room for two would be behind for good.
-    fn correct_leader(&mut self, heartbeat: &Message) {
+    /// Repeats a lost acknowledgement. The commit index of a heartbeat shows how much of the log the leader knows this
+    /// member to have. If that is too low and no acknowledgement is pending, one was lost: for example, this member
+    /// crashed right after it accepted a snapshot. The leader would send a second full snapshot, and a member without
+    /// disk space for two would never catch up.
+    fn repeat_lost_acknowledgement(&mut self, heartbeat: &Message) {
         if heartbeat.commit >= self.commit() || !self.is_durable() {
             return;
         }
-        // What raft answers to entries from before its commit index is this acknowledgement.
+        // raft responds to an append from before its commit index with exactly this acknowledgement.
         let _ = self.node.raft.step(Message {
             msg_type: MessageType::MsgAppend,
             from: heartbeat.from,
@@ -411,7 +409,7 @@ impl Driver {
         log.persisted == log.last_index()
     }
 
-    /// All writes up to [`crate::Append::number`] `number` are durable.
+    /// Reports that all writes up to [`crate::Append::number`] `number` are durable.
     pub fn persisted(&mut self, number: u64) {
         let finished = self.inflight.finish(number);
         self.durable_term = finished.term.unwrap_or(self.durable_term);
@@ -426,9 +424,9 @@ impl Driver {
         }
     }
 
-    /// The state machine holds everything up to `index`, in memory at least. Membership changes up
-    /// to there must have gone through [`Driver::apply_conf_change`], or have been refused. With an
-    /// [`crate::Output::install`] this is called before changes behind it are applied.
+    /// Reports that the state machine holds everything up to `index`, at least in memory. Membership changes up to
+    /// there must have gone through [`Driver::apply_conf_change`], or have been rejected. After an
+    /// [`crate::Output::install`], call this before applying later membership changes.
     pub fn applied(&mut self, index: u64) {
         let index = cmp::min(index, self.handed_out);
         while let Some((last, bytes)) = self.unapplied.front()
@@ -444,11 +442,11 @@ impl Driver {
         self.installs.applied(index);
     }
 
-    /// The answer to [`crate::Output::fetch`]: the entries from `lo` on. None when the log no longer holds
-    /// them, which is an error only when they are yet to be applied.
+    /// Responds to [`crate::Output::fetch`] with the entries from `lo` on. Pass none when the log no longer has them.
+    /// That is an error only if they are not yet applied.
     ///
     /// # Errors
-    /// [`Error::LogChanged`], fatal: the log gave back other entries.
+    /// [`Error::LogChanged`], fatal: the log returned different entries than were written.
     pub fn fetched(
         &mut self,
         request: FetchRequest,
@@ -466,7 +464,7 @@ impl Driver {
                 self.node.store().fetches.borrow_mut().to_apply = entries;
             }
             Purpose::Send(contexts) => {
-                // Entries that were replaced meanwhile are of no use to anybody.
+                // Entries that were replaced in the meantime are useless.
                 let entries = checked.unwrap_or_default();
                 if entries.is_empty() {
                     return Ok(());
@@ -489,24 +487,24 @@ impl Driver {
         (lo..).zip(&entries).all(fits).then_some(entries)
     }
 
-    /// The log no longer holds entries before `first_index`. Nothing that is yet to be applied may
-    /// be dropped; a follower that needs what was is named in [`crate::Output::needs_snapshot`].
+    /// Reports that the log no longer has entries before `first_index`. Unapplied entries must not be dropped. A
+    /// follower that needs dropped entries is listed in [`crate::Output::needs_snapshot`].
     pub fn compacted(&mut self, first_index: u64) {
         let kept = cmp::min(first_index, self.node.raft.raft_log.applied + 1);
         self.node.mut_store().compact(kept);
     }
 
-    /// A leader hands over to the voter `to`, once that one has all entries; given up after an
-    /// election timeout. Proposals are refused meanwhile. Others ask their leader to do so.
+    /// Transfers leadership to the voter `to`, once it has all entries. Proposals are rejected meanwhile, and the
+    /// transfer is aborted after an election timeout. A follower forwards the request to its leader.
     pub fn transfer_leader(&mut self, to: u64) {
-        if self.usable().is_ok() && to != self.node.raft.leader_id && !self.is_leaderless() {
+        if self.check_usable().is_ok() && to != self.node.raft.leader_id && !self.is_leaderless() {
             self.node.transfer_leader(to);
         }
     }
 
-    /// A message to `id` could not be sent.
+    /// Reports that a message to `id` could not be sent.
     pub fn report_unreachable(&mut self, id: u64) {
-        if self.usable().is_ok() {
+        if self.check_usable().is_ok() {
             self.node.report_unreachable(id);
         }
     }
@@ -516,12 +514,12 @@ impl Driver {
         !self.unapplied.is_empty()
     }
 
-    /// The last entry that is known to be committed; this member may yet have to write or apply it.
+    /// The last entry known to be committed. This member may not have written or applied it yet.
     pub fn commit(&self) -> u64 {
         self.node.raft.raft_log.committed
     }
 
-    /// The node at a glance.
+    /// A summary of the node's state.
     pub fn status(&self) -> Status {
         let raft = &self.node.raft;
         let soft = self.soft_state();
@@ -550,7 +548,7 @@ impl Driver {
         }
     }
 
-    /// Who leads, as the caller is told. A removed member's clients are not led by it, nor by others.
+    /// The leader and role that the caller sees. A removed member reports itself as a follower without a leader.
     pub(crate) fn soft_state(&self) -> SoftState {
         let soft = soft_state(&self.node);
         if self.removed.oneself {

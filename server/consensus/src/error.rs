@@ -1,15 +1,15 @@
-//! What the driver refuses, and why.
+//! The driver's errors.
 
-/// Why an input was not taken.
+/// Why an input was rejected.
 ///
-/// All but those that [`Error::is_fatal`] names leave the node as it was; a refused message counts
-/// as lost on the way, which raft copes with.
+/// Unless [`Error::is_fatal`], the node is unchanged. A rejected message counts as lost in transit, which raft
+/// tolerates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// There is no leader to propose to.
     #[error("raft: no leader")]
     NoLeader,
-    /// Leadership is being handed over; proposals wait for the next leader.
+    /// Leadership is being transferred; proposals must wait for the next leader.
     #[error("raft: leadership is being transferred")]
     Transferring,
     /// Too many bytes are proposed and not committed yet.
@@ -18,13 +18,13 @@ pub enum Error {
     /// An earlier change of the membership is not applied yet; only one goes at a time.
     #[error("raft: another membership change is not applied yet")]
     ConfChangePending,
-    /// The disk has not finished a write for an election timeout, so this member is silent.
-    #[error("raft: the log's disk does not answer")]
+    /// A log write has been pending for an election timeout, so this member is silent.
+    #[error("raft: the log's disk is stalled")]
     Stalled,
     /// This member was removed from the cluster.
     #[error("raft: this member was removed")]
     Removed,
-    /// A message or a proposal that raft or etcd could not take.
+    /// A message or a proposal that raft or etcd could not process.
     #[error("raft: refused from member {from:x}: {problem}")]
     Malformed {
         /// The sender; this member for its own proposals.
@@ -32,27 +32,27 @@ pub enum Error {
         /// What is wrong.
         problem: &'static str,
     },
-    /// The sender is no member that this one knows, and only members may send this.
+    /// The sender is not a known member, and only members may send this message.
     #[error("raft: {0:x} is not a member")]
     UnknownPeer(u64),
     /// The sender was removed from the cluster.
     #[error("raft: member {0:x} was removed")]
     RemovedPeer(u64),
-    /// A snapshot came while earlier ones are yet to be applied.
+    /// A snapshot arrived while too many earlier ones are not yet applied.
     #[error("raft: earlier snapshots are still being installed")]
     Installing,
     /// A snapshot for a member was not sent.
     #[error("raft: a snapshot for member {to:x} was not sent: {problem}")]
     SnapshotUnfit {
-        /// Whom it was for.
+        /// The recipient.
         to: u64,
         /// Why not.
         problem: &'static str,
     },
-    /// Too much is received and not on the disk yet.
+    /// Too many received entries are not yet on disk.
     #[error("raft: too many entries wait for the disk")]
     DiskBehind,
-    /// The leader holds this member to have entries that it lost.
+    /// This member has lost entries that it acknowledged to the leader.
     #[error(
         "raft: the log of this member ends at index {last_index}, but the leader {from:x} knows it \
          to hold index {commit}: acknowledged entries were lost. Remove the member from the \
@@ -66,7 +66,7 @@ pub enum Error {
         /// Where the log ends.
         last_index: u64,
     },
-    /// The leader's log differs from this member's in what is committed.
+    /// The leader's log differs from this member's in a committed entry.
     #[error(
         "raft: the leader {from:x} has another entry at index {index}, which is committed here: \
          this member does not belong to that cluster, or lost data"
@@ -77,19 +77,19 @@ pub enum Error {
         /// The first index that differs.
         index: u64,
     },
-    /// What the disk holds fits together with no state that raft can be in.
+    /// The state on disk is not a valid raft state.
     #[error("raft: cannot start: {0}")]
     Boot(String),
-    /// The log gave back other entries than were written to it.
+    /// The log returned different entries than were written to it.
     #[error("raft: the log's entries at index {0} are not those that were written")]
     LogChanged(u64),
-    /// A committed membership change that raft cannot carry out.
+    /// A committed membership change that raft cannot apply.
     #[error("raft: cannot change the membership: {0}")]
     ConfChange(String),
 }
 
 impl Error {
-    /// Whether the process must end: going on would lose or fork data.
+    /// Whether the process must exit: continuing would lose or fork data.
     pub fn is_fatal(&self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! Entries that have left memory and are asked of the log.
+//! Reads from the log of entries that are no longer in memory.
 
 use std::collections::VecDeque;
 
@@ -6,9 +6,9 @@ use raft::{GetEntriesContext, eraftpb::Entry};
 
 use crate::FetchRequest;
 
-/// Requests that are not answered at one time. Followers beyond are served when they speak next.
+/// Maximum number of outstanding requests. Further followers are served after their next message.
 const MAX_REQUESTS: usize = 16;
-/// raft's own calls that wait for one request.
+/// Maximum number of raft's calls that wait for one request.
 const MAX_WAITING: usize = 8;
 
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Fetches {
         self.unsent.pop_front()
     }
 
-    /// A snapshot took the place of the log: nothing of it is wanted any more.
+    /// Drops all requests, because a snapshot has replaced the log.
     pub(crate) fn forget(&mut self) {
         *self = Self {
             last_id: self.last_id,
@@ -87,7 +87,7 @@ impl Fetches {
         };
     }
 
-    /// The request that `id` names, once.
+    /// Removes the request `id` and returns its purpose.
     pub(crate) fn answered(&mut self, id: u64) -> Option<Purpose> {
         let found = self.pending.iter().position(|one| one.request.id == id)?;
         Some(self.pending.swap_remove(found).purpose)

@@ -15,7 +15,7 @@ pub(crate) struct Write {
 /// What [`Inflight::finish`] learned.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Finished {
-    /// Up to which number raft may be told, if any.
+    /// The highest write number that may be reported to raft, if any.
     pub(crate) number: Option<u64>,
     /// The newest durable term, if one became durable.
     pub(crate) term: Option<u64>,
@@ -24,7 +24,7 @@ pub(crate) struct Finished {
 #[derive(Debug, Default)]
 pub(crate) struct Inflight {
     writes: VecDeque<Write>,
-    /// Of these, the first so many are durable and held back.
+    /// How many of the first writes are durable but not yet reported to raft.
     durable: usize,
     bytes: usize,
 }
@@ -43,11 +43,11 @@ impl Inflight {
         self.bytes
     }
 
-    /// All writes up to `number` are durable.
+    /// Records that all writes up to `number` are durable.
     ///
-    /// raft is not told about a write whose entries a later one replaces, until that one is durable
-    /// too. raft-rs compares index and term only: were the entries replaced twice, the second time
-    /// by the same ones, it would take the first write for the third.
+    /// A write whose entries a later write replaces is not reported to raft until the later one is durable too. raft-rs
+    /// compares only index and term. If the entries were replaced twice, the second time by the original ones, it would
+    /// mistake the first write for the third.
     pub(crate) fn finish(&mut self, number: u64) -> Finished {
         let mut finished = Finished::default();
         while let Some(write) = self.writes.get(self.durable) {
@@ -71,8 +71,7 @@ impl Inflight {
         finished
     }
 
-    /// How many of the durable writes raft may be told about. What came before a snapshot among
-    /// them counts for nothing.
+    /// How many of the durable writes may be reported to raft. A durable snapshot releases the writes before it.
     fn releasable(&self, replaced_from: u64) -> usize {
         let (mut count, mut held) = (0, false);
         for (write, position) in self.writes.range(..self.durable).zip(1..) {

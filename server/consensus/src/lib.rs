@@ -1,16 +1,14 @@
-//! Raft, as a plain struct: inputs go in, [`Output`]s come out, and nothing here blocks.
+//! Raft as a plain struct: inputs go in, [`Output`]s come out, and nothing blocks.
 //!
-//! Owns: the raft-rs node in its asynchronous form, the translation between etcd's messages and
-//! raft-rs's, the entries in memory, the clock of elections, what is refused at the boundary, the
-//! steps of a snapshot on its way in and out, and the rule that a member with a hung disk falls
-//! silent.
+//! Owns: the raft-rs node in its asynchronous mode, the conversion between etcd's messages and those of raft-rs, the
+//! entry cache, the election timer, the validation of incoming messages, the steps of sending and receiving a snapshot,
+//! and the rule that a member with a hung disk goes silent.
 //!
-//! Must never know: sockets, files, threads, clocks, async runtimes, what an entry's bytes or a
-//! snapshot's data mean.
+//! Must never know: sockets, files, threads, clocks, async runtimes, what an entry's bytes or a snapshot's data mean.
 //!
-//! Start reading in `types.rs` (what goes in and out), then `driver.rs` (the inputs) and `outputs.rs`
-//! (`poll` is the heart), then `store.rs` (the log as raft sees it), `snapshots.rs` (what replaces
-//! it) and `boundary.rs` (what never reaches raft).
+//! Start reading in `types.rs` (inputs and outputs), then `driver.rs` (the inputs) and `outputs.rs` (`poll`, the
+//! central function), then `store.rs` (the log as raft sees it), `snapshots.rs` and `boundary.rs` (messages that never
+//! reach raft).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -13,8 +13,8 @@ const DUMPS: [&str; 3] = ["config", "peers", "conf change"];
 /// This line holds nothing but such a dump. [`crate::Driver`] logs the members instead.
 const MEMBERS_CHANGED: &str = "switched to configuration";
 
-/// A logger that hands raft's elections, refusals and panics on. What it says about each message
-/// is dropped unformatted. Member IDs are hexadecimal, as everywhere in the log.
+/// A logger that forwards raft's lines about elections, rejections and panics to tracing. Its per-message lines are
+/// dropped unformatted. Member IDs are hexadecimal, as everywhere in the log.
 pub(crate) fn logger() -> Logger {
     Logger::root(Tracing, slog::o!())
 }
@@ -45,7 +45,7 @@ impl Drain for Tracing {
     }
 }
 
-/// Logs who the members are, with the words of etcd's raft.
+/// Logs the membership, in the words of etcd's raft.
 pub(crate) fn log_members(members: &ConfState) {
     let list = |ids: &[u64]| {
         let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();

@@ -1,4 +1,4 @@
-//! Who is a member.
+//! Membership changes.
 
 use std::collections::BTreeSet;
 
@@ -12,13 +12,13 @@ use crate::{Driver, Error, codec, logger};
 pub(crate) struct Removed {
     pub(crate) peers: BTreeSet<u64>,
     pub(crate) oneself: bool,
-    /// Ticks for which this member has led since.
+    /// Ticks for which this member has been the leader since its own removal.
     pub(crate) led: usize,
 }
 
 impl Removed {
-    /// Whether this member still takes such messages: all by which members elect a leader and learn what
-    /// is committed, and no requests.
+    /// Whether this member still accepts messages of this kind. After its removal it accepts those that elect a leader
+    /// or report commits, but no requests.
     pub(crate) fn takes(&self, kind: MessageType) -> bool {
         use MessageType as T;
         let asks = matches!(
@@ -34,18 +34,17 @@ impl Removed {
 }
 
 impl Driver {
-    /// Carries out a committed membership change, at the point where it is applied; returns the
-    /// membership from then on. A change that apply refused must not come here: see
-    /// [`Driver::conf_state`]. raft does not hear of one that was handed out before a snapshot that
-    /// it has taken meanwhile: there it is known.
+    /// Passes a committed membership change to raft when it is applied, and returns the new membership. Do not call
+    /// this for a change that apply rejected: see [`Driver::conf_state`]. A change that was handed out before raft
+    /// accepted a snapshot is not passed on: the snapshot already includes it.
     ///
-    /// A member that is removed proposes, reads and applies nothing more. It goes on voting, writing its log
-    /// and, if it leads, telling others what is committed, until the caller ends it: of two members, the one
-    /// that stays needs that until it has applied the removal. Of more, one that leads does so for one election
-    /// timeout: it sends nobody a snapshot, and would keep the others from electing somebody who does.
+    /// A removed member no longer proposes, reads or applies. Until the caller stops it, it still votes, writes its log
+    /// and, as leader, reports commits to the others. In a cluster of two, the remaining member needs that until it has
+    /// applied the removal. In a larger cluster, a removed leader stays leader for only one election timeout: it sends
+    /// no snapshots, and would keep the others from electing a leader that does.
     ///
     /// # Errors
-    /// [`Error::ConfChange`], fatal: the change is committed and yet impossible.
+    /// [`Error::ConfChange`], fatal: the change is committed but cannot be applied.
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<ConfState, Error> {
         let impossible = |problem: String| Error::ConfChange(problem);
         let translated = codec::change_in(change).map_err(|problem| impossible(problem.into()))?;
@@ -62,8 +61,8 @@ impl Driver {
         }
         let was_member = self.node.raft.prs().get(self.node.raft.id).is_some();
         if removes && node_id == self.node.raft.id && was_member {
-            // Raft goes on here with the members before. Every majority of those meets every majority of
-            // the ones that stay, so what is committed by one count is by the other.
+            // Raft keeps the old membership here. Every majority of the old members overlaps every majority of the
+            // remaining ones, so both agree on what is committed.
             self.removed.oneself = true;
             return Ok(self.conf_state());
         }
@@ -76,13 +75,13 @@ impl Driver {
         applied.map_err(|cause| impossible(cause.to_string()))?;
         logger::log_members(&self.conf_state());
         if removes && node_id == self.node.raft.leader_id {
-            self.leave_leader();
+            self.forget_leader();
         }
         Ok(self.conf_state())
     }
 
-    /// The membership where the state machine is: the answer to a change that apply refused, which raft takes as applied
-    /// with [`Driver::applied`].
+    /// The membership at the applied index. This is also the result of a change that apply rejected, which
+    /// [`Driver::applied`] marks as applied for raft.
     pub fn conf_state(&self) -> ConfState {
         if let Some(behind) = self.installs.behind() {
             return behind.clone();
@@ -96,15 +95,15 @@ impl Driver {
         state
     }
 
-    /// Whether this member was one of two when it was removed. Its log may be the longer one: then the other
-    /// one is not elected before it has heard of the removal, from this one as a leader.
+    /// Whether this member was one of two when it was removed. If its log is longer, the other member cannot be elected
+    /// until it learns of the removal, from this member as leader.
     pub(crate) fn is_one_of_two(&self) -> bool {
         self.node.raft.prs().conf().voters().ids().iter().count() == 2
     }
 
-    /// The leader was removed, and goes. Nobody waits for it any longer: the first to notice stands for
-    /// election soon, and others who have noticed vote for it.
-    fn leave_leader(&mut self) {
+    /// Forgets a leader that was removed, without waiting for the election timeout. The first member to notice
+    /// campaigns soon, and the others that have noticed vote for it.
+    fn forget_leader(&mut self) {
         let term = self.node.raft.term;
         self.node.raft.become_follower(term, raft::INVALID_ID);
         self.advance_election_clock(self.config.election_ticks);

@@ -1,4 +1,4 @@
-//! What comes out of the node.
+//! The node's outputs.
 
 use std::mem;
 
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Driver {
-    /// The next bunch of work, if there is any.
+    /// Returns the next batch of work, if there is any.
     pub fn poll(&mut self) -> Option<Output> {
         self.clock.polled();
         if self.stalled {
@@ -57,7 +57,7 @@ impl Driver {
         self.requests.name(wanted)
     }
 
-    /// raft's own answer, without entries that are not wanted now.
+    /// raft's `has_ready`, ignoring committed entries that cannot be handed out now.
     fn has_ready(&self) -> bool {
         let raft = &self.node.raft;
         !raft.msgs.is_empty()
@@ -101,8 +101,8 @@ impl Driver {
         self.last_number = number;
 
         if self.durable_term < self.node.raft.term {
-            // Only a leader that is alone has a term that is not durable. After a crash it would
-            // take the same term again, for other entries than its learners have got.
+            // Only a leader that is the single voter can have a term that is not durable. After a crash it would reuse
+            // the term, for different entries than its learners received.
             then_send.append(&mut send);
         }
         self.unwritten = hard_state.or(self.unwritten.take());
@@ -120,7 +120,7 @@ impl Driver {
             };
             output.append = Some(self.write(append, bytes));
         } else {
-            // In raft's order: a leader that knows what a member has does not ask itself what it lacks.
+            // Keep raft's order: a leader that already knows what a member has does not probe for what it lacks.
             send.extend(then_send);
             if self.inflight.is_empty() {
                 self.node.on_persist_ready(number);
@@ -141,7 +141,7 @@ impl Driver {
         entries.into_iter().map(codec::entry_out).collect()
     }
 
-    /// From now on raft's log begins behind the snapshot, when there is one.
+    /// If there is a snapshot, restarts raft's log after it.
     fn restart_log(
         &mut self,
         metadata: &SnapshotMetadata,
@@ -170,7 +170,7 @@ impl Driver {
         }
     }
 
-    /// A commit index that no write has taken along goes by itself, once a tick.
+    /// Writes a commit index that no append has carried, at most once a tick.
     fn write_commit(&mut self, output: &mut Output) {
         if !mem::take(&mut self.ticked) || !self.inflight.is_empty() || output.append.is_some() {
             return;
@@ -183,7 +183,7 @@ impl Driver {
     }
 }
 
-/// What a write replaces and holds: a snapshot replaces all.
+/// The range of indices that a write replaces and holds. A snapshot replaces all entries.
 fn range(append: &Append) -> Option<(u64, u64)> {
     let index = |entry: &raftpb::Entry| entry.index.unwrap_or_default();
     let ends = append.entries.first().zip(append.entries.last());
@@ -197,8 +197,8 @@ fn range(append: &Append) -> Option<(u64, u64)> {
     }
 }
 
-/// Whether a message says something that must be durable first. What a member forwards is not its
-/// own word, and an answer to a heartbeat only says that it lives and follows.
+/// Whether a message may be sent only after the pending write is durable. Forwarded requests promise nothing, and a
+/// heartbeat response only shows that the member is alive and follows.
 fn is_promise(message: &Message) -> bool {
     !matches!(
         message.msg_type,
@@ -209,7 +209,7 @@ fn is_promise(message: &Message) -> bool {
     )
 }
 
-/// Answers under a context that is not ours are nobody's.
+/// Ignores read states whose context this driver did not create.
 fn own_reads(states: Vec<raft::ReadState>) -> Vec<ReadReady> {
     let ready = states.into_iter().filter_map(|state| {
         let ctx = reads::context(&state.request_ctx)?;

@@ -9,8 +9,8 @@ use raft::{RawNode, StateRole, eraftpb::Message};
 
 use crate::store::LogStore;
 
-/// Reads that wait here, and as many again inside of raft; the oldest gives way. Whoever asked
-/// asks again after a while.
+/// Maximum number of reads that wait here, and again inside raft. The oldest read is dropped first; its caller retries
+/// after a while.
 pub(crate) const MAX_READS: usize = 4096;
 
 #[derive(Debug)]
@@ -22,7 +22,7 @@ enum Held {
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     held: VecDeque<Held>,
-    /// Questions of this member so far.
+    /// The number of read requests that this member has made so far.
     asked: u64,
 }
 
@@ -42,11 +42,11 @@ impl Reads {
         self.held.push_back(read);
     }
 
-    /// Hands to raft what it will not drop. A read that another member forwarded is dropped when
-    /// this one no longer leads: that member asks the new leader.
+    /// Passes to raft the reads that it will not drop. A read that another member forwarded is dropped when this member
+    /// is no longer the leader: that member asks the new leader.
     ///
-    /// A read that is asked for again is another question. The leader may have stood still since, and
-    /// answers to the first one that were on their way say nothing about who leads now.
+    /// A retried read gets a new context. The leader may have been paused since the first attempt, and delayed
+    /// responses to that attempt do not prove that it is still the leader.
     pub(crate) fn release(&mut self, node: &mut RawNode<LogStore>) {
         if self.held.is_empty() {
             return;
@@ -66,7 +66,7 @@ impl Reads {
                     self.asked += 1;
                     node.read_index([ctx.to_be_bytes(), self.asked.to_be_bytes()].concat());
                 }
-                // raft answers nothing but Ok to a read.
+                // raft always returns Ok for a read.
                 Some(Held::Forwarded(message)) => drop(node.step(*message)),
                 None => return,
             }
@@ -74,7 +74,7 @@ impl Reads {
     }
 }
 
-/// The caller's number, if it is one of ours. That of the question stands behind it.
+/// Extracts the caller's `ctx` from a context that this driver created. The request's number follows it.
 pub(crate) fn context(bytes: &[u8]) -> Option<u64> {
     let (ctx, asked) = bytes.split_first_chunk()?;
     (asked.len() == size_of::<u64>()).then_some(u64::from_be_bytes(*ctx))

@@ -1,10 +1,14 @@
-//! Snapshots, in both directions.
+//! Sending and receiving snapshots.
 //!
-//! A received one goes three steps. raft takes it with `step`: from then on its log begins behind
-//! the snapshot and its membership is the snapshot's. The log writes it, with [`crate::Append`].
-//! Once that is durable it is handed out as [`crate::Output::install`], to replace the state machine, which
-//! may take minutes. Until it has, this member follows and votes but does not stand for election,
-//! as in etcd's raft: the entries before the snapshot are gone and those behind it not applied.
+//! A received snapshot goes through three steps:
+//!
+//! 1. Raft accepts it in `step`. From then on its log starts after the snapshot, and its membership is the snapshot's.
+//! 2. The log writes it, with [`crate::Append`].
+//! 3. Once that is durable, it is handed out as [`crate::Output::install`] to replace the state machine. That may take
+//!    minutes.
+//!
+//! Until then this member follows and votes but does not campaign, as in etcd's raft: the entries before the snapshot
+//! are gone, and those after it are not applied.
 
 use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 
@@ -13,11 +17,11 @@ use raft::{ProgressState, SnapshotStatus, StateRole, eraftpb};
 
 use crate::{Driver, Error, boundary, codec, logger};
 
-/// Snapshots handed out and not applied, at one time; more are refused. Each that comes while
-/// another is installed is a whole transfer, so more than two are odd already.
+/// Maximum number of snapshots that are handed out and not yet applied; further ones are rejected. Each is a whole
+/// transfer, so more than two are already unusual.
 const MAX_INSTALLS: usize = 4;
 
-/// A snapshot that raft has taken and that is not handed out.
+/// A snapshot that raft has accepted and that is not yet handed out.
 #[derive(Debug)]
 struct Waiting {
     metadata: SnapshotMetadata,
@@ -31,14 +35,14 @@ struct Waiting {
 pub(crate) struct Installs {
     waiting: Option<Waiting>,
     handed_out: VecDeque<SnapshotMetadata>,
-    /// The membership where the state machine is, while raft's is a snapshot's that it has yet to
-    /// install. Changes that were handed out before the snapshot count here and not in raft, where
-    /// they would be applied to what already holds them.
+    /// The state machine's membership, while raft has that of a snapshot that is not yet installed. Changes that were
+    /// handed out before the snapshot are applied here and not in raft, whose membership already includes them.
     behind: Option<ConfState>,
 }
 
 impl Installs {
-    /// raft took a snapshot; `before` is where the state machine is. One that waits is replaced.
+    /// Records that raft accepted a snapshot, which replaces one that is waiting. `before` is the state machine's
+    /// membership.
     fn taken(&mut self, metadata: SnapshotMetadata, before: ConfState) {
         self.behind.get_or_insert(before);
         self.waiting = Some(Waiting {
@@ -80,7 +84,7 @@ impl Installs {
         }
     }
 
-    /// Whether the state machine has yet to become a snapshot that raft has taken.
+    /// Whether raft has accepted a snapshot that is not yet installed.
     pub(crate) fn any(&self) -> bool {
         self.waiting.is_some() || !self.handed_out.is_empty()
     }
@@ -89,8 +93,8 @@ impl Installs {
         self.behind.as_ref()
     }
 
-    /// Takes note of a change that was handed out before the snapshot. None when there is no
-    /// snapshot and raft is to be told.
+    /// Records a change that was handed out before the snapshot. Returns `None` when there is no snapshot, and the
+    /// change must go to raft.
     pub(crate) fn change(&mut self, change: &eraftpb::ConfChange) -> Option<ConfState> {
         let members = self.behind.as_mut()?;
         let id = change.node_id;
@@ -117,15 +121,15 @@ impl Installs {
     }
 }
 
-/// Members that were named in [`crate::Output::needs_snapshot`], and how many ticks ago, until an answer
-/// comes. raft wants one with every heartbeat.
+/// Members that were listed in [`crate::Output::needs_snapshot`] and have no response yet, with the ticks since. Raft
+/// asks for a snapshot with every heartbeat.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     named: BTreeMap<u64, usize>,
 }
 
 impl Requests {
-    /// Those that are to be named now.
+    /// Returns the members in `wanted` that are not already listed.
     pub(crate) fn name(&mut self, wanted: Vec<u64>) -> Vec<u64> {
         let new = |peer: &u64| match self.named.entry(*peer) {
             Entry::Vacant(place) => {
@@ -137,7 +141,7 @@ impl Requests {
         wanted.into_iter().filter(new).collect()
     }
 
-    /// Whoever had no answer for `limit` ticks is named again.
+    /// A member without a response for `limit` ticks may be listed again.
     pub(crate) fn tick(&mut self, limit: usize) {
         self.named.retain(|_, age| {
             *age += 1;
@@ -149,39 +153,40 @@ impl Requests {
         self.named.remove(&peer);
     }
 
-    /// Nobody is sent anything any more.
+    /// Forgets all requests: this member sends no more snapshots.
     pub(crate) fn clear(&mut self) {
         self.named.clear();
     }
 }
 
 impl Driver {
-    /// The index of the newest snapshot that was taken with [`Driver::step`] and is not applied. A
-    /// snapshot after whose step this is another, or none, was not needed: it may be forgotten.
+    /// The index of the newest snapshot that [`Driver::step`] accepted and that is not yet applied. If this is not a
+    /// snapshot's index after its step, the snapshot was not needed and can be discarded.
     pub fn installing(&self) -> Option<u64> {
         self.installs.newest()?.index
     }
 
-    /// Answers [`crate::Output::needs_snapshot`]: sends a snapshot to the member `to`. Its `data` travels
-    /// as it is; its metadata must be that of an applied entry, with the membership there.
+    /// Responds to [`crate::Output::needs_snapshot`]: sends a snapshot to the member `to`. Its `data` is sent
+    /// unchanged. Its metadata must be that of an applied entry, with the membership at that entry.
     ///
-    /// The message is in the next output, and nothing else is sent to this member until it
-    /// acknowledges it or [`Driver::report_snapshot`] says what became of it, which must be called.
+    /// The message is in the next output. Nothing else is sent to this member until it acknowledges the snapshot or
+    /// [`Driver::report_snapshot`] reports the result. The caller must always report it.
     ///
     /// # Errors
-    /// No message comes and nothing need be reported: [`Error::SnapshotUnfit`] and others that pass
-    /// with time. The member is named again when it still needs one. [`Error::Malformed`] is the
-    /// caller's own fault.
+    /// No message is produced and nothing needs to be reported. [`Error::SnapshotUnfit`] and others are temporary: the
+    /// member is listed again if it still needs a snapshot. [`Error::Malformed`] is a bug in the caller.
     pub fn offer_snapshot(&mut self, to: u64, snapshot: Snapshot) -> Result<(), Error> {
         self.requests.answered(to);
-        self.usable()?;
+        self.check_usable()?;
         let metadata = snapshot.metadata.as_ref();
-        boundary::metadata(metadata).map_err(|problem| self.own_fault(problem))?;
-        let snapshot = codec::snapshot_in(snapshot).map_err(|problem| self.own_fault(problem))?;
+        boundary::metadata(metadata).map_err(|problem| self.malformed_input(problem))?;
+        let snapshot =
+            codec::snapshot_in(snapshot).map_err(|problem| self.malformed_input(problem))?;
         let index = snapshot.get_metadata().index;
         self.check_offer(to, snapshot.get_metadata())?;
         self.node.mut_store().offer = Some(snapshot);
-        // A heartbeat's answer would do so too, and ask for another snapshot if this were gone.
+        // A heartbeat response would also trigger the send, but would request another snapshot if the offer were gone
+        // by then.
         if let Some(progress) = self.node.raft.mut_prs().get_mut(to) {
             progress.resume();
             self.node.raft.send_append(to);
@@ -199,7 +204,7 @@ impl Driver {
         let raft = &self.node.raft;
         let (index, log) = (metadata.index, &raft.raft_log);
         if index > log.committed {
-            return Err(self.own_fault("a snapshot of what is not committed"));
+            return Err(self.malformed_input("a snapshot of what is not committed"));
         }
         if raft.state != StateRole::Leader {
             return Err(unfit(to, "this member does not lead"));
@@ -208,10 +213,10 @@ impl Driver {
             return Err(Error::UnknownPeer(to));
         };
         if index + 1 < log.first_index() {
-            return Err(unfit(to, "the log no longer has the entries behind it"));
+            return Err(unfit(to, "the log no longer has the entries after it"));
         }
         if !log.match_term(index, metadata.term) {
-            return Err(self.own_fault("a snapshot of a term that its entry does not have"));
+            return Err(self.malformed_input("a snapshot of a term that its entry does not have"));
         }
         if !boundary::is_member(metadata.get_conf_state(), to) {
             return Err(unfit(to, "it is older than the member"));
@@ -222,17 +227,17 @@ impl Driver {
         if progress.recent_active {
             Ok(())
         } else {
-            Err(unfit(to, "the member is not heard of"))
+            Err(unfit(to, "the member is not active"))
         }
     }
 
-    /// What became of a snapshot for `id`: it was received, or it was not, or none could be made.
+    /// Reports the result of a snapshot for `id`. `ok` is false if it was not received or could not be created.
     pub fn report_snapshot(&mut self, id: u64, ok: bool) {
         if !ok {
             self.requests.answered(id);
         }
-        // Also while its own disk is slow: it is said once, and a leader that did not hear would
-        // send this member nothing more.
+        // Also while this member is stalled: the result is reported only once, and a leader that missed it would never
+        // send that member anything again.
         let status = if ok {
             SnapshotStatus::Finish
         } else {
@@ -241,7 +246,7 @@ impl Driver {
         self.node.report_snapshot(id, status);
     }
 
-    /// Takes a snapshot that [`boundary::check`] let pass.
+    /// Steps a snapshot that passed [`boundary::check`].
     pub(crate) fn step_snapshot(&mut self, message: eraftpb::Message) -> Result<(), Error> {
         if self.installs.handed_out.len() >= MAX_INSTALLS {
             return Err(Error::Installing);
@@ -250,12 +255,12 @@ impl Driver {
         let before = (taken(&self.node), self.conf_state());
         let metadata = codec::metadata_out(message.get_snapshot().get_metadata());
         let members = self.node.raft.prs().conf().to_conf_state();
-        // raft answers nothing but Ok to one; it ignores what it does not need.
+        // raft always returns Ok for a snapshot, and ignores one that it does not need.
         let _ = self.node.step(message);
         if taken(&self.node) == before.0 {
             return Ok(());
         }
-        // Whoever was a member and is none there was removed in between.
+        // A former member that is not in the snapshot was removed in between.
         let now = self.node.raft.prs();
         let gone = members.voters.iter().chain(&members.learners);
         let gone = gone.filter(|id| now.get(**id).is_none());

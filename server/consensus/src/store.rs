@@ -1,8 +1,7 @@
-//! The log as raft sees it: all of it in terms, the newest entries in memory, the rest on request.
+//! The log as raft sees it: the terms of all entries, the newest entries in memory, and the others on request.
 //!
-//! raft counts on reading what it handed out for writing at once, long before it is durable. So
-//! entries enter here when they are handed out, and leave only when they are durable and the memory
-//! for them is used up.
+//! raft expects to read entries as soon as it has handed them out for writing, long before they are durable. So entries
+//! are cached when they are handed out, and evicted only when they are durable and the cache is full.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,17 +16,16 @@ use raft::{
 
 use crate::{Boot, Error, FetchRequest, TermRun, codec, fetch::Fetches, terms::Terms};
 
-/// What an entry weighs in memory besides its data.
+/// The memory that an entry uses besides its data, in bytes.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// Why raft reads entries without being able to wait for them. It says so to nobody, but all ways
-/// into it are the driver's.
+/// Why raft is reading entries synchronously. raft does not pass the reason, but the driver makes every call into raft
+/// and so knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gate {
-    /// It looks for membership changes before an election. The driver has looked already, so it is
-    /// shown none.
+    /// It scans for membership changes before an election. The driver has already checked, so raft gets no entries.
     Scan,
-    /// It hands out entries for apply, and none is wanted now.
+    /// It collects entries for apply, but none may be handed out now.
     Shut,
     /// It hands out entries for apply.
     Open,
@@ -60,7 +58,7 @@ pub(crate) fn weight(entry: &Entry) -> usize {
 }
 
 impl LogStore {
-    /// Checks what the disk holds, so that raft need not panic about it.
+    /// Validates the state on disk, so that raft does not panic on it.
     pub(crate) fn new(boot: Boot, cache_bytes: usize, apply_bytes: u64) -> Result<Self, Error> {
         let refuse = |problem: String| Err(Error::Boot(problem));
         let first = boot.first_index.max(1);
@@ -110,10 +108,12 @@ impl LogStore {
         store.load(tail)?;
         if store.term_of(last) != Some(boot.last_term) {
             let found = store.term_of(last).unwrap_or_default();
-            let said = boot.last_term;
-            return refuse(format!("the last entry has term {found} and not {said}"));
+            let expected = boot.last_term;
+            return refuse(format!(
+                "the last entry has term {found} and not {expected}"
+            ));
         }
-        // All later terms follow from the first one's being there.
+        // If the first term is known, so are all later ones.
         let oldest = cmp::max(first - 1, 1);
         if last > 0 && store.term_of(oldest).is_none() {
             return refuse(format!("the term of entry {oldest} is missing"));
@@ -157,7 +157,7 @@ impl LogStore {
         self.cache.push_back(entry);
     }
 
-    /// Takes what is about to be written; returns its weight.
+    /// Caches entries that are about to be written, and returns their weight.
     pub(crate) fn append(&mut self, entries: &[Entry]) -> usize {
         let Some(first) = entries.first() else {
             return 0;
@@ -201,15 +201,15 @@ impl LogStore {
         }
     }
 
-    /// Whether an entry in `applied+1..=commit` changes the membership, or may: what was on the
-    /// disk before the newest entries is not known.
+    /// Whether an entry in `applied+1..=commit` may change the membership. True also if that is unknown: at boot only
+    /// the newest entries were read.
     pub(crate) fn may_change(&self, applied: u64, commit: u64) -> bool {
         let mut changes = self.changes.iter();
         (commit > applied && applied + 1 < self.changes_from)
             || changes.any(|change| *change > applied && *change <= commit)
     }
 
-    /// Changes up to `index` are no longer asked about.
+    /// Forgets the membership changes up to `index`.
     pub(crate) fn applied(&mut self, index: u64) {
         while self.changes.front().is_some_and(|change| *change <= index) {
             self.changes.pop_front();
@@ -224,14 +224,14 @@ impl LogStore {
         }
     }
 
-    /// A snapshot takes the place of the log, which begins behind it from now on.
+    /// Replaces the log with a snapshot. The log now starts after it.
     pub(crate) fn restart(&mut self, index: u64, term: u64) {
         self.first = index + 1;
         self.last = index;
         self.terms = Terms::new(vec![TermRun { first: index, term }]);
         self.cache.clear();
         self.cached = 0;
-        // What was durable behind the snapshot was of another log.
+        // Durable entries after the snapshot belonged to a different log.
         self.persisted = cmp::min(self.persisted, index);
         self.changes.clear();
         self.changes_from = index + 1;
@@ -243,7 +243,7 @@ impl LogStore {
         self.needs_snapshot.take().into_iter().collect()
     }
 
-    /// Whether these were written under their index. One index and one term have one content.
+    /// Whether this entry is the one written at its index. Index and term determine the content.
     pub(crate) fn holds(&self, entry: &Entry) -> bool {
         self.term_of(entry.index) == Some(entry.term)
     }
@@ -273,7 +273,7 @@ impl LogStore {
     }
 }
 
-/// As many as fit into `max_bytes`, but one at least.
+/// As many entries as fit into `max_bytes`, but at least one.
 fn fitting<'a>(entries: impl Iterator<Item = &'a Entry>, max_bytes: Option<u64>) -> Vec<Entry> {
     let max_bytes = max_bytes.unwrap_or(u64::MAX);
     let mut bytes = 0;

@@ -9,8 +9,8 @@ pub struct TermRun {
     pub term: u64,
 }
 
-/// The runs of the entries `first..=last`, from a way to ask for the term of one. `None` when an
-/// entry has no term. Asks about log2(entries) times for each run.
+/// Finds the runs of the entries `first..=last`, given a function that returns the term of an entry. Returns `None`
+/// when an entry has no term. Calls it about log2(entries) times for each run.
 pub fn term_runs(first: u64, last: u64, term: impl Fn(u64) -> Option<u64>) -> Option<Vec<TermRun>> {
     let mut runs = Vec::new();
     let mut next = first;

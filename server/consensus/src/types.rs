@@ -14,16 +14,16 @@ pub struct Config {
     pub election_ticks: usize,
     /// Ticks between two heartbeats of a leader; below `election_ticks`.
     pub heartbeat_ticks: usize,
-    /// Ask before disturbing: an election starts only when a majority would vote.
+    /// Enables pre-vote: an election starts only when a majority would vote.
     pub pre_vote: bool,
-    /// Feeds the draws of election timeouts; members need different ones only by their ID.
+    /// Seeds the random election timeouts. Members may share a seed: it is combined with their ID.
     pub seed: u64,
     /// Bytes of entries in one message to another member; one entry always fits.
     pub max_size_per_msg: u64,
-    /// Append messages to one follower that are not answered yet.
+    /// Maximum number of unacknowledged append messages to one follower.
     pub max_inflight: usize,
-    /// Bytes that are proposed and not committed; beyond it a leader's own proposals are
-    /// [`crate::Error::Overloaded`]. Those of others are taken: they could not be told.
+    /// Maximum bytes of uncommitted proposals. Beyond it, a leader's own proposals fail with
+    /// [`crate::Error::Overloaded`]. Forwarded proposals are still accepted: their sender could not be notified.
     pub max_uncommitted_bytes: u64,
     /// Bytes of entries in one [`Output::apply`]; one entry always fits.
     pub max_committed_bytes_per_output: u64,
@@ -31,13 +31,13 @@ pub struct Config {
     pub max_unapplied_bytes: usize,
     /// Bytes of entries on their way to the disk; beyond it a leader's appends are refused.
     pub max_unpersisted_bytes: usize,
-    /// Bytes of entries kept in memory for followers and apply. Entries that are not on the disk
-    /// yet stay, whatever they weigh.
+    /// Bytes of entries cached in memory for followers and apply. Entries that are not yet on disk stay cached,
+    /// whatever their size.
     pub cache_bytes: usize,
 }
 
 impl Config {
-    /// etcd's numbers, for the member `id`.
+    /// etcd's defaults, for the member `id`.
     pub fn new(id: u64) -> Self {
         Self {
             id,
@@ -56,12 +56,12 @@ impl Config {
     }
 }
 
-/// What the disk holds at start.
+/// The state on disk at startup.
 ///
-/// A new cluster boots from a log that already holds one `ConfChangeAddNode` of term 1 for each
-/// member, with `HardState{term 1, commit n}`, nothing applied and an empty `conf_state`: the
-/// entries come out for apply like all others. A member that joins boots from the default. Behind a
-/// snapshot the log begins with the entry after it, and may be empty.
+/// A new cluster boots from a log that already holds one `ConfChangeAddNode` of term 1 for each member, with
+/// `HardState{term 1, commit n}`, nothing applied and an empty `conf_state`. These entries are handed out for apply
+/// like all others. A joining member boots from the default. After a snapshot, the log starts with the entry that
+/// follows it, and may be empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Boot {
     /// The last one written; its commit may lie below `applied`.
@@ -83,19 +83,18 @@ pub struct Boot {
     pub terms: Vec<TermRun>,
 }
 
-/// Work for the caller. Everything in one output is independent of each other and may be started
-/// at once, in any order; outputs themselves are to be taken in order.
+/// Work for the caller. The parts of one output are independent and may be started at once, in any order. The outputs
+/// themselves must be processed in order.
 #[derive(Debug, Default, PartialEq)]
 pub struct Output {
     /// To be sent now.
     pub send: Vec<Message>,
     /// To be written to the log, in the order of their numbers.
     pub append: Option<Append>,
-    /// A snapshot, written and durable, that takes the place of the state machine's content: a step
-    /// of apply like an entry, behind all that was handed out before and in front of `apply`.
-    /// Answer with [`crate::Driver::applied`], once it can be read; it must be durable before the
-    /// log drops anything behind it. After a crash before that, the caller installs it again
-    /// before it boots.
+    /// A durable snapshot that replaces the content of the state machine. It is applied like an entry: after everything
+    /// handed out earlier, and before `apply`. Respond with [`crate::Driver::applied`] once it can be read. The new
+    /// content must be durable before the log drops any later entry. After a crash before that, the caller installs it
+    /// again before it boots.
     pub install: Option<SnapshotMetadata>,
     /// Committed entries, durable here; each is handed out once. Answer with
     /// [`crate::Driver::applied`].
@@ -106,9 +105,9 @@ pub struct Output {
     pub soft: Option<SoftState>,
     /// Entries to be read from the log. Answer with [`crate::Driver::fetched`].
     pub fetch: Option<FetchRequest>,
-    /// Peers whose next entry the log no longer holds. Answer with
-    /// [`crate::Driver::offer_snapshot`], or with [`crate::Driver::report_snapshot`] when there can
-    /// be none; who gets no answer is named again after an election timeout.
+    /// Peers whose next entry is no longer in the log. Respond with [`crate::Driver::offer_snapshot`], or with
+    /// [`crate::Driver::report_snapshot`] if no snapshot can be created. Without a response, a peer is listed again
+    /// after an election timeout.
     pub needs_snapshot: Vec<u64>,
 }
 
@@ -121,11 +120,11 @@ pub struct Append {
     pub entries: Vec<Entry>,
     /// The new state, if it changed.
     pub hard_state: Option<HardState>,
-    /// A snapshot that replaces the log, before `entries` are written: its next entry is the one
-    /// behind the snapshot, however long it was. Comes with a `hard_state`.
+    /// A snapshot that replaces the whole log, before `entries` are written. The log's next entry is the one after the
+    /// snapshot. Comes with a `hard_state`.
     pub snapshot: Option<SnapshotMetadata>,
-    /// Whether the write must be durable before `then_send` and `persisted`. Without it nothing of
-    /// its own must be, but `then_send` and `persisted` still wait for all writes before it.
+    /// Whether the write must be durable before `then_send` and `persisted`. If false, they still wait for all earlier
+    /// writes.
     pub must_sync: bool,
     /// To be sent when this write and all before it are durable. [`crate::Driver::persisted`]
     /// must be called before an answer to any of these is stepped.
@@ -141,7 +140,7 @@ pub struct ReadReady {
     pub index: u64,
 }
 
-/// What the node takes itself for.
+/// The node's raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Follows, or waits for a leader; learners always.
@@ -154,7 +153,7 @@ pub enum Role {
     Leader,
 }
 
-/// Who leads.
+/// The leader, role and term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SoftState {
     /// The leader, 0 when none is known.
@@ -174,11 +173,11 @@ pub struct FetchRequest {
     pub lo: u64,
     /// One after the last index.
     pub hi: u64,
-    /// Bound of the answer.
+    /// Maximum size of the response.
     pub max_bytes: u64,
 }
 
-/// The node at a glance.
+/// A summary of the node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// This member.
@@ -197,13 +196,13 @@ pub struct Status {
     pub last_index: u64,
     /// Last entry that is durable here.
     pub persisted: u64,
-    /// Whom leadership is being handed to, 0 when to nobody.
+    /// The leadership transferee, or 0 if there is no transfer.
     pub transferee: u64,
     /// Whether the disk hangs and this member is silent.
     pub stalled: bool,
     /// Whether this member was removed: see [`crate::Driver::apply_conf_change`].
     pub removed: bool,
-    /// All members by ID, this one included. What the others have is known to a leader only.
+    /// All members by ID, this one included. Only a leader knows the progress of the others.
     pub peers: Vec<PeerStatus>,
 }
 
@@ -212,10 +211,10 @@ pub struct Status {
 pub struct PeerStatus {
     /// The member.
     pub id: u64,
-    /// Last entry that it is known to have; 0 when this member does not lead.
+    /// Last entry that it is known to have; 0 when this member is not the leader.
     pub matched: u64,
     /// Whether it has no vote.
     pub is_learner: bool,
-    /// Whether it was heard of within the last election timeout.
+    /// Whether it sent a message within the last election timeout.
     pub recent_active: bool,
 }

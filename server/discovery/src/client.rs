@@ -1,4 +1,4 @@
-//! A client of the cluster that holds the registry: one member after the other until one answers.
+//! A client of the discovery cluster. It tries endpoints in turn until one responds.
 
 use std::{
     sync::Arc,
@@ -30,26 +30,26 @@ use tower::service_fn;
 
 use crate::registry::{Error, Options};
 
-/// gRPC's libraries ask an idle connection no more often, whatever they are told, since servers cut off
-/// who asks too often.
-const SHORTEST_KEEPALIVE: Duration = Duration::from_secs(10);
-/// Between two members that do not answer.
+/// The minimum keepalive interval of gRPC libraries, whatever is configured. Servers disconnect clients that ping too
+/// often.
+const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
+/// The delay before the next endpoint is tried.
 const NEXT: Duration = Duration::from_millis(100);
-/// What servers say to who wants a token where nobody needs one.
+/// The server's error for a token request while authentication is disabled.
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
 type Token = Option<MetadataValue<Ascii>>;
 
-/// A watch, and what keeps its side that asks open.
+/// A watch, and the sender that keeps its request stream open.
 pub(crate) struct Watching {
     pub events: Streaming<WatchResponse>,
     _asking: mpsc::Sender<WatchRequest>,
 }
 
-/// Speaks with one member at a time.
+/// A client that uses one endpoint at a time.
 pub(crate) struct Client {
     members: Vec<Channel>,
-    /// Whom it speaks with.
+    /// The index of the current endpoint.
     at: usize,
     user: Option<(String, String)>,
     token: Token,
@@ -58,7 +58,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Gets a token when there is a user; no connection is made without.
+    /// Authenticates if a user is set. Otherwise it does not connect yet.
     pub async fn new(options: &Options) -> Result<Self, Error> {
         let channel = |endpoint: &String| channel(endpoint, options);
         let members: Result<Vec<Channel>, Error> = options.endpoints.iter().map(channel).collect();
@@ -101,7 +101,7 @@ impl Client {
         Ok(())
     }
 
-    /// Asks one member after the other for as long as none answers.
+    /// Tries endpoints in turn until one responds.
     async fn until<T>(
         &mut self,
         limit: Duration,
@@ -126,7 +126,7 @@ impl Client {
         }
     }
 
-    /// The same as the user, whose token may have ended.
+    /// Like `until`, as the configured user, whose token may have expired.
     async fn as_user<T>(
         &mut self,
         mut ask: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
@@ -142,7 +142,7 @@ impl Client {
         }
     }
 
-    /// The keys from `key` on, below `range_end`; `key` alone when that is empty.
+    /// Reads `[key, range_end)`, or only `key` if the end is empty.
     pub async fn get(&mut self, key: &str, range_end: &[u8]) -> Result<RangeResponse, Status> {
         let answer = self.as_user(async |channel, token| {
             let request = RangeRequest {
@@ -155,7 +155,7 @@ impl Client {
         Ok(answer.await?.into_inner())
     }
 
-    /// Puts a key. Done twice it is as done once: what counts is when it came to be.
+    /// Puts a key. Retrying is safe, because only its create revision matters.
     pub async fn put(&mut self, key: &str, value: &str) -> Result<(), Status> {
         let answer = self.as_user(async |channel, token| {
             let request = PutRequest {
@@ -168,7 +168,7 @@ impl Client {
         answer.await.map(|_| ())
     }
 
-    /// Watches the keys from `key` on, below `range_end`, from `revision` on.
+    /// Watches `[key, range_end)`, starting at `revision`.
     pub async fn watch(
         &mut self,
         key: &str,
@@ -208,7 +208,7 @@ fn with<T>(token: Token, request: T) -> Request<T> {
     request
 }
 
-/// A connection that is made when it is needed, and anew when it breaks.
+/// A channel that connects on first use, and reconnects after a failure.
 fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
     let (secure, address) = match endpoint.split_once("://") {
         Some(("https", address)) => (true, address),
@@ -248,7 +248,7 @@ fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
             }
         }
     };
-    // The connection is made above, so the library is not to look at the scheme.
+    // The connector above handles the scheme, so hide it from the library.
     let place = format!(
         "http://{}",
         uri.authority().map_or("", |place| place.as_str())
@@ -256,7 +256,7 @@ fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
     let endpoint = Endpoint::from_shared(place)
         .map_err(|_| unusable(endpoint))?
         .origin(uri)
-        .http2_keep_alive_interval(options.keepalive_time.max(SHORTEST_KEEPALIVE))
+        .http2_keep_alive_interval(options.keepalive_time.max(MIN_KEEPALIVE))
         .keep_alive_timeout(options.keepalive_timeout);
     Ok(endpoint.connect_with_connector_lazy(service_fn(connect)))
 }
@@ -276,7 +276,7 @@ async fn secured(
 
 fn unusable(endpoint: &str) -> Error {
     Error::Client(format!(
-        "the discovery endpoint {endpoint:?} is none: give host:port, with http:// or https:// in \
-         front or nothing"
+        "the discovery endpoint {endpoint:?} is invalid: give host:port with an optional http:// \
+         or https://"
     ))
 }

@@ -1,9 +1,9 @@
-//! Who founds a cluster, when nobody lists the members.
+//! Discovers a cluster's initial members when the flags do not list them.
 //!
-//! Owns: SRV records of DNS, what etcd makes of them for members and for clients; the registry of
-//! etcd's v3 discovery, keys in another cluster.
+//! Owns: DNS SRV records, as etcd interprets them for members and for clients; and etcd's v3 discovery, a registry of
+//! keys in another cluster.
 //!
-//! Must never know: flags, the data directory, or what a cluster is made of besides names and URLs.
+//! Must never know: flags, the data directory, or anything about a cluster besides names and URLs.
 //!
 //! Start reading in `srv.rs` and `registry.rs`.
 

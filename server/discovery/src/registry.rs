@@ -1,5 +1,5 @@
-//! etcd's v3 discovery: founding members write their names into another cluster and wait there until
-//! enough have. The first so many count.
+//! etcd's v3 discovery. The initial members register in another cluster, and wait until the configured size is reached.
+//! The first to register form the cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,61 +10,60 @@ use tracing::{error, info, warn};
 
 use crate::client::Client;
 
-/// Below it each token has its keys.
+/// The prefix of each token's keys.
 const PREFIX: &str = "/_etcd/registry";
-/// Each try waits twice as long as the one before, up to 2^8 seconds.
-const LONGEST_WAIT_EXPONENT: u32 = 8;
-/// How long a watch that broke is not made anew.
-const WATCH_AGAIN: Duration = Duration::from_secs(1);
+/// The backoff doubles with each retry, up to 2^8 seconds.
+const MAX_BACKOFF_EXPONENT: u32 = 8;
+/// The delay before a broken watch is retried.
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why there is no cluster, in etcd's words.
+/// Why discovery failed, with etcd's texts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The key with the number of members holds no number.
+    /// The size key does not hold a number.
     #[error("discovery: size key is bad")]
     BadSize,
-    /// Nobody has written how many members there are.
+    /// The size key does not exist.
     #[error("discovery: size key not found")]
     NoSize,
-    /// Others were first.
+    /// Enough other members registered first.
     #[error("discovery: cluster is full")]
     Full,
-    /// The other cluster cannot be asked.
+    /// The discovery cluster cannot be used.
     #[error("{0}")]
     Client(String),
 }
 
-/// Where the keys are, and how that cluster is asked.
+/// The settings of v3 discovery.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// What the keys are told by.
+    /// The discovery token, which identifies this cluster's keys.
     pub token: String,
-    /// Members of that cluster: `host:port`, with http:// or https:// in front or nothing. At least one.
+    /// Endpoints of the discovery cluster: `host:port` with an optional http:// or https://. At least one.
     pub endpoints: Vec<String>,
-    /// Whether those without a scheme speak TLS.
+    /// Whether endpoints without a scheme use TLS.
     pub secure: bool,
-    /// Time that a connection may take, and that a token may take.
+    /// The timeout for connecting, and for authenticating.
     pub dial_timeout: Duration,
-    /// Time that a request may take.
+    /// The timeout for a request.
     pub request_timeout: Duration,
-    /// Time after which a connection without traffic is asked whether it lives; 10 s at least.
+    /// Idle time before a keepalive ping; at least 10 s.
     pub keepalive_time: Duration,
-    /// Time that it has to answer.
+    /// The keepalive response timeout.
     pub keepalive_timeout: Duration,
-    /// How connections are secured.
+    /// The TLS configuration.
     pub tls: Arc<Tls>,
-    /// Whose name it is done in; nobody's when this or the password is empty.
+    /// The user to authenticate as; none if this or the password is empty.
     pub user: String,
     /// The user's password.
     pub password: String,
 }
 
-/// Writes `own`, this member's part of `--initial-cluster`, under its ID, and waits until there are
-/// enough members, for as long as it takes. Returns all of them in the notation of
-/// `--initial-cluster`, in the order in which they came; they are not checked.
+/// Registers `own`, this member's part of `--initial-cluster`, under its ID. Then waits without a timeout until there
+/// are enough members. Returns them unvalidated, in the notation of `--initial-cluster` and in order of registration.
 ///
 /// # Errors
-/// The cluster is full, or there is none, or it cannot be asked as this user.
+/// The cluster is full or not configured, or the discovery cluster rejects this user.
 pub async fn join(options: &Options, member_id: u64, own: &str) -> Result<String, Error> {
     let mut registry = Registry {
         client: Client::new(options).await?,
@@ -137,7 +136,7 @@ impl Registry {
         Ok(members.join(","))
     }
 
-    /// Who is there, if this member is among them or there is room for it.
+    /// Reads the registry, and fails if the cluster is full without this member.
     async fn check(&mut self) -> Result<Known, Error> {
         loop {
             let Some(size) = self.size().await? else {
@@ -161,7 +160,7 @@ impl Registry {
         }
     }
 
-    /// How many members there are to be; `None` when nobody answers.
+    /// The configured cluster size; `None` if no endpoint responds.
     async fn size(&mut self) -> Result<Option<usize>, Error> {
         let key = format!("{}/_config/size", self.folder);
         let answer = match self.client.get(&key, &[]).await {
@@ -181,7 +180,7 @@ impl Registry {
         size_of(&size.value).map(Some)
     }
 
-    /// The members that are there, in order, and as of when; `None` when nobody answers.
+    /// The registered members in order, and the revision of the read; `None` if no endpoint responds.
     async fn found(&mut self) -> Option<(Vec<Found>, i64)> {
         let prefix = self.members();
         match self.client.get(&prefix, &end_of(&prefix)).await {
@@ -250,7 +249,7 @@ impl Registry {
         );
     }
 
-    /// Waits for more members; returns when there are enough, or when it had to look anew.
+    /// Waits for more members. Returns when there are enough, or after the watch broke and the registry was read again.
     async fn wait(&mut self, known: &mut Known) {
         info!(
             "discovery-token" = self.token,
@@ -287,8 +286,8 @@ impl Registry {
             );
             return;
         }
-        // What the watch would have told next may be compacted by now: all of it is read again.
-        sleep(WATCH_AGAIN).await;
+        // The watch's next events may be compacted by now, so read everything again.
+        sleep(WATCH_RETRY_DELAY).await;
         if let Some((found, revision)) = self.found().await {
             known.found = found;
             known.revision = revision;
@@ -297,7 +296,7 @@ impl Registry {
 
     async fn back_off(&mut self, step: &str) {
         self.retries = self.retries.saturating_add(1);
-        let wait = Duration::from_secs(1 << self.retries.min(LONGEST_WAIT_EXPONENT));
+        let wait = Duration::from_secs(1 << self.retries.min(MAX_BACKOFF_EXPONENT));
         warn!(
             "discovery-token" = self.token,
             "discovery-endpoints" = self.endpoints,
@@ -318,7 +317,7 @@ fn size_of(text: &[u8]) -> Result<usize, Error> {
         .ok_or(Error::BadSize)
 }
 
-/// Adds a member where its key's age puts it.
+/// Inserts a member in order of create revision.
 fn add(found: &mut Vec<Found>, key: &str, member: &str, created: i64) -> Result<(), &'static str> {
     if !member.contains('=') {
         return Err("invalid peer info returned from discovery service");
@@ -339,7 +338,7 @@ fn add(found: &mut Vec<Found>, key: &str, member: &str, created: i64) -> Result<
     Ok(())
 }
 
-/// The end of the range of all keys that begin with `prefix`, of which no byte is the greatest.
+/// The range end for all keys with `prefix`, which must not contain the byte 0xff.
 fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -348,7 +347,7 @@ fn end_of(prefix: &str) -> Vec<u8> {
     end
 }
 
-/// A path as Go's library cleans it, so that a token with slashes and dots leads to etcd's keys.
+/// Cleans a path as Go does, so that a token with slashes and dots gives the same keys as in etcd.
 fn clean(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {

@@ -1,4 +1,4 @@
-//! SRV records, as etcd asks for them: through the name servers of `/etc/resolv.conf`.
+//! Looks up SRV records as etcd does: through the name servers in `/etc/resolv.conf`.
 
 use std::{
     io,
@@ -15,13 +15,13 @@ use hickory_resolver::{
 };
 use tracing::info;
 
-/// The service whose records name the members of a cluster, and what clients ask for.
+/// The SRV services for members and for clients.
 const SERVERS: &str = "etcd-server";
 const CLIENTS: &str = "etcd-client";
-/// Behind a service of those that speak TLS.
+/// The suffix of a service that uses TLS.
 const SECURE: &str = "-ssl";
 
-/// Why nothing was found, in the words of Go's library and etcd's.
+/// A lookup error, with the text of Go's library or etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Failed(String);
@@ -29,41 +29,41 @@ pub struct Failed(String);
 /// One SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The host, with a dot at its end.
+    /// The host, with a trailing dot.
     pub target: String,
     /// Its port.
     pub port: u16,
-    /// The lowest comes first.
+    /// Its priority; the lowest value comes first.
     pub priority: u16,
-    /// Its share among those of its priority.
+    /// Its weight among records of the same priority.
     pub weight: u16,
 }
 
 impl Record {
-    /// As URLs have it: without the dot.
+    /// The host for URLs, without the trailing dot.
     fn host(&self) -> String {
         let host = self.target.strip_suffix('.').unwrap_or(&self.target);
         format!("{host}:{}", self.port)
     }
 }
 
-/// Members of a cluster, as records name them.
+/// The members of a cluster, from SRV records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Servers {
     /// In the notation of `--initial-cluster`; never empty.
     pub cluster: String,
-    /// Whether some of them speak TLS.
+    /// Whether any of them uses TLS.
     pub secure: bool,
-    /// What could not be found, when one of the two services has no records.
+    /// The lookup error, if one of the two services has no records.
     pub missing: Option<Failed>,
 }
 
-/// What clients connect to, as records name it.
+/// The client endpoints of a cluster, from SRV records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Clients(pub Vec<(Record, &'static str)>);
 
 impl Clients {
-    /// Each one's URL, with the dot at the end of the host, as etcd has it.
+    /// Their URLs. As in etcd, hosts keep the trailing dot.
     pub fn urls(&self) -> Vec<String> {
         let url = |(record, scheme): &(Record, &str)| {
             format!("{scheme}://{}:{}", record.target, record.port)
@@ -72,19 +72,19 @@ impl Clients {
     }
 }
 
-/// Asks name servers.
+/// A DNS resolver.
 #[derive(Clone)]
 pub struct Resolver {
     dns: TokioResolver,
-    /// The first of them, for error texts.
+    /// The first name server, for error texts.
     server: String,
 }
 
 impl Resolver {
-    /// One that asks as the system says; without name servers the one of this machine, as Go does.
+    /// A resolver with the system's configuration. Without name servers it uses localhost, as Go does.
     ///
     /// # Errors
-    /// The system's settings cannot be used.
+    /// The system's configuration is unusable.
     pub fn system() -> Result<Self, Failed> {
         let settings = read_system_conf().unwrap_or_else(|_| {
             let own = NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST));
@@ -108,10 +108,10 @@ impl Resolver {
         })
     }
 
-    /// The records of `service` in `domain`, those to try first in front.
+    /// The records of `service` in `domain`, in the order in which to try them.
     ///
     /// # Errors
-    /// There are none, or nobody says.
+    /// There are no records, or no name server responds.
     pub async fn lookup(&self, service: &str, domain: &str) -> Result<Vec<Record>, Failed> {
         let name = format!("_{service}._tcp.{domain}");
         let failed = |why: &str| Failed(format!("lookup {name} on {}: {why}", self.server));
@@ -137,11 +137,11 @@ impl Resolver {
         }
     }
 
-    /// The members of the cluster that `domain` has records of. The one whose address is that of one
-    /// of the `advertised` URLs is called `name`, the others by numbers.
+    /// The members in the SRV records of `domain`. The one whose address matches an `advertised` URL is called `name`;
+    /// the others are numbered.
     ///
     /// # Errors
-    /// There are none, in etcd's words.
+    /// No member was found. The text is etcd's.
     pub async fn servers(
         &self,
         domain: &str,
@@ -186,7 +186,7 @@ impl Resolver {
         }
     }
 
-    /// The same of those that speak by one scheme.
+    /// Like `servers`, for one scheme.
     async fn scheme(
         &self,
         scheme: &str,
@@ -248,10 +248,10 @@ impl Resolver {
         }
     }
 
-    /// What clients of the cluster that `domain` has records of connect to.
+    /// The client endpoints in the SRV records of `domain`.
     ///
     /// # Errors
-    /// There is nothing, in etcd's words.
+    /// No endpoint was found. The text is etcd's.
     pub async fn clients(&self, domain: &str, service_name: &str) -> Result<Clients, Failed> {
         let mut clients = Clients::default();
         let mut problems = Vec::new();
@@ -272,7 +272,7 @@ impl Resolver {
     }
 }
 
-/// The name of a service, with what stands behind it.
+/// The name of a service with its suffixes.
 fn service(service: &str, service_name: &str, scheme: &str) -> String {
     let secure = if scheme == "https" { SECURE } else { "" };
     match service_name {
@@ -281,7 +281,7 @@ fn service(service: &str, service_name: &str, scheme: &str) -> String {
     }
 }
 
-/// Why a question was not answered, in Go's words.
+/// Go's text for a failed query.
 fn reason(error: &NetError) -> String {
     match error {
         NetError::Timeout => "i/o timeout".to_owned(),
@@ -299,8 +299,8 @@ fn reason(error: &NetError) -> String {
     }
 }
 
-/// By priority, and within one by chance, by RFC 2782's rule for weights. `random` gives numbers of
-/// `0..below`.
+/// Orders records by priority, and within a priority randomly by weight, as RFC 2782 specifies. `random(below)` returns
+/// a number in `0..below`.
 fn in_order(mut records: Vec<Record>, mut random: impl FnMut(u32) -> u32) -> Vec<Record> {
     records.sort_by_key(|record| (record.priority, record.weight));
     let mut ordered: Vec<Record> = Vec::with_capacity(records.len());
@@ -328,7 +328,7 @@ fn in_order(mut records: Vec<Record>, mut random: impl FnMut(u32) -> u32) -> Vec
     ordered
 }
 
-/// The address that a name and port are, an IPv4 one if there is one, as Go takes it.
+/// Resolves a host and port. As in Go, an IPv4 address is preferred.
 async fn address(host: &str, port: u16) -> io::Result<SocketAddr> {
     let found = resolve(host, port).await?;
     let v4 = found.iter().find(|address| address.is_ipv4());
@@ -387,9 +387,9 @@ mod tests {
         assert!(address("nothing.invalid.", 5).await.is_err());
     }
 
-    /// A name server that answers no question keeps nobody waiting for ever.
+    /// A lookup times out if the name server never responds.
     #[tokio::test]
-    async fn nobody_that_answers_is_an_error() {
+    async fn a_silent_name_server_is_an_error() {
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut server = NameServerConfig::udp(IpAddr::V4(Ipv4Addr::LOCALHOST));
         for how in &mut server.connections {

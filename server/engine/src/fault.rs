@@ -1,4 +1,4 @@
-//! What errors of the operating system say of the disk.
+//! Classifies operating system errors as disk faults.
 
 use std::io;
 
@@ -6,8 +6,8 @@ use mvcc::Fault;
 use rustix::io::Errno;
 
 const FULL: [Errno; 2] = [Errno::NOSPC, Errno::DQUOT];
-/// The device fails or is gone, its file system is damaged and so takes no writes any more, or the server of
-/// a network's disk is away. No start of the process on the same mount helps.
+/// The device fails or is gone, its file system is damaged and has become read-only, or the server of a network disk is
+/// unreachable. Restarting the process on the same mount does not help.
 const FAILED: [Errno; 7] = [
     Errno::IO,
     Errno::ROFS,
@@ -18,18 +18,18 @@ const FAILED: [Errno; 7] = [
     Errno::NOTCONN,
 ];
 
-/// What is at fault by an error of the system's.
+/// The fault that an operating system error indicates.
 pub fn fault_of(error: &io::Error) -> Fault {
-    let told = Errno::from_io_error(error);
-    first(|errno| told == Some(errno))
+    let found = Errno::from_io_error(error);
+    first(|errno| found == Some(errno))
 }
 
-/// The same by its words: RocksDB hands on nothing else.
-pub(crate) fn fault_by_words(said: &str) -> Fault {
+/// The same from the error's text, which is all that RocksDB passes on.
+pub(crate) fn fault_of_message(message: &str) -> Fault {
     first(|errno| {
         let words = io::Error::from(errno).to_string();
         let words = words.split(" (os error").next().unwrap_or(&words);
-        said.contains(words)
+        message.contains(words)
     })
 }
 
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_fails_is_told_from_a_full_one() {
+    fn a_failed_disk_is_distinguished_from_a_full_one() {
         for (errno, expected) in [
             (Errno::NOSPC, Fault::FullDisk),
             (Errno::IO, Fault::FailedDisk),
@@ -58,10 +58,10 @@ mod tests {
         ] {
             let error = io::Error::from(errno);
             assert_eq!(fault_of(&error), expected, "{error}");
-            let said = format!("IO error: While appending to file: /data/000001.log: {error}");
-            assert_eq!(fault_by_words(&said), expected, "{said}");
+            let message = format!("IO error: While appending to file: /data/000001.log: {error}");
+            assert_eq!(fault_of_message(&message), expected, "{message}");
         }
-        let said = "IO error: No space left on device: While appending to file: /x.log";
-        assert_eq!(fault_by_words(said), Fault::FullDisk);
+        let message = "IO error: No space left on device: While appending to file: /x.log";
+        assert_eq!(fault_of_message(message), Fault::FullDisk);
     }
 }

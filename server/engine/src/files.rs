@@ -1,7 +1,7 @@
-//! The files of a database, for another member that takes them as they are.
+//! Checkpoints: the files of a database, for another member to use as they are.
 //!
-//! RocksDB never changes a table file. So a checkpoint is a folder with second names (hard links) of these files: it costs
-//! no copy, and takes no space until the engine has replaced the files by others.
+//! RocksDB never changes a table file, so a checkpoint is a folder of hard links to these files. It copies nothing, and
+//! takes no space until the engine has replaced the files.
 
 use std::{
     fs::{self, File},
@@ -18,8 +18,8 @@ use crate::{
     rocks::{flush, refused},
 };
 
-/// Folder of checkpoints beside the databases. Its name is that of a database at an entry that no log has, so the next
-/// start removes it after a crash; earlier versions do so, too.
+/// The folder of checkpoints, beside the databases. It is named like a database at an index that no log reaches, so the
+/// next start removes it after a crash. Earlier versions do that too.
 const CHECKPOINTS: &str = "8000000000000000";
 const CURRENT: &str = "CURRENT";
 const MANIFEST: &str = "MANIFEST-";
@@ -37,16 +37,16 @@ impl Checkpoint {
         &self.folder
     }
 
-    /// Names and lengths of the files that make up the state, in the order of their names.
+    /// Names and lengths of the files that make up the state, sorted by name.
     ///
     /// # Errors
-    /// Whatever the disk refuses.
+    /// I/O errors.
     pub fn files(&self) -> io::Result<Vec<(String, u64)>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // Its log is empty: the engine writes none.
+            // Skips RocksDB's write-ahead log, which is empty: the engine writes none.
             if is_file_name(&name) {
                 files.push((name, entry.metadata()?.len()));
             }
@@ -73,10 +73,10 @@ pub fn is_file_name(name: &str) -> bool {
     })
 }
 
-/// Makes a folder with the files of a checkpoint one that [`RocksEngine::open_files`] takes, durably.
+/// Durably turns a folder with the files of a checkpoint into one that [`RocksEngine::open_files`] can open.
 ///
 /// # Errors
-/// `InvalidData` when the files are not those of one checkpoint, and whatever the disk refuses.
+/// `InvalidData` when the files are not those of one checkpoint, and I/O errors.
 pub fn complete(folder: &Path) -> io::Result<()> {
     let mut manifests = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -96,10 +96,11 @@ pub fn complete(folder: &Path) -> io::Result<()> {
 }
 
 impl RocksEngine {
-    /// Makes everything written so far durable, and a checkpoint of it or of a later state. Reads and writes go on.
+    /// Makes everything written so far durable, and creates a checkpoint of that state or a later one. Reads and writes
+    /// continue.
     ///
     /// # Errors
-    /// Whatever the disk refuses; some file systems have no hard links.
+    /// I/O errors; some file systems have no hard links.
     pub fn checkpoint(&self) -> Result<Checkpoint, OpenError> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let database = self.path();
@@ -108,11 +109,11 @@ impl RocksEngine {
         let folder = checkpoints.join(NUMBER.fetch_add(1, Relaxed).to_string());
         flush(self.db())?;
         let made = checkpoint::Checkpoint::new(self.db()).and_then(|checkpoint| {
-            // No further flush, which would not be one of ours: see `flush`.
+            // Keeps RocksDB from flushing again by itself: all flushes must go through `flush`.
             checkpoint.create_checkpoint_with_log_size(&folder, u64::MAX)
         });
         let made = made.map_err(|cause| refused("make a checkpoint", &cause));
-        // Removes what there is of it after an error.
+        // Dropping it removes a partial checkpoint after an error.
         let checkpoint = Checkpoint { folder };
         made.map(|()| checkpoint).map_err(OpenError::from)
     }
@@ -125,11 +126,12 @@ impl RocksEngine {
         Self::open_read_only(folder.to_owned(), None, options)
     }
 
-    /// Opens a database beside the one in use in `folder` that holds the `files` of a checkpoint, for the state at entry
-    /// `index` of the log; see [`RocksEngine::switch`]. The files stay where they are, and the two share their space.
+    /// Opens a database made of the `files` of a checkpoint, beside the one in use in `folder`, for the state at log
+    /// entry `index`; see [`RocksEngine::switch`]. The files stay where they are, and share their disk space with the
+    /// new database.
     ///
     /// # Errors
-    /// As [`RocksEngine::build`]'s.
+    /// As [`RocksEngine::build`].
     pub fn adopt(
         folder: &Path,
         index: u64,
@@ -150,8 +152,7 @@ impl RocksEngine {
     }
 }
 
-/// Gives a durable file a second name. Files that RocksDB may change are copied, and all are where the file system has no
-/// hard links.
+/// Hard-links a durable file. Copies it instead if RocksDB may change it, or if the file system has no hard links.
 fn share(from: &Path, to: &Path) -> io::Result<()> {
     let is_table = from.extension().is_some_and(|end| end == "sst");
     if is_table && fs::hard_link(from, to).is_ok() {
@@ -213,7 +214,7 @@ mod tests {
 
         let old = RocksEngine::open(&two, &options).unwrap();
         put(&old, "a", "old");
-        // A crash before the switch has it done again.
+        // After a crash before the switch, this step is repeated.
         for _ in 0..2 {
             let built = RocksEngine::adopt(&two, 9, &received, &options).unwrap();
             assert_eq!(row(&built, "a").unwrap(), "1");

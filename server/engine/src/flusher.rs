@@ -18,7 +18,7 @@ use crate::rocks::flush;
 /// A thread that flushes a database. RocksDB's own background flush does not fit: the call waits for the previous flush,
 /// and fails with `TryAgain` while writes are stopped.
 pub(crate) struct Flusher {
-    /// Holds one order, which covers everything written before its flush begins. `None` only during the drop.
+    /// Holds one flush request, which covers everything written before its flush begins. `None` only during the drop.
     orders: Option<SyncSender<()>>,
     /// `None` only during the drop.
     thread: Option<JoinHandle<()>>,
@@ -51,7 +51,7 @@ impl Flusher {
         })
     }
 
-    /// Orders a flush of everything written so far, and returns at once.
+    /// Requests a flush of everything written so far, and returns at once.
     ///
     /// # Errors
     /// The error of an earlier flush. No other flush follows it.

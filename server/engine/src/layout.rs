@@ -26,20 +26,20 @@ const FOLDER_MODE: u32 = 0o700;
 const GROUP: u32 = 0o070;
 const OTHERS: u32 = 0o007;
 const SETGID: u32 = 0o2000;
-/// The unit in which the system says how much room a file takes.
+/// The unit in which the system reports the disk usage of a file.
 const BLOCK_BYTES: u64 = 512;
 
 /// Why an engine's folder could not be opened. Nothing in it was changed.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The system refused.
+    /// An operating system call failed.
     Io {
         /// What was being done.
         action: &'static str,
         /// To which file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         cause: io::Error,
     },
     /// `CURRENT` names no database, or `CAIRN_FORMAT` no version.
@@ -56,13 +56,13 @@ pub enum OpenError {
         /// Its version.
         version: u32,
     },
-    /// Another member's.
+    /// The engine belongs to another member.
     Foreign {
         /// The engine's folder.
         path: PathBuf,
-        /// Whose it is.
+        /// Its owner.
         found: String,
-        /// Who asks for it.
+        /// The member that tried to open it.
         wanted: String,
     },
     /// The database that was to be built is the one in use.
@@ -70,7 +70,7 @@ pub enum OpenError {
         /// The database.
         path: PathBuf,
     },
-    /// There is none.
+    /// The folder holds no engine.
     Missing {
         /// The engine's folder.
         path: PathBuf,
@@ -80,12 +80,12 @@ pub enum OpenError {
         /// The database.
         path: PathBuf,
     },
-    /// A power cut tore what was not synced off a manifest, which a start mends and a look does not.
+    /// A power cut tore the unsynced end of a manifest. A normal start repairs that; a read-only open does not.
     Torn {
         /// The manifest.
         path: PathBuf,
     },
-    /// RocksDB refused.
+    /// RocksDB failed.
     Engine(EngineError),
 }
 
@@ -116,19 +116,19 @@ impl fmt::Display for OpenError {
             } => write!(
                 f,
                 "the engine in {} is that of {found}, and the log beside it that of {wanted}; put \
-                 the right folder back, or move this one away: the engine is built anew from a \
-                 whole log",
+                 the right folder back, or move this one away: the engine is then rebuilt if the \
+                 log is complete",
                 path.display()
             ),
             Self::InUse { path } => write!(
                 f,
-                "{} is the database in use, and cannot be built anew; import what was made at a \
+                "{} is the database in use, and cannot be rebuilt; import a snapshot of a \
                  later entry, or move the engine's folder away",
                 path.display()
             ),
             Self::Missing { path } => write!(
                 f,
-                "there is no engine in {}; name the data directory of a cairn",
+                "there is no engine in {}; specify the data directory of a cairn server",
                 path.display()
             ),
             Self::Busy { path } => write!(
@@ -138,8 +138,8 @@ impl fmt::Display for OpenError {
             ),
             Self::Torn { path } => write!(
                 f,
-                "a power cut tore the end of {}, which is no damage; start cairn on it once, \
-                 which mends it, and end it again",
+                "a power cut tore the end of {}, which is not damage; start cairn on it once \
+                 to repair it, then stop it again",
                 path.display()
             ),
             Self::Engine(cause) => cause.fmt(f),
@@ -210,7 +210,7 @@ pub(crate) fn sync_folder(folder: &Path) -> Result<(), OpenError> {
     synced.map_err(failed("sync the folder", folder))
 }
 
-/// Writes a small file so that a crash leaves either what was there before or all of `content`.
+/// Writes a small file atomically: a crash leaves either the old content or all of `content`.
 fn write_whole(path: &Path, folder: &Path, content: &str) -> Result<(), OpenError> {
     let draft = path.with_extension("tmp");
     let written = File::create(&draft).and_then(|mut file| {
@@ -226,7 +226,7 @@ fn write_whole(path: &Path, folder: &Path, content: &str) -> Result<(), OpenErro
 }
 
 fn read_line(path: &Path) -> Result<Option<String>, OpenError> {
-    // What is no text is none of ours: told apart by whoever knows what should be there.
+    // Invalid UTF-8 is not ours. The caller knows what the file should hold, and rejects it.
     match fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()) {
         Ok(text) => Ok(Some(text.strip_suffix('\n').unwrap_or(&text).to_owned())),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -234,10 +234,9 @@ fn read_line(path: &Path) -> Result<Option<String>, OpenError> {
     }
 }
 
-/// The folder of the database in use. Makes `folder` and names its first database when it is new.
+/// The folder of the database in use. If `folder` is new, creates it and its first database.
 ///
-/// The order survives a crash at any step: a database folder without a pointer to it is an empty
-/// one that nothing was written to, and is taken again.
+/// The order survives a crash at any step: a database folder without a pointer to it is empty, and is reused.
 pub(crate) fn database(folder: &Path) -> Result<PathBuf, OpenError> {
     create_private(folder)?;
     restrict_access(folder)?;
@@ -260,15 +259,15 @@ fn make(database: &Path) -> Result<(), OpenError> {
     write_whole(&database.join(FORMAT), database, &format)
 }
 
-/// Takes a database into use. Its name and all that is in it must be durable.
+/// Makes a database the one in use. Its name and all its content must be durable.
 fn point_to(folder: &Path, name: &str) -> Result<(), OpenError> {
     write_whole(&folder.join(POINTER), folder, &format!("{name}\n"))
 }
 
-/// The folder of a database that is to be built beside the one in use, new and empty: what an
-/// earlier attempt left of it is removed first.
+/// Creates an empty folder for a database that is built beside the one in use. First removes what an earlier attempt
+/// left.
 ///
-/// A crash at any step leaves a folder that the pointer does not name, for [`sweep`].
+/// A crash at any step leaves a folder that the pointer does not name, which [`sweep`] removes.
 pub(crate) fn beside(folder: &Path, index: u64) -> Result<PathBuf, OpenError> {
     let database = folder.join(format!("{index:016x}"));
     if in_use(folder)?.as_ref() == Some(&database) {
@@ -280,14 +279,14 @@ pub(crate) fn beside(folder: &Path, index: u64) -> Result<PathBuf, OpenError> {
     Ok(database)
 }
 
-/// Takes a database into use, by one rename: a crash leaves this one in use or the one before.
-/// What the database holds must be durable.
+/// Makes a database the one in use, with one rename: after a crash either this one or the previous one is in use. The
+/// database's content must be durable.
 pub(crate) fn switch(database: &Path) -> Result<(), OpenError> {
     check_format(database)?;
     let name = database.file_name().and_then(|name| name.to_str());
     match (database.parent(), name) {
         (Some(folder), Some(name)) if is_name(name) => {
-            // The name of the database, before the pointer that relies on it.
+            // The database's name must be durable before the pointer that refers to it.
             sync_folder(folder)?;
             failpoint::ENGINE_BEFORE_SWITCH.hit();
             point_to(folder, name)?;
@@ -301,8 +300,8 @@ pub(crate) fn switch(database: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Removes databases that are not in use: what a crash left of one that was being built, or of
-/// one before a switch. No other process may have the folder open.
+/// Removes databases that are not in use: a crash may have left one that was being built, or the one from before a
+/// switch. No other process may have the folder open.
 pub(crate) fn sweep(folder: &Path) -> Result<(), OpenError> {
     for database in spare(folder)? {
         remove(&database)?;
@@ -310,7 +309,7 @@ pub(crate) fn sweep(folder: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// The databases that are not in use; none while no other one is.
+/// The databases that are not in use. Empty if no database is in use.
 fn spare(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
     let Some(used) = in_use(folder)? else {
         return Ok(Vec::new());
@@ -327,15 +326,15 @@ fn spare(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
     Ok(found)
 }
 
-/// Bytes that databases take on the disk which are not in use: one that is being built, and one that was
-/// replaced and has readers yet.
+/// Disk usage in bytes of the databases that are not in use: one that is being built, and one that was replaced and
+/// still has readers.
 ///
 /// # Errors
-/// As [`check`]'s.
+/// As [`check`].
 pub fn spare_bytes(folder: &Path) -> Result<u64, OpenError> {
     let mut bytes = 0;
     for database in spare(folder)? {
-        // Files come and go meanwhile, and all of it may.
+        // Files, or the whole database, may disappear meanwhile.
         let files = fs::read_dir(database).into_iter().flatten().flatten();
         let files = files.filter_map(|file| file.metadata().ok());
         bytes += files.map(|file| file.blocks() * BLOCK_BYTES).sum::<u64>();
@@ -343,14 +342,14 @@ pub fn spare_bytes(folder: &Path) -> Result<u64, OpenError> {
     Ok(bytes)
 }
 
-/// Takes an empty database into use and removes all others, for who is to build one and has no room for
-/// two. A crash leaves the one that was in use, or the empty one. No process may have the folder open.
+/// Switches to an empty database and removes all others. Use it before building a database on a disk without space for
+/// two. After a crash either the old database or the empty one is in use. No process may have the folder open.
 ///
 /// # Errors
-/// Whatever the disk refuses.
+/// I/O errors.
 pub fn clear(folder: &Path) -> Result<(), OpenError> {
     let first = in_use(folder)?.is_some_and(|used| used.ends_with(FIRST));
-    // No log has an entry of the other name.
+    // Any name but the current one. No log reaches the index `u64::MAX`.
     switch(&beside(folder, if first { u64::MAX } else { 0 })?)?;
     sweep(folder)
 }
@@ -401,14 +400,14 @@ fn in_use(folder: &Path) -> Result<Option<PathBuf>, OpenError> {
     Ok(Some(database))
 }
 
-/// The folder of the database in use, which is there already.
+/// The folder of the database in use, which must already exist.
 pub(crate) fn existing(folder: &Path) -> Result<PathBuf, OpenError> {
     in_use(folder)?.ok_or_else(|| OpenError::Missing {
         path: folder.to_owned(),
     })
 }
 
-/// Whose engine `folder` holds; `None` when nobody has claimed it.
+/// The owner of the engine in `folder`; `None` when it is unclaimed.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -421,8 +420,8 @@ pub fn exists(folder: &Path) -> bool {
     folder.join(POINTER).exists()
 }
 
-/// Looks whether the engine in `folder` could be opened, and changes nothing: for who must not
-/// touch the rest of a data directory that it cannot use.
+/// Checks whether the engine in `folder` could be opened, and changes nothing. A caller can thus leave a data directory
+/// that it cannot use untouched.
 ///
 /// # Errors
 /// A format that this build does not know.
@@ -430,11 +429,11 @@ pub fn check(folder: &Path) -> Result<(), OpenError> {
     in_use(folder).map(|_| ())
 }
 
-/// Says whose engine `folder` holds, for good: a log must never be applied on top of another
-/// member's state. `owner` is one line.
+/// Permanently records the owner of the engine in `folder`: a log must never be applied on top of another member's
+/// state. `owner` is one line.
 ///
 /// # Errors
-/// [`OpenError::Foreign`] when it is somebody else's; nothing is changed then.
+/// [`OpenError::Foreign`] when it has another owner; nothing is changed then.
 pub fn claim(folder: &Path, owner: &str) -> Result<(), OpenError> {
     create_private(folder)?;
     let path = folder.join(OWNER);
@@ -459,7 +458,7 @@ fn check_format(database: &Path) -> Result<(), OpenError> {
             version,
         }),
         Ok(FORMAT_VERSION) => Ok(()),
-        // Whoever raises the version decides here how older ones are brought up to it.
+        // When you raise the version, migrate older formats here.
         Ok(_) | Err(_) => Err(OpenError::Damaged { path, found }),
     }
 }
@@ -606,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_room_for_two_begins_with_an_empty_one() {
+    fn clearing_leaves_only_an_empty_database() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let first = database(folder).unwrap();
@@ -667,7 +666,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let engine = folder.path().join("engine");
         check(&engine).unwrap();
-        assert!(!engine.exists(), "a look made the folder");
+        assert!(!engine.exists(), "the check created the folder");
         for _ in 0..2 {
             claim(&engine, "member 1 of cluster 2").unwrap();
         }

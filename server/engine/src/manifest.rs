@@ -1,11 +1,10 @@
-//! The torn end of RocksDB's manifest, which it would take for damage.
+//! Repairs the torn end of RocksDB's manifest, which RocksDB would report as corruption.
 //!
-//! RocksDB appends what changes about its files to the manifest and then syncs it. A power cut in
-//! between leaves any of the sectors that were written, and RocksDB refuses to open a manifest in
-//! which a record has lost some of them. What was not synced never counted, so it is cut away: by
-//! the rule of the raft log, that a whole sector of the record never reached the disk. All else is
-//! left to RocksDB: it takes a file that ends inside of a record for what it is, a torn end, and
-//! says what is damaged.
+//! RocksDB appends changes to its set of files to the manifest, and then syncs it. A power cut in between may leave any
+//! subset of the written sectors, and RocksDB refuses to open a manifest in which a record has lost some. An unsynced
+//! record never took effect, so it is cut off. The test is that of the raft log: a whole sector of the record never
+//! reached the disk. Everything else is left to RocksDB: it accepts a file that ends inside a record as torn, and
+//! reports real damage.
 
 use std::{
     fs::{self, OpenOptions},
@@ -13,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What a disk writes whole or not at all, in bytes.
+/// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 /// Records do not reach across the borders of blocks of this many bytes; longer ones are split.
 const BLOCK: usize = 32 << 10;
@@ -29,7 +28,7 @@ const MASK: u32 = 0xa282_ead8;
 /// Cuts a torn end off the manifest in use.
 ///
 /// # Errors
-/// What the disk refuses.
+/// I/O errors.
 pub(crate) fn repair(database: &Path) -> io::Result<()> {
     let Some((manifest, end)) = torn_end(database)? else {
         return Ok(());
@@ -42,7 +41,7 @@ pub(crate) fn repair(database: &Path) -> io::Result<()> {
 /// The manifest in use, if its end is torn; nothing is changed.
 ///
 /// # Errors
-/// What the disk refuses.
+/// I/O errors.
 pub(crate) fn torn(database: &Path) -> io::Result<Option<PathBuf>> {
     Ok(torn_end(database)?.map(|(manifest, _)| manifest))
 }
@@ -53,16 +52,16 @@ fn torn_end(database: &Path) -> io::Result<Option<(PathBuf, usize)>> {
     };
     let bytes = match fs::read(&manifest) {
         Ok(bytes) => bytes,
-        // RocksDB names the file that it misses.
+        // RocksDB reports the missing file.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
     Ok(torn_at(&bytes).map(|end| (manifest, end)))
 }
 
-/// The manifest that RocksDB will read. There is none before its first start ended.
+/// The manifest that RocksDB will read. There is none until its first start has completed.
 fn in_use(database: &Path) -> io::Result<Option<PathBuf>> {
-    // What is no text names no manifest, and RocksDB says so.
+    // Invalid UTF-8 names no manifest, and RocksDB reports that.
     let name = match fs::read(database.join("CURRENT")) {
         Ok(name) => String::from_utf8_lossy(&name).into_owned(),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -74,7 +73,7 @@ fn in_use(database: &Path) -> io::Result<Option<PathBuf>> {
     Ok(valid.then(|| database.join(name)))
 }
 
-/// Where the torn end begins, if there is one: behind the last whole record.
+/// The offset at which the torn end begins, if there is one: after the last complete record.
 fn torn_at(bytes: &[u8]) -> Option<usize> {
     let (mut at, mut whole) = (0, 0);
     let mut split = false;
@@ -84,7 +83,7 @@ fn torn_at(bytes: &[u8]) -> Option<usize> {
             at += left;
         }
         if at >= bytes.len() {
-            // The parts of a record that miss their last one are none to RocksDB either.
+            // RocksDB itself ignores a split record whose last part is missing.
             return None;
         }
         match record(bytes, at) {
@@ -120,14 +119,17 @@ fn record(bytes: &[u8], at: usize) -> Record {
         return Record::Other;
     };
     let sum = crc32c::crc32c(summed).rotate_right(15).wrapping_add(MASK);
-    match sum == u32::from_le_bytes([a, b, c, d]) {
-        true if (FULL..=LAST).contains(&kind) => Record::Valid(kind, end),
-        false if has_empty_sector(&bytes[..end], at) => Record::Torn,
-        _ => Record::Other,
+    let is_intact = sum == u32::from_le_bytes([a, b, c, d]);
+    if is_intact && (FULL..=LAST).contains(&kind) {
+        Record::Valid(kind, end)
+    } else if !is_intact && has_empty_sector(&bytes[..end], at) {
+        Record::Torn
+    } else {
+        Record::Other
     }
 }
 
-/// Whether all that one sector holds of the bytes from `at` on is zero.
+/// Whether the bytes from `at` on are all zero within at least one sector.
 fn has_empty_sector(bytes: &[u8], mut at: usize) -> bool {
     while at < bytes.len() {
         let next = (at / SECTOR + 1) * SECTOR;

@@ -22,41 +22,40 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use self_cell::self_cell;
 
 use crate::{
-    fault::fault_by_words,
+    fault::fault_of_message,
     flusher::Flusher,
     layout::{self, OpenError},
     manifest,
 };
 
-/// Block cache when the caller has no opinion.
+/// The default size of the block cache.
 const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 /// Memtables of all families together; past it RocksDB flushes all families.
 const MEMTABLE_BYTES: usize = 64 << 20;
-/// One bit more makes a false positive rarer than the read it saves is worth.
+/// More bits would cost more than the reads that they save.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
-/// Bytes of a block of the families that are read in long scans. A list of 1000 keys crosses a
-/// quarter of the blocks that it would with RocksDB's 4 KiB, and each costs a search and a lookup
-/// in the cache.
+/// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
+/// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
 const SCANNED_BLOCK_BYTES: usize = 16 << 10;
-/// Flushes and compactions together: one that flushes must never wait for one that compacts.
+/// Flush and compaction jobs together: a flush must never wait for a compaction.
 const BACKGROUND_JOBS: i32 = 2;
 /// The ceiling of background writes; RocksDB tunes itself below it by what is queued.
 const BACKGROUND_BYTES_PER_SECOND: i64 = 256 << 20;
 const REFILL_PERIOD_MICROS: i64 = 100_000;
 const FAIRNESS: i32 = 10;
-/// RocksDB's own text logs, which nobody reads in the normal case.
+/// How many of RocksDB's own text logs are kept. They are rarely needed.
 const INFO_LOGS: usize = 2;
 const INFO_LOG_BYTES: usize = 4 << 20;
 
 /// What RocksDB locks in the folder of a database.
 const LOCK: &str = "LOCK";
 /// What to do about a file that is damaged.
-const REPLACE: &str = "A file of this member's engine is damaged, so the member ends before it says \
-                       anything wrong. Check its disk; remove the member from the cluster, delete \
+const REPLACE: &str = "A file of this member's engine is damaged, so the member exits rather than \
+                       serve wrong data. Check its disk; remove the member from the cluster, delete \
                        its data directory and add it again, or restore a snapshot if it is the \
                        only member";
 
-/// What the caller decides about memory.
+/// Resource limits that the caller sets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Bytes of the cache of uncompressed blocks.
@@ -76,8 +75,8 @@ impl Default for Options {
 
 /// [`mvcc::Engine`] on RocksDB.
 ///
-/// When the last of an engine and its snapshots goes and another database is in use, the
-/// database is removed from the disk: it was replaced, or was built and not taken.
+/// When an engine and all its snapshots are dropped while another database is in use, its database is removed from the
+/// disk: it was replaced, or was built and never switched to.
 pub struct RocksEngine {
     database: Arc<Database>,
 }
@@ -114,10 +113,10 @@ impl Database {
     }
 }
 
-/// Where a database lies.
+/// Where a database is on disk.
 enum Place {
     Served(PathBuf),
-    /// It is only read, under a lock that keeps writers out if there can be any.
+    /// It is read-only. The lock keeps writers out, if there can be any.
     Read(
         PathBuf,
         #[expect(dead_code, reason = "the lock is held by being there")] Option<File>,
@@ -141,24 +140,24 @@ impl Drop for Place {
 }
 
 impl RocksEngine {
-    /// Opens the engine in `folder`, which is made when it is not there.
+    /// Opens the engine in `folder`, and creates it if it does not exist.
     ///
     /// # Errors
-    /// A folder in a newer format, a damaged one, one that another process has open, and whatever
-    /// the disk refuses. Nothing is changed then.
+    /// A folder in a newer format, a damaged one, one that another process has open, and I/O errors. Nothing is changed
+    /// then.
     pub fn open(folder: &Path, options: &Options) -> Result<Self, OpenError> {
         let engine = Self::open_database(layout::database(folder)?, options)?;
-        // No other process is at work here now: it would hold the lock of the database in use.
+        // No other process uses the folder now: it would hold the lock of the database in use.
         layout::sweep(folder)?;
         Ok(engine)
     }
 
-    /// Opens a new, empty database beside the one in use in `folder`, for the state at an entry of
-    /// the log; see [`RocksEngine::switch`]. What an earlier attempt at this entry left is
-    /// removed. Dropped before it is taken into use, it is removed too.
+    /// Opens a new, empty database beside the one in use in `folder`, for the state at log entry `index`; see
+    /// [`RocksEngine::switch`]. Removes what an earlier attempt at this entry left. The new database is removed too if
+    /// it is dropped before the switch.
     ///
     /// # Errors
-    /// When the database in use is of this very entry, and whatever the disk refuses.
+    /// When the database in use is that of the same entry, and I/O errors.
     pub fn build(folder: &Path, index: u64, options: &Options) -> Result<Self, OpenError> {
         Self::open_built(layout::beside(folder, index)?, options)
     }
@@ -170,23 +169,22 @@ impl RocksEngine {
         Ok(engine)
     }
 
-    /// Makes all that was written durable and takes this database into use, in the place of the
-    /// one it was built beside. A crash leaves one or the other in use. The other serves its
-    /// readers on, and is removed with the last of them or by the next start.
+    /// Makes everything written durable, and makes this database the one in use. After a crash either this one or the
+    /// previous one is in use. The previous one still serves its readers, and is removed with the last of them or by
+    /// the next start.
     ///
     /// # Errors
-    /// Whatever the disk refuses. Which of the two the next start finds is then not known.
+    /// I/O errors. It is then unknown which of the two the next start finds.
     pub fn switch(&self) -> Result<(), OpenError> {
         self.flush_all(true)?;
         layout::switch(self.database.place.path())
     }
 
-    /// Opens the engine in `folder` to be read, and changes nothing on the disk. Nobody can open it
-    /// to write meanwhile.
+    /// Opens the engine in `folder` read-only, and changes nothing on the disk. No process can open it for writing
+    /// meanwhile.
     ///
     /// # Errors
-    /// As [`RocksEngine::open`]'s; also when a power cut tore the manifest, which the next start
-    /// mends.
+    /// As [`RocksEngine::open`]; also when a power cut tore the manifest, which the next start repairs.
     pub fn open_to_read(folder: &Path, options: &Options) -> Result<Self, OpenError> {
         let path = layout::existing(folder)?;
         let lock = path.join(LOCK);
@@ -220,11 +218,11 @@ impl RocksEngine {
         })
     }
 
-    /// Reads every row of the database, and with it every block that holds one, whose checksums
-    /// RocksDB compares. Returns how many rows there are.
+    /// Reads every row of the database, so that RocksDB verifies the checksum of every data block. Returns the number
+    /// of rows.
     ///
     /// # Errors
-    /// The first block that is damaged, with its file.
+    /// The first damaged block, with its file.
     pub fn verify(&self) -> Result<u64, EngineError> {
         let mut rows = 0;
         for family in Family::ALL {
@@ -264,23 +262,23 @@ impl RocksEngine {
         self.database.place.path()
     }
 
-    /// Flushes and compactions in the background that failed since it was opened. What they should
-    /// have written is not on the disk, and RocksDB takes no more: the process must end.
+    /// The number of background flushes and compactions that failed since the engine was opened. After one, data is
+    /// missing on disk and RocksDB accepts no more writes: the process must exit.
     pub fn background_errors(&self) -> u64 {
         let errors = self
             .db()
             .property_int_value(rocksdb::properties::BACKGROUND_ERRORS);
-        // The property is always there; without an answer the next write tells.
+        // The property always exists. If reading it fails, the next write reports the error.
         errors.ok().flatten().unwrap_or_default()
     }
 
-    /// How long all batches since the engine was opened took to write: into memory, and what RocksDB
-    /// held them up for when its flushes fell behind.
+    /// The total time spent writing batches since the engine was opened, including RocksDB's write stalls when its
+    /// flushes fall behind.
     pub fn write_time(&self) -> Duration {
         Duration::from_nanos(self.database.write_nanos.load(Relaxed))
     }
 
-    /// Snapshots that somebody holds.
+    /// The number of snapshots that are still held.
     pub fn open_snapshots(&self) -> u64 {
         let count = self
             .db()
@@ -345,9 +343,8 @@ fn database_options(
 fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
-    // Indexes and filters grow with the keys: in the cache, they are part of its bound. In parts: a
-    // whole filter of a large file is longer than a shard of the cache, and would be read anew for
-    // each row that is looked up.
+    // Indexes and filters grow with the keys, so they are kept in the cache and count against its limit. They are
+    // partitioned: the whole filter of a large file exceeds a cache shard, and would be read again for each lookup.
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
@@ -381,17 +378,16 @@ fn failed(what: &'static str, family: Family) -> impl FnOnce(rocksdb::Error) -> 
     }
 }
 
-/// An error with what RocksDB says, which names the file; and what to do, when the disk gave back
-/// something else than was written.
+/// An error with RocksDB's message, which names the file. If the data is damaged, it also says what to do.
 pub(crate) fn refused(action: impl Into<String>, cause: &rocksdb::Error) -> EngineError {
-    let said = cause.to_string();
-    // A file that is missing was lost, or the name of it is damaged where it stands.
-    let is_damage = cause.kind() == ErrorKind::Corruption || said.contains("No such file");
+    let message = cause.to_string();
+    // A missing file was lost, or the reference to it is damaged.
+    let is_damage = cause.kind() == ErrorKind::Corruption || message.contains("No such file");
     let (cause, fault) = if is_damage {
-        (format!("{said}. {REPLACE}"), Fault::Data)
+        (format!("{message}. {REPLACE}"), Fault::Data)
     } else {
-        let fault = fault_by_words(&said);
-        (said, fault)
+        let fault = fault_of_message(&message);
+        (message, fault)
     };
     EngineError {
         fault,
@@ -446,7 +442,7 @@ fn scan<'a>(
     direction: Direction,
 ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
     if upper.is_some_and(|upper| upper <= lower) {
-        // RocksDB's answer to bounds that cross is not defined.
+        // RocksDB's behaviour for crossed bounds is undefined.
         return Ok(Box::new(NoRows));
     }
     options.set_iterate_lower_bound(lower);
@@ -464,7 +460,7 @@ fn scan<'a>(
         direction,
         valid: false,
     };
-    cursor.look()?;
+    cursor.update_valid()?;
     Ok(Box::new(cursor))
 }
 
@@ -489,14 +485,13 @@ struct RocksCursor<'a> {
     rows: DBRawIterator<'a>,
     family: Family,
     direction: Direction,
-    /// What RocksDB says after each move; asking it costs as much as a part of the move.
+    /// Cached after each move: asking RocksDB costs a noticeable part of a move.
     valid: bool,
 }
 
 impl RocksCursor<'_> {
-    /// Looks where the iterator stands. One that met an error looks like one at its end; only its
-    /// status tells.
-    fn look(&mut self) -> Result<(), EngineError> {
+    /// Updates `valid` after a move. An iterator that hit an error looks like one at its end; only its status differs.
+    fn update_valid(&mut self) -> Result<(), EngineError> {
         self.valid = self.rows.valid();
         if self.valid {
             Ok(())
@@ -527,7 +522,7 @@ impl Cursor for RocksCursor<'_> {
             Direction::Ascending => self.rows.next(),
             Direction::Descending => self.rows.prev(),
         }
-        self.look()
+        self.update_valid()
     }
 }
 
@@ -567,7 +562,7 @@ mod held {
     }
 }
 
-/// A state of the database that stays as it is. Clones share it; the last one lets it go.
+/// An immutable state of the database. Clones share it; the last one releases it.
 #[derive(Clone)]
 pub struct RocksSnapshot {
     held: Arc<held::Held>,
@@ -575,9 +570,9 @@ pub struct RocksSnapshot {
 }
 
 impl RocksSnapshot {
-    /// The same for who reads all of it once, and leaves the cache to those who come again.
+    /// The same snapshot, but its reads do not fill the block cache. Use it to read everything once.
     #[must_use]
-    pub fn in_passing(&self) -> Self {
+    pub fn without_cache_fill(&self) -> Self {
         Self {
             held: Arc::clone(&self.held),
             fills_cache: false,
@@ -730,8 +725,8 @@ mod tests {
             RocksEngine::open(&self.folder(), &Options::default()).unwrap()
         }
 
-        /// What the files hold while the engine still runs is what a killed process leaves; closing
-        /// the engine first would let it flush.
+        /// Copies the files while the engine still runs, which is what a killed process leaves. Closing the engine
+        /// first would let it flush.
         fn crash(&mut self, engine: RocksEngine) -> RocksEngine {
             let old = engine.db().path().parent().unwrap().to_owned();
             let new = self.folder();
@@ -787,8 +782,8 @@ mod tests {
         numbers.map(|n| (n >> 24) as u8).collect()
     }
 
-    /// One thread orders flushes while another writes faster than RocksDB flushes. RocksDB's own background flush would
-    /// wait for the previous one, and fail while writes are stopped.
+    /// One thread requests flushes while another writes faster than RocksDB flushes. RocksDB's own background flush
+    /// would wait for the previous one, and fail while writes are stopped.
     #[test]
     fn a_background_flush_never_blocks_its_caller() {
         const ROW_BYTES: usize = 1 << 20;
@@ -876,7 +871,10 @@ mod tests {
         let switched = bench.folder();
         copy(&folder, &switched);
         drop(snapshot);
-        assert!(!old_path.exists(), "nobody reads the old one any more");
+        assert!(
+            !old_path.exists(),
+            "the old database has no readers and is still there"
+        );
         drop(new);
         for (folder, expected) in [(folder, "new"), (switched, "new"), (crashed, "old")] {
             let engine = RocksEngine::open(&folder, &options).unwrap();

@@ -1,12 +1,13 @@
-//! Named places in the server where a test makes it die, wait or fail, told as etcd's gofail is told.
+//! Failpoints: named places in the server where a test injects a crash, a delay or an error. They are configured like
+//! etcd's gofail.
 //!
-//! Owns: the table of all points, what a point was told to do, and the doing.
+//! Owns: the table of all failpoints, their configured terms, and the execution of these.
 //!
-//! Must never know: what happens at a point, HTTP, runtimes, the disk. Who switches points on is one
-//! program, `cairn-failpoints`, which tests run; without [`enable`] a point is one relaxed load of a
-//! flag that nothing ever sets, so the ordinary server has no way to be told anything.
+//! Must never know: what happens at a failpoint, HTTP, runtimes, the disk. Only the test program `cairn-failpoints`
+//! enables failpoints. Without [`enable`], a failpoint is one relaxed load of a flag that is never set, so the
+//! production server cannot be affected.
 //!
-//! Start reading in `points.rs`, the table; `terms.rs` is gofail's little language.
+//! Start reading in `points.rs`, the table. `terms.rs` implements gofail's term language.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -26,23 +27,23 @@ use std::{
 pub use points::*;
 use terms::Terms;
 
-/// How long a point waits for an answer that is on its way before it ends the process.
+/// How long a failpoint waits for a pending control response before it kills the process.
 const ANSWERS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
 
-/// Set by the test program alone.
+/// Set only by the test program.
 static ENABLED: AtomicBool = AtomicBool::new(false);
-/// Answers on their way to whoever tells points what to do.
+/// The number of control responses that are still being sent.
 static ANSWERING: AtomicUsize = AtomicUsize::new(0);
 
-/// Why a point could not be told something. The words are gofail's.
+/// Why a failpoint operation failed. The messages are gofail's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// There is no point of this name.
+    /// There is no failpoint of this name.
     NotFound,
-    /// The point does nothing, so there is nothing to show or to end.
+    /// The failpoint is not set, so there is nothing to show or to clear.
     Disabled,
-    /// The terms are not understood.
+    /// The terms cannot be parsed.
     BadParse,
 }
 
@@ -64,7 +65,7 @@ pub struct Point {
     terms: Mutex<Option<Arc<Terms>>>,
 }
 
-/// What a point does, apart from ending the process.
+/// The action of a failpoint, other than killing the process.
 enum Act {
     Nothing,
     Sleep(Duration),
@@ -79,12 +80,12 @@ impl Point {
         }
     }
 
-    /// Its name.
+    /// The name of the failpoint.
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// The place itself: dies or waits here, if it was told to.
+    /// Evaluates the failpoint: crashes or sleeps if its terms say so.
     #[inline]
     pub fn hit(&self) {
         if ENABLED.load(Ordering::Relaxed) {
@@ -92,10 +93,10 @@ impl Point {
         }
     }
 
-    /// The same for a place where an error can happen: that of `return("text")`.
+    /// Like [`Self::hit`], for a step that can fail.
     ///
     /// # Errors
-    /// When it was told so.
+    /// The terms say `return("text")`. The error has that text.
     #[inline]
     pub fn fail(&self) -> io::Result<()> {
         if ENABLED.load(Ordering::Relaxed) {
@@ -106,19 +107,19 @@ impl Point {
         Ok(())
     }
 
-    /// The same for a place that can be skipped: whether it was told `return`.
+    /// Like [`Self::hit`], for a step that can be skipped. Returns whether the terms say `return`.
     #[inline]
     pub fn skips(&self) -> bool {
         ENABLED.load(Ordering::Relaxed) && self.act().is_some()
     }
 
-    /// The same for a task, which must not hold up its thread: how long it is to wait, if at all.
+    /// Like [`Self::hit`], for a task that must not block its thread. Returns how long to sleep, if at all.
     #[inline]
     pub fn pause(&self) -> Option<Duration> {
         if !ENABLED.load(Ordering::Relaxed) {
             return None;
         }
-        match self.told()? {
+        match self.evaluate()? {
             Act::Sleep(time) => Some(time),
             Act::Nothing | Act::Return(_) => None,
         }
@@ -126,7 +127,7 @@ impl Point {
 
     #[cold]
     fn act(&self) -> Option<String> {
-        match self.told()? {
+        match self.evaluate()? {
             Act::Nothing => None,
             Act::Sleep(time) => {
                 thread::sleep(time);
@@ -136,8 +137,8 @@ impl Point {
         }
     }
 
-    /// What it is to do now. Who is told to end the process does not come back.
-    fn told(&self) -> Option<Act> {
+    /// Evaluates the terms. Does not return if they kill the process.
+    fn evaluate(&self) -> Option<Act> {
         let terms = self.lock().clone()?;
         Some(terms.eval(self.name))
     }
@@ -147,7 +148,7 @@ impl Point {
     }
 }
 
-/// Switches the points on, for good. Only the test program calls this, before anything else runs.
+/// Enables failpoints permanently. Only the test program calls this, before anything else runs.
 pub fn enable() {
     ENABLED.store(true, Ordering::Relaxed);
 }
@@ -157,38 +158,38 @@ fn find(name: &str) -> Result<&'static Point, Error> {
     found.copied().ok_or(Error::NotFound)
 }
 
-/// Tells a point what to do from now on, as `panic` or `2*off->sleep("5s")`.
+/// Sets the terms of a failpoint, such as `panic` or `2*off->sleep("5s")`.
 ///
 /// # Errors
-/// A name or terms that are not known.
-pub fn tell(name: &str, terms: &str) -> Result<(), Error> {
+/// The name is unknown, or the terms are invalid.
+pub fn set_terms(name: &str, terms: &str) -> Result<(), Error> {
     let point = find(name)?;
     let terms = Terms::parse(terms).ok_or(Error::BadParse)?;
     *point.lock() = Some(Arc::new(terms));
     Ok(())
 }
 
-/// Lets a point do nothing again.
+/// Clears the terms of a failpoint.
 ///
 /// # Errors
-/// A name that is not known, and a point that does nothing.
-pub fn forget(name: &str) -> Result<(), Error> {
+/// The name is unknown, or the failpoint is not set.
+pub fn clear_terms(name: &str) -> Result<(), Error> {
     find(name)?.lock().take().map(drop).ok_or(Error::Disabled)
 }
 
-/// What a point was told, and how often it did some of it.
+/// The terms of a failpoint, and how often one of them was executed.
 ///
 /// # Errors
-/// A name that is not known, and a point that does nothing.
+/// The name is unknown, or the failpoint is not set.
 pub fn status(name: &str) -> Result<(String, u64), Error> {
     let terms = find(name)?.lock().clone().ok_or(Error::Disabled)?;
     Ok((terms.text().to_owned(), terms.count()))
 }
 
-/// Splits `name=terms;name=terms`, as the environment and one request have it.
+/// Splits `name=terms;name=terms`, the format of the environment variable and of a request.
 ///
 /// # Errors
-/// The part that is none.
+/// Returns the first malformed part.
 pub fn split(text: &str) -> Result<Vec<(&str, &str)>, &str> {
     let parts = text.split(';').filter(|part| !part.is_empty());
     let pairs = parts.map(|part| match part.split_once('=') {
@@ -198,11 +199,11 @@ pub fn split(text: &str) -> Result<Vec<(&str, &str)>, &str> {
     pairs.collect()
 }
 
-/// While one lives, no point ends the process: the answer to who told it so has to arrive.
+/// A guard that delays crashes, so that the response to the request that set a failpoint arrives.
 pub struct Answering(());
 
 impl Answering {
-    /// Until this is dropped.
+    /// Delays crashes until the guard is dropped.
     pub fn begin() -> Self {
         ANSWERING.fetch_add(1, Ordering::SeqCst);
         Self(())
@@ -215,8 +216,8 @@ impl Drop for Answering {
     }
 }
 
-/// Ends the process at once: nothing is flushed, no destructor runs, no other thread goes on for
-/// longer than the kernel takes.
+/// Kills the process at once: nothing is flushed, no destructor runs, and other threads stop as soon as the kernel
+/// stops them.
 fn die(name: &str, text: Option<&str>) -> ! {
     let began = Instant::now();
     while ANSWERING.load(Ordering::SeqCst) > 0 && began.elapsed() < ANSWERS {
@@ -244,16 +245,16 @@ mod tests {
         }
     }
 
-    /// One test, since the flag is one for the process.
+    /// A single test, because the flag is global to the process.
     #[test]
-    fn a_point_does_what_it_is_told_and_only_when_it_is_enabled() {
+    fn a_point_follows_its_terms_only_when_enabled() {
         let point = &SNAP_DB_DIR_SYNC_ERROR;
         let name = point.name();
-        assert_eq!(tell("nothing", "off"), Err(Error::NotFound));
-        assert_eq!(tell(name, "nothing"), Err(Error::BadParse));
+        assert_eq!(set_terms("nothing", "off"), Err(Error::NotFound));
+        assert_eq!(set_terms(name, "nothing"), Err(Error::BadParse));
         assert_eq!(status(name), Err(Error::Disabled));
-        assert_eq!(forget(name), Err(Error::Disabled));
-        tell(name, r#"1*off->1*return("full")->return"#).unwrap();
+        assert_eq!(clear_terms(name), Err(Error::Disabled));
+        set_terms(name, r#"1*off->1*return("full")->return"#).unwrap();
         point.fail().unwrap();
         assert_eq!(
             status(name).unwrap().1,
@@ -268,13 +269,13 @@ mod tests {
             status(name),
             Ok((r#"1*off->1*return("full")->return"#.to_owned(), 4))
         );
-        tell(name, "sleep(20)").unwrap();
+        set_terms(name, "sleep(20)").unwrap();
         let began = Instant::now();
         point.hit();
         assert!(began.elapsed() >= Duration::from_millis(20));
-        tell(name, r#"sleep("1h")"#).unwrap();
+        set_terms(name, r#"sleep("1h")"#).unwrap();
         assert_eq!(point.pause(), Some(Duration::from_secs(3600)));
-        forget(name).unwrap();
+        clear_terms(name).unwrap();
         assert!(!point.skips() && point.pause().is_none());
     }
 

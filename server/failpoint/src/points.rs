@@ -1,4 +1,4 @@
-//! All points. Those whose step etcd has too bear its name.
+//! All failpoints. Where etcd has the same step, the failpoint has etcd's name.
 
 use crate::Point;
 
@@ -6,169 +6,169 @@ macro_rules! points {
     ($($(#[$doc:meta])* $point:ident = $name:literal;)*) => {
         $($(#[$doc])* pub static $point: Point = Point::new($name);)*
 
-        /// All points, in the order of their steps.
+        /// All failpoints, in the order of their steps.
         pub static ALL: &[&Point] = &[$(&$point),*];
     };
 }
 
 points! {
-    /// Entries or a state go to the log next.
+    /// Before entries or a hard state are written to the log.
     RAFT_BEFORE_SAVE = "raftBeforeSave";
-    /// They are durable, and raft and others are not told yet.
+    /// Entries are durable. Raft and the peers are not notified yet.
     RAFT_AFTER_SAVE = "raftAfterSave";
-    /// A leader's messages go out next.
+    /// Before a leader's messages are sent.
     RAFT_BEFORE_LEADER_SEND = "raftBeforeLeaderSend";
-    /// Messages that waited for the log go out next.
+    /// Before the messages that waited for the log are sent.
     RAFT_BEFORE_FOLLOWER_SEND = "raftBeforeFollowerSend";
-    /// The log begins anew behind a received snapshot next.
+    /// Before the log is reset to a received snapshot.
     RAFT_BEFORE_SAVE_SNAP = "raftBeforeSaveSnap";
-    /// It does, durably.
+    /// The log is durably reset to a received snapshot.
     RAFT_AFTER_SAVE_SNAP = "raftAfterSaveSnap";
-    /// A snapshot's record goes to the log next. etcd's spelling.
+    /// Before a snapshot record is written to the log. The spelling is etcd's.
     RAFT_BEFORE_WAL_SAVE_SNAPSHOT = "raftBeforeWALSaveSnaphot";
-    /// A received snapshot goes to the apply thread next.
+    /// Before a received snapshot is passed to the apply thread.
     RAFT_BEFORE_APPLY_SNAP = "raftBeforeApplySnap";
-    /// It has gone there.
+    /// After a received snapshot is passed to the apply thread.
     RAFT_AFTER_APPLY_SNAP = "raftAfterApplySnap";
     /// Segments of the log were dropped.
     RAFT_AFTER_WAL_RELEASE = "raftAfterWALRelease";
-    /// One bunch of raft's outputs is handed on.
+    /// One batch of raft's outputs is dispatched.
     RAFT_BEFORE_ADVANCE = "raftBeforeAdvance";
-    /// What another member said on its streams is thrown away with `return`, as in etcd not only heartbeats.
+    /// With `return`, drops the messages from peer streams. As in etcd, this affects more than heartbeats.
     RAFT_DROP_HEARTBEAT = "raftDropHeartbeat";
 
-    /// The log is synced next.
+    /// Before the log is synced.
     WAL_BEFORE_SYNC = "walBeforeSync";
-    /// It was.
+    /// After the log is synced.
     WAL_AFTER_SYNC = "walAfterSync";
-    /// The next segment's file is there and is filled with zeros next.
+    /// The next segment's file exists, and is not yet filled with zeros.
     WAL_BEFORE_FILL = "walBeforeFill";
-    /// It is filled, durably, under its temporary name.
+    /// The next segment is durably filled, under its temporary name.
     WAL_AFTER_FILL = "walAfterFill";
-    /// A full segment is cut to its length and synced next.
+    /// Before a full segment is truncated to its length and synced.
     WAL_BEFORE_CLOSE_SEGMENT = "walBeforeCloseSegment";
-    /// It is closed, and no other is begun.
+    /// The full segment is closed, and the next one is not started.
     WAL_AFTER_CLOSE_SEGMENT = "walAfterCloseSegment";
-    /// A new segment's head is written, not synced.
+    /// A new segment's header is written, but not synced.
     WAL_BEFORE_HEAD_SYNC = "walBeforeHeadSync";
-    /// Its head is durable, its name is the temporary one.
+    /// The new segment's header is durable, under its temporary name.
     WAL_BEFORE_SEGMENT_RENAME = "walBeforeSegmentRename";
-    /// It has its name, which is not durable.
+    /// The new segment is renamed, but the directory is not synced.
     WAL_BEFORE_SEGMENT_DIR_SYNC = "walBeforeSegmentDirSync";
-    /// The segment is begun.
+    /// The new segment is in use.
     WAL_AFTER_CUT = "walAfterCut";
-    /// The oldest segment is removed next.
+    /// Before the oldest segment is removed.
     WAL_BEFORE_REMOVE_SEGMENT = "walBeforeRemoveSegment";
-    /// It is removed, not durably.
+    /// The oldest segment is removed, but the directory is not synced.
     WAL_AFTER_REMOVE_SEGMENT = "walAfterRemoveSegment";
-    /// A new log is whole and gets its name next.
+    /// A new log is complete, and not yet renamed.
     WAL_BEFORE_CREATE_RENAME = "walBeforeCreateRename";
-    /// It has its name, which is not durable.
+    /// The new log is renamed, but the directory is not synced.
     WAL_AFTER_CREATE_RENAME = "walAfterCreateRename";
 
-    /// An entry is applied next.
+    /// Before a normal entry is applied.
     BEFORE_APPLY_ONE_ENTRY_NORMAL = "beforeApplyOneEntryNormal";
-    /// A change of the members is applied next.
+    /// Before a membership change is applied.
     BEFORE_APPLY_ONE_CONF_CHANGE = "beforeApplyOneConfChange";
-    /// A batch of entries is in the engine, and nobody was told.
+    /// A batch of entries is in the engine, but is not published.
     BEFORE_WRITEBACK_BUF = "beforeWritebackBuf";
-    /// It is published, and its callers were answered.
+    /// The batch is published, and its callers have their responses.
     AFTER_WRITEBACK_BUF = "afterWritebackBuf";
-    /// The engine is flushed next.
+    /// Before the engine is flushed.
     BEFORE_COMMIT = "beforeCommit";
-    /// Its flush is under way, or is done where it is waited for.
+    /// The flush has started. If the caller waits for it, it has finished.
     AFTER_COMMIT = "afterCommit";
-    /// A compaction is noted in the batch that goes to the engine next.
+    /// Before a batch that schedules a compaction is written to the engine.
     COMPACT_BEFORE_COMMIT_SCHEDULED = "compactBeforeCommitScheduledCompact";
-    /// It is noted in the engine.
+    /// The scheduled compaction is recorded in the engine.
     COMPACT_AFTER_COMMIT_SCHEDULED = "compactAfterCommitScheduledCompact";
-    /// The last piece of a compaction, with the word that it is finished, is written next.
+    /// Before the last batch of a compaction, which marks it as finished, is written.
     COMPACT_BEFORE_SET_FINISHED = "compactBeforeSetFinishedCompact";
-    /// It is written.
+    /// After the last batch of a compaction is written.
     COMPACT_AFTER_SET_FINISHED = "compactAfterSetFinishedCompact";
-    /// A piece of a compaction that is not the last one is written next.
+    /// Before any other batch of a compaction is written.
     COMPACT_BEFORE_COMMIT_BATCH = "compactBeforeCommitBatch";
-    /// It is written.
+    /// After such a batch is written.
     COMPACT_AFTER_COMMIT_BATCH = "compactAfterCommitBatch";
-    /// The engine is defragmented next.
+    /// Before the engine is defragmented.
     DEFRAG_BEFORE_COPY = "defragBeforeCopy";
 
-    /// A piece of a snapshot's database goes out next.
+    /// Before a chunk of a snapshot's database is sent.
     SNAP_BEFORE_SEND_PIECE = "snapBeforeSendPiece";
-    /// A received database is written, not synced.
+    /// A received database is written, but not synced.
     SNAP_BEFORE_BODY_SYNC = "snapBeforeBodySync";
-    /// It is durable under its temporary name.
+    /// The received database is durable under its temporary name.
     SNAP_BEFORE_RENAME = "snapBeforeRename";
-    /// It has its name, which is not durable.
+    /// The received database is renamed, but the directory is not synced.
     SNAP_DB_RENAME_BEFORE_DIR_SYNC = "snapDBRenameBeforeDirSync";
-    /// That sync fails with `return("why")`.
+    /// With `return("why")`, that directory sync fails.
     SNAP_DB_DIR_SYNC_ERROR = "snapDBDirSyncError";
-    /// It is durable, and raft has not heard of it.
+    /// The received database is durable, and raft is not notified yet.
     SNAP_AFTER_DIR_SYNC = "snapAfterDirSync";
-    /// A new engine is filled from a received database next.
+    /// Before a new engine is filled from a received database.
     APPLY_BEFORE_OPEN_SNAPSHOT = "applyBeforeOpenSnapshot";
-    /// The new engine is in use, and nobody was told.
+    /// The new engine is in use, but its state is not published.
     APPLY_AFTER_OPEN_SNAPSHOT = "applyAfterOpenSnapshot";
-    /// Databases that are in the state are removed next.
+    /// Before received databases that are already installed are removed.
     SNAP_BEFORE_SWEEP = "snapBeforeSweep";
 
-    /// A new, empty database of the engine lies beside the one in use.
+    /// A new, empty engine database exists next to the current one.
     ENGINE_AFTER_BUILD = "engineAfterBuild";
-    /// Rows of a database of etcd's were written to a new engine.
+    /// A batch of rows from an etcd database was written to a new engine.
     IMPORT_AFTER_BATCH = "importAfterBatch";
-    /// All rows are there, nothing is flushed.
+    /// All rows are imported, but not flushed.
     IMPORT_BEFORE_FLUSH = "importBeforeFlush";
     /// A small file of the engine is durable under its temporary name.
     ENGINE_BEFORE_RENAME = "engineBeforeRename";
-    /// It has its name, which is not durable.
+    /// That file is renamed, but the directory is not synced.
     ENGINE_BEFORE_DIR_SYNC = "engineBeforeDirSync";
-    /// The pointer to the database in use is changed next.
+    /// Before the pointer to the current database is changed.
     ENGINE_BEFORE_SWITCH = "engineBeforeSwitch";
-    /// The pointer is changed, durably.
+    /// The pointer is durably changed.
     ENGINE_AFTER_SWITCH = "engineAfterSwitch";
-    /// A database that is not in use is removed next.
+    /// Before an unused database is removed.
     ENGINE_BEFORE_REMOVE = "engineBeforeRemove";
 
-    /// The log was made, and no entry is in it.
+    /// The log is created, and has no entries.
     BOOT_AFTER_CREATE_LOG = "bootAfterCreateLog";
-    /// The founding entries are durable.
+    /// The bootstrap entries are durable.
     BOOT_AFTER_FOUND = "bootAfterFound";
-    /// The engine is this member's, and empty.
+    /// The empty engine is marked as this member's.
     BOOT_AFTER_CLAIM = "bootAfterClaim";
-    /// The member tells the cluster its name next.
+    /// Before the member publishes its name to the cluster.
     BEFORE_PUBLISHING = "beforePublishing";
-    /// Data that are not used any more are renamed next.
+    /// Before obsolete data is renamed aside.
     TAKEOVER_BEFORE_ASIDE = "takeoverBeforeAside";
-    /// They are renamed, not durably.
+    /// The obsolete data is renamed, but the directory is not synced.
     TAKEOVER_BEFORE_DIR_SYNC = "takeoverBeforeDirSync";
 
-    /// An export has a copy of the log.
+    /// An export has copied the log.
     EXPORT_AFTER_LOG = "exportAfterLog";
-    /// It has its database.
+    /// The export has written its database.
     EXPORT_AFTER_DATABASE = "exportAfterDatabase";
-    /// It has its `.snap` file, and no record of it.
+    /// The export has written its `.snap` file, but not the log record for it.
     EXPORT_AFTER_SNAP = "exportAfterSnap";
-    /// It is whole under its temporary name.
+    /// The export is complete under its temporary name.
     EXPORT_BEFORE_RENAME = "exportBeforeRename";
-    /// It has its name, which is not durable.
+    /// The export is renamed, but the directory is not synced.
     EXPORT_BEFORE_DIR_SYNC = "exportBeforeDirSync";
 
-    /// A restore has its database.
+    /// A restore has written its database.
     RESTORE_AFTER_DATABASE = "restoreAfterDatabase";
-    /// It is whole under its temporary names.
+    /// The restore is complete under its temporary names.
     RESTORE_BEFORE_RENAME = "restoreBeforeRename";
-    /// A log outside of the data directory has its name, and the data do not.
+    /// A log outside of the data directory is renamed, and the data is not.
     RESTORE_AFTER_LOG_RENAME = "restoreAfterLogRename";
-    /// The data have their name, which is not durable.
+    /// The restored data is renamed, but the directory is not synced.
     RESTORE_BEFORE_DIR_SYNC = "restoreBeforeDirSync";
 
     /// A file of the bootstrap guard is durable under its temporary name.
     GUARD_BEFORE_RENAME = "guardBeforeRename";
-    /// It has its name, which is not durable.
+    /// That file is renamed, but the directory is not synced.
     GUARD_BEFORE_DIR_SYNC = "guardBeforeDirSync";
-    /// The data are made, and the record is not marked as used.
+    /// The data is created, and the record is not yet marked as used.
     GUARD_BEFORE_MARK = "guardBeforeMark";
 
-    /// A batch of watch responses goes to its client next.
+    /// Before a batch of watch responses is sent to its client.
     BEFORE_SEND_WATCH_RESPONSE = "beforeSendWatchResponse";
 }

@@ -1,5 +1,5 @@
-//! gofail's terms: `<term> ("->" <term>)*`, each `(<float>"%" | <int>"*")* <act> ["("<value>")"]`.
-//! The first term that its modifiers allow is done.
+//! gofail's terms: `<term> ("->" <term>)*`, each `(<float>"%" | <int>"*")* <act> ["("<value>")"]`. The first term whose
+//! modifiers allow it is executed.
 
 use std::{
     collections::hash_map::RandomState,
@@ -10,7 +10,7 @@ use std::{
 
 use crate::{Act, die};
 
-/// What a point was told.
+/// The terms of one failpoint.
 pub(crate) struct Terms {
     text: String,
     state: Mutex<State>,
@@ -18,7 +18,7 @@ pub(crate) struct Terms {
 
 struct State {
     chain: Vec<Term>,
-    /// How often a term was done.
+    /// How often a term was executed.
     count: u64,
 }
 
@@ -31,7 +31,7 @@ struct Term {
 
 #[derive(Debug, PartialEq)]
 enum Modifier {
-    /// So many times more.
+    /// The remaining number of executions.
     Count(u64),
     /// With this probability, from 0 to 1.
     Chance(f64),
@@ -54,7 +54,7 @@ enum Value {
     Flag(bool),
 }
 
-/// gofail's actions but `break`, which would start a debugger.
+/// gofail's actions except `break`, which would start a debugger.
 const ACTIONS: [(&str, Action); 5] = [
     ("off", Action::Off),
     ("return", Action::Return),
@@ -92,7 +92,7 @@ impl Terms {
             .count
     }
 
-    /// What is to be done now; a `panic` is done here.
+    /// Returns the next action. A `panic` is executed here.
     pub fn eval(&self, name: &str) -> Act {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(position) = state.chain.iter_mut().position(Term::allows) else {
@@ -118,12 +118,12 @@ impl Term {
             action,
             value,
         };
-        // gofail takes such a sleep and passes over it.
+        // gofail accepts a sleep without a valid duration, and ignores it.
         let sleeps = term.action != Action::Sleep || term.duration().is_some();
         sleeps.then_some((term, text))
     }
 
-    /// In turn, as gofail asks them: a count is used up before a chance behind it is drawn.
+    /// Evaluates the modifiers in order, as gofail does: a count is decremented before a later probability is drawn.
     fn allows(&mut self) -> bool {
         self.modifiers.iter_mut().all(|modifier| match modifier {
             Modifier::Count(0) => false,
@@ -175,7 +175,7 @@ fn modifiers(mut text: &str) -> (Vec<Modifier>, &str) {
         let (number, rest) = text.split_at(digits);
         let modifier = match rest.chars().next() {
             Some('*') => number.parse().ok().map(Modifier::Count),
-            // gofail takes a chance only with a point in it, and so do its users.
+            // gofail requires a decimal point in a probability, so its users write one.
             Some('%') if number.contains('.') => {
                 let percent = number.parse::<f64>().ok();
                 percent.map(|percent| Modifier::Chance(percent / 100.0))
@@ -190,7 +190,7 @@ fn modifiers(mut text: &str) -> (Vec<Modifier>, &str) {
     }
 }
 
-/// A value and what is behind its bracket.
+/// Parses a value. Also returns the text after its closing parenthesis.
 fn value(text: &str) -> Option<(Value, &str)> {
     if let Some(quoted) = text.strip_prefix('"') {
         let (inner, rest) = quoted.split_once('"')?;
@@ -234,7 +234,7 @@ fn duration(text: &str) -> Option<Duration> {
     (!text.is_empty()).then(|| Duration::try_from_secs_f64(seconds).ok())?
 }
 
-/// From 0 up to 1. The standard library's own randomness is good enough for a coin.
+/// A random number in `[0, 1)`. The standard library's hash seed is random enough for this.
 fn random() -> f64 {
     let bits = RandomState::new().build_hasher().finish() >> 11;
     bits as f64 / (1_u64 << 53) as f64

@@ -1,17 +1,16 @@
-//! Arbitrary bytes for everything that reads bytes from outside.
+//! Fuzzing for all code that parses external input.
 //!
-//! Owns: the targets, one for each parser or group of them; what they begin with, made by our own
-//! encoders; the way inputs are changed for the short run of the gate (`tests/short.rs`); and the
-//! inputs that once failed, in `found/`.
+//! Owns: the targets, one for each parser or group of parsers; their seed inputs, made by our own encoders; the mutator
+//! for the gate's short run (`tests/short.rs`); and the inputs that once failed, in `found/`.
 //!
-//! A target fails by a panic: of the parser, of its own assertion, or because more memory was taken
-//! than its input gives reason for.
+//! A target fails by a panic: in the parser, in its own assertion, or because it used more memory than the size of its
+//! input justifies.
 //!
 //! Must never know: the engine, sockets, the server. Nothing depends on it.
 //!
-//! Start reading in `targets.rs`. `make fuzz` is the long run, guided by coverage.
+//! Start reading in `targets.rs`. `make fuzz` is the long, coverage-guided run.
 
-// Encoders of what is valid cannot fail, and a target that panics is seen.
+// Encoding valid input cannot fail, and a panic is how a target reports a failure.
 #![allow(clippy::unwrap_used)]
 
 pub mod memory;
@@ -20,14 +19,14 @@ mod targets;
 
 pub use targets::{TARGETS, Target, named};
 
-/// What every target may take, whatever the length of its input, in bytes.
+/// The memory in bytes that every target may use, regardless of its input.
 const BASE_BYTES: usize = 24 << 20;
-/// What it may take for each byte of it: a protobuf message of one byte in a list of such is a
-/// struct of a few hundred.
+/// The additional memory for each input byte: a one-byte protobuf message in a repeated field decodes to a struct of a
+/// few hundred bytes.
 const FACTOR: usize = 2000;
 
 impl Target {
-    /// Gives the target one input.
+    /// Runs the target on one input.
     ///
     /// # Panics
     /// When the target fails.

@@ -1,10 +1,10 @@
-//! The long run of one target, guided by coverage: `make fuzz` builds this with what libFuzzer needs
-//! of the compiler, and names the target in `CAIRN_FUZZ`.
+//! The long, coverage-guided run of one target. `make fuzz` builds this with libFuzzer's instrumentation, and names the
+//! target in `CAIRN_FUZZ`.
 
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]
-// What libFuzzer calls must have its name.
+// libFuzzer's entry points need unmangled names.
 #[allow(unsafe_code)]
 mod long {
     use std::{fs, path::Path, sync::LazyLock};
@@ -23,7 +23,7 @@ mod long {
         })
     });
 
-    /// What the corpus begins with, before it is read.
+    /// Writes the seed inputs to the corpus, before libFuzzer reads it.
     fn begin() {
         let Ok(folder) = std::env::var("CAIRN_FUZZ_CORPUS") else {
             return;

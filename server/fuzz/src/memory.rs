@@ -1,4 +1,4 @@
-//! How much memory a call takes at its peak: a length that somebody sends must not decide that.
+//! Measures the peak memory of a call. A length field in the input must not control it.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -6,24 +6,24 @@ use std::{
 };
 
 thread_local! {
-    // Of this thread: bytes allocated less bytes freed, and the most that this ever was.
+    // For this thread: allocated minus freed bytes, and the maximum of that.
     static NOW: Cell<isize> = const { Cell::new(0) };
     static PEAK: Cell<isize> = const { Cell::new(0) };
 }
 
-/// The system's allocator, counting. Whoever wants [`peak_of`] to count makes it the global one.
+/// The system allocator with counters. Install it as the global allocator to make [`peak_of`] work.
 #[derive(Debug)]
 pub struct Counting;
 
 fn count(bytes: isize) {
-    // A thread that ends has no counters any more.
+    // An exiting thread no longer has its counters.
     let _ = NOW.try_with(|now| {
         now.set(now.get() + bytes);
         let _ = PEAK.try_with(|peak| peak.set(peak.get().max(now.get())));
     });
 }
 
-// All calls go to the system's allocator as they come; counting touches no memory of theirs.
+// All calls are forwarded unchanged to the system allocator. Counting does not touch the allocated memory.
 #[allow(unsafe_code)]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -47,7 +47,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Bytes that a call of this thread takes at its peak, above what there was before it.
+/// The peak of additional memory, in bytes, that a call allocates on this thread.
 pub fn peak_of(call: impl FnOnce()) -> usize {
     let before = NOW.get();
     PEAK.set(before);

@@ -1,15 +1,15 @@
-//! Inputs for the short run: valid ones, changed by a seeded generator.
+//! Inputs for the short run: valid inputs, mutated by a seeded generator.
 //!
-//! The gate needs the same inputs from the same seed and no compiler's instrumentation, which is
-//! what the crates for fuzzing are about; `make fuzz` has one of those.
+//! The gate needs reproducible inputs without compiler instrumentation, which the fuzzing crates require. `make fuzz`
+//! uses one of those crates.
 
 use rand::{Rng, rngs::StdRng};
 
 /// Inputs do not grow beyond this.
 const MAX_BYTES: usize = 64 << 10;
-/// Changes of one input, at most.
+/// The maximum number of mutations of one input.
 const MAX_CHANGES: usize = 6;
-/// Numbers around which lengths, counts and indices go wrong.
+/// Boundary values for lengths, counts and indices.
 const EDGES: &[u64] = &[
     0,
     1,
@@ -31,7 +31,7 @@ const EDGES: &[u64] = &[
     0x8000_0000_0000_0000,
     0xffff_ffff_ffff_ffff,
 ];
-/// Pieces that mean something to one parser or another.
+/// Tokens that are significant for some parser.
 const WORDS: &[&[u8]] = &[
     b"\xff\xff\xff\xff\xff\xff\xff\xff\x7f",
     b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
@@ -78,7 +78,7 @@ fn change(random: &mut StdRng, input: &mut Vec<u8>, any: &impl Fn(&mut StdRng) -
         3 if at < input.len() => {
             input[at] = input[at].wrapping_add_signed(random.random_range(-2..=2))
         }
-        // A number in one of the widths and orders that formats use.
+        // A number in one of the common widths and byte orders.
         4..=5 => {
             let number = EDGES[random.random_range(0..EDGES.len())];
             let number = number.wrapping_add_signed(random.random_range(-1..=1));
@@ -117,7 +117,7 @@ fn change(random: &mut StdRng, input: &mut Vec<u8>, any: &impl Fn(&mut StdRng) -
     }
 }
 
-/// Any place, more often one at the front: heads say how the rest is read.
+/// A random position, biased to the front, because headers determine how the rest is parsed.
 fn place(random: &mut StdRng, length: usize) -> usize {
     let most = if random.random() {
         length

@@ -18,16 +18,16 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::Request;
 
-/// What reads bytes, and what it is given.
+/// A parser and its seed inputs.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
     /// Its name, for `make fuzz TARGET=`.
     pub name: &'static str,
-    /// Reads an input; fails by a panic.
+    /// Parses an input. Panics on failure.
     pub(crate) body: fn(&[u8]),
     /// Valid inputs, made by our own encoders.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Changed inputs of the short run.
+    /// The number of mutated inputs in the short run.
     pub short: u32,
 }
 
@@ -44,7 +44,7 @@ macro_rules! target {
 
 /// All targets.
 pub const TARGETS: &[Target] = &[
-    // The log of this member, as a disk gives it back.
+    // This member's log, as read from disk.
     target!("wal-file", log::file, file_seeds, 1500),
     target!("wal-records", log::records, record_seeds, 1500),
     // A database of an etcd, or of a snapshot.
@@ -56,13 +56,13 @@ pub const TARGETS: &[Target] = &[
     target!("peer-requests", peer::requests, request_seeds, 3000),
     target!("engine-files", peer::files, file_seeds, 4000),
     target!("raft", raft::step, seeds, 2500),
-    // What is committed.
+    // Committed entries.
     target!("apply", machine::apply, seeds, 2500),
     // What clients send.
     target!("requests", requests::check, seeds, 8000),
     target!("gateway", gateway::call, seeds, 4000),
     target!("framed", framed::decode, seeds, 8000),
-    // What who starts the server gives.
+    // The server's configuration.
     target!(
         "command-line",
         settings::command_line,
@@ -80,12 +80,12 @@ pub const TARGETS: &[Target] = &[
     target!("tls-files", tls::load, seeds, 600),
 ];
 
-/// The target of a name.
+/// Finds a target by its name.
 pub fn named(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }
 
-/// Joins pieces into an input, each behind its length in two bytes.
+/// Joins pieces into an input, each with a two-byte length prefix.
 fn join<T: AsRef<[u8]>>(pieces: impl IntoIterator<Item = T>) -> Vec<u8> {
     let mut joined = Vec::new();
     for piece in pieces {
@@ -96,7 +96,7 @@ fn join<T: AsRef<[u8]>>(pieces: impl IntoIterator<Item = T>) -> Vec<u8> {
     joined
 }
 
-/// Parts an input into pieces; the last one may be shorter than it says.
+/// Splits an input into pieces. The last one may be shorter than its length prefix.
 fn pieces(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = input.split_first_chunk::<2>()?;
@@ -107,8 +107,8 @@ fn pieces(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// A request of an input that holds a path, then headers as `name: value`, a line each, an empty
-/// line, and the body, which comes in several frames. `None` when the HTTP library takes no such.
+/// Builds a request from an input: a path, one `name: value` header on each line, an empty line, and the body, which is
+/// sent in several frames. `None` if the HTTP library rejects it.
 fn request(input: &[u8], method: impl Fn(&str) -> &'static str) -> Option<Request<Body>> {
     const FRAME: usize = 100;
     let mut parts = input.splitn(2, |byte| *byte == b'\n');
@@ -135,7 +135,7 @@ fn request(input: &[u8], method: impl Fn(&str) -> &'static str) -> Option<Reques
         .ok()
 }
 
-/// Runs a target that awaits, on this thread alone.
+/// Runs an async target on this thread.
 fn block_on<F: Future>(target: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

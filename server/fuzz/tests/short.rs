@@ -1,5 +1,5 @@
-//! Every target with its valid inputs, with those that failed once, and with changed ones from a
-//! seed: `CAIRN_SEED` names another, `CAIRN_FUZZ_TIMES` makes the run longer.
+//! Runs every target with its seeds, with inputs that once failed, and with mutated inputs. `CAIRN_SEED` sets the
+//! random seed, and `CAIRN_FUZZ_TIMES` makes the run longer.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,7 +20,7 @@ fn number(variable: &str, default: u64) -> u64 {
     given.map_or(default, |text| text.parse().unwrap())
 }
 
-/// Runs one input; when it fails, leaves it behind and says where.
+/// Runs one input. On failure, saves the input and prints its path.
 fn give(target: &Target, what: &str, input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| target.run(input))) {
         let path = std::env::temp_dir().join(format!("cairn-fuzz-{}", target.name));
@@ -99,7 +99,7 @@ targets! {
     tls_files "tls-files"
 }
 
-/// A target that fails is seen, and so is one that takes what a length says.
+/// A panic is detected, and so is an allocation that a length field controls.
 #[test]
 fn a_fault_is_found() {
     let mut random = StdRng::seed_from_u64(1);

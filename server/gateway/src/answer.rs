@@ -1,4 +1,5 @@
-//! Answers in JSON: a message, lines of them, or a failure.
+//! JSON responses: one message, a stream of lines, or an error. The JSON gateway maps gRPC errors to HTTP status codes
+//! here.
 
 use std::{
     pin::Pin,
@@ -20,13 +21,13 @@ use tonic::{Code, Status};
 use crate::{Error, encode::Encoder, late, messages::Messages};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-/// grpc-gateway shows the headers of the call that it made; there is only this one.
+/// grpc-gateway exposes the headers of its gRPC call; this is the only one.
 const METADATA: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-/// What nginx calls a client that is gone; grpc-gateway too.
+/// The status code of nginx and grpc-gateway for a client that has disconnected.
 const CLIENT_GONE: u16 = 499;
 
-/// A message of a call that ended well.
+/// The response of a successful call.
 pub(crate) fn message(descriptor: &MessageDescriptor, message: Bytes) -> Response {
     let mut encoder = Encoder::new(false);
     match DynamicMessage::decode(descriptor.clone(), message) {
@@ -38,7 +39,7 @@ pub(crate) fn message(descriptor: &MessageDescriptor, message: Bytes) -> Respons
     response
 }
 
-/// A call that failed.
+/// The response of a failed call.
 pub(crate) fn failed(status: &Status) -> Response {
     let mut encoder = Encoder::new(false);
     write(&mut encoder, status);
@@ -59,7 +60,7 @@ fn json(code: StatusCode, text: String) -> Response {
     response
 }
 
-/// google.rpc.Status in JSON. No error of etcd's has details.
+/// Writes google.rpc.Status as JSON. etcd's errors never have details.
 fn write(encoder: &mut Encoder, status: &Status) {
     encoder.out.push('{');
     encoder.name("code");
@@ -72,7 +73,7 @@ fn write(encoder: &mut Encoder, status: &Status) {
     encoder.out.push('}');
 }
 
-/// The line of a stream that says how it failed.
+/// The error line that ends a stream.
 fn failed_line(status: &Status) -> Bytes {
     let mut encoder = Encoder::new(true);
     encoder.out.push('{');
@@ -82,7 +83,7 @@ fn failed_line(status: &Status) -> Bytes {
     Bytes::from(encoder.out)
 }
 
-/// grpc-gateway's HTTP codes.
+/// Maps a gRPC code to an HTTP status code, as grpc-gateway does.
 fn http_code(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -102,15 +103,14 @@ fn http_code(code: Code) -> StatusCode {
     }
 }
 
-/// A stream's answer: one line of JSON for each message, each sent when it is there. Dropping it
-/// ends the call.
+/// A streaming response: one line of JSON for each message, sent as it arrives. Dropping it ends the call.
 pub(crate) struct Streamed {
     messages: Messages,
     descriptor: MessageDescriptor,
-    /// What is wrong with the requests, once something is.
+    /// Receives the error of an invalid request.
     refused: Option<oneshot::Receiver<Error>>,
     deadline: Option<Pin<Box<Sleep>>>,
-    /// The line that was waited for before the answer began.
+    /// The first line, which was read before the response began.
     first: Option<Bytes>,
     ended: bool,
 }
@@ -132,7 +132,7 @@ impl Streamed {
         }
     }
 
-    /// Waits for the first line, on which the HTTP code depends.
+    /// Waits for the first line, which determines the HTTP status code.
     pub async fn into_response(mut self) -> Response {
         let first = std::future::poll_fn(|cx| self.poll_line(cx)).await;
         let mut response = match first {
@@ -155,7 +155,7 @@ impl Streamed {
 
     fn poll_line(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         if let Poll::Ready(line) = self.messages.poll_next(cx) {
-            // A stream that was ended for what is wrong with a request says so.
+            // If an invalid request ended the stream, report that error.
             let refused = self
                 .refused
                 .as_mut()

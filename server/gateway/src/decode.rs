@@ -1,7 +1,6 @@
-//! From JSON to the bytes of a message, by the rules and in the words of Go's protojson.
+//! Decodes JSON into protobuf bytes, with the rules and error texts of Go's protojson.
 //!
-//! What comes here is one whole JSON value already, so structure needs no checks; what strings
-//! hold does.
+//! The input is already one complete JSON value, so its structure needs no checks. The content of strings does.
 
 use base64::{
     Engine,
@@ -13,17 +12,17 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
 use crate::Error;
 
-/// Messages within each other, at most: what the library behind the services takes.
+/// Maximum nesting depth of messages: the limit of the services' protobuf library.
 const MAX_MESSAGES: usize = 100;
-/// Containers within each other in what is skipped, as in protojson.
+/// Maximum nesting depth of a skipped value, as in protojson.
 const MAX_SKIPPED: usize = 10_000;
 /// Digits of the largest number.
 const MAX_DIGITS: i64 = 20;
 
-/// Turns one JSON value into a message's bytes.
+/// Converts one JSON value into a message's bytes.
 ///
 /// # Errors
-/// When the value is not such a message.
+/// The value is not a valid message of this type.
 pub(crate) fn decode(json: &[u8], message: &MessageDescriptor) -> Result<Vec<u8>, Error> {
     let mut decoder = Decoder { json, at: 0 };
     let mut out = Vec::with_capacity(json.len());
@@ -38,7 +37,7 @@ struct Decoder<'a> {
     at: usize,
 }
 
-/// A token; strings are told apart from names by where they stand.
+/// A JSON token. Only its position distinguishes a field name from a string value.
 struct Token<'a> {
     at: usize,
     raw: &'a [u8],
@@ -132,7 +131,7 @@ impl<'a> Decoder<'a> {
         self.token().map(drop)
     }
 
-    /// One value of a field, with its key before it.
+    /// Encodes one value of a field, with its key.
     fn value(
         &mut self,
         field: &FieldDescriptor,
@@ -192,7 +191,7 @@ impl<'a> Decoder<'a> {
             },
             Kind::Enum(values) => match &token.kind {
                 TokenKind::Text(name) => {
-                    // A name that is not known is left out, as every unknown field is.
+                    // An unknown enum name is skipped, like an unknown field.
                     let known = values.get_value_by_name(name);
                     let value = known.map(|value| i64::from(value.number()) as u64);
                     varint(value, out);
@@ -204,7 +203,7 @@ impl<'a> Decoder<'a> {
                 }
                 _ => ("enum", None),
             },
-            // None of etcd's requests has any of the others, which a test looks at.
+            // etcd's requests use no other types; a test checks that.
             other => {
                 let name = field.json_name();
                 return Err(format!("field {name}: no support for {other:?}"));
@@ -217,7 +216,7 @@ impl<'a> Decoder<'a> {
         })
     }
 
-    /// Reads one value over.
+    /// Skips one value.
     fn skip(&mut self) -> Result<(), String> {
         let mut open = 0_usize;
         loop {
@@ -238,7 +237,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// The next token. Commas and colons stand where they must, so they are read over.
+    /// The next token. Commas and colons are known to be in place, so they are skipped.
     fn token(&mut self) -> Result<Token<'a>, String> {
         self.space();
         let at = self.at;
@@ -273,7 +272,7 @@ impl<'a> Decoder<'a> {
         self.at += rest.iter().take_while(|byte| space(byte)).count();
     }
 
-    /// What a string says, and how long it is with its quotes.
+    /// The content of a string, and its length including the quotes.
     fn text(&self, raw: &[u8]) -> Result<(String, usize), String> {
         let mut text = Vec::new();
         let mut rest = &raw[1..];
@@ -309,7 +308,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// The character of `\uXXXX`, or of two of them, and how long they are.
+    /// The character of a `\uXXXX` escape or surrogate pair, and the length of the escape.
     fn unicode(&self, escape: &[u8]) -> Result<(char, usize), String> {
         let unit = |escape: &[u8]| -> Option<u16> {
             let digits = std::str::from_utf8(escape.strip_prefix(b"\\u")?.get(..4)?).ok()?;
@@ -321,7 +320,7 @@ impl<'a> Decoder<'a> {
         match char::decode_utf16(units).next() {
             Some(Ok(character)) => Ok((character, character.len_utf16() * 6)),
             _ => {
-                // The second one is looked for in all that comes, as in protojson.
+                // As in protojson, the second half may extend past the end of the string.
                 let behind = escape[6..].get(..6).ok_or_else(end)?;
                 let behind = String::from_utf8_lossy(behind);
                 let problem = format!("invalid escape code {behind:?} in string");
@@ -366,7 +365,7 @@ fn encode_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// Takes both alphabets, with or without padding, and no check of the last bits, as protojson does.
+/// Accepts both alphabets, with or without padding, and ignores trailing bits, as protojson does.
 fn base64(text: &str) -> Option<Vec<u8>> {
     let alphabet: &Alphabet = if text.contains(['-', '_']) {
         &URL_SAFE
@@ -380,7 +379,7 @@ fn base64(text: &str) -> Option<Vec<u8>> {
     let config = GeneralPurposeConfig::new()
         .with_decode_allow_trailing_bits(true)
         .with_decode_padding_mode(padding);
-    // Go's decoder reads line ends over.
+    // Go's decoder skips line breaks.
     let lines = text.contains(['\r', '\n']);
     let text = if lines {
         &text.replace(['\r', '\n'], "")
@@ -390,7 +389,7 @@ fn base64(text: &str) -> Option<Vec<u8>> {
     GeneralPurpose::new(alphabet, config).decode(text).ok()
 }
 
-/// A whole number, written as one or in a string.
+/// An integer, written as a number or in a string.
 fn integer(token: &Token<'_>) -> Option<i128> {
     match &token.kind {
         TokenKind::Number => whole(token.raw),
@@ -400,7 +399,7 @@ fn integer(token: &Token<'_>) -> Option<i128> {
                 return None;
             }
             let (number, behind) = raw.split_at(number_length(raw));
-            // As in protojson what is behind a number and cannot be part of one does not count.
+            // As in protojson, trailing text is ignored if it cannot be part of a number.
             let part = |byte: &u8| byte.is_ascii_alphanumeric() || b"-+._".contains(byte);
             let well_formed = is_number(number) && !behind.first().is_some_and(part);
             well_formed.then(|| whole(number))?
@@ -446,7 +445,7 @@ fn is_number(raw: &[u8]) -> bool {
     rest.is_empty()
 }
 
-/// The value of a number that is whole; `1e2` and `10.0` are.
+/// The value of a number if it is an integer, as `1e2` and `10.0` are.
 fn whole(raw: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(raw).ok()?;
     let (negative, text) = match text.strip_prefix('-') {
@@ -557,13 +556,13 @@ mod tests {
             "1e400",
             "\"+1\"",
         ] {
-            let said = range(&format!("{{\"limit\":{json}}}")).unwrap_err();
+            let error = range(&format!("{{\"limit\":{json}}}")).unwrap_err();
             let begin = match json {
                 "{}" => "proto: (line 1:10): invalid value for int64 field limit: {".to_owned(),
                 "[]" => "proto: (line 1:10): invalid value for int64 field limit: [".to_owned(),
                 json => format!("proto: (line 1:10): invalid value for int64 field limit: {json}"),
             };
-            assert_eq!(said, begin, "{json}");
+            assert_eq!(error, begin, "{json}");
         }
     }
 
@@ -579,14 +578,14 @@ mod tests {
             ("Zm\\u0039v", b"foo"),
         ] {
             let request = range(&format!("{{\"key\":\"{json}\"}}"));
-            // A line's end counts when it is asked whether there is padding, as in Go.
+            // As in Go, a line break counts toward the length that decides whether padding is expected.
             assert_eq!(&request.unwrap().key[..], bytes, "{json}");
         }
         for json in ["!", "Z", "Zm9v=", "Zg=", "+_8=", "Zm9\u{e9}"] {
-            let said = range(&format!("{{\"key\":\"{json}\"}}")).unwrap_err();
+            let error = range(&format!("{{\"key\":\"{json}\"}}")).unwrap_err();
             let expected =
                 format!("proto: (line 1:8): invalid value for bytes field key: \"{json}\"");
-            assert_eq!(said, expected);
+            assert_eq!(error, expected);
         }
     }
 
@@ -596,9 +595,9 @@ mod tests {
         assert_eq!((request.sort_order, request.sort_target), (2, 2));
         let request = range(r#"{"sort_order":"SIDEWAYS","sort_target":77}"#).unwrap();
         assert_eq!((request.sort_order, request.sort_target), (0, 77));
-        let said = range(r#"{"sort_order":true}"#).unwrap_err();
+        let error = range(r#"{"sort_order":true}"#).unwrap_err();
         let expected = "proto: (line 1:15): invalid value for enum field sortOrder: true";
-        assert_eq!(said, expected);
+        assert_eq!(error, expected);
     }
 
     #[test]
@@ -635,7 +634,7 @@ mod tests {
 
     #[test]
     fn what_is_no_message_is_said_in_gos_words() {
-        for (json, said) in [
+        for (json, error) in [
             ("[]", "syntax error (line 1:1): unexpected token ["),
             ("null", "syntax error (line 1:1): unexpected token null"),
             ("\"a\"", "syntax error (line 1:1): unexpected token \"a\""),
@@ -657,32 +656,36 @@ mod tests {
                 "syntax error (line 1:6): invalid escape code \"\\\",\\\"lim\" in string",
             ),
         ] {
-            assert_eq!(range(json).unwrap_err(), format!("proto: {said}"), "{json}");
+            assert_eq!(
+                range(json).unwrap_err(),
+                format!("proto: {error}"),
+                "{json}"
+            );
         }
         let two = r#"{"create_request":{},"cancel_request":{}}"#;
-        let said = read::<WatchRequest>("WatchRequest", two).unwrap_err();
+        let error = read::<WatchRequest>("WatchRequest", two).unwrap_err();
         let expected = "proto: (line 1:22): error parsing \"cancel_request\", oneof \
                         etcdserverpb.WatchRequest.request_union is already set";
-        assert_eq!(said, expected);
+        assert_eq!(error, expected);
         let list = r#"{"compare":{}}"#;
-        let said = read::<TxnRequest>("TxnRequest", list).unwrap_err();
-        assert_eq!(said, "proto: syntax error (line 1:12): unexpected token {");
+        let error = read::<TxnRequest>("TxnRequest", list).unwrap_err();
+        assert_eq!(error, "proto: syntax error (line 1:12): unexpected token {");
     }
 
     #[test]
     fn invalid_utf8_is_refused() {
         let json = b"{\"key\":\"\xff\"}";
-        let said = decode(json, &descriptor("RangeRequest")).unwrap_err();
+        let error = decode(json, &descriptor("RangeRequest")).unwrap_err();
         let expected = "proto: syntax error (line 1:8): invalid UTF-8 in string";
-        assert_eq!(said.to_string(), expected);
+        assert_eq!(error.to_string(), expected);
     }
 
     #[test]
     fn depth_is_bounded() {
         let open = "{\"success\":[{\"request_txn\":".repeat(200);
         let close = "}]}".repeat(200);
-        let said = read::<TxnRequest>("TxnRequest", &format!("{open}{{}}{close}"));
-        assert_eq!(said.unwrap_err(), "proto: exceeded max recursion depth");
+        let error = read::<TxnRequest>("TxnRequest", &format!("{open}{{}}{close}"));
+        assert_eq!(error.unwrap_err(), "proto: exceeded max recursion depth");
         let skipped = format!("{{\"x\":{}{}}}", "[".repeat(9000), "]".repeat(9000));
         assert!(range(&skipped).is_ok());
     }

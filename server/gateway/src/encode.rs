@@ -1,15 +1,15 @@
-//! From messages to JSON, as Go's protojson writes it with etcd's options: names as in the .proto
-//! files, numbers of 64 bits as strings, bytes in base64, and nothing that has its default.
+//! Encodes messages as JSON, as Go's protojson does with etcd's options: field names as in the .proto files, 64-bit
+//! integers as strings, bytes in base64, and default values omitted.
 
 use std::fmt::Write;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage, Value};
 
-/// Writes messages into a text.
+/// Writes messages into a string.
 pub(crate) struct Encoder {
     pub out: String,
-    /// Whether characters are escaped that mean something in HTML: Go does so in streams.
+    /// Whether HTML characters are escaped, as Go does in streams.
     pub html: bool,
 }
 
@@ -84,21 +84,21 @@ impl Encoder {
                 self.message(message);
                 Ok(())
             }
-            // No answer has any of these, which a test looks at.
+            // No response has these types; a test checks that.
             Value::F32(_) | Value::F64(_) | Value::List(_) | Value::Map(_) => {
                 write!(self.out, "null")
             }
         };
     }
 
-    /// A name in an object, with its colon.
+    /// Writes a field name with its colon.
     pub fn name(&mut self, name: &str) {
         self.out.push('"');
         self.out.push_str(name);
         self.out.push_str("\":");
     }
 
-    /// A string.
+    /// Writes a string.
     pub fn text(&mut self, text: &str) {
         self.out.push('"');
         for character in text.chars() {

@@ -1,9 +1,9 @@
-//! What is wrong with a request.
+//! The gateway's errors.
 
 use prost_reflect::DescriptorError;
 use tonic::Status;
 
-/// Why there is no gateway, or no answer of a service.
+/// Why the gateway cannot be built, or a request is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The compiled .proto files cannot be read.
@@ -12,22 +12,22 @@ pub enum Error {
     /// A path names a method that no .proto file has.
     #[error("no .proto file has the method {0}")]
     NoMethod(&'static str),
-    /// What came is no JSON, in the words of Go's encoding/json.
+    /// The body is not valid JSON. The text is that of Go's encoding/json.
     #[error("{0}")]
     Syntax(String),
-    /// It is JSON and not the message, in the words of Go's protojson.
+    /// The body is JSON, but not the expected message. The text is that of Go's protojson.
     #[error("proto: {0}")]
     Message(String),
-    /// It is longer than any message that would be taken.
+    /// The body is too large for any acceptable message.
     #[error("grpc: received message larger than max (more than {0} bytes of JSON)")]
     TooLong(usize),
-    /// Whoever looks after the bodies of requests does not take more of it.
+    /// The wrapper that limits request bodies rejected it.
     #[error("{}", .0.message())]
     Refused(Status),
 }
 
 impl Error {
-    /// Why a body does not go on.
+    /// Converts an error from reading a body.
     pub(crate) fn of_body(error: axum::Error) -> Self {
         match error.into_inner().downcast::<Status>() {
             Ok(status) => Self::Refused(*status),
@@ -35,7 +35,7 @@ impl Error {
         }
     }
 
-    /// As clients are told.
+    /// The status for the client.
     pub(crate) fn status(&self) -> Status {
         match self {
             Self::TooLong(_) => Status::resource_exhausted(self.to_string()),

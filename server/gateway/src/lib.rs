@@ -1,10 +1,22 @@
 //! etcd's JSON gateway: REST paths over the gRPC services of the same process.
 //!
-//! Owns: the paths, etcd's JSON form of messages, the words of Go's JSON libraries for what is no
-//! such JSON, HTTP codes of gRPC's, streams as lines of JSON, and websockets.
+//! Owns: the paths, etcd's JSON format of messages, the error texts of Go's JSON libraries, the mapping of gRPC codes
+//! to HTTP status codes, streams as lines of JSON, and websockets.
 //!
-//! Must never know: what a message means, who may call, or where the services get their answers.
-//! It calls them as any client does, through the whole of their stack, so all checks and counts hold.
+//! Must never know: what a message means, what a caller is permitted to do, or how the services produce responses. It
+//! calls them through their whole stack like any client, so all checks and metrics apply.
+//!
+//! The JSON codec (`scan.rs`, `decode.rs`, `encode.rs`) is our own, because users would lose the following with the
+//! proto3 JSON of prost-reflect 0.16:
+//!
+//! - Requests that etcd accepts would fail: base64 with line breaks, as `base64` prints for long values; integers such
+//!   as `"2.0"` and `"1e2"` in strings; enum numbers such as `1.0`.
+//! - Requests that etcd rejects would be executed: of a duplicate field, such as two `key`s, the last one would win.
+//! - Integers above 2^53 that are written with a fraction or an exponent would be rounded silently.
+//! - Errors would have serde's texts instead of etcd's, which name the field and the value.
+//! - Streams would not escape `<`, `>` and `&` as etcd does, unless serde_json got a custom formatter.
+//!
+//! prost-reflect also cannot find where a value ends in a body that arrives in chunks, which streams need.
 //!
 //! Start reading in `paths.rs`, then [`Gateway::call`].
 
@@ -46,12 +58,12 @@ use values::Values;
 pub use error::Error;
 pub use paths::PATHS;
 
-/// How long the whole body of a request that is no stream may take.
+/// The timeout for receiving the whole body of a request that is not a stream.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// What JSON may be longer than the message that it says: names, and base64.
+/// How many times larger the JSON may be than its message, because of field names and base64.
 const JSON_FACTOR: usize = 2;
 
-/// The gateway. Clones are one.
+/// The gateway. Clones share their state.
 #[derive(Clone)]
 pub struct Gateway(Arc<Inner>);
 
@@ -60,11 +72,11 @@ struct Inner {
     methods: HashMap<&'static str, Method>,
     max_json_bytes: usize,
     body_timeout: Duration,
-    /// What looks after the bodies of requests that are no streams.
-    look_after: Box<dyn Fn(Body) -> Body + Send + Sync>,
+    /// Wraps the bodies of requests that are not streams, to limit them.
+    wrap_body: Box<dyn Fn(Body) -> Body + Send + Sync>,
 }
 
-/// What stands behind a path.
+/// The gRPC method of a path.
 struct Method {
     /// The gRPC path.
     path: String,
@@ -73,7 +85,7 @@ struct Method {
     output: MessageDescriptor,
 }
 
-/// Who of the two may send more than one message.
+/// Which sides of a call stream their messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Unary,
@@ -82,15 +94,15 @@ enum Kind {
 }
 
 impl Gateway {
-    /// A gateway to services, whose largest request has `max_message_bytes`. The bodies of requests that
-    /// are no streams go through `look_after`: a [`Status`] in place of a piece refuses the request.
+    /// Creates a gateway to services that accept requests of up to `max_message_bytes`. The bodies of requests that are
+    /// not streams go through `wrap_body`, which rejects a request by yielding a [`Status`] instead of a chunk.
     ///
     /// # Errors
-    /// When the .proto files lack a method that a path names, which is a mistake of ours.
+    /// The .proto files lack the method of a path, which is a bug.
     pub fn new(
         services: Router,
         max_message_bytes: usize,
-        look_after: impl Fn(Body) -> Body + Send + Sync + 'static,
+        wrap_body: impl Fn(Body) -> Body + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).map_err(Error::Descriptors)?;
         Ok(Self(Arc::new(Inner {
@@ -98,11 +110,11 @@ impl Gateway {
             methods: paths::methods(&pool)?,
             max_json_bytes: max_message_bytes.saturating_mul(JSON_FACTOR),
             body_timeout: BODY_TIMEOUT,
-            look_after: Box::new(look_after),
+            wrap_body: Box::new(wrap_body),
         })))
     }
 
-    /// Serves what begins with `/v3/`, or with `/v3beta/`, as it was once.
+    /// Serves paths under `/v3/`, and under the older `/v3beta/`.
     pub fn router(self) -> Router {
         let serve = || axum::routing::any(serve);
         Router::new()
@@ -113,8 +125,8 @@ impl Gateway {
             .with_state(self)
     }
 
-    /// Answers one request. `drain` says that the body ends with the request, so that what is behind
-    /// its first value can be read and dropped, as etcd does.
+    /// Serves one request. `drain` means that the body is finite, so the bytes after its first value can be read and
+    /// discarded, as etcd does.
     pub(crate) async fn call(&self, request: Request, drain: bool) -> Response {
         let path = request.uri().path();
         let method = match path.strip_prefix("/v3beta/") {
@@ -155,14 +167,14 @@ impl Gateway {
         }
     }
 
-    /// The first value of a body as a message; none at all is an empty message.
+    /// Decodes the first value of a body. An empty body is an empty message.
     async fn one_message(
         &self,
         method: &Method,
         body: Body,
         drain: bool,
     ) -> Result<Vec<u8>, Response> {
-        let mut body = (self.0.look_after)(body);
+        let mut body = (self.0.wrap_body)(body);
         let mut values = Values::new(self.0.max_json_bytes);
         let read = async {
             let value = loop {
@@ -196,7 +208,7 @@ impl Gateway {
             Ok(read) => read.map_err(|error| answer::failed(&error.status())),
             Err(_) => {
                 let status = Status::deadline_exceeded(format!(
-                    "the request's body did not come within {} s; send it at once",
+                    "the request's body was not received within {} s; send it without pauses",
                     BODY_TIMEOUT.as_secs()
                 ));
                 let mut response = answer::failed(&status);
@@ -215,7 +227,7 @@ impl Gateway {
         let call = async {
             let mut messages = self.begin(request).await?;
             let message = messages.next().await.unwrap_or_else(|| Err(no_answer()))?;
-            // What comes behind says whether it counts.
+            // The status after the message decides whether the call succeeded.
             match messages.next().await {
                 None => Ok(message),
                 Some(Err(status)) => Err(status),
@@ -228,7 +240,7 @@ impl Gateway {
         }
     }
 
-    /// Answers once the first message is there: until then a failure is one of the whole request.
+    /// Responds once the first message arrives. An earlier failure fails the whole request.
     async fn stream(
         &self,
         method: &Method,
@@ -245,7 +257,7 @@ impl Gateway {
         }
     }
 
-    /// Sends a request to the services and returns what answers it.
+    /// Sends a request to the services and returns the response messages.
     async fn begin(&self, request: http::Request<Body>) -> Result<Messages, Status> {
         let services = self.0.services.clone();
         let response = services.oneshot(request).await;
@@ -255,7 +267,7 @@ impl Gateway {
 }
 
 async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
-    if websocket::asked_for(&request) {
+    if websocket::is_requested(&request) {
         websocket::serve(gateway, request).await
     } else {
         gateway.call(request, true).await
@@ -275,7 +287,7 @@ async fn within<T>(
     }
 }
 
-/// A call that took longer than it may.
+/// The status of a call that exceeded its deadline.
 fn late() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
@@ -306,7 +318,7 @@ mod tests {
         let request = Request::post("/v3/kv/range").body(Body::from_stream(never));
         let (status, said) = text(gateway.call(request.unwrap(), true).await).await;
         assert_eq!(status, 408, "{said}");
-        assert!(said.contains("did not come within 60 s"), "{said}");
+        assert!(said.contains("was not received within 60 s"), "{said}");
     }
 
     #[tokio::test]

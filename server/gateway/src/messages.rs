@@ -1,4 +1,4 @@
-//! The frames of gRPC: messages in a body, and how a call ended.
+//! gRPC framing: the messages in a body, and the call's final status.
 
 use std::{
     pin::Pin,
@@ -11,20 +11,20 @@ use http::{HeaderMap, Response};
 use http_body::Body as HttpBody;
 use tonic::{Code, Status};
 
-/// A message's flag and length, before it.
+/// Length of a gRPC message's prefix: the compression flag and the length.
 const PREFIX: usize = 5;
 
-/// A message as it stands in a body.
+/// A message with its prefix.
 pub(crate) fn framed(message: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(PREFIX + message.len());
     frame.put_u8(0);
-    // Bodies are bounded far below.
+    // The body limit is far below `u32::MAX`.
     frame.put_u32(message.len() as u32);
     frame.put_slice(message);
     frame.freeze()
 }
 
-/// The messages that answer a call.
+/// The response messages of a call.
 pub(crate) struct Messages {
     body: Body,
     buffer: BytesMut,
@@ -38,7 +38,7 @@ impl Messages {
         let (parts, body) = response.into_parts();
         if let Some(status) = ended(&parts.headers) {
             status?;
-            // An answer without messages.
+            // A response without messages.
             return Ok(Self {
                 body: Body::empty(),
                 buffer: BytesMut::new(),
@@ -52,7 +52,7 @@ impl Messages {
         })
     }
 
-    /// The next message, or how the call failed; `None` when it ended well.
+    /// The next message or the call's error; `None` after a successful end.
     pub async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
@@ -97,7 +97,7 @@ impl Messages {
     }
 }
 
-/// How a call ended, if these headers or trailers say it.
+/// The call's final status, if these headers or trailers have one.
 fn ended(headers: &HeaderMap) -> Option<Result<(), Status>> {
     let status = Status::from_header_map(headers)?;
     Some(match status.code() {

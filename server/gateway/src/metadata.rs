@@ -1,4 +1,4 @@
-//! What of a request's headers goes on to the services, as grpc-gateway does it.
+//! Forwards HTTP headers to the services as gRPC metadata, as grpc-gateway does.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header}
 use http_body::Body as HttpBody;
 use tonic::Status;
 
-/// Headers with this before their name are metadata.
+/// Headers with this prefix are metadata.
 const METADATA: &str = "grpc-metadata-";
-/// What is put before the names of the headers below.
+/// The prefix added to the headers below.
 const PERMANENT: &str = "grpcgateway-";
-/// Headers that go on under another name.
+/// Headers that are forwarded under a prefixed name.
 const FORWARDED: &[HeaderName] = &[
     header::ACCEPT,
     header::ACCEPT_CHARSET,
@@ -38,20 +38,20 @@ const FORWARDED: &[HeaderName] = &[
     header::VIA,
     header::WARNING,
 ];
-/// Names that gRPC keeps for itself.
+/// Names that gRPC reserves.
 const RESERVED: &[&str] = &["content-type", "te", "user-agent", "connection", "host"];
 const TIMEOUT: &str = "grpc-timeout";
 
-/// What a request says besides its body.
+/// The metadata of a request.
 pub(crate) struct Metadata {
     headers: HeaderMap,
-    /// How long the call may take.
+    /// The call's timeout.
     pub deadline: Option<Duration>,
 }
 
 impl Metadata {
     /// # Errors
-    /// When the time that the call may take is none.
+    /// The timeout header is invalid.
     pub fn of(headers: &HeaderMap) -> Result<Self, Status> {
         let deadline = match headers.get(TIMEOUT) {
             Some(text) => Some(timeout(text)?),
@@ -82,7 +82,7 @@ impl Metadata {
         })
     }
 
-    /// A call of a method. No certificate comes with it: in etcd the gateway is the client.
+    /// Builds the gRPC request. It has no client certificate, because in etcd the gateway is the client.
     pub fn request<B>(&self, path: &str, body: B) -> Request<Body>
     where
         B: HttpBody<Data = Bytes> + Send + 'static,
@@ -91,7 +91,7 @@ impl Metadata {
         let mut request = Request::new(Body::new(body));
         *request.method_mut() = Method::POST;
         *request.version_mut() = Version::HTTP_2;
-        // The paths are made of names of methods.
+        // Paths consist of method names, so they always parse.
         *request.uri_mut() = path.parse().unwrap_or_default();
         let headers = request.headers_mut();
         *headers = self.headers.clone();
@@ -106,7 +106,7 @@ fn reserved(name: &str) -> bool {
     name.starts_with("grpc-") || RESERVED.contains(&name)
 }
 
-/// gRPC's form: a number, and one letter for the unit.
+/// Parses a gRPC timeout: a number, and one letter for the unit.
 fn timeout(text: &HeaderValue) -> Result<Duration, Status> {
     let text = text.to_str().unwrap_or_default();
     let wrong = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));

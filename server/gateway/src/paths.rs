@@ -6,7 +6,7 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 use crate::{Error, Kind, Method};
 
-/// Path, and the full name of the method. All are asked by POST.
+/// Each path with the full name of its method. All use POST.
 pub const PATHS: &[(&str, &str)] = &[
     ("/v3/kv/range", "etcdserverpb.KV.Range"),
     ("/v3/kv/put", "etcdserverpb.KV.Put"),
@@ -94,7 +94,7 @@ pub const PATHS: &[(&str, &str)] = &[
     ("/v3/election/resign", "v3electionpb.Election.Resign"),
 ];
 
-/// All paths with what is behind them.
+/// All paths with their methods.
 pub(crate) fn methods(pool: &DescriptorPool) -> Result<HashMap<&'static str, Method>, Error> {
     let services: Vec<_> = pool.services().collect();
     let all: HashMap<String, MethodDescriptor> = services

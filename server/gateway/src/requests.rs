@@ -1,4 +1,4 @@
-//! The requests of a stream: the JSON values of a body, as messages, as they come.
+//! The requests of a stream: decodes the JSON values of a body into messages as they arrive.
 
 use std::{
     pin::Pin,
@@ -13,12 +13,12 @@ use tokio::sync::oneshot;
 
 use crate::{Error, decode, messages::framed, values::Values};
 
-/// A body of messages, made of a body of JSON.
+/// A gRPC body that is converted from a JSON body.
 pub(crate) struct Requests {
     body: Body,
     values: Values,
     message: MessageDescriptor,
-    /// Who is told what is wrong with a value; nothing behind it is read.
+    /// Gets the error of an invalid value. Nothing after that value is read.
     refuse: Option<oneshot::Sender<Error>>,
     ended: bool,
 }
@@ -50,7 +50,7 @@ impl Requests {
                         self.values.push(data);
                     }
                 }
-                // The client is gone, or its body broke off.
+                // The client disconnected, or its body is truncated.
                 Some(Err(_)) => {
                     return Poll::Ready(Err(Error::Syntax("unexpected EOF".to_owned())));
                 }
@@ -84,7 +84,7 @@ impl HttpBody for Requests {
             Err(error) => {
                 self.ended = true;
                 if let Some(refuse) = self.refuse.take() {
-                    // Nobody listens any more when the call is over.
+                    // The send fails only if the call has ended.
                     let _ = refuse.send(error);
                 }
                 Poll::Ready(None)

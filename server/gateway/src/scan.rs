@@ -1,21 +1,21 @@
-//! Where a JSON value ends, byte by byte, by the rules and in the words of Go's encoding/json: that
-//! is what reads request bodies in etcd.
+//! Finds the end of a JSON value, byte by byte. The rules and error texts are those of Go's encoding/json, which reads
+//! request bodies in etcd.
 
-/// Containers within each other, at most, as in Go.
+/// Maximum nesting depth, as in Go.
 const MAX_DEPTH: usize = 10_000;
 
-/// What a byte did.
+/// The result of scanning a byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fed {
-    /// The value goes on.
+    /// The value continues.
     More,
     /// The value ended with this byte.
     Last,
-    /// The value ended before this byte, which is none of it.
+    /// The value ended before this byte.
     Behind,
 }
 
-/// What a container is waiting for.
+/// What a container expects next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Within {
     Key,
@@ -26,20 +26,20 @@ enum Within {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Value,
-    /// Behind `[`.
+    /// After `[`.
     FirstElement,
     Key,
-    /// Behind `{`.
+    /// After `{`.
     FirstKey,
-    /// Behind a value.
+    /// After a value.
     Done,
     Text,
     Escape,
     /// In `\u`, with this many digits to come.
     Hex(u8),
-    /// Behind a number's `-`.
+    /// After a number's `-`.
     Minus,
-    /// Behind a number's leading zero.
+    /// After a number's leading zero.
     Zero,
     Digits,
     Point,
@@ -47,11 +47,11 @@ enum State {
     Exponent,
     ExponentSign,
     ExponentDigits,
-    /// In a word, with this many letters of it seen.
+    /// In a literal, with this many of its letters seen.
     Word(&'static str, u8),
 }
 
-/// Follows one value. It takes a constant amount of work for each byte.
+/// Scans one value, in constant time per byte.
 #[derive(Debug)]
 pub(crate) struct Scanner {
     state: State,
@@ -71,7 +71,7 @@ impl Scanner {
         self.state != State::Value || !self.within.is_empty()
     }
 
-    /// Whether the value is whole if nothing more comes.
+    /// Whether the value is complete if the input ends here.
     pub fn may_end(&self) -> bool {
         let number = matches!(
             self.state,
@@ -80,10 +80,10 @@ impl Scanner {
         number && self.within.is_empty()
     }
 
-    /// Takes a byte.
+    /// Scans a byte.
     ///
     /// # Errors
-    /// What Go says when the byte may not come here.
+    /// Go's error text, if the byte is not allowed here.
     pub fn feed(&mut self, byte: u8) -> Result<Fed, String> {
         let next = match self.state {
             State::Value | State::FirstElement | State::Key | State::FirstKey | State::Done
@@ -188,14 +188,14 @@ impl Scanner {
         Ok(next)
     }
 
-    /// What the innermost container waits for from now on.
+    /// Sets what the innermost container expects next.
     fn now(&mut self, within: Within) {
         if let Some(last) = self.within.last_mut() {
             *last = within;
         }
     }
 
-    /// A byte behind a value.
+    /// Scans a byte after a value.
     fn done(&mut self, byte: u8) -> Result<Fed, String> {
         self.state = State::Done;
         if is_space(byte) && !self.within.is_empty() {
@@ -257,7 +257,7 @@ fn quoted(byte: u8) -> String {
 mod tests {
     use super::*;
 
-    /// What is left behind the first value, or what is wrong.
+    /// The input that remains after the first value, or the error.
     fn first(text: &[u8]) -> Result<&[u8], String> {
         let mut scanner = Scanner::new();
         for (at, &byte) in text.iter().enumerate() {

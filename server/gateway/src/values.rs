@@ -1,4 +1,4 @@
-//! The JSON values of a body, one after the other, however its bytes come.
+//! Splits a body that arrives in arbitrary chunks into JSON values.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -7,7 +7,7 @@ use crate::{
     scan::{Fed, Scanner},
 };
 
-/// Values that are read from pieces. No more than `limit` bytes of one are kept.
+/// Reads values from chunks. At most `limit` bytes of a value are buffered.
 pub(crate) struct Values {
     buffer: BytesMut,
     /// How much of the buffer the scanner has seen.
@@ -26,19 +26,20 @@ impl Values {
         }
     }
 
-    /// Takes a piece of the body.
+    /// Adds a chunk of the body.
     pub fn push(&mut self, piece: Bytes) {
         self.buffer.extend_from_slice(&piece);
     }
 
-    /// The next value that is whole, without space around it.
+    /// The next complete value, without surrounding white space.
     ///
     /// # Errors
-    /// When what is there is no JSON, or too long; nothing can be read behind that.
+    /// The input is not valid JSON, or the value is too large. Nothing can be read after that.
     pub fn next(&mut self) -> Result<Option<Bytes>, Error> {
         while let Some(&byte) = self.buffer.get(self.scanned) {
             if !self.scanner.began() && byte.is_ascii_whitespace() {
-                // Space before a value takes no room. Other bytes than JSON's are refused below.
+                // Leading white space is not buffered. Bytes that JSON does not count as white space are rejected
+                // below.
                 self.scanner.feed(byte).map_err(Error::Syntax)?;
                 self.buffer.advance(1);
                 continue;
@@ -57,10 +58,10 @@ impl Values {
         }
     }
 
-    /// The last value, when no more comes.
+    /// The last value, at the end of the body.
     ///
     /// # Errors
-    /// When it is not whole.
+    /// The value is incomplete.
     pub fn end(&mut self) -> Result<Option<Bytes>, Error> {
         if !self.scanner.began() {
             return Ok(None);

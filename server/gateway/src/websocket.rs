@@ -1,5 +1,5 @@
-//! Websockets, as etcd's wsproxy serves them: what a client sends is the body of a POST, a line for
-//! each of its messages; each line of the answer is a message to it.
+//! Websockets, as etcd's wsproxy serves them. Each message from the client is a line in the body of a POST. Each line
+//! of the response is a message to the client.
 
 use axum::{
     body::Body,
@@ -21,15 +21,15 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::Gateway;
 
-/// What the token is written behind, in the list of protocols and in the header.
+/// The word before the token, in the protocol list and in the header.
 const BEARER: &str = "Bearer";
 /// The cookie that may hold the token.
 const TOKEN_COOKIE: &str = "token";
-/// Messages of a client that wait until the call takes them; then the client waits.
+/// Client messages buffered for the call. When the buffer is full, the client gets backpressure.
 const WAITING_MESSAGES: usize = 1;
 
 /// Whether a request asks for a websocket.
-pub(crate) fn asked_for(request: &Request) -> bool {
+pub(crate) fn is_requested(request: &Request) -> bool {
     let has = |name, word: &str| {
         let values = request.headers().get_all(name).iter();
         let mut words = values
@@ -59,7 +59,7 @@ pub(crate) async fn serve(gateway: Gateway, request: Request) -> Response {
         .on_upgrade(move |socket| proxy(gateway, call, socket))
 }
 
-/// What of the headers counts for the call.
+/// The headers that are forwarded to the call.
 fn headers(given: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for name in [header::ORIGIN, header::REFERER] {
@@ -108,7 +108,7 @@ async fn proxy(gateway: Gateway, call: Request<()>, socket: WebSocket) {
     let _ = to_client.close().await;
 }
 
-/// Takes messages until the client closes.
+/// Reads messages until the client closes the socket.
 async fn read(mut from_client: SplitStream<WebSocket>, lines: mpsc::Sender<Bytes>) {
     while let Some(Ok(message)) = from_client.next().await {
         let payload = match message {
@@ -120,11 +120,11 @@ async fn read(mut from_client: SplitStream<WebSocket>, lines: mpsc::Sender<Bytes
         let mut line = BytesMut::from(&payload[..]);
         line.extend_from_slice(b"\n");
         if lines.send(line.freeze()).await.is_err() {
-            // The call takes no more, and may still have something to say.
+            // The call reads no more requests, but may still respond.
             break;
         }
     }
-    // What comes behind is read and dropped, so that it is seen when the client closes.
+    // Discard further messages, but keep reading to notice when the client closes.
     while let Some(Ok(message)) = from_client.next().await {
         if matches!(message, Message::Close(_)) {
             return;
@@ -132,7 +132,7 @@ async fn read(mut from_client: SplitStream<WebSocket>, lines: mpsc::Sender<Bytes
     }
 }
 
-/// Sends each line of the answer.
+/// Sends each line of the response.
 async fn write(mut body: Body, to_client: &mut SplitSink<WebSocket, Message>) {
     let mut rest = BytesMut::new();
     while let Some(Ok(frame)) = body.frame().await {

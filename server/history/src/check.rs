@@ -1,5 +1,5 @@
-//! The check that revisions guide: each answer against the state at its revision, and all of them
-//! against the clock.
+//! The revision-guided check: each response against the state at its revision, and all responses against real-time
+//! order.
 
 use std::collections::{BTreeMap, HashMap, hash_map::Entry};
 
@@ -7,37 +7,37 @@ use crate::{
     History, Operation, Outcome, Refusal, Request, Response, ResponseKind, TxnOp, Violation,
     explain::explain,
     log::{Log, same},
-    sightings::{Sightings, told},
+    sightings::{Sightings, sighting_of},
     watches,
 };
 
 /// How much was checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Operations that were answered.
+    /// Operations that got a response.
     pub answered: usize,
     /// Those among them that changed something.
     pub writes: usize,
-    /// Operations that were definitely not done.
+    /// Operations that were definitely not applied.
     pub refused: usize,
-    /// Changes without an answer that turned out to be done.
+    /// Writes without a response that turned out to be applied.
     pub unknown_done: usize,
-    /// Leases whose keys went by themselves.
+    /// Leases that expired with keys attached.
     pub expired: usize,
-    /// Events that watchers were told.
+    /// Events that watchers received.
     pub events: usize,
-    /// Times that a watcher was told it knows everything.
+    /// Progress notifications that watchers received.
     pub progress: usize,
     /// The last revision.
     pub revision: i64,
 }
 
-/// Checks a history whose events are known. It takes time in proportion to n log n for operations
-/// and events, times the keys in a range.
+/// Checks a history whose events are known. Takes O(n log n) time for n operations and events, times the number of keys
+/// in a range.
 ///
 /// # Errors
-/// The first violation found: of the log itself, then of answers, of their order in time, of
-/// changes without an answer, of refusals, of watchers.
+/// The first violation, in this order: the log itself, responses, their real-time order, writes without a response,
+/// refusals, watchers.
 pub fn check(history: &History) -> Result<Summary, Violation> {
     let log = Log::new(&history.base, &history.log)?;
     let mut checker = Checker {
@@ -49,8 +49,8 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
         summary: Summary::default(),
     };
     checker.summary.revision = checker.log.last();
-    // Of a revision that ends a lease only the log tells whether the revocation made it. So all
-    // others come first.
+    // Only the log shows whether a revocation caused the revision that deletes a lease's keys. So all other operations
+    // are checked first.
     let is_revoke = |one: &Operation| matches!(one.request, Request::LeaseRevoke { .. });
     for revokes in [false, true] {
         let all = history.operations.iter().enumerate();
@@ -78,9 +78,9 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
 
 /// Which revisions were, or may have been, compacted at what time.
 pub(crate) struct Compactions {
-    /// Asked for, by the start of the request.
+    /// Requested compactions, by the start of the request.
     asked: Sightings,
-    /// Done, by the answer.
+    /// Completed compactions, by the time of the response.
     done: Sightings,
 }
 
@@ -95,7 +95,7 @@ impl Compactions {
             if !matches!(operation.outcome, Outcome::Refused(_)) {
                 asked.push((operation.start, revision));
             }
-            if let Some((at, _)) = told(operation) {
+            if let Some((at, _)) = sighting_of(operation) {
                 done.push((at, revision));
             }
         }
@@ -129,7 +129,7 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    /// Holds an answer against the state at its revision.
+    /// Checks a response against the state at its revision.
     fn answer(&mut self, at: usize, operation: &Operation) -> Result<(), Violation> {
         let response = match &operation.outcome {
             Outcome::Done(response) => response,
@@ -150,7 +150,7 @@ impl Checker<'_> {
             });
         }
         if revision < self.log.base() {
-            // What was there before the base nobody knows; old states may be read nevertheless.
+            // The state before the base is unknown. Serializable reads may still return it.
             return if is_serializable(&operation.request) {
                 Ok(())
             } else {
@@ -167,13 +167,13 @@ impl Checker<'_> {
         }
     }
 
-    /// Whether an answered operation changed something, and so has a revision of its own.
+    /// Whether a completed operation changed something, and so has its own revision.
     fn wrote(&self, operation: &Operation, response: &Response) -> bool {
         let request = &operation.request;
         match request {
             Request::Range { .. } | Request::Compact { .. } | Request::LeaseGrant { .. } => false,
             Request::LeaseRevoke { .. } => {
-                // The keys may have gone with an earlier lease of that ID, and this one had none.
+                // An earlier lease with this ID may have deleted the keys, while this one had none.
                 let revision = response.revision;
                 let known = self.sightings.known_before(operation.start);
                 let (_, events) = self.log.model.carry_out(request, revision - 1);
@@ -255,7 +255,7 @@ impl Checker<'_> {
         })
     }
 
-    /// Of what was compacted before, nothing may be read.
+    /// A read must not return a revision that was already compacted.
     fn compacted(&self, operation: &Operation, response: &Response) -> Result<(), Violation> {
         let compacted = self.compactions.certain(operation.start);
         let oldest = match (&operation.request, &response.kind) {
@@ -274,7 +274,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Whatever ended before an operation began has its place before it.
+    /// An operation that ended before another one began must be ordered before it.
     fn times(&self) -> Result<(), Violation> {
         let writes = self.claims.iter();
         let writes = writes.filter_map(|(revision, at)| {
@@ -314,7 +314,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// A member that has shown a state shows no older one afterwards.
+    /// A member must not return an older state after a newer one.
     fn members(&self) -> Result<(), Violation> {
         let mut by_member: BTreeMap<u64, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.history.operations {
@@ -324,7 +324,11 @@ impl Checker<'_> {
                 .push(operation);
         }
         for (member, operations) in by_member {
-            let shown = Sightings::new(operations.iter().filter_map(|operation| told(operation)));
+            let shown = Sightings::new(
+                operations
+                    .iter()
+                    .filter_map(|operation| sighting_of(operation)),
+            );
             for operation in operations {
                 if let Outcome::Done(response) = &operation.outcome
                     && let Some(known) = shown.known_before(operation.start)
@@ -342,7 +346,7 @@ impl Checker<'_> {
     }
 }
 
-/// A refusal that names a reason must have it.
+/// The reason of a refusal must be true.
 fn refusal(
     operation: &Operation,
     sightings: &Sightings,

@@ -1,5 +1,5 @@
-//! Changes that no answer tells of: each must be the work of an operation without an answer, of
-//! one operation at most once, or of a lease that ended by itself.
+//! Changes that no response accounts for. Each must come from an operation without a response, or from an expired
+//! lease. An operation explains at most one change.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,7 +11,7 @@ use crate::{
     sightings::Sightings,
 };
 
-/// Finds who did what is in the log and not in `claims`.
+/// Finds the cause of each revision that is in the log and not in `claims`.
 pub(crate) fn explain(
     history: &History,
     log: &Log<'_>,
@@ -33,7 +33,7 @@ pub(crate) fn explain(
     let holes = (log.base() + 1..=log.last()).filter(|revision| !claims.contains_key(revision));
     for revision in holes {
         if !matching.explain(revision, &mut HashSet::new()) {
-            // Of a lease that ended early, this is what is wrong.
+            // If a lease expired early, report that instead.
             matching.check_expiry(revision)?;
             return Err(blame(history, log, revision));
         }
@@ -43,7 +43,7 @@ pub(crate) fn explain(
     Ok(())
 }
 
-/// Nobody did it, or somebody who was told that it is not done.
+/// The violation for an unexplained revision: either no operation caused it, or a refused one did.
 fn blame(history: &History, log: &Log<'_>, revision: i64) -> Violation {
     let refused = |operation: &Operation| matches!(operation.outcome, Outcome::Refused(_));
     let suspects = Suspects::new(&history.operations, refused);
@@ -121,23 +121,23 @@ impl Suspects {
     }
 }
 
-/// Revisions and operations, each of one with at most one of the other.
+/// A one-to-one matching of revisions and operations.
 struct Matching<'a> {
     history: &'a History,
     log: &'a Log<'a>,
     sightings: &'a Sightings,
     suspects: Suspects,
-    /// Operations that could have done what happened at a revision.
+    /// The operations that could have caused each revision.
     candidates: HashMap<i64, Vec<usize>>,
-    /// What each operation did.
+    /// The revision that each operation is matched with.
     done: HashMap<usize, i64>,
-    /// Revisions at which a lease ended by itself.
+    /// Revisions at which a lease expired.
     expired: HashSet<i64>,
 }
 
 impl Matching<'_> {
-    /// Finds an operation for a revision; one that has another revision already is taken when that
-    /// can do with another (Kuhn's matching).
+    /// Finds an operation for a revision. An operation that is already matched is reassigned if its revision can be
+    /// matched with another one (Kuhn's algorithm).
     fn explain(&mut self, revision: i64, tried: &mut HashSet<usize>) -> bool {
         for at in self.candidates(revision) {
             if !tried.insert(at) {
@@ -164,7 +164,7 @@ impl Matching<'_> {
         let seen = self.sightings.first_seen(revision);
         let could = |at: &usize| {
             let operation = &self.history.operations[*at];
-            // Whoever began after it was seen cannot have done it.
+            // An operation that began after the revision was seen cannot have caused it.
             operation.start <= seen && {
                 let (_, events) = self.log.model.carry_out(&operation.request, revision - 1);
                 same(&events, happened)
@@ -179,7 +179,7 @@ impl Matching<'_> {
         found
     }
 
-    /// The lease whose keys, all of them and no other, went at a revision.
+    /// The lease whose keys, and no others, were all deleted at a revision.
     fn ended_lease(&self, revision: i64) -> Option<i64> {
         let happened = self.log.at(revision);
         let first = happened.first()?;
@@ -194,7 +194,7 @@ impl Matching<'_> {
         same.then_some(before.lease)
     }
 
-    /// A lease was made by somebody, and lives as long as was said.
+    /// An expired lease must have been granted, and must have lived for its TTL.
     fn check_expiry(&self, revision: i64) -> Result<(), Violation> {
         let Some(lease) = self.ended_lease(revision) else {
             return Ok(());
@@ -209,14 +209,17 @@ impl Matching<'_> {
             }
         });
         let Some((end, ttl)) = ends.min() else {
-            // One that was there before ends when it does.
+            // A lease from before the base may expire at any time.
             let mut before = self.history.base.kvs.iter();
             if before.any(|kv| kv.lease == lease) {
                 return Ok(());
             }
             return Err(Violation::InventedWrite {
                 revision,
-                events: format!("{:?}, and nobody made lease {lease}", self.log.at(revision)),
+                events: format!(
+                    "{:?}, and lease {lease} was never granted",
+                    self.log.at(revision)
+                ),
             });
         };
         let seen = self.sightings.first_seen(revision);

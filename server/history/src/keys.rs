@@ -1,7 +1,7 @@
-//! The check without a log: for each key the search for an order of its operations that explains
-//! all answers, by Wing and Gong with Lowe's memory of what was tried.
+//! The check without a log. For each key, it searches for an order of the operations that explains all responses: the
+//! algorithm of Wing and Gong, with Lowe's memoization.
 //!
-//! Answers are compared by value, version and lease, not by their revisions.
+//! Responses are compared by value, version and lease, not by their revisions.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -12,17 +12,16 @@ use crate::{
     Violation, model::compares,
 };
 
-/// States that a search remembers; one that needs more is given up.
+/// The maximum number of memoized states. A search that needs more is aborted.
 const MAX_STATES: usize = 1_000_000;
 
-/// Checks that operations on single keys have an order which explains their answers and fits the
-/// clock. Those without an answer may have been done at any time after their start, or never.
-/// Serializable reads are passed over. Returns how many operations were judged.
+/// Checks that operations on single keys are linearizable. An operation without a response may take effect at any time
+/// after its start, or never. Serializable reads are skipped. Returns the number of checked operations.
 ///
 /// # Errors
-/// [`Violation::NotLinearizable`]; [`Violation::Unsuited`] for operations on several keys, at old
-/// revisions, with comparisons of revisions but 0, and for leases that have keys;
-/// [`Violation::Undecided`] when the search would take too long.
+/// [`Violation::NotLinearizable`]; [`Violation::Unsuited`] for operations on several keys, at old revisions, with
+/// comparisons of revisions other than 0, and for leases that have keys; [`Violation::Undecided`] when the search would
+/// take too long.
 pub fn check_keys(operations: &[Operation]) -> Result<usize, Violation> {
     let mut by_key: BTreeMap<Bytes, Vec<&Operation>> = BTreeMap::new();
     let mut judged = 0;
@@ -47,7 +46,7 @@ pub fn check_keys(operations: &[Operation]) -> Result<usize, Violation> {
     Ok(judged)
 }
 
-/// The one key that a request is about; none when it is passed over.
+/// The single key of a request; `None` if the request is skipped.
 fn key_of(request: &Request) -> Result<Option<Bytes>, ()> {
     match request {
         Request::Range {
@@ -118,7 +117,7 @@ impl Value {
     fn as_kv(&self) -> KeyValue {
         KeyValue {
             value: self.value.clone(),
-            // A key that is there has revisions other than 0.
+            // An existing key has non-zero revisions.
             create_revision: 1,
             mod_revision: 1,
             version: self.version,
@@ -130,14 +129,14 @@ impl Value {
 
 type State = Option<Value>;
 
-/// What has its place in the order so far, and the state after it.
+/// The operations that are linearized so far, and the resulting state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Point {
-    /// All answered operations before this one have their place.
+    /// All completed operations before this index are linearized.
     first: usize,
-    /// Answered operations behind `first` that have theirs, in order.
+    /// Linearized completed operations after `first`, in order.
     beyond: Vec<usize>,
-    /// Operations without an answer that have theirs, in order.
+    /// Linearized operations without a response, in order.
     unknown: Vec<usize>,
     state: State,
 }
@@ -154,7 +153,7 @@ impl<'a> Search<'a> {
         let is_answered = |one: &&Operation| matches!(one.outcome, Outcome::Done(_));
         let (answered, mut unknown): (Vec<_>, Vec<_>) =
             operations.into_iter().partition(is_answered);
-        // A read without an answer explains nothing.
+        // A read without a response explains nothing.
         unknown.retain(|one| !matches!(one.request, Request::Range { .. }));
         Self {
             key,
@@ -193,7 +192,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// What may come next: whatever began before the first end of all that have no place yet.
+    /// The possible next steps: operations that began before the earliest end of any remaining operation.
     fn next(&self, point: &Point) -> Vec<Point> {
         let mut next = Vec::new();
         let mut end = u64::MAX;
@@ -224,13 +223,13 @@ impl<'a> Search<'a> {
         next
     }
 
-    /// The point after an answered operation, if its answer fits.
+    /// The point after a completed operation, if its response matches the state.
     fn placed(&self, point: &Point, at: usize) -> Option<Point> {
         let Outcome::Done(response) = &self.answered[at].outcome else {
             return None;
         };
         let (state, answer) = carry_out(&self.answered[at].request, &point.state);
-        if answer != Answer::of(&response.kind) {
+        if answer != KeyResponse::of(&response.kind) {
             return None;
         }
         let mut point = Point {
@@ -248,17 +247,17 @@ impl<'a> Search<'a> {
     }
 }
 
-/// An answer without revisions.
+/// A response without revisions.
 #[derive(Debug, PartialEq, Eq)]
-enum Answer {
+enum KeyResponse {
     Keys(State, i64),
     Put(State),
     Deleted(i64, State),
-    Txn(bool, Vec<Answer>),
+    Txn(bool, Vec<KeyResponse>),
     Nothing,
 }
 
-impl Answer {
+impl KeyResponse {
     fn of(kind: &ResponseKind) -> Self {
         match kind {
             ResponseKind::Range { kvs, count, .. } => {
@@ -277,7 +276,7 @@ impl Answer {
     }
 }
 
-fn carry_out(request: &Request, state: &State) -> (State, Answer) {
+fn carry_out(request: &Request, state: &State) -> (State, KeyResponse) {
     let mut state = state.clone();
     let answer = match request {
         Request::Range { count_only, .. } => range(*count_only, &state),
@@ -304,31 +303,31 @@ fn carry_out(request: &Request, state: &State) -> (State, Answer) {
                 TxnOp::Delete { prev_kv, .. } => delete(*prev_kv, &mut state),
             });
             let answers = answers.collect();
-            Answer::Txn(succeeded, answers)
+            KeyResponse::Txn(succeeded, answers)
         }
         Request::Compact { .. } | Request::LeaseGrant { .. } | Request::LeaseRevoke { .. } => {
-            Answer::Nothing
+            KeyResponse::Nothing
         }
     };
     (state, answer)
 }
 
-fn range(count_only: bool, state: &State) -> Answer {
+fn range(count_only: bool, state: &State) -> KeyResponse {
     let count = i64::from(state.is_some());
-    Answer::Keys(state.clone().filter(|_| !count_only), count)
+    KeyResponse::Keys(state.clone().filter(|_| !count_only), count)
 }
 
-fn put(value: &Bytes, lease: i64, prev_kv: bool, state: &mut State) -> Answer {
+fn put(value: &Bytes, lease: i64, prev_kv: bool, state: &mut State) -> KeyResponse {
     let before = state.take();
     *state = Some(Value {
         value: value.clone(),
         version: before.as_ref().map_or(1, |before| before.version + 1),
         lease,
     });
-    Answer::Put(before.filter(|_| prev_kv))
+    KeyResponse::Put(before.filter(|_| prev_kv))
 }
 
-fn delete(prev_kv: bool, state: &mut State) -> Answer {
+fn delete(prev_kv: bool, state: &mut State) -> KeyResponse {
     let before = state.take();
-    Answer::Deleted(i64::from(before.is_some()), before.filter(|_| prev_kv))
+    KeyResponse::Deleted(i64::from(before.is_some()), before.filter(|_| prev_kv))
 }

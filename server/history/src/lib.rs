@@ -1,13 +1,12 @@
-//! What clients and watchers saw of a store, and whether an etcd may have shown it to them.
+//! Records what clients and watchers saw, and checks whether etcd could have produced it.
 //!
-//! Owns: the form in which a run is recorded ([`History`]), a small model of etcd's keys with all
-//! of its past, and the checks. The main one, [`check`], is guided by revisions: etcd numbers its
-//! writes and puts a revision into each answer, so the order that would have to be searched for is
-//! known, and each answer needs only be compared. Histories of which nobody recorded the events are
-//! searched key by key ([`check_keys`]). Both say in a [`Violation`] what is wrong first.
+//! Owns: the format of a recorded run ([`History`]), a small model of etcd's keys with their full history, and the
+//! checks. The main one, [`check`], is guided by revisions. etcd numbers its writes and puts a revision into each
+//! response, so the order is known and needs no search. Histories without recorded events are searched key by key
+//! ([`check_keys`]). Both return the first [`Violation`].
 //!
-//! Must never know: who recorded, whether the members were processes or simulated, clocks, sockets,
-//! threads. Times are nanoseconds of one clock of the recorder's.
+//! Must never know: the recorder, whether the members were processes or simulated, clocks, sockets, threads. Times are
+//! nanoseconds on a single clock of the recorder.
 //!
 //! Only tests depend on it. Start reading in `record.rs`, then `check.rs`.
 

@@ -1,4 +1,4 @@
-//! The log of events, checked and cut into revisions.
+//! The event log, validated and grouped by revision.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,7 @@ pub(crate) struct Log<'a> {
 }
 
 impl<'a> Log<'a> {
-    /// Replays the events: each must be what etcd's rules make of the one before, and no revision
-    /// may be missing.
+    /// Replays the events. Each must follow from the previous state by etcd's rules, and no revision may be missing.
     pub fn new(base: &Base, events: &'a [Event]) -> Result<Self, Violation> {
         let mut log = Self {
             events,
@@ -80,7 +79,7 @@ impl<'a> Log<'a> {
         self.events
     }
 
-    /// What happened at a revision; nothing when it is not in the log.
+    /// The events of a revision; empty if it is not in the log.
     pub fn at(&self, revision: i64) -> &'a [Event] {
         if revision <= self.base || revision > self.last() {
             return &[];
@@ -90,7 +89,7 @@ impl<'a> Log<'a> {
     }
 }
 
-/// Whether these are the same events, whatever they say of before.
+/// Whether the events are equal, ignoring their previous values.
 pub(crate) fn same(one: &[Event], other: &[Event]) -> bool {
     let pairs = one.iter().zip(other);
     one.len() == other.len()
@@ -99,10 +98,10 @@ pub(crate) fn same(one: &[Event], other: &[Event]) -> bool {
             .all(|(a, b)| a.kind == b.kind && a.kv == b.kv)
 }
 
-/// The log that the watchers of all keys among these saw together.
+/// Merges the events of the watchers that watch all keys into one log.
 ///
 /// # Errors
-/// [`Violation::WatchWrongEvent`] when two were told different things of one revision.
+/// [`Violation::WatchWrongEvent`] if two watchers received different events for one revision.
 pub fn log_of(watches: &[WatchRecord]) -> Result<Vec<Event>, Violation> {
     let mut log: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
     let of_all = |watch: &&WatchRecord| watch.keys == KeyRange::all();
@@ -115,14 +114,14 @@ pub fn log_of(watches: &[WatchRecord]) -> Result<Vec<Event>, Violation> {
             let WatchReport::Events(events) = &response.report else {
                 continue;
             };
-            for told in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
+            for received in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
                 let known = log
-                    .entry(told[0].kv.mod_revision)
-                    .or_insert_with(|| told.to_vec());
-                if !same(known, told) {
+                    .entry(received[0].kv.mod_revision)
+                    .or_insert_with(|| received.to_vec());
+                if !same(known, received) {
                     return Err(Violation::WatchWrongEvent {
                         watcher,
-                        event: format!("{told:?}"),
+                        event: format!("{received:?}"),
                         found: format!("{known:?}"),
                     });
                 }

@@ -1,4 +1,4 @@
-//! A small model of etcd's keys, with all of their past.
+//! A small model of etcd's keys, with their full history.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -48,7 +48,7 @@ impl Model {
         versions.push(Version { revision, kv });
     }
 
-    /// A key after all that was pushed.
+    /// The latest state of a key.
     pub fn newest(&self, key: &[u8]) -> Option<&KeyValue> {
         self.get(key, i64::MAX)
     }
@@ -77,8 +77,7 @@ impl Model {
         found.filter(|kv| kv.lease == lease).collect()
     }
 
-    /// What a request answers, and which events it makes, when it is carried out on the state at
-    /// revision `before`.
+    /// Executes a request on the state at revision `before`. Returns its response and its events.
     pub fn carry_out(&self, request: &Request, before: i64) -> (ResponseKind, Vec<Event>) {
         let mut step = Step {
             model: self,
@@ -96,7 +95,7 @@ fn version(versions: &[Version], revision: i64) -> Option<&KeyValue> {
     versions[..behind].last()?.kv.as_ref()
 }
 
-/// A request on its way: a state, and what it has changed already.
+/// A request in progress: a state, and the changes so far.
 struct Step<'a> {
     model: &'a Model,
     before: i64,
@@ -241,7 +240,7 @@ impl Step<'_> {
     }
 }
 
-/// Whether a key passes a comparison. One that is not there counts as all zeros, and has no value.
+/// Whether a key passes a comparison. A missing key counts as all zeros, and has no value.
 pub(crate) fn compares(compare: &Compare, kv: Option<&KeyValue>) -> bool {
     let number = |of: fn(&KeyValue) -> i64, target: &i64| kv.map_or(0, of).cmp(target);
     let ordering = match &compare.target {

@@ -1,4 +1,4 @@
-//! The form in which a run is recorded.
+//! The format of a recorded run.
 
 use bytes::Bytes;
 
@@ -7,13 +7,12 @@ use bytes::Bytes;
 pub struct History {
     /// What the store held before.
     pub base: Base,
-    /// What clients asked, in any order.
+    /// The clients' operations, in any order.
     pub operations: Vec<Operation>,
-    /// What watchers were told.
+    /// What watchers received.
     pub watches: Vec<WatchRecord>,
-    /// All events since the base in the order of their revisions: the truth that all else is held
-    /// against, as a watcher of all keys saw it, or a member's history after the run. [`crate::log_of`]
-    /// makes one of several watchers.
+    /// All events since the base, in revision order: the reference for all other checks. It comes from a watcher of all
+    /// keys, or from a member's history after the run. [`crate::log_of`] builds it from several watchers.
     pub log: Vec<Event>,
 }
 
@@ -57,7 +56,7 @@ pub struct KeyValue {
 pub struct KeyRange {
     /// The key, or the first of several.
     pub key: Bytes,
-    /// Empty for one key, one zero byte for all from `key` on, else the first key behind.
+    /// Empty for one key, one zero byte for all keys from `key` on, otherwise the exclusive end.
     pub end: Bytes,
 }
 
@@ -93,38 +92,38 @@ impl KeyRange {
     }
 }
 
-/// One request of a client, with what became of it.
+/// One request of a client, with its outcome.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Who asked.
+    /// The client that sent the request.
     pub client: u64,
-    /// Whom: a member, or one life of a member where a restart may take its serializable reads
-    /// back in time.
+    /// The member that received it. If a restart may take serializable reads back in time, each run of a member has its
+    /// own value.
     pub member: u64,
-    /// What.
+    /// The request.
     pub request: Request,
     /// When it was sent, in nanoseconds.
     pub start: u64,
-    /// When the answer came, in nanoseconds; `None` when none came.
+    /// When the response arrived, in nanoseconds; `None` if there was none.
     pub end: Option<u64>,
-    /// The answer.
+    /// The outcome.
     pub outcome: Outcome,
 }
 
-/// What a client asks for.
+/// A client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Keys, now or in the past.
+    /// Reads keys, at the current or an older revision.
     Range {
-        /// Which.
+        /// The keys to read.
         keys: KeyRange,
-        /// At most so many, 0 for all.
+        /// The maximum number of keys, 0 for all.
         limit: i64,
-        /// As they were at this revision, 0 for now.
+        /// The revision to read at, 0 for the current one.
         revision: i64,
-        /// Whether any member's state will do, however old.
+        /// Whether the member may respond from its local state, however stale.
         serializable: bool,
-        /// Whether only their number is wanted.
+        /// Whether to return only the count.
         count_only: bool,
     },
     /// Writes a key.
@@ -135,77 +134,76 @@ pub enum Request {
         value: Bytes,
         /// Its lease, 0 for none.
         lease: i64,
-        /// Whether the key's state before is asked for.
+        /// Whether to return the previous state of the key.
         prev_kv: bool,
     },
     /// Deletes keys.
     Delete {
-        /// Which.
+        /// The keys to delete.
         keys: KeyRange,
-        /// Whether they are asked for as they were.
+        /// Whether to return the deleted keys.
         prev_kv: bool,
     },
-    /// Several at once.
+    /// A transaction.
     Txn(Txn),
-    /// Forgets what was before a revision.
+    /// Compacts the history before a revision.
     Compact {
         /// The oldest revision that can be read after it.
         revision: i64,
     },
-    /// Makes a lease.
+    /// Grants a lease.
     LeaseGrant {
         /// Its ID.
         id: i64,
-        /// How long it lives at least, in nanoseconds by the recorder's clock, without renewals; 0
-        /// when the recorder cannot tell.
+        /// Its minimum lifetime without renewals, in nanoseconds on the recorder's clock; 0 if unknown.
         ttl: u64,
     },
-    /// Ends a lease, and deletes its keys.
+    /// Revokes a lease, and deletes its keys.
     LeaseRevoke {
         /// Its ID.
         id: i64,
     },
 }
 
-/// Requests that are carried out together when all comparisons hold, or others when not.
+/// Runs one list of requests atomically if all comparisons hold, and another list otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// What is compared.
+    /// The comparisons.
     pub compares: Vec<Compare>,
-    /// What is done when all hold.
+    /// The requests to run if all comparisons hold.
     pub then: Vec<TxnOp>,
-    /// What is done when one does not.
+    /// The requests to run otherwise.
     pub otherwise: Vec<TxnOp>,
 }
 
 /// One comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// Whose; of several keys each must pass.
+    /// The keys to compare. Each of them must pass.
     pub keys: KeyRange,
-    /// How what is there compares to the target.
+    /// The operator.
     pub comparison: Comparison,
-    /// To what.
+    /// The field, and the value to compare it with.
     pub target: Target,
 }
 
-/// How two things compare.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// They are equal.
+    /// The stored value equals the target.
     Equal,
-    /// They are not.
+    /// The stored value differs from the target.
     NotEqual,
-    /// What is there is greater.
+    /// The stored value is greater than the target.
     Greater,
-    /// What is there is less.
+    /// The stored value is less than the target.
     Less,
 }
 
-/// What a comparison is about, and with what.
+/// The field of a comparison, and the value to compare it with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The value; a key that is not there has none.
+    /// The value; a missing key has none.
     Value(Bytes),
     /// The version, 0 without the key.
     Version(i64),
@@ -222,13 +220,13 @@ pub enum Target {
 pub enum TxnOp {
     /// As [`Request::Range`].
     Range {
-        /// Which.
+        /// The keys to read.
         keys: KeyRange,
-        /// At most so many, 0 for all.
+        /// The maximum number of keys, 0 for all.
         limit: i64,
-        /// As they were at this revision, 0 for now.
+        /// The revision to read at, 0 for the current one.
         revision: i64,
-        /// Whether only their number is wanted.
+        /// Whether to return only the count.
         count_only: bool,
     },
     /// As [`Request::Put`].
@@ -239,76 +237,76 @@ pub enum TxnOp {
         value: Bytes,
         /// Its lease, 0 for none.
         lease: i64,
-        /// Whether the key's state before is asked for.
+        /// Whether to return the previous state of the key.
         prev_kv: bool,
     },
     /// As [`Request::Delete`].
     Delete {
-        /// Which.
+        /// The keys to delete.
         keys: KeyRange,
-        /// Whether they are asked for as they were.
+        /// Whether to return the deleted keys.
         prev_kv: bool,
     },
 }
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was done, and answered.
+    /// It succeeded, with this response.
     Done(Response),
-    /// It was definitely not done.
+    /// It was definitely not applied.
     Refused(Refusal),
-    /// It may have been done, or be done later: no answer, or one that does not say.
+    /// It may have been applied, or may be applied later: there was no response, or an inconclusive error.
     Unknown,
 }
 
-/// Why a request was not done.
+/// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// A revision that it names is compacted.
     Compacted,
-    /// A revision that it names has not happened.
+    /// A revision that it names is in the future.
     FutureRevision,
     /// For another reason, which is not checked.
     Other,
 }
 
-/// An answer.
+/// A successful response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     /// The revision in the header.
     pub revision: i64,
-    /// The rest.
+    /// The body.
     pub kind: ResponseKind,
 }
 
-/// What an answer says besides its revision.
+/// The body of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ResponseKind {
-    /// Of a range.
+    /// The response to a range.
     Range {
-        /// The keys in their order; none when only their number was asked for.
+        /// The keys in order; empty for a count-only request.
         kvs: Vec<KeyValue>,
         /// Whether there are more than the limit allowed.
         more: bool,
-        /// How many there are in all.
+        /// The total number of keys in the range.
         count: i64,
     },
-    /// Of a put.
+    /// The response to a put.
     Put {
-        /// The key as it was, if asked for and there.
+        /// The previous state of the key, if it was requested and existed.
         prev: Option<KeyValue>,
     },
-    /// Of a delete.
+    /// The response to a delete.
     Delete {
-        /// How many keys it took.
+        /// The number of deleted keys.
         deleted: i64,
-        /// These as they were, if asked for.
+        /// The deleted keys, if requested.
         prevs: Vec<KeyValue>,
     },
-    /// Of a transaction.
+    /// The response to a transaction.
     Txn(TxnResult),
-    /// Of all that says no more.
+    /// A response with only a header.
     Nothing,
 }
 
@@ -317,18 +315,18 @@ pub enum ResponseKind {
 pub struct TxnResult {
     /// Whether all comparisons held.
     pub succeeded: bool,
-    /// The answers of what was carried out.
+    /// The responses of the executed branch.
     pub responses: Vec<ResponseKind>,
 }
 
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// What was done.
+    /// The type of the change.
     pub kind: EventKind,
-    /// The key after it; of a delete only key and mod revision.
+    /// The key after the change. For a delete, only the key and the mod revision are set.
     pub kv: KeyValue,
-    /// The key before it, if asked for and there. In a [`History::log`] it may be left out.
+    /// The previous state of the key, if it was requested and existed. A [`History::log`] may omit it.
     pub prev: Option<KeyValue>,
 }
 
@@ -341,49 +339,48 @@ pub enum EventKind {
     Delete,
 }
 
-/// One watcher as its client sees it: whenever its stream ends it is made anew, where it was.
+/// One watcher as its client sees it. Whenever its stream ends, the client recreates it and resumes.
 #[derive(Clone, Debug, Default)]
 pub struct WatchRecord {
     /// What it watches.
     pub keys: KeyRange,
-    /// Whether it asks for keys as they were before.
+    /// Whether it requests previous values.
     pub prev_kv: bool,
-    /// What it was told, in this order. Fragments of one response are joined by the recorder.
+    /// Its responses, in order. The recorder joins the fragments of a response.
     pub responses: Vec<WatchResponse>,
-    /// The recorder waited until this revision was told, and ended the run only then; 0 when it did
-    /// not wait.
+    /// The revision that the recorder waited for before it ended the run; 0 if it did not wait.
     pub reached: i64,
 }
 
-/// One response of a watcher.
+/// One response to a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchResponse {
     /// When it came, in nanoseconds.
     pub at: u64,
     /// The revision in the header.
     pub revision: i64,
-    /// The rest.
+    /// The body.
     pub report: WatchReport,
 }
 
-/// What a watcher is told.
+/// The body of a watch response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchReport {
-    /// It is made, and begins. A watcher that goes on begins at most one revision behind the newest
-    /// event or progress that it knows of.
+    /// The watcher is created. A resumed watcher starts no later than one revision after its newest event or progress
+    /// notification.
     Created {
-        /// The first revision asked for, 0 for what comes after the header's.
+        /// The requested start revision; 0 for the revision after the header's.
         from: i64,
     },
-    /// Something happened.
+    /// New events.
     Events(Vec<Event>),
-    /// It knows of everything up to the header's revision.
+    /// The watcher has received all events up to the header's revision.
     Progress,
-    /// It is ended, since what it would be told next is compacted.
+    /// The watcher is canceled, because its next revision is compacted.
     Compacted {
-        /// The oldest revision that it could begin with.
+        /// The oldest revision that it could start at.
         compact_revision: i64,
     },
-    /// It is ended for another reason, or its stream was lost.
+    /// The watcher is canceled for another reason, or its stream was lost.
     Ended,
 }

@@ -1,13 +1,13 @@
-//! Who knew of which revision at what time.
+//! When clients first saw each revision.
 
 use crate::{History, Operation, Outcome};
 
-/// Revisions that somebody was told, by the time.
+/// The revisions that clients saw, by time.
 #[derive(Debug, Default)]
 pub(crate) struct Sightings {
-    /// Times with the highest revision known then, both rising.
+    /// Times with the highest revision known then, both increasing.
     known: Vec<(u64, i64)>,
-    /// Revisions with the earliest time at which that or a later one was known, both rising.
+    /// Revisions with the earliest time at which that or a later one was known, both increasing.
     first: Vec<(i64, u64)>,
 }
 
@@ -33,12 +33,12 @@ impl Sightings {
         }
     }
 
-    /// All that anybody was told.
+    /// The revisions in all responses to clients and watchers.
     pub fn of_all(history: &History) -> Self {
-        let told = history.operations.iter().filter_map(told);
+        let responses = history.operations.iter().filter_map(sighting_of);
         let watched = history.watches.iter().flat_map(|watch| &watch.responses);
         let watched = watched.map(|response| (response.at, response.revision));
-        Self::new(told.chain(watched))
+        Self::new(responses.chain(watched))
     }
 
     /// The newest revision that was known before a time, if any.
@@ -47,15 +47,15 @@ impl Sightings {
         self.known[..behind].last().map(|(_, revision)| *revision)
     }
 
-    /// When a revision or a later one was known first; never is the end of time.
+    /// When a revision or a later one was first seen; `u64::MAX` if never.
     pub fn first_seen(&self, revision: i64) -> u64 {
         let at = self.first.partition_point(|(of, _)| *of < revision);
         self.first.get(at).map_or(u64::MAX, |(_, at)| *at)
     }
 }
 
-/// When the answer of an operation came, and its revision.
-pub(crate) fn told(operation: &Operation) -> Option<(u64, i64)> {
+/// The arrival time and the revision of an operation's response.
+pub(crate) fn sighting_of(operation: &Operation) -> Option<(u64, i64)> {
     match &operation.outcome {
         Outcome::Done(response) => Some((operation.end?, response.revision)),
         Outcome::Refused(_) | Outcome::Unknown => None,

@@ -1,5 +1,4 @@
-//! Histories of a store that does nothing wrong must pass; each kind of wrong that is planted in
-//! one must be found, and called by its name.
+//! Histories of a correct store must pass. Each kind of injected error must be detected as the right violation.
 
 mod honest;
 mod planted;

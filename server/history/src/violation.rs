@@ -1,48 +1,48 @@
-//! What may be wrong with a history.
+//! The violations that a history can have.
 
 use thiserror::Error;
 
-/// The first thing found that no etcd may do. Operations are given as they were recorded.
+/// The first behaviour found that etcd cannot show. Operations are printed as they were recorded.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Violation {
     /// The log of events contradicts itself, or lacks a revision.
     #[error("the log of events is broken at revision {revision}: {problem}")]
     BrokenLog {
-        /// Where.
+        /// The revision.
         revision: i64,
-        /// How.
+        /// The inconsistency.
         problem: String,
     },
-    /// A write was acknowledged, and at its revision stands something else or nothing.
+    /// A write was acknowledged, but the log has something else or nothing at its revision.
     #[error("acknowledged and not there: {operation}; the log has at its revision {found}")]
     LostWrite {
         /// The write.
         operation: String,
-        /// What is there instead.
+        /// What the log has instead.
         found: String,
     },
-    /// Two writes were told the same revision.
+    /// Two writes got the same revision.
     #[error("revision {revision} was given to two writes: {first}, and {second}")]
     SharedRevision {
         /// The revision.
         revision: i64,
-        /// The one.
+        /// The first write.
         first: String,
-        /// The other.
+        /// The second write.
         second: String,
     },
-    /// An answer is not what the state at its revision gives.
+    /// A response does not match the state at its revision.
     #[error("wrong answer to {operation}: at its revision it is {expected}")]
     WrongAnswer {
-        /// The operation with its answer.
+        /// The operation with its response.
         operation: String,
-        /// What the answer should be.
+        /// The expected response.
         expected: String,
     },
-    /// An answer names a revision that never was.
+    /// A response has a revision that never existed.
     #[error("an answer from revision {revision}, and the last one is {last}: {operation}")]
     NeverWas {
-        /// The operation with its answer.
+        /// The operation with its response.
         operation: String,
         /// Its revision.
         revision: i64,
@@ -52,7 +52,7 @@ pub enum Violation {
     /// A linearizable operation saw a state older than what was known before it began.
     #[error("stale: revision {known} was known before {operation} began")]
     StaleRead {
-        /// The operation with its answer.
+        /// The operation with its response.
         operation: String,
         /// The revision known before.
         known: i64,
@@ -65,7 +65,7 @@ pub enum Violation {
         /// The revision of the earlier one.
         known: i64,
     },
-    /// A write could be seen before it was asked for.
+    /// A write was visible before it was sent.
     #[error("seen before it was asked for: revision {known} was known before {operation} began")]
     VisibleEarly {
         /// The write.
@@ -78,20 +78,20 @@ pub enum Violation {
     BackInTime {
         /// The member.
         member: u64,
-        /// What it had shown before.
+        /// The revision that it had returned before.
         known: i64,
-        /// The operation with its answer.
+        /// The operation with its response.
         operation: String,
     },
-    /// A change that nobody asked for, or more often than it was asked for.
-    #[error("nobody asked for what happened at revision {revision}: {events}")]
+    /// A change that no client requested, or that was applied more often than it was requested.
+    #[error("no client requested the change at revision {revision}: {events}")]
     InventedWrite {
         /// The revision.
         revision: i64,
         /// Its events.
         events: String,
     },
-    /// A change whose client was told that it is not done.
+    /// A write was applied although it was refused.
     #[error("refused, and done at revision {revision}: {operation}")]
     RefusedWriteApplied {
         /// The revision.
@@ -99,7 +99,7 @@ pub enum Violation {
         /// The write.
         operation: String,
     },
-    /// The keys of a lease went before its time.
+    /// The keys of a lease were deleted before its TTL had elapsed.
     #[error("lease {lease} ended early, at revision {revision}: {why}")]
     EarlyExpiry {
         /// The lease.
@@ -109,13 +109,13 @@ pub enum Violation {
         /// How early.
         why: String,
     },
-    /// A revision was said to be compacted or in the future, and was not.
+    /// A revision was wrongly reported as compacted or in the future.
     #[error("refused without a reason: {operation}")]
     FalseRefusal {
         /// The operation.
         operation: String,
     },
-    /// A read of a revision that was compacted before it began was answered.
+    /// A read succeeded although its revision was compacted before it began.
     #[error("answered although compacted at {compacted}: {operation}")]
     ReadOfCompacted {
         /// The operation.
@@ -123,122 +123,128 @@ pub enum Violation {
         /// The revision of the compaction.
         compacted: i64,
     },
-    /// No order of the operations on a key explains their answers.
+    /// No order of the operations on a key explains their responses.
     #[error(
         "no order explains the {operations} operations on key {key}; the longest fails at {at}"
     )]
     NotLinearizable {
         /// The key.
         key: String,
-        /// How many there are.
+        /// The number of operations on the key.
         operations: usize,
         /// The first operation that no order gets past.
         at: String,
     },
-    /// The search for an order was given up.
+    /// The search for an order was aborted.
     #[error("undecided: the operations on key {key} overlap too much")]
     Undecided {
         /// The key.
         key: String,
     },
-    /// The search by keys was given operations that it knows nothing of.
+    /// The search by keys does not support this operation.
     #[error("the search by keys cannot judge {operation}")]
     Unsuited {
         /// The operation.
         operation: String,
     },
-    /// A watcher was told an event that is not in the log.
-    #[error("watcher {watcher} was told what did not happen: {event}; the log has {found}")]
+    /// A watcher received an event that is not in the log.
+    #[error(
+        "watcher {watcher} received an event that is not in the log: {event}; the log has {found}"
+    )]
     WatchWrongEvent {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The event.
         event: String,
-        /// What happened.
+        /// What the log has instead.
         found: String,
     },
-    /// A watcher was told an event that is not of its keys or from before its beginning.
+    /// A watcher received an event outside its key range or before its start revision.
     #[error("watcher {watcher} did not ask for {event}")]
     WatchUnwanted {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The event.
         event: String,
     },
-    /// A watcher was told an event twice.
-    #[error("watcher {watcher} was told twice: {event}")]
+    /// A watcher received an event twice.
+    #[error("watcher {watcher} received an event twice: {event}")]
     WatchDuplicate {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The event.
         event: String,
     },
-    /// A watcher was told events in another order than they happened in.
-    #[error("watcher {watcher} was told out of order: {event} before revision {before}")]
+    /// A watcher received events out of order.
+    #[error("watcher {watcher} received an event out of order: {event} before revision {before}")]
     WatchDisorder {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The event that came too soon.
         event: String,
         /// The revision that should have come.
         before: i64,
     },
-    /// A watcher was not told an event.
-    #[error("watcher {watcher} was not told {missing}, and was told {instead}")]
+    /// A watcher missed an event.
+    #[error("watcher {watcher} missed {missing}, and received {instead}")]
     WatchGap {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The event.
         missing: String,
-        /// What came in its place.
+        /// What it received instead.
         instead: String,
     },
     /// The events of one revision came in two responses.
-    #[error("watcher {watcher} was told revision {revision} in pieces")]
+    #[error("watcher {watcher} received revision {revision} in several responses")]
     WatchSplit {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The revision.
         revision: i64,
     },
-    /// A watcher was told that it knows everything up to a revision, and did not.
-    #[error("watcher {watcher} was told of progress to {revision} without {missing}")]
+    /// A watcher received a progress notification before all events up to that revision.
+    #[error("watcher {watcher} received progress to {revision} without {missing}")]
     WatchEarlyProgress {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The revision.
         revision: i64,
-        /// What it did not know of.
+        /// The event that it had not received.
         missing: String,
     },
-    /// A header's revision lies before what its response holds, or before what was told.
-    #[error("watcher {watcher} was told {told} under revision {revision}")]
+    /// A header's revision is older than an event that the watcher received in this response or earlier.
+    #[error(
+        "watcher {watcher} received revision {event_revision} under header revision {revision}"
+    )]
     WatchOldHeader {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The revision in the header.
         revision: i64,
-        /// The revision of what was told.
-        told: i64,
+        /// The revision of the received event.
+        event_revision: i64,
     },
-    /// The previous state in an event is not what it was.
+    /// The previous state in an event is wrong.
     #[error("watcher {watcher}: previous state in {event}, and it was {expected}")]
     WatchWrongPrevious {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
         /// The event.
         event: String,
-        /// What it was.
+        /// The correct previous state.
         expected: String,
     },
-    /// A watcher was told that what it needs is compacted, and it was not.
-    #[error("watcher {watcher} needs revision {next}, and was told that {compacted} is compacted")]
+    /// A watcher was canceled as compacted, although its next revision was not compacted.
+    #[error(
+        "watcher {watcher} needs revision {next}, but was canceled as compacted at {compacted}"
+    )]
     WatchFalseCompacted {
-        /// Its place among the records.
+        /// The watcher's index.
         watcher: usize,
-        /// What it would be told next.
+        /// The next revision that it needs.
         next: i64,
-        /// What it was told.
+        /// The compact revision in the response.
         compacted: i64,
     },
 }

@@ -1,12 +1,12 @@
-//! What watchers were told, held against the log.
+//! Checks watch responses against the log.
 
 use crate::{
     Event, History, Summary, Violation, WatchRecord, WatchReport, WatchResponse,
     check::Compactions, log::Log,
 };
 
-/// Checks every watcher: ordered, unique, atomic, without a gap, with the right previous states,
-/// with progress only when it is true, and ended as compacted only when it is.
+/// Checks every watcher. Events must be ordered, unique, atomic and complete, with the right previous states. Progress
+/// notifications and compaction errors must be true.
 pub(crate) fn check(
     history: &History,
     log: &Log<'_>,
@@ -36,15 +36,15 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// One life of a watcher.
+/// A watcher from one creation to the next.
 #[derive(Default)]
 struct Session {
     runs: bool,
     /// Its first revision.
     from: i64,
-    /// The place in `wanted` of what comes next.
+    /// The index of the next expected event in `wanted`.
     at: usize,
-    /// No event before this revision is to come.
+    /// No further event may have a lower revision.
     next: i64,
 }
 
@@ -55,7 +55,7 @@ struct Watcher<'a> {
     compactions: &'a Compactions,
     /// The events of its keys.
     wanted: Vec<&'a Event>,
-    /// The response that is looked at.
+    /// The index of the response that is being checked.
     place: usize,
     session: Session,
 }
@@ -126,18 +126,18 @@ impl Watcher<'_> {
         let Some(last) = events.last() else {
             return Ok(());
         };
-        let told = last.kv.mod_revision;
-        if response.revision < told {
+        let event_revision = last.kv.mod_revision;
+        if response.revision < event_revision {
             return Err(Violation::WatchOldHeader {
                 watcher: self.id,
                 revision: response.revision,
-                told,
+                event_revision,
             });
         }
         match self.wanted.get(self.session.at) {
-            Some(event) if event.kv.mod_revision == told => Err(Violation::WatchSplit {
+            Some(event) if event.kv.mod_revision == event_revision => Err(Violation::WatchSplit {
                 watcher: self.id,
-                revision: told,
+                revision: event_revision,
             }),
             _ => Ok(()),
         }
@@ -161,7 +161,7 @@ impl Watcher<'_> {
         }
     }
 
-    /// Says what is wrong with an event that is not the next one.
+    /// Classifies an event that is not the expected one.
     fn unexpected(&self, event: &Event, expected: Option<&Event>) -> Violation {
         let (watcher, session) = (self.id, &self.session);
         let (revision, text) = (event.kv.mod_revision, format!("{event:?}"));
@@ -181,34 +181,35 @@ impl Watcher<'_> {
                 event: text,
             };
         };
-        // Whether what was left out comes later decides what it is.
-        match self.comes_later(expected) {
-            true if expected.kv.mod_revision == revision => {
-                Violation::WatchSplit { watcher, revision }
-            }
-            true => Violation::WatchDisorder {
-                watcher,
-                event: text,
-                before: expected.kv.mod_revision,
-            },
-            false => Violation::WatchGap {
+        // The violation depends on whether the skipped event arrives later.
+        if !self.comes_later(expected) {
+            Violation::WatchGap {
                 watcher,
                 missing: format!("{expected:?}"),
                 instead: text,
-            },
+            }
+        } else if expected.kv.mod_revision == revision {
+            Violation::WatchSplit { watcher, revision }
+        } else {
+            Violation::WatchDisorder {
+                watcher,
+                event: text,
+                before: expected.kv.mod_revision,
+            }
         }
     }
 
-    /// Whether an event is told by this response or a later one of this life.
+    /// Whether an event is in this response, or in a later one of this session.
     fn comes_later(&self, event: &Event) -> bool {
         let rest = self.watch.responses[self.place..].iter();
         let rest = rest.take_while(|one| !matches!(one.report, WatchReport::Created { .. }));
-        let told = rest.filter_map(|response| match &response.report {
+        let received = rest.filter_map(|response| match &response.report {
             WatchReport::Events(events) => Some(events),
             _ => None,
         });
-        told.flatten()
-            .any(|told| told.kind == event.kind && told.kv == event.kv)
+        received
+            .flatten()
+            .any(|later| later.kind == event.kind && later.kv == event.kv)
     }
 
     fn wrong(&self, event: &Event) -> Violation {
@@ -219,7 +220,7 @@ impl Watcher<'_> {
         }
     }
 
-    /// The previous state is what it was; it may be missing only when it may be compacted.
+    /// The previous state must be correct. It may be missing only if it may be compacted.
     fn previous(&self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
         let revision = event.kv.mod_revision;
         let before = self.log.model.get(&event.kv.key, revision - 1);
@@ -248,7 +249,7 @@ impl Watcher<'_> {
         Ok(())
     }
 
-    /// What the recorder waited for must have come.
+    /// The revision that the recorder waited for must have arrived.
     fn finish(&self) -> Result<(), Violation> {
         let next = self.wanted.get(self.session.at);
         match next.filter(|event| event.kv.mod_revision <= self.watch.reached) {

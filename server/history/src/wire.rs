@@ -1,4 +1,4 @@
-//! Between etcd's messages and what is recorded, for who asks real members and who simulates them.
+//! Conversions between etcd's messages and recorded histories, for real and simulated members.
 
 use bytes::Bytes;
 use proto::{
@@ -110,7 +110,7 @@ fn to_compare(compare: &crate::Compare) -> Compare {
     }
 }
 
-/// The answer to a range.
+/// Converts the response to a range.
 pub fn of_range(response: RangeResponse) -> ResponseKind {
     ResponseKind::Range {
         kvs: response.kvs.into_iter().map(of_kv).collect(),
@@ -119,14 +119,14 @@ pub fn of_range(response: RangeResponse) -> ResponseKind {
     }
 }
 
-/// The answer to a put.
+/// Converts the response to a put.
 pub fn of_put(response: PutResponse) -> ResponseKind {
     ResponseKind::Put {
         prev: response.prev_kv.map(of_kv),
     }
 }
 
-/// The answer to a delete.
+/// Converts the response to a delete.
 pub fn of_delete(response: DeleteRangeResponse) -> ResponseKind {
     ResponseKind::Delete {
         deleted: response.deleted,
@@ -134,10 +134,10 @@ pub fn of_delete(response: DeleteRangeResponse) -> ResponseKind {
     }
 }
 
-/// The answer to a transaction.
+/// Converts the response to a transaction.
 ///
 /// # Panics
-/// When it answers what a recorded transaction cannot hold.
+/// If it contains a response that a recorded transaction cannot hold.
 pub fn of_txn(response: TxnResponse) -> ResponseKind {
     let of_op = |op: ResponseOp| match op.response {
         Some(response_op::Response::ResponseRange(range)) => of_range(range),
@@ -151,7 +151,7 @@ pub fn of_txn(response: TxnResponse) -> ResponseKind {
     })
 }
 
-/// A key.
+/// Converts a key.
 pub fn of_kv(kv: mvccpb::KeyValue) -> KeyValue {
     KeyValue {
         key: kv.key,
@@ -163,10 +163,10 @@ pub fn of_kv(kv: mvccpb::KeyValue) -> KeyValue {
     }
 }
 
-/// An event as a watcher is sent it.
+/// Converts an event of a watch response.
 ///
 /// # Panics
-/// Without a key, which no event is.
+/// If the event has no key, which a valid event always has.
 pub fn of_watched(event: mvccpb::Event) -> Event {
     Event {
         kind: match event.r#type() {

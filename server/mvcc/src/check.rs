@@ -1,4 +1,4 @@
-//! All rows of a store, read and held against each other: what is said twice must be the same.
+//! The consistency check of a store: reads all rows and verifies that redundant data agree.
 
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
@@ -16,15 +16,15 @@ use crate::{
 
 /// Rows that are looked up together.
 const BATCH_ROWS: usize = 512;
-/// The families whose rows are made of others and are none of etcd's.
+/// The families that are derived from others and that etcd does not have.
 const DERIVED: [Family; 4] = [Family::Cur, Family::Hist, Family::Count, Family::LeaseKey];
 
-/// What a store holds that is as it should be.
+/// A summary of a store that passed the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checked {
     /// The keys that exist.
     pub keys: u64,
-    /// The versions of keys that are there, tombstones among them.
+    /// The stored versions of keys, including tombstones.
     pub versions: u64,
     /// The keys that are attached to a lease.
     pub leased: u64,
@@ -32,18 +32,18 @@ pub struct Checked {
     pub revision: i64,
     /// The compacted revision; -1 before the first compaction.
     pub compact_revision: i64,
-    /// What the rows take in etcd's database, in bytes.
+    /// The size of the rows in etcd's database, in bytes.
     pub bytes: i64,
     /// HashKV at the last revision.
     pub hash: KeyValueHash,
 }
 
 impl<S: Read> View<S> {
-    /// Reads all rows, several times, in bounded memory: each key's newest version against its
-    /// history and its lease, what each change superseded, the counts of keys, and the counters.
+    /// Reads all rows, several times, in bounded memory. Checks each key's newest version against its history and its
+    /// lease, the version that each change superseded, the counts of keys, and the counters.
     ///
     /// # Errors
-    /// [`Error::Damaged`] with the first row that does not fit, or the engine's.
+    /// [`Error::Damaged`] with the first inconsistent row, or an engine error.
     pub fn check(&self) -> Result<Checked, Error> {
         let (keys, leased) = self.check_keys()?;
         let (superseded, changes) = self.check_history()?;
@@ -137,7 +137,7 @@ impl<S: Read> View<S> {
         let attached = self.get_all(Family::LeaseKey, items.collect())?;
         let mut count = 0;
         for (((key, current), lease), item) in with_lease.iter().zip(exist).zip(attached) {
-            // etcd keeps the ID of a lease that is gone in what it does not delete.
+            // As in etcd, a stored version may keep the ID of a lease that no longer exists.
             match (lease.is_some(), item.is_some()) {
                 (true, false) => {
                     let problem = format!("is not attached to its lease {:x}", current.kv.lease);
@@ -223,8 +223,8 @@ impl<S: Read> View<S> {
         Ok(old.len() as u64)
     }
 
-    /// Returns how many versions of keys are there, how many tombstones, and how many of either
-    /// came since the last compaction.
+    /// Returns the number of stored versions, the number of tombstones, and how many of either were written since the
+    /// last compaction.
     fn check_versions(&self) -> Result<(u64, u64, u64), Error> {
         let (mut alive, mut tombstones, mut changed) = (0, 0, 0);
         let mut cursor = self
@@ -238,17 +238,14 @@ impl<S: Read> View<S> {
                 let problem = format!("is above the store's revision {}", self.revision());
                 return Err(damage(&kv.key, at, &problem));
             }
-            let fits = match row.tombstone {
-                true => kv.mod_revision == 0 && kv.value.is_empty(),
-                // What `etcdutl snapshot restore --bump-revision` leaves: a key without a name.
-                false if cursor.value().is_empty() => true,
-                false => {
-                    let created = kv.create_revision;
-                    kv.mod_revision == at.main
-                        && created > 0
-                        && created <= at.main
-                        && kv.version > 0
-                }
+            let fits = if row.tombstone {
+                kv.mod_revision == 0 && kv.value.is_empty()
+            } else if cursor.value().is_empty() {
+                // `etcdutl snapshot restore --bump-revision` leaves such an empty row.
+                true
+            } else {
+                let created = kv.create_revision;
+                kv.mod_revision == at.main && created > 0 && created <= at.main && kv.version > 0
             };
             if !fits {
                 return Err(damage(&kv.key, at, "has revisions that cannot be"));
@@ -289,7 +286,7 @@ impl<S: Read> View<S> {
         }
     }
 
-    /// The compaction whose rows are all gone; -1 without.
+    /// The revision of the last finished compaction; -1 if there is none.
     fn finished(&self) -> Result<i64, Error> {
         match self.snapshot.get(Family::Meta, rows::FINISHED_COMPACT)? {
             Some(row) => Ok(decode_row_key(&row)?.revision.main),
@@ -310,7 +307,7 @@ impl<S: Read> View<S> {
     }
 }
 
-/// The counts of buckets, held against keys in their order.
+/// Compares the counts of buckets with the keys, which arrive in order.
 struct Buckets {
     /// The last one first.
     left: Vec<(Bytes, u32)>,
@@ -341,8 +338,8 @@ impl Buckets {
     fn close(&mut self) -> Result<(), Error> {
         let counted = std::mem::take(&mut self.counted);
         match self.left.pop() {
-            Some((first, said)) if said != counted => Err(Error::Damaged(format!(
-                "{counted} keys are in the bucket of \"{}\", and family count says {said}",
+            Some((first, stored)) if stored != counted => Err(Error::Damaged(format!(
+                "{counted} keys are in the bucket of \"{}\", and family count says {stored}",
                 first.escape_ascii()
             ))),
             _ => Ok(()),
@@ -470,7 +467,7 @@ mod tests {
                 if !value.is_empty() {
                     let mut changed = value.clone();
                     match family {
-                        // What an old version says is said nowhere else, but for its length.
+                        // The content of an old version is stored nowhere else; only its length is.
                         Family::Key => drop(changed.pop()),
                         _ => changed[damaged % value.len()] ^= 1,
                     }
@@ -484,7 +481,7 @@ mod tests {
                         None => batch.delete(family, key.clone()),
                     }
                     engine.write(&batch).unwrap();
-                    // Some of it shows at once.
+                    // Some damage is already found when the store is opened.
                     let found = Store::open(Arc::clone(&engine));
                     let found = found.and_then(|store| store.view().check());
                     let what = format!("{} {key:?} {change:?}", family.name());

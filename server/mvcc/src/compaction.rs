@@ -1,5 +1,5 @@
-//! Compaction's second half: the rows that nobody can read any more go, in bounded batches, while
-//! requests are applied in between; and the hash that etcd keeps of each compaction.
+//! The second half of compaction: deletes the rows that can no longer be read, in bounded batches, while requests are
+//! applied in between. Also the hash that etcd keeps of each compaction.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,7 @@ use crate::{
 /// Rows that one step looks at: about a millisecond.
 const STEP_ROWS: usize = if cfg!(test) { 7 } else { 512 };
 
-/// What a compaction step left.
+/// The result of a compaction step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionProgress {
     /// There is nothing to compact.
@@ -33,18 +33,18 @@ pub enum CompactionProgress {
 /// The compactions that are scheduled and not finished.
 #[derive(Debug, Default)]
 pub(crate) struct Compactions {
-    /// The revision up to which all is done; -1 before the first compaction.
+    /// The revision of the last finished compaction; -1 before the first.
     pub finished: i64,
     queue: VecDeque<i64>,
-    /// Where the first of the queue goes on.
+    /// Where the oldest queued compaction continues.
     next: Option<Bytes>,
-    /// Rows of family `key` that went since the start.
+    /// Rows of family `key` deleted since the start.
     pub deleted: u64,
 }
 
 impl Compactions {
-    /// After a start: what was scheduled and not finished is done anew from where the last one
-    /// finished. Rows that are gone already are no hindrance.
+    /// After a start, an unfinished compaction is repeated from where the last one finished. Rows that are already
+    /// deleted do no harm.
     pub fn resume(finished: i64, scheduled: i64) -> Self {
         let queue = (scheduled > finished).then_some(scheduled);
         Self {
@@ -55,8 +55,8 @@ impl Compactions {
         }
     }
 
-    /// Adds a compaction. Returns the one that it follows if that one is finished: only then does
-    /// its hash cover every revision in between, and only then does etcd keep it.
+    /// Schedules a compaction. Returns the previous one if that is finished. Only then does the new hash cover every
+    /// revision in between, and only then does etcd keep it.
     pub fn schedule(&mut self, revision: i64) -> Option<i64> {
         let follows = self.queue.is_empty().then_some(self.finished);
         self.queue.push_back(revision);
@@ -73,7 +73,7 @@ impl<E: Engine> Store<E> {
     /// Does one bounded piece of the oldest compaction that is scheduled.
     ///
     /// # Errors
-    /// The engine's, or damage.
+    /// An engine error, or damage.
     pub fn compaction_step(&mut self) -> Result<CompactionProgress, Error> {
         let Some(&to) = self.compactions.queue.front() else {
             return Ok(CompactionProgress::Idle);
@@ -126,7 +126,7 @@ impl<E: Engine> Store<E> {
     }
 }
 
-/// A row of family `key`: its key and whose version it is.
+/// A row of family `key`: its row key and its user key.
 type Row = (RowKey, Bytes);
 
 /// Reads the rows of one step, and where the next one begins.
@@ -172,7 +172,7 @@ impl Deletion {
             .collect();
         let keys: Vec<&[u8]> = hist.iter().map(|key| &key[..]).collect();
         for (key, superseded) in hist.iter().zip(engine.multi_get(Family::Hist, &keys)?) {
-            // Without a row a step before a crash has done this already.
+            // If the row is missing, a step before a crash has already done this.
             if let Some(superseded) = superseded {
                 self.superseded(rows::decode_superseded(&superseded)?);
                 self.batch.delete(Family::Hist, key.clone());
@@ -203,9 +203,8 @@ impl Deletion {
     }
 }
 
-/// The hash that etcd computes while it compacts: over the rows that stay and all those since the
-/// compaction before, as they were. It holds the state before the first row went, and may be
-/// computed by any thread.
+/// The hash that etcd computes while it compacts: over the rows that remain and all rows since the previous compaction.
+/// It holds the state from before the first row was deleted, and any thread may compute it.
 #[derive(Debug)]
 pub struct CompactionHash<S> {
     pub(crate) view: View<S>,
@@ -217,7 +216,7 @@ impl<S: Read> CompactionHash<S> {
     /// Computes the hash and keeps it for [`View::hash_kv`].
     ///
     /// # Errors
-    /// The engine's, or damage.
+    /// An engine error, or damage.
     pub fn compute(self) -> Result<KeyValueHash, Error> {
         let rows = &self.view.snapshot;
         let upper = Revision::start(self.revision + 1).encode();
@@ -263,8 +262,7 @@ impl<S: Read> CompactionHash<S> {
     }
 }
 
-/// The versions superseded by changes up to a revision, of those that `wanted(superseding,
-/// superseded)` names.
+/// The versions superseded by changes up to a revision, for which `wanted(superseding, superseded)` is true.
 pub(crate) fn superseded_until<R: Read>(
     rows: &R,
     until: i64,

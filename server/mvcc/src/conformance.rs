@@ -1,8 +1,7 @@
-//! The suite that every [`Engine`] passes, with a crash between any two calls of its script. The
-//! engine in memory runs it here and RocksDB in crate `engine`, so that what the tests and the
-//! simulator show on the one holds on the other.
+//! The suite that every [`Engine`] must pass, with a crash between any two calls of its script. The in-memory engine
+//! runs it here and RocksDB in crate `engine`, so the results of tests and the simulator hold for RocksDB too.
 //!
-//! It panics with what was broken; it is for tests only (feature `conformance`).
+//! It panics with the guarantee that was broken. It is for tests only (feature `conformance`).
 
 // Every failure here is a failed test, and says which promise was broken.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc)]
@@ -329,7 +328,7 @@ fn an_import_is_the_store_it_came_from<B: Bench>(bench: &mut B) {
     let engine = bench.crash(engine);
     let imported = Store::open(Arc::new(engine)).unwrap().view();
     let rows_of = |mut all: Model| {
-        // How keys lie in the buckets of counts depends on how they came.
+        // The boundaries of the count buckets depend on the order in which keys were written.
         all.retain(|(family, key), _| *family != Family::Count && !is_own(*family, key));
         all
     };

@@ -1,9 +1,8 @@
-//! How many keys there are in any range, without looking at them.
+//! Counts the keys in any range without reading them all.
 //!
-//! The live keys are cut into buckets of adjacent keys; family `count` has a row for each, its
-//! first key and how many keys it holds. The first keys and counts are in memory, a hundred
-//! times less than the keys themselves, in chunks that a published view shares with the store:
-//! a change copies one chunk.
+//! The live keys are divided into buckets of adjacent keys. Family `count` has a row for each bucket, with its first
+//! key and its number of keys. These rows are also in memory, and are a hundred times smaller than the keys. They are
+//! held in chunks that published views share with the store, so a change copies one chunk.
 
 use std::sync::Arc;
 
@@ -15,13 +14,13 @@ use crate::{
     overlay::{Overlaid, Overlay},
 };
 
-/// A bucket with more keys is split in two. Counting a range reads up to so many keys at either end.
+/// A bucket with more keys is split in two. Counting a range reads up to this many keys at either end.
 const BUCKET_KEYS: u32 = 128;
-/// A bucket with fewer keys joins a neighbour, if together they have room for more.
+/// A bucket with fewer keys is merged with a neighbour, if the result is small enough.
 const SPARSE_KEYS: u32 = 16;
-/// Two buckets with at most so many keys together may become one.
+/// Two buckets may be merged if together they have at most this many keys.
 const JOINED_KEYS: u32 = 64;
-/// How many keys a bucket of an imported store begins with: room for some more, and few buckets.
+/// The initial number of keys in a bucket of an imported store: few buckets, each of which can still grow.
 pub(crate) const IMPORTED_KEYS: u32 = BUCKET_KEYS / 4 * 3;
 /// A chunk with more buckets is split in two.
 const CHUNK_BUCKETS: usize = 128;
@@ -102,8 +101,7 @@ impl Counts {
         Ok(self.rank(rows, last, upper)? - self.rank(rows, first, lower)?)
     }
 
-    /// No fewer than the live keys with `lower <= key < upper`, and at most two buckets more. Reads
-    /// nothing.
+    /// An upper bound of the live keys with `lower <= key < upper`, at most two buckets too high. Reads no rows.
     pub fn at_most(&self, lower: &[u8], upper: Option<&[u8]>) -> u64 {
         let end = match upper {
             Some(upper) if upper <= lower => return 0,
@@ -140,7 +138,7 @@ impl Counts {
         }
     }
 
-    /// The key of this place's successor; `None` at the end.
+    /// The place of the next bucket; `None` at the end.
     fn next(&self, place: Place) -> Option<Place> {
         if place.bucket + 1 < self.chunks[place.chunk].buckets.len() {
             return Some(Place {
@@ -158,7 +156,7 @@ impl Counts {
         &self.chunks[place.chunk].buckets[place.bucket]
     }
 
-    /// Accounts for a key that came to be. The overlay must have its row in `cur` already.
+    /// Accounts for a created key. The overlay must already have its row in `cur`.
     pub fn created<R: Read>(
         &mut self,
         base: &R,
@@ -181,7 +179,7 @@ impl Counts {
         Ok(())
     }
 
-    /// Accounts for a key that is gone.
+    /// Accounts for a deleted key.
     pub fn deleted(&mut self, overlay: &mut Overlay, key: &[u8]) -> Result<(), Error> {
         let place = self.place(key);
         let keys = self.bucket(place).1.checked_sub(1).ok_or_else(|| {

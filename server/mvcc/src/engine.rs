@@ -1,7 +1,6 @@
-//! What the store needs of a storage engine, and nothing more: ordered families of rows, atomic
-//! batches over all of them, snapshots that readers can share, and an honest answer to "what would
-//! a crash leave". RocksDB implements it in crate `engine`; [`crate::MemEngine`] here, for tests
-//! and the simulator.
+//! What the store needs from a storage engine: ordered families of rows, atomic batches across all of them, snapshots
+//! that readers can share, and a way to read what a crash would leave. RocksDB implements it in crate `engine`, and
+//! [`crate::MemEngine`] here, for tests and the simulator.
 
 use std::fmt;
 
@@ -90,26 +89,26 @@ pub enum Direction {
     Descending,
 }
 
-/// The engine could not do what was asked. Whatever its cause, the process ends: a store that
-/// cannot read or write its rows has nothing true to say.
+/// An engine operation failed. Whatever the cause, the process exits: a store that cannot read or write its rows cannot
+/// give correct responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineError {
     /// What was being done, as "read a row of family cur".
     pub action: String,
-    /// What the engine or the system said.
+    /// The message of the engine or the operating system.
     pub cause: String,
     /// What is at fault.
     pub fault: Fault,
 }
 
-/// What is at fault when a process cannot go on, as far as something can be done about it.
+/// The cause of a fatal error, classified by what can be done about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The disk has lost what was written there, or gives back something else.
+    /// The disk has lost data, or returns different data than was written.
     Data,
-    /// There is no room on the disk.
+    /// The disk is full.
     FullDisk,
-    /// The disk answers with errors, or takes no writes any more. Another mount of it may help.
+    /// The disk returns errors, or no longer accepts writes. Mounting it again may help.
     FailedDisk,
     /// Anything else.
     Other,
@@ -144,8 +143,8 @@ pub trait Read {
         keys.iter().map(|key| self.get(family, key)).collect()
     }
 
-    /// The rows with `lower <= key < upper` (`None`: to the end of the family), placed on the
-    /// first of them in the given order. Bounds that cross give no row.
+    /// Scans the rows with `lower <= key < upper` (`None`: to the end of the family). The cursor starts on the first
+    /// row in the given direction. Crossed bounds yield no rows.
     fn scan<'a>(
         &'a self,
         family: Family,
@@ -155,40 +154,40 @@ pub trait Read {
     ) -> Result<Box<dyn Cursor + 'a>, EngineError>;
 }
 
-/// A place in a scan.
+/// A position in a scan.
 pub trait Cursor {
-    /// Whether it stands on a row. When it does not, the scan is over.
+    /// Whether the cursor is on a row. If not, the scan is over.
     fn valid(&self) -> bool;
-    /// The key it stands on. Empty when it stands on none.
+    /// The key of the current row. Empty if there is none.
     fn key(&self) -> &[u8];
-    /// The value it stands on. Empty when it stands on none.
+    /// The value of the current row. Empty if there is none.
     fn value(&self) -> &[u8];
-    /// To the next row in the scan's order.
+    /// Moves to the next row in the scan's order.
     fn next(&mut self) -> Result<(), EngineError>;
 }
 
 /// One change to one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// The row of `key` becomes `value`.
+    /// Sets the row `key` to `value`.
     Put {
-        /// Where.
+        /// The family.
         family: Family,
-        /// Which row.
+        /// The row's key.
         key: Bytes,
-        /// What it becomes.
+        /// The new value.
         value: Bytes,
     },
-    /// There is no row of `key`. Deleting what is not there is no error.
+    /// Deletes the row `key`. It is not an error if the row does not exist.
     Delete {
-        /// Where.
+        /// The family.
         family: Family,
-        /// Which row.
+        /// The row's key.
         key: Bytes,
     },
 }
 
-/// Changes that happen together or not at all; of two to one row the later counts.
+/// Changes that are applied atomically. Of two changes to one row, the later wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
     /// The changes, in order.
@@ -219,7 +218,7 @@ impl WriteBatch {
 /// leaves a prefix of the written batches, never a part of one and never a later one without an
 /// earlier.
 pub trait Engine: Read + Send + Sync + 'static {
-    /// A state that stays as it is while the engine goes on. Cheap to clone and to share.
+    /// An immutable state, unaffected by later writes. Cheap to clone and to share.
     type Snapshot: Read + Clone + Send + Sync + 'static;
 
     /// The state after the last written batch.
@@ -235,12 +234,12 @@ pub trait Engine: Read + Send + Sync + 'static {
     /// The row of `key` that a crash at this moment would leave.
     fn persisted(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Bytes in memory that no flush has made durable, about.
+    /// The approximate number of bytes in memory that no flush has made durable.
     fn unflushed_bytes(&self) -> u64;
 
     /// Bytes on disk.
     fn disk_bytes(&self) -> u64;
 
-    /// Gives back the space of deleted rows. Reads and writes go on; it may take long.
+    /// Reclaims the space of deleted rows. It may take long; reads and writes continue.
     fn defragment(&self) -> Result<(), EngineError>;
 }

@@ -1,4 +1,4 @@
-//! Why the store refuses a request, or can go on no longer.
+//! Why the store rejects a request, or cannot continue.
 
 use std::fmt;
 
@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use crate::engine::EngineError;
 
-/// The first five are answers to who asks, four of them in etcd's words. The others end the process.
+/// The first five variants are responses to the client, four of them in etcd's words. The others are fatal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The revision lies before the compacted one.
+    /// The revision is older than the compacted revision.
     Compacted,
     /// The revision has not happened yet.
     FutureRevision,
@@ -23,7 +23,7 @@ pub enum Error {
     Engine(EngineError),
     /// A row does not hold what the store writes there.
     Damaged(String),
-    /// A row that is to be imported is none that etcd writes.
+    /// A row to import is not one that etcd writes.
     Foreign {
         /// The bucket.
         bucket: &'static str,
@@ -41,7 +41,7 @@ impl fmt::Display for Error {
             Self::FutureRevision => f.write_str("mvcc: required revision is a future revision"),
             Self::LeaseNotFound => f.write_str("requested lease not found"),
             Self::KeyNotFound => f.write_str("key not found"),
-            Self::TooLong => f.write_str("mvcc: more than may be read at once"),
+            Self::TooLong => f.write_str("mvcc: the result exceeds the size limit of one read"),
             Self::Engine(error) => error.fmt(f),
             Self::Damaged(what) => write!(f, "mvcc: damaged data: {what}"),
             Self::Foreign {
@@ -50,8 +50,8 @@ impl fmt::Display for Error {
                 reason,
             } => write!(
                 f,
-                "the row \"{}\" of bucket {bucket} is none that etcd leaves: {reason}; take a new \
-                 snapshot, of a member that serves, or compact the store there first",
+                "the row \"{}\" of bucket {bucket} is not one that etcd writes: {reason}; take a new \
+                 snapshot from a healthy member, or compact the store there first",
                 key.escape_ascii()
             ),
         }
@@ -67,7 +67,7 @@ impl From<EngineError> for Error {
 }
 
 impl Error {
-    /// Whether it is an answer to a client; otherwise the process must end.
+    /// Whether it is a response to a client; otherwise the process must exit.
     pub fn is_refusal(&self) -> bool {
         !matches!(
             self,

@@ -1,11 +1,11 @@
-//! What changed at a revision, as watchers are told it.
+//! The changes of a revision, as watchers receive them.
 
 use bytes::Bytes;
 
 /// All that one revision changed, in the order of the changes within it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevisionEvents {
-    /// The revision, at least 2: an empty store stands at 1.
+    /// The revision, at least 2: an empty store is at revision 1.
     pub revision: i64,
     /// The changes; never empty.
     pub events: Vec<Event>,
@@ -38,7 +38,7 @@ pub enum EventKind {
 }
 
 impl Event {
-    /// The size that bounds of queues count: the bytes of key and values.
+    /// The size that counts against queue limits: the bytes of the key and values.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.kv.len() + self.prev.as_ref().map_or(0, Bytes::len)
     }

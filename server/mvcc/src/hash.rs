@@ -12,7 +12,7 @@ use crate::{
 /// Hashes of compactions that are kept.
 pub(crate) const KEPT_HASHES: usize = 10;
 
-/// A hash with what it is of.
+/// A hash, with the revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyValueHash {
     /// CRC-32C.
@@ -23,7 +23,7 @@ pub struct KeyValueHash {
     pub revision: i64,
 }
 
-/// The CRC in the making.
+/// Computes the CRC.
 pub(crate) struct Hasher {
     crc: u32,
     compact_revision: i64,
@@ -64,7 +64,7 @@ impl<S: Read> View<S> {
     /// rows up to the revision.
     ///
     /// # Errors
-    /// [`Error::Compacted`] and [`Error::FutureRevision`], or the engine's.
+    /// [`Error::Compacted`] and [`Error::FutureRevision`], or an engine error.
     pub fn hash_kv(&self, revision: i64) -> Result<KeyValueHash, Error> {
         if let Some(kept) = self.kept_hash(revision) {
             return Ok(kept);
@@ -85,8 +85,8 @@ impl<S: Read> View<S> {
 
     fn hash_at(&self, at: i64) -> Result<KeyValueHash, Error> {
         let compacted = self.compacted;
-        // Up to the compacted revision count the rows that are alive at `at`; but all that a
-        // finished compaction leaves, when nothing is alive.
+        // Up to the compacted revision, only rows that are alive at `at` count. If no key is alive, all rows that a
+        // finished compaction leaves count.
         let any_alive = self.reader().count(Keys::new(b"", &[0]), at)? > 0;
         let counts_until = if any_alive { at } else { compacted };
         let gone = superseded_until(&self.snapshot, counts_until, |_, old| old.main <= compacted)?;

@@ -1,4 +1,4 @@
-//! The past as watchers are told it, read from family `key` in the order of revisions.
+//! Past events for watchers, read from family `key` in revision order.
 
 use bytes::Bytes;
 use prost::Message;
@@ -14,12 +14,11 @@ use crate::{
 };
 
 impl<S: Read> View<S> {
-    /// The events from a revision on, in whole revisions: at least one, if there is one, and no
-    /// further one once `max_bytes` of events are together. A change up to the compacted revision
-    /// comes without what it superseded.
+    /// The events from revision `from` on, in whole revisions. Returns at least one revision if there is one, and stops
+    /// once the events reach `max_bytes`. A change up to the compacted revision has no previous value.
     ///
     /// # Errors
-    /// [`Error::Compacted`] when `from` lies before the compacted revision, or the engine's.
+    /// [`Error::Compacted`] when `from` is older than the compacted revision, or an engine error.
     pub fn history(&self, from: i64, max_bytes: usize) -> Result<Vec<RevisionEvents>, Error> {
         if from < self.compacted {
             return Err(Error::Compacted);
@@ -74,7 +73,7 @@ impl<S: Read> View<S> {
         })
     }
 
-    /// The version before the transaction of a change, if its row is still there.
+    /// The key's version from before the transaction of a change, if its row still exists.
     fn version_before(&self, key: &[u8], revision: Revision) -> Result<Option<Bytes>, Error> {
         let mut at = revision;
         loop {

@@ -1,13 +1,12 @@
-//! Fills an empty engine from the rows of etcd's buckets: a snapshot of another member, or the
-//! database of an etcd. What is not in the buckets is derived: families `cur`, `hist`, `count` and
-//! `leasekey`, and the counters.
+//! Fills an empty engine from the rows of etcd's buckets: a snapshot of another member, or the database of an etcd. The
+//! rest is derived: families `cur`, `hist`, `count` and `leasekey`, and the counters.
 //!
-//! The rows of `key` come in the order of revisions, so user keys come in any order; the newest
-//! version of each is looked up in the engine itself, a batch at a time. Memory is bounded by one
-//! batch, and by the first keys of the buckets of family `count`.
+//! The rows of `key` arrive in revision order, so user keys arrive in any order. The newest version of each is looked
+//! up in the engine itself, a batch at a time. Memory is bounded by one batch, and by the first keys of the buckets of
+//! family `count`.
 //!
-//! The counters are written with the last batch, and [`crate::Store::open`] refuses rows without
-//! counters: nobody can take a part of an import for a store.
+//! The counters are written with the last batch, and [`crate::Store::open`] rejects rows without counters. So a partial
+//! import is never mistaken for a store.
 
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
@@ -27,17 +26,17 @@ const BATCH_ROWS: usize = 8192;
 /// Bytes of keys and values of one batch.
 const BATCH_BYTES: usize = 8 << 20;
 
-/// An import under way. Whoever drops it before [`Import::finish`] throws the engine away.
+/// An import in progress. If it is dropped before [`Import::finish`], the engine must be discarded.
 pub struct Import<'a, E: Engine> {
     engine: &'a E,
     /// The rows of family `meta`, which are written last.
     meta: Vec<(Bytes, Bytes)>,
-    /// Up to here compaction is done: what it takes is not there any more. -1 without.
+    /// The revision of the last finished compaction, whose rows are deleted. -1 if there is none.
     finished: i64,
-    /// Up to here it was asked for: nothing before can be read. -1 without.
+    /// The revision of the last scheduled compaction: nothing older can be read. -1 if there is none.
     compacted: i64,
     counters: Counters,
-    /// The last row of a small bucket, whose keys must rise.
+    /// The last row of a small bucket, whose keys must ascend.
     last: Option<(Family, Bytes)>,
     last_revision: Option<Revision>,
     small: WriteBatch,
@@ -70,7 +69,7 @@ impl<'a, E: Engine> Import<'a, E> {
     /// is compacted.
     ///
     /// # Errors
-    /// An engine that is not empty, a row that etcd does not write, or the engine's.
+    /// An engine that is not empty, a row that etcd does not write, or an engine error.
     pub fn begin(engine: &'a E, meta: Vec<(Bytes, Bytes)>) -> Result<Self, Error> {
         if let Some(family) = store::first_used(engine)? {
             return Err(Error::Damaged(format!(
@@ -124,7 +123,7 @@ impl<'a, E: Engine> Import<'a, E> {
     /// `lease` must come before the first row of family `key`.
     ///
     /// # Errors
-    /// A row out of order, or the engine's.
+    /// A row out of order, or an engine error.
     pub fn row(&mut self, family: Family, key: Bytes, value: Bytes) -> Result<(), Error> {
         self.rises(family, &key)?;
         if family == Family::Lease && self.last_revision.is_some() {
@@ -158,7 +157,7 @@ impl<'a, E: Engine> Import<'a, E> {
     /// Takes a row of family `key`, in the order of revisions.
     ///
     /// # Errors
-    /// A row that etcd does not write, or the engine's.
+    /// A row that etcd does not write, or an engine error.
     pub fn version(&mut self, row: Bytes, value: Bytes) -> Result<(), Error> {
         let (at, kv) = read_version(&row, &value, self.last_revision)?;
         if self.last_revision.replace(at.revision).is_none() {
@@ -179,7 +178,7 @@ impl<'a, E: Engine> Import<'a, E> {
     /// durable. Until this returns the engine holds no store.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn finish(mut self) -> Result<(), Error> {
         self.write()?;
         self.count()?;
@@ -187,7 +186,7 @@ impl<'a, E: Engine> Import<'a, E> {
         for (key, value) in self.meta {
             batch.put(Family::Meta, key, value);
         }
-        // What was freed and not used again is no row: as after a defragmentation there is none.
+        // Freed space is not imported: the size is as after a defragmentation.
         self.counters.size = self.counters.in_use;
         batch.put(Family::Meta, rows::COUNTERS_KEY, self.counters.encode());
         self.engine.write(&batch)?;
@@ -196,7 +195,7 @@ impl<'a, E: Engine> Import<'a, E> {
         Ok(())
     }
 
-    /// Writes what has gathered.
+    /// Writes the pending rows.
     fn write(&mut self) -> Result<(), Error> {
         let small = std::mem::take(&mut self.small);
         if !small.ops.is_empty() {
@@ -266,7 +265,7 @@ impl<'a, E: Engine> Import<'a, E> {
         Ok(())
     }
 
-    /// What must hold between a row and the version before it.
+    /// Checks a row against the previous version of its key.
     fn check(&self, version: &Version, before: Option<&Newest>) -> Result<(), Error> {
         let Version { at, row, kv, .. } = version;
         let main = at.revision.main;
@@ -281,7 +280,7 @@ impl<'a, E: Engine> Import<'a, E> {
             };
         }
         if main <= self.compacted {
-            // Which rows an interrupted compaction has taken cannot be said.
+            // It is unknown which rows an interrupted compaction has deleted.
             return Ok(());
         }
         match (at.tombstone, before) {
@@ -325,7 +324,7 @@ impl<'a, E: Engine> Import<'a, E> {
     }
 }
 
-/// What a batch of rows of family `key` makes of the other families.
+/// The rows of other families that are derived from a batch of family `key`.
 #[derive(Default)]
 struct Derived {
     /// The newest version of each key of the batch; `None` of one that is not there.
@@ -338,14 +337,14 @@ struct Derived {
 }
 
 impl Derived {
-    /// As in etcd a key is attached to no lease that does not exist.
+    /// As in etcd, a key is not attached to a lease that does not exist.
     fn attach(&mut self, lease: i64, key: &[u8], attached: bool) {
         if lease != 0 && (!attached || self.leases.contains(&lease)) {
             self.attached.insert(rows::lease_item(lease, key), attached);
         }
     }
 
-    /// Adds the changes, in the order of keys: that is how an engine takes them best.
+    /// Adds the changes in key order, which engines write fastest.
     fn write(self, batch: &mut WriteBatch) {
         let mut cur: Vec<_> = self.cur.into_iter().collect();
         cur.sort_unstable_by(|a, b| a.0.cmp(&b.0));
@@ -372,7 +371,7 @@ impl Derived {
     }
 }
 
-/// The newest versions of the keys of a batch before it.
+/// For each key of a batch, its newest version before the batch.
 fn newest<R: Read>(
     rows: &R,
     versions: &[Version],
@@ -429,10 +428,10 @@ pub fn is_own(family: Family, key: &[u8]) -> bool {
     family == Family::Meta && key == rows::COUNTERS_KEY
 }
 
-/// Checks a row of family `key` by itself, behind one of revision `last`.
+/// Validates a single row of family `key` that follows a row of revision `last`.
 ///
 /// # Errors
-/// What etcd does not write about it.
+/// Why etcd would not write this row.
 pub fn read_version(
     row: &Bytes,
     value: &Bytes,

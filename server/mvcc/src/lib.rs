@@ -1,16 +1,14 @@
 //! The revision store of Cairn.
 //!
-//! Owns: revisions, ranges now and in the past, transactions, compaction, HashKV, the history
-//! that watchers read, the count of keys, the keys of each lease, and the [`Engine`] trait that
-//! all of it stands on, with an engine in memory and the suite that every engine passes. One
-//! thread writes ([`Store::begin`], [`Writer::commit`]); any thread reads a [`View`]. [`Import`]
-//! fills an empty engine with what another member or an etcd has.
+//! Owns: revisions, current and historical ranges, transactions, compaction, HashKV, the history that watchers read,
+//! the count of keys, and the keys of each lease. Also the [`Engine`] trait below all of it, with an in-memory engine
+//! and the conformance suite for engines. One thread writes ([`Store::begin`], [`Writer::commit`]); any thread reads a
+//! [`View`]. [`Import`] fills an empty engine with the state of another member or an etcd.
 //!
-//! Must never know: RocksDB, files, sockets, clocks, threads or random numbers; nor what a lease,
-//! a member or an alarm means: it keeps their rows for crate `state`.
+//! Must never know: RocksDB, files, sockets, clocks, threads or random numbers; nor what a lease, a member or an alarm
+//! means: it keeps their rows for crate `state`.
 //!
-//! Start reading in `engine.rs`, then `rows.rs` for the layout, `write.rs` for changes and
-//! `reader.rs` for ranges.
+//! Start reading in `engine.rs`, then `rows.rs` for the layout, `write.rs` for changes and `reader.rs` for ranges.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,6 +1,5 @@
-//! The engine in memory: what the simulator and the tests of the core run on. It is no toy where
-//! it counts: its snapshots stay, and a crash leaves what a crash of RocksDB without a log leaves,
-//! a prefix of the batches that holds at least everything flushed.
+//! The in-memory engine, for the simulator and the tests of the core. It behaves like RocksDB without a log where that
+//! matters: snapshots are immutable, and a crash leaves a prefix of the batches that includes everything flushed.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -123,7 +122,7 @@ impl Cursor for MemCursor<'_> {
 struct State {
     now: MemSnapshot,
     durable: MemSnapshot,
-    /// Written since the last flush, in order: what a crash may take, from the end.
+    /// The batches since the last flush, in order. A crash may lose any number of them from the end.
     unflushed: Vec<WriteBatch>,
 }
 
@@ -144,9 +143,8 @@ impl MemEngine {
         self.state.read().unflushed.len()
     }
 
-    /// One step of [`Engine::defragment`]: a family is written anew. As in RocksDB its rows that
-    /// were not flushed are flushed before, and with them those of all other families: a crash
-    /// between two steps must not find one batch in some families only.
+    /// One step of [`Engine::defragment`]: rewrites a family. As in RocksDB, it first flushes that family together with
+    /// all others. Otherwise a crash between two steps could leave a batch in only some families.
     ///
     /// # Errors
     /// None.
@@ -158,8 +156,8 @@ impl MemEngine {
         Ok(())
     }
 
-    /// The engine as it is found after a crash that `kept` of the unflushed batches survived, the
-    /// oldest ones. More than there are means all.
+    /// The engine after a crash that the oldest `kept` unflushed batches survived. A number above their count keeps
+    /// all.
     #[must_use]
     pub fn crash(&self, kept: usize) -> Self {
         let state = self.state.read();

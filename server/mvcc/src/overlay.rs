@@ -1,5 +1,4 @@
-//! The changes of a batch that is not written yet, laid over what is: the batch reads its own
-//! writes.
+//! The changes of an uncommitted batch, laid over the stored rows, so that the batch reads its own writes.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -90,7 +89,7 @@ impl<R: Read> Read for Overlaid<'_, R> {
     }
 }
 
-/// Which side of a merge the cursor stands on.
+/// Which side of a merge the cursor is on.
 #[derive(Clone, Copy)]
 enum At {
     Base,

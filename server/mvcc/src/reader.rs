@@ -1,10 +1,10 @@
 //! Ranges at the current revision and at older ones.
 //!
-//! The current versions are one scan of `cur`. At an older revision the scan merges `cur` with
-//! `hist`: the first change of a key behind that revision says which version it superseded.
+//! The current versions are one scan of `cur`. At an older revision the scan merges `cur` with `hist`: the first change
+//! of a key after that revision names the version that it superseded.
 //!
-//! [`Reader::walk`] finds the versions, a [`Sink`] takes them: [`Decoded`] for who looks into them,
-//! [`Encoded`] for answers that are sent as the rows have them.
+//! [`Reader::walk`] finds the versions and passes them to a [`Sink`]: [`Decoded`] when the caller inspects them,
+//! [`Encoded`] when the stored bytes are sent as they are.
 
 use std::cell::Cell;
 
@@ -27,18 +27,18 @@ use crate::{
     rows::{self, Current},
 };
 
-/// Rows of family `key` fetched in one call, at most.
+/// Maximum number of rows of family `key` fetched in one call.
 const FETCH_ROWS: usize = 256;
-/// The same of the first call of a read. More follow while they bring no more than [`FETCH_BYTES`].
+/// The same for the first call of a read. Later calls fetch more rows, as long as they stay within [`FETCH_BYTES`].
 const FIRST_FETCH_ROWS: usize = 16;
-/// Bytes that one call should bring, about.
+/// The approximate number of bytes that one call should fetch.
 const FETCH_BYTES: usize = 1 << 20;
-/// The length of a bounded list is foreseen from so many of its rows.
+/// The size of a list with a limit is estimated from this many of its rows.
 const SAMPLE_ROWS: usize = 16;
-/// What is set aside for a list before its rows are known.
+/// Maximum number of bytes reserved for a list before its rows are read.
 const MAX_RESERVE_BYTES: usize = 4 << 20;
-/// An old count looks through the changes since then when there are at most so many revisions,
-/// and through the history of the range otherwise.
+/// A count at an old revision scans the changes since then if there are at most this many revisions. Otherwise it scans
+/// the history of the range.
 const RECENT_REVISIONS: i64 = 4096;
 
 /// A range of keys as etcd's requests give it.
@@ -69,7 +69,7 @@ impl<'a> Keys<'a> {
     }
 }
 
-/// What a scan brings.
+/// What a scan returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Want {
     /// Whole KeyValues.
@@ -78,7 +78,7 @@ pub(crate) enum Want {
     Index,
 }
 
-/// How much one read may bring, and how much of it at once.
+/// How many bytes one read may return, and how many rows it fetches at once.
 #[derive(Debug)]
 pub(crate) struct Allowance {
     left: Cell<usize>,
@@ -86,7 +86,7 @@ pub(crate) struct Allowance {
 }
 
 impl Allowance {
-    /// An allowance of so many bytes of rows.
+    /// An allowance of `bytes` bytes of rows.
     pub fn new(bytes: usize) -> Self {
         Self {
             left: Cell::new(bytes),
@@ -114,7 +114,7 @@ impl Allowance {
 }
 
 impl Default for Allowance {
-    /// All that there is.
+    /// No limit.
     fn default() -> Self {
         Self::new(usize::MAX)
     }
@@ -183,8 +183,8 @@ impl<R: Read> Reader<'_, R> {
             response.more = true;
         }
         if r.keys_only {
-            // The lease stays, though etcd 3.7.3 answers without it: who finds none takes a key for one
-            // that nobody holds.
+            // The lease is kept, although etcd 3.7.3 omits it: a client would otherwise conclude that the key has no
+            // lease.
             for kv in &mut kvs {
                 kv.value = Bytes::new();
             }
@@ -193,8 +193,8 @@ impl<R: Read> Reader<'_, R> {
         Ok(response)
     }
 
-    /// Answers a range; where nothing of a KeyValue must be looked at or left out, its bytes go
-    /// from the row to the answer.
+    /// Answers a range. Unless KeyValues must be inspected or changed, their bytes are copied from the rows into the
+    /// response.
     pub fn range_framed(&self, r: &RangeRequest) -> Result<framed::RangeResponse, Error> {
         let by_key = r.sort_target() == SortTarget::Key && r.sort_order() != SortOrder::Descend;
         if r.count_only || r.keys_only || is_filtered(r) || !by_key {
@@ -254,8 +254,8 @@ impl<R: Read> Reader<'_, R> {
         self.fetch(found)
     }
 
-    /// Shows `sink` the versions of a range at a readable revision, at most `limit`, in the order
-    /// of keys. Returns whether there are more.
+    /// Passes `sink` the versions of a range at a readable revision, at most `limit`, in key order. Returns whether
+    /// there are more.
     fn walk(
         &self,
         keys: Keys<'_>,
@@ -337,7 +337,7 @@ impl<R: Read> Reader<'_, R> {
                         cur.next()?;
                     }
                     hist.advance()?;
-                    // A key that did not exist is none of the range.
+                    // The key did not exist at that revision.
                     if superseded == Revision::NONE {
                         continue;
                     }
@@ -359,7 +359,7 @@ impl<R: Read> Reader<'_, R> {
         }
     }
 
-    /// Shows a sink the row of `cur` that a cursor is at.
+    /// Passes the cursor's current row of `cur` to a sink.
     fn show(&self, cur: &dyn Cursor, sink: &mut impl Sink) -> Result<(), Error> {
         let row = cur.value();
         self.allowance.spend(row.len())?;
@@ -384,7 +384,7 @@ impl<R: Read> Reader<'_, R> {
             .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
     }
 
-    /// Keys of the range created less keys deleted behind a revision, from the changes since.
+    /// Keys of the range created minus keys deleted after a revision, computed from the changes since.
     fn recent_growth(&self, keys: Keys<'_>, at: i64) -> Result<i64, Error> {
         let mut growth = 0;
         let behind = Revision::start(at + 1).encode();
@@ -419,7 +419,7 @@ impl<R: Read> Reader<'_, R> {
         Ok(growth)
     }
 
-    /// Brings the values that the walk left out.
+    /// Fetches the values that the walk left out.
     fn fetch(&self, found: Decoded) -> Result<Vec<KeyValue>, Error> {
         let Decoded {
             mut kvs, absent, ..
@@ -467,7 +467,7 @@ trait Sink {
     fn superseded(&mut self, revision: Revision) -> Result<(), Error>;
 }
 
-/// The versions taken apart.
+/// Collects decoded versions.
 struct Decoded {
     want: Want,
     kvs: Vec<KeyValue>,
@@ -505,16 +505,16 @@ impl Sink for Decoded {
     }
 }
 
-/// The versions as they stand on the wire.
+/// Collects versions in their wire format.
 struct Encoded<'a, R> {
     reader: &'a Reader<'a, R>,
     limit: Option<usize>,
     gather: framed::GatherKeyValues,
-    /// Versions behind one that is still to be read from family `key`, that one first.
+    /// Versions that wait for a read from family `key`: the first needs one, and the others keep their order after it.
     waiting: Vec<Waiting>,
 }
 
-/// A version whose turn has not come.
+/// A version that cannot be added to the response yet.
 enum Waiting {
     /// Its KeyValue.
     Here(Bytes),
@@ -540,7 +540,7 @@ impl<'a, R: Read> Encoded<'a, R> {
         Ok(())
     }
 
-    /// Reads what is absent and takes all that waits.
+    /// Reads the absent versions, and adds all waiting ones to the response.
     fn fetch(&mut self) -> Result<(), Error> {
         let absent = self.waiting.iter().filter_map(|version| match version {
             Waiting::Here(_) => None,
@@ -561,7 +561,7 @@ impl<'a, R: Read> Encoded<'a, R> {
 
     fn take(&mut self, encoded: &[u8]) {
         self.gather.push(encoded);
-        // A bounded list is about as long as its beginning says.
+        // Estimates the size of a list with a limit from its first rows.
         if self.gather.count() == SAMPLE_ROWS
             && let Some(limit) = self.limit
         {
@@ -598,8 +598,7 @@ impl<R: Read> Sink for Encoded<'_, R> {
     }
 }
 
-/// The keys of a range that changed behind a revision, each with the version that the first such
-/// change superseded.
+/// The keys of a range that changed after a revision, each with the version that its first such change superseded.
 struct Changes<'a> {
     cursor: Box<dyn Cursor + 'a>,
     at: i64,
@@ -645,9 +644,9 @@ fn limit(r: &RangeRequest) -> Option<usize> {
     usize::try_from(r.limit).ok().filter(|limit| *limit > 0)
 }
 
-/// How many keys must be read before they are filtered and sorted. One more than the limit tells
-/// whether there are more, and takes part in the order, as in etcd; with a filter, or an order that
-/// is asked for and not that of the keys, everything must be.
+/// How many keys must be read before filtering and sorting. One more than the limit shows whether there are more, and
+/// takes part in the sort, as in etcd. With a filter, or an explicit order other than ascending keys, all keys must be
+/// read.
 fn read_limit(r: &RangeRequest) -> Option<usize> {
     let in_key_order = r.sort_order() == SortOrder::None
         || (r.sort_target() == SortTarget::Key && r.sort_order() == SortOrder::Ascend);
@@ -675,8 +674,8 @@ fn filter(r: &RangeRequest, kvs: &mut Vec<KeyValue>) {
     });
 }
 
-/// Sorts as asked. A target without an order means ascending, as etcd has it. Equal ones stay in
-/// the order of their keys, also in a descending order: so Go's sort leaves short lists.
+/// Sorts as requested. A target without an order means ascending, as in etcd. Equal items stay in key order, also in a
+/// descending sort, as Go's sort leaves short lists.
 fn sort(r: &RangeRequest, kvs: &mut [KeyValue]) {
     let compare = |a: &KeyValue, b: &KeyValue| match r.sort_target() {
         SortTarget::Key => a.key.cmp(&b.key),

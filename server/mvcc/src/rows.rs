@@ -6,8 +6,8 @@ use proto::mvccpb::KeyValue;
 
 use crate::{error::Error, revision::Revision};
 
-/// Up to this many bytes of an encoded KeyValue stand in `cur` too, so that a list reads one
-/// family. A longer one stands there without its value, which comes from `key`.
+/// An encoded KeyValue of up to this many bytes is also stored in `cur`, so that a list reads one family. A longer one
+/// is stored there without its value, which is read from `key`.
 pub(crate) const WHOLE_BYTES: usize = 1024;
 
 /// What a row costs in etcd's database besides its key and value: the element header of a page.
@@ -20,7 +20,7 @@ pub const SCHEDULED_COMPACT: &[u8] = b"scheduledCompactRev";
 /// The row of family `meta` with the revision up to which compaction is finished.
 pub(crate) const FINISHED_COMPACT: &[u8] = b"finishedCompactRev";
 
-/// Tag, main and sub revision stand before the KeyValue.
+/// A tag and the main and sub revision precede the KeyValue.
 const CUR_HEAD: usize = 17;
 const WHOLE: u8 = 1;
 const WITHOUT_VALUE: u8 = 2;
@@ -36,7 +36,7 @@ pub(crate) struct Current {
     pub revision: Revision,
     /// Without its value unless `encoded` is there.
     pub kv: KeyValue,
-    /// The KeyValue as family `key` has it, if it stands in `cur` whole.
+    /// The KeyValue as family `key` has it, if `cur` holds all of it.
     pub encoded: Option<Bytes>,
 }
 
@@ -59,8 +59,7 @@ pub(crate) fn encode_cur(revision: Revision, kv: &KeyValue, encoded: &[u8]) -> B
     row.freeze()
 }
 
-/// The place of a row of family `cur` in family `key`, and its KeyValue as that family has it, if
-/// it stands here whole.
+/// Splits a row of family `cur` into its revision and, if the row holds all of it, its KeyValue as family `key` has it.
 pub(crate) fn split_cur(row: &[u8]) -> Result<(Revision, Option<&[u8]>), Error> {
     let damaged = || Error::Damaged(format!("a row of family cur: {row:02x?}"));
     let revision = row.get(1..).and_then(Revision::from_pair);
@@ -97,7 +96,7 @@ pub(crate) struct Superseded {
 
 /// A zero byte within a user key. It sorts above the terminator.
 const ESCAPED_ZERO: [u8; 2] = [0, 0xff];
-/// Behind a user key. It sorts below whatever a longer key has in its place.
+/// Follows a user key. It sorts below any bytes that a longer key has at that position.
 const TERMINATOR: [u8; 2] = [0, 1];
 
 /// The user key as the start of a row key: it sorts as the user key does, and no encoded key is
@@ -114,7 +113,7 @@ pub(crate) fn hist_prefix(key: &[u8]) -> BytesMut {
     bytes
 }
 
-/// The first row key behind all rows of the user key.
+/// The first row key after all rows of the user key.
 pub(crate) fn hist_end(key: &[u8]) -> BytesMut {
     let mut bytes = hist_prefix(key);
     if let Some(last) = bytes.last_mut() {
@@ -173,7 +172,7 @@ pub(crate) fn decode_superseded(row: &[u8]) -> Result<Superseded, Error> {
     })
 }
 
-/// The row key of a lease in families `lease` and, with a user key behind it, `leasekey`.
+/// The row key of a lease in family `lease`, and the prefix of its rows in family `leasekey`.
 pub(crate) fn lease_key(lease: i64) -> Bytes {
     Bytes::copy_from_slice(&lease.to_be_bytes())
 }
@@ -186,18 +185,18 @@ pub(crate) fn lease_item(lease: i64, key: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// The counters that go with every batch.
+/// The counters that are written with every batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Counters {
     /// The revision of the last change.
     pub revision: i64,
     /// Bytes that etcd's database would use for the rows.
     pub in_use: i64,
-    /// `in_use` and what was freed, and not yet used again or given back by a defragmentation.
+    /// `in_use` plus the freed bytes that were neither reused nor reclaimed by a defragmentation.
     pub size: i64,
 }
 
-/// What etcd's database takes without a row: its two meta pages, the free list, the root, a leaf.
+/// The size of an empty etcd database: two meta pages, the free list, the root and a leaf.
 const EMPTY_BYTES: i64 = 5 * 4096;
 
 impl Counters {
@@ -208,7 +207,7 @@ impl Counters {
         size: EMPTY_BYTES,
     };
 
-    /// Accounts for a row that came (positive) or went (negative).
+    /// Accounts for a row that was added (positive) or deleted (negative).
     pub fn account(&mut self, bytes: i64) {
         self.in_use += bytes;
         self.size = self.size.max(self.in_use);

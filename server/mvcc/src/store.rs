@@ -44,12 +44,12 @@ impl<E: Engine> Store<E> {
     /// Opens what the engine holds. It reads the counters and the counts of keys, and no keys.
     ///
     /// # Errors
-    /// The engine's, or damage.
+    /// An engine error, or damage.
     pub fn open(engine: Arc<E>) -> Result<Self, Error> {
         let snapshot = engine.snapshot()?;
         let counters = match snapshot.get(Family::Meta, rows::COUNTERS_KEY)? {
             Some(row) => Counters::decode(&row)?,
-            // Every batch has them: rows without are an import that was not finished.
+            // Every batch writes the counters: rows without them are an unfinished import.
             None => match first_used(&snapshot)? {
                 Some(family) => {
                     return Err(Error::Damaged(format!(
@@ -76,8 +76,7 @@ impl<E: Engine> Store<E> {
         })
     }
 
-    /// Goes on as another store, which holds a later state of the same history. The hashes that are
-    /// kept of compactions stay.
+    /// Replaces this store with one that holds a later state of the same history. Keeps the hashes of compactions.
     pub fn replace(&mut self, mut next: Self) {
         next.view.hashes = Arc::clone(&self.view.hashes);
         next.compactions.deleted = self.compactions.deleted;
@@ -118,10 +117,10 @@ impl<E: Engine> Store<E> {
         self.compactions.finished
     }
 
-    /// Accounts for a defragmentation of the engine: freed bytes are given back.
+    /// Accounts for a defragmentation of the engine: the freed bytes are reclaimed.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn defragmented(&mut self) -> Result<(), Error> {
         let mut counters = self.view.counters;
         counters.size = counters.in_use;
@@ -174,12 +173,12 @@ impl<S: Read> View<S> {
         self.compacted
     }
 
-    /// What etcd's database file would take: the rows, and what was freed and not used again.
+    /// The size that etcd's database file would have: the rows, and freed space that was not reused.
     pub fn size(&self) -> i64 {
         self.counters.size
     }
 
-    /// What the rows would take in etcd's database file.
+    /// The size of the rows in etcd's database file.
     pub fn size_in_use(&self) -> i64 {
         self.counters.in_use
     }
@@ -194,8 +193,8 @@ impl<S: Read> View<S> {
         self.counts.total()
     }
 
-    /// How many keys a range has at most, as etcd's requests give it: some hundred too many, and
-    /// nothing is read.
+    /// An upper bound of the number of keys in a range, given as in etcd's requests. It may be a few hundred too high,
+    /// and reads no rows.
     pub fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64 {
         let keys = Keys::new(key, range_end);
         if keys.single {
@@ -208,31 +207,29 @@ impl<S: Read> View<S> {
     /// Answers a range.
     ///
     /// # Errors
-    /// [`Error::Compacted`] and [`Error::FutureRevision`], or the engine's.
+    /// [`Error::Compacted`] and [`Error::FutureRevision`], or an engine error.
     pub fn range(&self, r: &RangeRequest) -> Result<RangeResponse, Error> {
         self.reader().range(r)
     }
 
-    /// Answers a range with its KeyValues as they stand on the wire: what a server sends. At most
-    /// `most` bytes are read for it, about.
+    /// Answers a range with its KeyValues in their wire format, for a server to send. Reads at most about `max_bytes`.
     ///
     /// # Errors
     /// As [`View::range`], and [`Error::TooLong`].
     pub fn range_framed(
         &self,
         r: &RangeRequest,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<framed::RangeResponse, Error> {
-        self.reader_of(most).range_framed(r)
+        self.reader_of(max_bytes).range_framed(r)
     }
 
-    /// Answers a transaction that only reads ([`crate::is_read_only`]). At most `most` bytes are read
-    /// for it, about.
+    /// Answers a transaction that only reads ([`crate::is_read_only`]). Reads at most about `max_bytes`.
     ///
     /// # Errors
-    /// What a range of the taken branch is refused for, [`Error::TooLong`], or the engine's.
-    pub fn txn(&self, r: &TxnRequest, most: usize) -> Result<TxnResponse, Error> {
-        let reader = self.reader_of(most);
+    /// The error of a range in the chosen branch, [`Error::TooLong`], or an engine error.
+    pub fn txn(&self, r: &TxnRequest, max_bytes: usize) -> Result<TxnResponse, Error> {
+        let reader = self.reader_of(max_bytes);
         let path = Path::choose(&reader, r)?;
         path.check(&reader, r)?;
         path.read(&reader, r)
@@ -241,7 +238,7 @@ impl<S: Read> View<S> {
     /// The keys attached to a lease, in order.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, Error> {
         lease_keys(&self.snapshot, lease)
     }
@@ -250,14 +247,14 @@ impl<S: Read> View<S> {
         self.reader_of(usize::MAX)
     }
 
-    /// A reader of at most so many bytes.
-    fn reader_of(&self, most: usize) -> Reader<'_, S> {
+    /// A reader that reads at most `max_bytes`.
+    fn reader_of(&self, max_bytes: usize) -> Reader<'_, S> {
         Reader {
             rows: &self.snapshot,
             counts: &self.counts,
             revision: self.counters.revision,
             compacted: self.compacted,
-            allowance: Allowance::new(most),
+            allowance: Allowance::new(max_bytes),
         }
     }
 
@@ -295,7 +292,7 @@ pub(crate) fn first_used<R: Read>(rows: &R) -> Result<Option<Family>, Error> {
     Ok(None)
 }
 
-/// A compaction's revision in family `meta`; -1 without.
+/// A compaction's revision in family `meta`; -1 if there is none.
 fn compact_row<R: Read>(rows: &R, key: &[u8]) -> Result<i64, Error> {
     match rows.get(Family::Meta, key)? {
         Some(row) => Ok(decode_row_key(&row)?.revision.main),

@@ -564,8 +564,8 @@ impl Pair {
         }
     }
 
-    /// Operations that no static check refuses: etcd's puts no key twice, and what it would tell
-    /// watchers of such a transaction is nothing that a store has to know.
+    /// Operations that pass etcd's static check, which rejects two puts of one key. The store need not know the events
+    /// of such a transaction.
     fn ops_that_pass(&mut self, depth: u32) -> Vec<RequestOp> {
         loop {
             let ops = self.ops(depth);
@@ -717,7 +717,7 @@ impl Pair {
         for family in Family::ALL {
             let filter = |(key, value): (Vec<u8>, Vec<u8>)| match family {
                 Family::Count => None,
-                // Where an interrupted compaction will take them up anew.
+                // An interrupted compaction processes these rows again.
                 Family::Hist if store.compaction_pending() => {
                     let (_, superseding) = rows::decode_hist_key(&key).unwrap();
                     (superseding.main > old.compacted).then_some((key, value))
@@ -798,7 +798,7 @@ fn import(rows: &MemSnapshot, wanted: impl Fn(RowKey) -> bool) -> Arc<MemEngine>
         if wanted(RowKey::decode(&key).unwrap()) {
             import.version(key, value).unwrap();
         }
-        // Nobody can take for a store what was not finished.
+        // An unfinished import cannot be opened as a store.
         let opened = Store::open(engine.clone());
         let written = engine.unflushed_batches() > 0;
         assert_eq!(opened.is_err(), written);

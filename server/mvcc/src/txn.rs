@@ -23,20 +23,19 @@ use crate::{
     write::Writer,
 };
 
-/// The branch that a transaction takes, with those of the transactions nested in it, in order.
+/// The branch that a transaction takes, with those of its nested transactions, in order.
 pub(crate) struct Path {
     succeeded: bool,
     nested: Vec<Path>,
 }
 
-/// Whether it changes nothing and so needs no place in the log. A nested transaction counts as a
-/// change, as in etcd.
+/// Whether it changes nothing and so need not go through the log. A nested transaction counts as a change, as in etcd.
 pub fn is_read_only(r: &TxnRequest) -> bool {
     let reads = |op: &RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
     r.success.iter().chain(&r.failure).all(reads)
 }
 
-/// Whether all that it does is serializable reads, as etcd decides it: without operations it is,
+/// Whether all its operations are serializable reads. As in etcd, that holds for a transaction without operations,
 /// whatever it compares.
 pub fn is_serializable(r: &TxnRequest) -> bool {
     let serializable = |op: &RequestOp| match &op.request {
@@ -89,8 +88,8 @@ impl Path {
                     if put.lease != 0 && !lease_exists(reader.rows, put.lease)? {
                         return Err(Error::LeaseNotFound);
                     }
-                    // A delete before it, whose range etcd's static check does not see, can take
-                    // the key away that it builds on.
+                    // An earlier delete, whose range etcd's static check misses, may remove the key whose value or
+                    // lease the put keeps.
                     let gone = || deleted.iter().any(|keys| keys.contain(&put.key));
                     if (put.ignore_value || put.ignore_lease)
                         && (reader.current(&put.key)?.is_none() || gone())
@@ -188,14 +187,14 @@ fn holds<R: Read>(reader: &Reader<'_, R>, compare: &Compare) -> Result<bool, Err
     let want = if of_value { Want::Values } else { Want::Index };
     let kvs = reader.collect(keys, reader.revision, None, want)?;
     if kvs.is_empty() {
-        // There is no way to say "no value", so no comparison with one holds.
+        // A missing key has no value, so no comparison of values holds.
         return Ok(!of_value && compares(compare, &KeyValue::default()));
     }
     Ok(kvs.iter().all(|kv| compares(compare, kv)))
 }
 
-/// Compares as asked; a value of another kind than the target counts as zero or empty. What is no target
-/// is equal, and what is no relation holds: so etcd has it, and members must agree.
+/// Evaluates a comparison. An operand of another kind than the target counts as zero or empty. An unknown target
+/// compares as equal, and an unknown operator holds: etcd does the same, and members must agree.
 fn compares(compare: &Compare, kv: &KeyValue) -> bool {
     let with = compare.target_union.as_ref();
     let Ok(target) = CompareTarget::try_from(compare.target) else {

@@ -1,4 +1,4 @@
-//! One apply batch: any number of requests, each whole or not at all, and one write to the engine.
+//! One apply batch: any number of requests, each atomic, and one write to the engine.
 
 use bytes::Bytes;
 use prost::Message;
@@ -44,7 +44,7 @@ pub struct Writer<'a, E: Engine> {
 pub struct Committed<S> {
     /// The state after it.
     pub view: View<S>,
-    /// What watchers are told, in the order of revisions.
+    /// The events for watchers, in revision order.
     pub events: Vec<RevisionEvents>,
     /// The hash to be computed beside a compaction that the batch scheduled, if etcd would keep
     /// it.
@@ -76,7 +76,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         self.compacted
     }
 
-    /// What etcd's database file would take: the rows, and what was freed and not used again.
+    /// The size that etcd's database file would have: the rows, and freed space that was not reused.
     pub fn size(&self) -> i64 {
         self.counters.size
     }
@@ -88,7 +88,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
     }
 
-    /// The revision that the request under way stands at: its own once it has changed something.
+    /// The revision that the current request sees: its own once it has changed something.
     fn reached(&self) -> i64 {
         self.counters.revision + i64::from(!self.changes.is_empty())
     }
@@ -106,7 +106,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// Answers a range.
     ///
     /// # Errors
-    /// [`Error::Compacted`] and [`Error::FutureRevision`], or the engine's.
+    /// [`Error::Compacted`] and [`Error::FutureRevision`], or an engine error.
     pub fn range(&self, r: &RangeRequest) -> Result<RangeResponse, Error> {
         let rows = self.rows();
         self.reader(&rows).range(r)
@@ -115,7 +115,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// Writes a key.
     ///
     /// # Errors
-    /// [`Error::LeaseNotFound`] and [`Error::KeyNotFound`], or the engine's.
+    /// [`Error::LeaseNotFound`] and [`Error::KeyNotFound`], or an engine error.
     pub fn put(&mut self, r: &PutRequest) -> Result<PutResponse, Error> {
         if r.lease != 0 && !txn::lease_exists(&self.rows(), r.lease)? {
             return Err(Error::LeaseNotFound);
@@ -128,7 +128,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// Deletes a range of keys.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn delete_range(&mut self, r: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         let response = self.delete_keys(r)?;
         self.finish();
@@ -138,8 +138,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// Runs a transaction.
     ///
     /// # Errors
-    /// What a range or a put of the taken branch is refused for, before anything is written; or
-    /// the engine's.
+    /// The error of a range or a put in the chosen branch, before anything is written; or an engine error.
     pub fn txn(&mut self, r: &TxnRequest) -> Result<TxnResponse, Error> {
         let path = {
             let rows = self.rows();
@@ -154,11 +153,11 @@ impl<'a, E: Engine> Writer<'a, E> {
         Ok(response)
     }
 
-    /// Compacts up to a revision: from now on nothing older can be read. The rows go later, by
-    /// [`Store::compaction_step`].
+    /// Compacts up to a revision: from now on nothing older can be read. [`Store::compaction_step`] deletes the rows
+    /// later.
     ///
     /// # Errors
-    /// [`Error::Compacted`] and [`Error::FutureRevision`], or the engine's.
+    /// [`Error::Compacted`] and [`Error::FutureRevision`], or an engine error.
     pub fn compact(&mut self, revision: i64) -> Result<(), Error> {
         if revision <= self.compacted {
             return Err(Error::Compacted);
@@ -176,11 +175,11 @@ impl<'a, E: Engine> Writer<'a, E> {
         )
     }
 
-    /// Deletes all keys attached to a lease, in the order of keys and in one revision; returns how
-    /// many there were. The lease's own row is the caller's.
+    /// Deletes all keys attached to a lease, in key order and in one revision, and returns their number. The caller
+    /// deletes the lease's own row.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn delete_lease_keys(&mut self, lease: i64) -> Result<usize, Error> {
         let keys = lease_keys(&self.rows(), lease)?;
         for key in &keys {
@@ -193,7 +192,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// The keys attached to a lease, in order.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, Error> {
         lease_keys(&self.rows(), lease)
     }
@@ -201,7 +200,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// A row of one of etcd's small buckets.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn row(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, Error> {
         Ok(self.rows().get(family, key)?)
     }
@@ -209,7 +208,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// Writes a row of one of etcd's small buckets.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn put_row(&mut self, family: Family, key: Bytes, value: Bytes) -> Result<(), Error> {
         self.delete_row(family, key.clone())?;
         self.counters
@@ -221,7 +220,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// Deletes a row of one of etcd's small buckets; one that is not there is no error.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn delete_row(&mut self, family: Family, key: Bytes) -> Result<(), Error> {
         if let Some(old) = self.row(family, &key)? {
             self.counters
@@ -231,10 +230,10 @@ impl<'a, E: Engine> Writer<'a, E> {
         Ok(())
     }
 
-    /// Writes the batch to the engine, all of it or nothing.
+    /// Writes the batch to the engine atomically.
     ///
     /// # Errors
-    /// The engine's; the store has then no true state any more.
+    /// An engine error. The store must not be used after it.
     pub fn commit(mut self) -> Result<Committed<E::Snapshot>, Error> {
         self.overlay.put(
             Family::Meta,
@@ -274,7 +273,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         });
     }
 
-    /// A put within a request that goes on.
+    /// A put that is part of a larger request.
     pub(crate) fn put_one(&mut self, r: &PutRequest) -> Result<PutResponse, Error> {
         let old = self.old_version(&r.key)?;
         let mut response = PutResponse {
@@ -302,7 +301,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         Ok(response)
     }
 
-    /// A delete within a request that goes on.
+    /// A delete that is part of a larger request.
     pub(crate) fn delete_keys(
         &mut self,
         r: &DeleteRangeRequest,
@@ -395,7 +394,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         self.supersede(revision, true, key, encoded, &old)?;
         self.counts.deleted(&mut self.overlay, key)?;
         self.move_lease(key, old_lease, 0);
-        // Watchers are told when, which the row's own key says in the store.
+        // The event needs the revision. The stored tombstone has it only in its row key.
         tombstone.mod_revision = revision.main;
         self.changes.push(Event {
             prev: self.event_prev(key, old),
@@ -425,7 +424,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         let superseded = match old {
             Some(old) => Superseded {
                 revision: old.current.revision,
-                // A row of a version is never a tombstone's.
+                // The superseded row is never a tombstone, so its key lacks the tombstone byte.
                 row_bytes: u32::try_from(rows::row_bytes(row.len(), 0) - i64::from(tombstone))
                     .and_then(|head| Ok(head + u32::try_from(old.encoded.len())?))
                     .map_err(|_| Error::Damaged("a row longer than 4 GiB".to_owned()))?,
@@ -478,7 +477,7 @@ struct OldVersion {
 /// The keys attached to a lease, in order.
 pub(crate) fn lease_keys<R: Read>(rows: &R, lease: i64) -> Result<Vec<Bytes>, Error> {
     let lower = rows::lease_key(lease);
-    // Rows of the next lease begin with its ID; behind the last ID there are none.
+    // The rows of the next lease begin with its ID. The highest ID has no next one.
     let upper = u64::from_be_bytes(lease.to_be_bytes()).checked_add(1);
     let upper = upper.map(u64::to_be_bytes);
     let upper = upper.as_ref().map(|upper| &upper[..]);

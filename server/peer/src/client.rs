@@ -1,4 +1,4 @@
-//! Calls to other members: short ones with an answer, and the bodies of streams.
+//! The HTTP client for other members: short calls, and the bodies of streams.
 
 use std::{
     net::IpAddr,
@@ -25,40 +25,40 @@ use tls::Tls;
 
 use crate::connect::Connector;
 
-/// How long a short call may take.
-const CALL: Duration = Duration::from_secs(5);
-/// The longest answer that is read.
-const MAX_ANSWER_BYTES: usize = 8 << 20;
+/// The timeout of a short call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a response that is read.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 /// The header with the cluster's ID.
 pub(crate) const CLUSTER_ID: &str = "x-etcd-cluster-id";
-/// The header with the format of engine files: in an answer to a probe the format that a member takes, in a snapshot that
-/// its body has this form. etcd and earlier versions of Cairn ignore it and do not send it.
+/// The header with the format of engine files. In a probe response it is the format that a member accepts; in a
+/// snapshot it is the format of the body. etcd and earlier versions of Cairn ignore it and do not send it.
 pub(crate) const ENGINE_FORMAT: &str = "cairn-engine-format";
 
 /// What is sent with a request: a few bytes, or a snapshot as it is made.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// A body that is there already.
+/// A body that is already in memory.
 pub(crate) fn whole(body: impl Into<Bytes>) -> RequestBody {
     Full::new(body.into())
         .map_err(|never| match never {})
         .boxed_unsync()
 }
 
-/// Where a member that is reached at `url` is called for `path`.
+/// The URI for `path` on the member at `url`.
 ///
 /// # Errors
-/// The URL leads nowhere.
+/// The URL is invalid.
 pub(crate) fn at(url: &str, path: &str) -> Result<Uri, String> {
     let parsed = Url::parse(url).map_err(|error| error.to_string())?;
     request_uri(&parsed, path).map_err(|error| format!("{url}: {error}"))
 }
 
-/// A member's answer to a probe.
+/// A member's response to a probe.
 #[derive(Clone, Debug)]
 pub struct Probe {
-    /// From the question to the answer.
+    /// The round-trip time.
     pub took: Duration,
     /// Its wall clock, as RFC 3339 writes it.
     pub now: String,
@@ -78,12 +78,11 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client whose calls to `https` URLs are secured by `tls`. A connection of which the other
-    /// side takes nothing for `write_timeout` is left. Calls leave from the address `local`, if one is
-    /// given.
+    /// A client whose calls to `https` URLs are secured by `tls`. A connection is closed when the other side accepts no
+    /// data for `write_timeout`. Connections use the source address `local`, if one is given.
     pub fn new(tls: Arc<Tls>, write_timeout: Duration, local: Option<IpAddr>) -> Self {
-        // etcd closes idle peer connections after five seconds; a shorter time here never meets
-        // a closing one.
+        // etcd closes idle peer connections after five seconds. With a shorter time here, a closing connection is never
+        // reused.
         let http = Legacy::builder(TokioExecutor::new())
             .pool_idle_timeout(Duration::from_secs(3))
             .build(Connector::new(tls, write_timeout, local));
@@ -94,12 +93,12 @@ impl Client {
         &self,
         request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, String> {
-        let sent = tokio::time::timeout(CALL, self.send_patiently(request)).await;
+        let sent = tokio::time::timeout(CALL_TIMEOUT, self.send_without_timeout(request)).await;
         sent.map_err(|_| "no answer in time".to_owned())?
     }
 
-    /// The same for as long as it takes: the caller bounds it.
-    pub(crate) async fn send_patiently(
+    /// The same without a timeout: the caller must limit it.
+    pub(crate) async fn send_without_timeout(
         &self,
         mut request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, String> {
@@ -126,7 +125,7 @@ impl Client {
         self.call_as(method, url, path, body, None).await
     }
 
-    /// The same for a client, who has shown this member a token.
+    /// The same on behalf of a client, with the token that it sent to this member.
     async fn call_as(
         &self,
         method: Method,
@@ -145,8 +144,8 @@ impl Client {
         let request = request.body(whole(body));
         let request = request.map_err(|error| format!("{url}: {error}"))?;
         let (head, body) = self.send(request).await?.into_parts();
-        let body = Limited::new(body, MAX_ANSWER_BYTES).collect();
-        let body = tokio::time::timeout(CALL, body).await;
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect();
+        let body = tokio::time::timeout(CALL_TIMEOUT, body).await;
         let body = body.map_err(|_| format!("{url}: no answer in time"))?;
         let body = body.map_err(|error| format!("{url}: {error}"))?;
         Ok((head.status, head.headers, body.to_bytes()))
@@ -182,15 +181,15 @@ impl Client {
 
     /// The server version of the member behind `urls`.
     pub async fn version(&self, urls: &[String]) -> Option<Version> {
-        self.told_version(urls, "etcdserver").await
+        self.fetch_version(urls, "etcdserver").await
     }
 
     /// The cluster's version, as the first of `urls` that knows one says.
     pub async fn cluster_version(&self, urls: &[String]) -> Option<Version> {
-        self.told_version(urls, "etcdcluster").await
+        self.fetch_version(urls, "etcdcluster").await
     }
 
-    async fn told_version(&self, urls: &[String], of: &str) -> Option<Version> {
+    async fn fetch_version(&self, urls: &[String], of: &str) -> Option<Version> {
         for url in urls {
             let answer = self.call(Method::GET, url, "/version", Vec::new());
             if let Ok((StatusCode::OK, _, body)) = answer.await
@@ -204,7 +203,7 @@ impl Client {
         None
     }
 
-    /// Asks the member behind `urls` for nothing but an answer.
+    /// Probes the member behind `urls`.
     pub async fn probe(&self, urls: &[String]) -> Option<Probe> {
         for url in urls {
             let began = Instant::now();
@@ -242,9 +241,9 @@ impl Client {
             if status == StatusCode::OK {
                 return serde_json::from_slice(&body).map_err(|_| Error::Unhealthy);
             }
-            // A refusal is told by its text, as etcd's own members do.
+            // An error is recognized by its text, as etcd's own members do.
             let text = String::from_utf8_lossy(&body).trim().to_owned();
-            // One text begins as another ends, so the longest one is meant.
+            // One error's text can contain another's, so the longest match wins.
             let known = Error::ALL
                 .iter()
                 .filter(|error| text.contains(error.text()));
@@ -274,10 +273,10 @@ impl Client {
         Err(Error::NoLeader)
     }
 
-    /// Asks the leader what is left of a lease.
+    /// Asks the leader for the remaining TTL of a lease.
     ///
     /// # Errors
-    /// [`Error::LeaseNotFound`], or that the leader cannot be asked.
+    /// [`Error::LeaseNotFound`], or that the leader cannot be reached.
     pub async fn lease_time_to_live(
         &self,
         urls: &[String],

@@ -1,15 +1,15 @@
 //! The frames of the two streams.
 //!
-//! Message stream: eight bytes of length, then the message. Append stream ("msgappv2"): a kind
-//! byte; 0 is a heartbeat of the link, 1 are entries that go on where the last frame ended, 2 is a
-//! whole message. We send whole messages only, which every etcd reads, and read all three.
+//! Message stream: eight bytes of length, then the message. Append stream ("msgappv2"): a kind byte, where 0 is a link
+//! heartbeat, 1 is entries that continue the last frame, and 2 is a whole message. We send only whole messages, which
+//! every etcd reads, and read all three kinds.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use proto::raftpb::{Entry, Message, MessageType};
 
-/// A longer frame is no frame, as in etcd. Entries that come one by one count with what they take in
-/// memory, since empty ones take next to nothing on the wire.
+/// Longer frames are rejected, as in etcd. In a frame of entries, each counts with its size in memory, since empty
+/// entries take almost nothing on the wire.
 const MAX_FRAME_BYTES: u64 = 512 << 20;
 const LINK_HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
@@ -79,17 +79,17 @@ impl Stream {
     }
 }
 
-/// Takes bytes as they come and gives messages. What it holds is bounded by the longest frame.
+/// Decodes messages from bytes as they arrive. Its memory is bounded by the longest frame.
 pub struct Decoder {
     stream: Stream,
-    /// This member and the other: entries come without them.
+    /// This member and the other one. Frames of entries do not carry them.
     to: u64,
     from: u64,
     buffer: BytesMut,
-    /// Where the next entries of an append stream go on.
+    /// The position that the next entries of an append stream continue from.
     term: u64,
     index: u64,
-    /// Of a frame of entries, what has come of it.
+    /// A partly received frame of entries.
     begun: Option<Begun>,
 }
 
@@ -99,7 +99,7 @@ struct Begun {
     /// Entries that are still to come.
     left: u64,
     entries: Vec<Entry>,
-    /// What the entries take.
+    /// The size of the entries so far.
     bytes: u64,
 }
 
@@ -117,10 +117,10 @@ impl Decoder {
         }
     }
 
-    /// Adds bytes and takes all messages that are whole.
+    /// Adds bytes, and returns all complete messages.
     ///
     /// # Errors
-    /// What is wrong; the stream must be left.
+    /// What is wrong; the stream must be closed.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Message>, String> {
         self.buffer.extend_from_slice(bytes);
         let mut messages = Vec::new();
@@ -198,8 +198,8 @@ impl Decoder {
         Ok(Frame::Message(Box::new(message)))
     }
 
-    /// Entries that follow on the last frame, then the commit index. Each is taken when it is there:
-    /// a frame that comes in many pieces is read once.
+    /// Entries that continue the last frame, then the commit index. Each entry is decoded when it is complete, so a
+    /// frame that arrives in many pieces is parsed only once.
     fn entries(&mut self) -> Result<Option<Frame>, String> {
         while let Some(begun) = self.begun.as_ref().filter(|begun| begun.left > 0) {
             let Some(length) = self.length_at(0)? else {
@@ -262,7 +262,7 @@ fn wait(incomplete: Incomplete) -> Result<Option<Frame>, String> {
     }
 }
 
-/// The message stream's link heartbeat: a heartbeat from nobody.
+/// The message stream's link heartbeat: a heartbeat without a sender.
 fn is_heartbeat(message: &Message) -> bool {
     message.r#type == Some(MessageType::MsgHeartbeat as i32)
         && message.from.unwrap_or_default() == 0

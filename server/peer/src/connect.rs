@@ -18,15 +18,15 @@ use tls::{ServerName, Tls};
 use tokio::time::timeout;
 use tower_service::Service;
 
-/// How long a connection may take to be made.
-const CONNECT: Duration = Duration::from_secs(3);
-/// How long it may take together with its handshake.
-const SECURE: Duration = Duration::from_secs(10);
+/// The connect timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for connecting and the TLS handshake together.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Stream = MaybeHttpsStream<TokioIo<address::Stream>>;
 type Failed = Box<dyn Error + Send + Sync>;
 
-/// Makes connections with the certificates of now.
+/// Opens connections with the current certificates.
 #[derive(Clone)]
 pub(crate) struct Connector {
     plain: address::Connector,
@@ -36,7 +36,7 @@ pub(crate) struct Connector {
 impl Connector {
     pub fn new(tls: Arc<Tls>, write_timeout: Duration, local: Option<IpAddr>) -> Self {
         let plain = address::Connector::new(Dial {
-            timeout: CONNECT,
+            timeout: CONNECT_TIMEOUT,
             local,
             write_timeout: Some(write_timeout),
         });
@@ -63,7 +63,7 @@ impl Service<Uri> for Connector {
         Box::pin(async move {
             let name = |uri: &Uri| ServerName::try_from(server_name(uri));
             let connecting = HttpsConnector::new(plain, config?, true, Arc::new(name)).call(uri);
-            match timeout(SECURE, tls::explained(connecting)).await {
+            match timeout(HANDSHAKE_TIMEOUT, tls::explained(connecting)).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the TLS handshake took too long".into()),
             }

@@ -55,13 +55,14 @@ pub fn read_list(source: &mut impl Read) -> io::Result<Vec<ListedFile>> {
     if count > MAX_FILES {
         return Err(invalid(format!("{count} files")));
     }
-    // Memory follows what was received, not what was announced.
+    // Allocates by what was received, not by what was announced.
     let mut files = Vec::new();
     for _ in 0..count {
         let [length] = read_array(source)?;
         let mut name = vec![0; length.into()];
         source.read_exact(&mut name)?;
-        let name = String::from_utf8(name).map_err(|_| invalid("a file name that is no text"))?;
+        let name =
+            String::from_utf8(name).map_err(|_| invalid("a file name that is not valid UTF-8"))?;
         let bytes = u64::from_be_bytes(read_array(source)?);
         files.push(ListedFile { name, bytes });
     }

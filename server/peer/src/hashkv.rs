@@ -12,12 +12,12 @@ use crate::client::{CLUSTER_ID, Client, at, whole};
 
 /// The path that etcd has for it.
 pub(crate) const PATH: &str = "/members/hashkv";
-/// What the answer to a member of another cluster says.
+/// The response text for a member of another cluster.
 pub(crate) const CLUSTER_MISMATCH: &str = "cluster ID mismatch";
-/// The longest answer that is read: a few numbers, or the text of an error.
-const MAX_ANSWER_BYTES: usize = 64 << 10;
+/// Maximum size of a response that is read: a few numbers, or the text of an error.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// The hash of a member's keys, with what it is of.
+/// The hash of a member's keys, with the revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberHash {
     /// The member's revision when it answered.
@@ -36,13 +36,13 @@ pub enum HashError {
     /// The member has compacted the revision.
     #[error("{}", Error::Compacted)]
     Compacted,
-    /// The member has not come so far.
+    /// The member has not reached the revision.
     #[error("{}", Error::FutureRev)]
     FutureRevision,
-    /// Who answers belongs to another cluster.
+    /// The responding member belongs to another cluster.
     #[error("{}", Error::ClusterIdMismatch)]
     ClusterMismatch,
-    /// It did not answer, or not so that it can be understood.
+    /// It did not respond, or its response is invalid.
     #[error("{0}")]
     NoAnswer(String),
 }
@@ -118,11 +118,11 @@ pub(crate) fn is_foreign(headers: &HeaderMap, own: &str) -> bool {
 }
 
 impl Client {
-    /// The hash of the keys at `revision` (0: the current one) of the member behind `urls`, as the
-    /// first of them that answers has it. Each may take as long as `limit`: all rows are read.
+    /// The hash of the keys at `revision` (0: the current one) from the first of the member's `urls` that responds.
+    /// Each may take up to `limit`, since the member reads all rows.
     ///
     /// # Errors
-    /// The refusal, or why nobody answered.
+    /// The member's error, or why no URL responded.
     pub async fn hash_kv(
         &self,
         cluster_id: u64,
@@ -166,9 +166,9 @@ impl Client {
             .header(CLUSTER_ID, ids::to_text(cluster_id))
             .body(whole(body.unwrap_or_default()))
             .map_err(|error| problem(error.to_string()))?;
-        let answer = self.send_patiently(request).await.map_err(problem)?;
+        let answer = self.send_without_timeout(request).await.map_err(problem)?;
         let (head, body) = answer.into_parts();
-        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await;
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| problem(error.to_string()))?.to_bytes();
         understand(head.status, &body).map_err(|error| match error {
             HashError::NoAnswer(why) => problem(why),
@@ -178,20 +178,20 @@ impl Client {
 }
 
 fn understand(status: StatusCode, body: &Bytes) -> Result<MemberHash, HashError> {
-    let said = String::from_utf8_lossy(body);
+    let reason = String::from_utf8_lossy(body);
     match status {
         StatusCode::OK => MemberHash::of_json(body)
             .map_err(|error| HashError::NoAnswer(format!("not understood: {error}"))),
-        StatusCode::BAD_REQUEST if said.contains(text(Error::Compacted)) => {
+        StatusCode::BAD_REQUEST if reason.contains(text(Error::Compacted)) => {
             Err(HashError::Compacted)
         }
-        StatusCode::BAD_REQUEST if said.contains(text(Error::FutureRev)) => {
+        StatusCode::BAD_REQUEST if reason.contains(text(Error::FutureRev)) => {
             Err(HashError::FutureRevision)
         }
-        StatusCode::PRECONDITION_FAILED if said.contains(CLUSTER_MISMATCH) => {
+        StatusCode::PRECONDITION_FAILED if reason.contains(CLUSTER_MISMATCH) => {
             Err(HashError::ClusterMismatch)
         }
-        status => Err(HashError::NoAnswer(format!("{status}: {}", said.trim()))),
+        status => Err(HashError::NoAnswer(format!("{status}: {}", reason.trim()))),
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_told_apart() {
+    fn refusals_are_distinguished() {
         let check = |status: StatusCode, body: &'static str| {
             understand(status, &Bytes::from_static(body.as_bytes())).unwrap_err()
         };

@@ -1,15 +1,14 @@
 //! etcd's peer protocol, rafthttp.
 //!
-//! Owns: the streams and the pipeline by which raft's messages travel, who may speak with whom,
-//! and the calls between members: membership, promotion, leases, versions. Each member opens two
-//! streams at every other and reads from them: appends, and everything else, so that heartbeats
-//! never wait behind large messages.
+//! Owns: the streams and the pipeline that carry raft's messages, which peers are accepted, and the calls between
+//! members: membership, promotion, leases, versions. Each member opens two streams to every other member and reads from
+//! them: one for appends and one for everything else, so that heartbeats never wait behind large messages.
 //!
-//! Must never know: what a message means to raft, the engine, the log, or sockets that accept:
-//! [`router`] is served by the server. Nor certificates: `tls` has them.
+//! Must never know: what a message means to raft, the engine, the log, or listening sockets: the server serves
+//! [`router`]. Nor certificates: `tls` has them.
 //!
-//! Start reading in `transport.rs`; `snapshot.rs` is how a whole state travels, `files.rs` its form between two Cairns,
-//! `hashkv.rs` how two are compared.
+//! Start reading in `transport.rs`. `snapshot.rs` sends and receives snapshots, `files.rs` is their format between two
+//! Cairn members, and `hashkv.rs` compares the hashes of members.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -39,10 +38,10 @@ pub use client::{Client, Probe};
 pub use codec::{Decoder, Stream};
 pub use files::{ListedFile, read_content, read_list, write_content, write_list};
 pub use hashkv::{HashError, MemberHash};
-pub use snapshot::{MAX_MESSAGE_BYTES, STANDSTILL, snapshot_index};
+pub use snapshot::{MAX_MESSAGE_BYTES, STALL_TIMEOUT, snapshot_index};
 pub use transport::{Traffic, Transport};
 
-/// Who this member is.
+/// This member's identity and settings.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This member's ID.
@@ -55,14 +54,14 @@ pub struct Config {
     pub version: Version,
     /// The oldest version that it can talk with.
     pub min_version: Version,
-    /// A stream that says nothing for so long is left. Heartbeats of the link come every 1.6 s.
+    /// A stream that is silent for this long is closed. Link heartbeats arrive every 1.6 s.
     pub read_timeout: Duration,
     /// Format of the engine files that this member sends and takes.
     pub engine_format: u32,
 }
 
-/// An answer that takes a while.
-pub type Answer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+/// The future that a method of [`Handler`] returns.
+pub type HandlerFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// How the state behind a snapshot message travels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,50 +82,54 @@ pub struct OutgoingSnapshot {
     pub body: SnapshotBody,
 }
 
-/// The state of a snapshot, piece by piece. An error ends it, and whoever reads it must not take
-/// what came before for the whole.
+/// The state of a snapshot, piece by piece. An error ends it, and the reader must then treat the earlier pieces as
+/// incomplete.
 pub type SnapshotBody = Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Bytes>> + Send>>;
 
 /// What the transport asks of the node.
 pub trait Handler: Send + Sync + 'static {
     /// Takes a message; waits while the node has too many.
-    fn step(&self, message: Message) -> Answer<'_, ()>;
+    fn step(&self, message: Message) -> HandlerFuture<'_, ()>;
     /// A message could not be sent to a member.
     fn report_unreachable(&self, id: u64);
     /// A snapshot was received by a member, or was not.
     fn report_snapshot(&self, id: u64, ok: bool);
-    /// The state that belongs to a snapshot message, made so far that its first bytes come at
-    /// once: the other side waits for a few seconds only. `best` is the best form that the receiver takes. Engine files
-    /// may be of a later entry than the message, which is then replaced.
+    /// Opens the state for a snapshot message, prepared so that its first bytes are ready at once: the receiver waits
+    /// only a few seconds. `best` is the best form that the receiver accepts. Engine files may be of a later entry than
+    /// the message, which is then replaced.
     fn open_snapshot(
         &self,
         message: Message,
         best: SnapshotForm,
-    ) -> Answer<'_, Result<OutgoingSnapshot, String>>;
-    /// Takes a snapshot: returns when it is durable and raft has it, or why it was not taken.
+    ) -> HandlerFuture<'_, Result<OutgoingSnapshot, String>>;
+    /// Receives a snapshot. Returns when it is durable and raft has it, or with the reason why it was rejected.
     fn receive_snapshot(
         &self,
         message: Message,
         form: SnapshotForm,
         body: SnapshotBody,
-    ) -> Answer<'_, Result<(), String>>;
+    ) -> HandlerFuture<'_, Result<(), String>>;
     /// Another member says that this one was removed.
     fn removed(&self);
     /// Whether a member was removed.
     fn is_removed(&self, id: u64) -> bool;
     /// All members.
     fn members(&self) -> Vec<Member>;
-    /// Promotes a learner, on the leader, for who has this token.
-    fn promote(&self, id: u64, token: Option<String>) -> Answer<'_, Result<Vec<Member>, Error>>;
+    /// Promotes a learner, on the leader, on behalf of the client with this token.
+    fn promote(
+        &self,
+        id: u64,
+        token: Option<String>,
+    ) -> HandlerFuture<'_, Result<Vec<Member>, Error>>;
     /// Renews a lease, on the leader.
-    fn renew_lease(&self, id: i64) -> Answer<'_, Result<i64, Error>>;
-    /// What is left of a lease, on the leader.
+    fn renew_lease(&self, id: i64) -> HandlerFuture<'_, Result<i64, Error>>;
+    /// The remaining TTL of a lease, on the leader.
     fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
-    ) -> Answer<'_, Result<LeaseTimeToLiveResponse, Error>>;
+    ) -> HandlerFuture<'_, Result<LeaseTimeToLiveResponse, Error>>;
     /// The hash of the keys at a revision; 0 is the current one.
-    fn hash_kv(&self, revision: i64) -> Answer<'_, Result<MemberHash, Error>>;
+    fn hash_kv(&self, revision: i64) -> HandlerFuture<'_, Result<MemberHash, Error>>;
     /// The versions, as `/version` shows them.
     fn versions(&self) -> String;
     /// Whether the cluster is being downgraded.

@@ -1,5 +1,5 @@
-//! What waits to be sent to one member on one stream: bounded by bytes, attached to a connection
-//! whenever the other side opens one.
+//! The send queue for one member and one stream. It is bounded by bytes, and is attached to a connection whenever the
+//! other side opens one.
 
 use std::{
     pin::Pin,
@@ -22,8 +22,8 @@ use tokio::{
 use crate::codec::Stream;
 
 /// Bytes that may wait for one connection. Raft itself bounds what it sends ahead to a follower.
-const WAITING_BYTES: usize = 64 << 20;
-/// An idle stream is kept alive this often: etcd leaves one that is silent for five seconds.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// The keepalive interval of an idle stream: etcd closes one that is silent for five seconds.
 const HEARTBEAT: Duration = Duration::from_millis(1600);
 
 /// The sending end of a stream.
@@ -81,7 +81,7 @@ impl Outbound {
         let Some(connection) = &*attached else {
             return false;
         };
-        if connection.waiting.load(Ordering::Relaxed) > WAITING_BYTES {
+        if connection.waiting.load(Ordering::Relaxed) > MAX_QUEUED_BYTES {
             return false;
         }
         let frame = self.stream.encode(message);

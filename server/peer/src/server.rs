@@ -1,4 +1,4 @@
-//! What other members ask of this one.
+//! The handlers for requests from other members.
 
 use std::sync::Arc;
 
@@ -65,8 +65,8 @@ impl Transport {
         (status, headers, format!("{text}\n")).into_response()
     }
 
-    /// Why a request is none of a member that can be in one cluster with this one.
-    fn stranger(&self, headers: &HeaderMap) -> Option<Response> {
+    /// The error response if the sender has an incompatible version or belongs to another cluster.
+    fn check_compatibility(&self, headers: &HeaderMap) -> Option<Response> {
         if !self.is_compatible(headers) {
             return Some(self.refuse(StatusCode::PRECONDITION_FAILED, "incompatible version"));
         }
@@ -75,29 +75,28 @@ impl Transport {
         foreign.then(|| self.refuse(StatusCode::PRECONDITION_FAILED, hashkv::CLUSTER_MISMATCH))
     }
 
-    /// Why what a member posts is not taken. One that this member has not heard of is answered from
-    /// now on.
+    /// The error response if a member's POST is rejected. An unknown sender is added as a peer, so that it gets
+    /// responses from now on.
     fn refusal(self: &Arc<Self>, headers: &HeaderMap) -> Option<Response> {
-        if let Some(refusal) = self.stranger(headers) {
+        if let Some(refusal) = self.check_compatibility(headers) {
             return Some(refusal);
         }
         let from = u64::from_str_radix(&text(headers, "x-server-from"), 16).ok();
         if from.is_some_and(|from| self.handler.is_removed(from)) {
-            let told = "the member has been removed from the cluster";
-            return Some(self.refuse(StatusCode::GONE, told));
+            let reason = "the member has been removed from the cluster";
+            return Some(self.refuse(StatusCode::GONE, reason));
         }
         let to = text(headers, "x-raft-to");
         if !to.is_empty() && to != ids::to_text(self.config.member_id) {
             return Some(self.refuse(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
         }
         if let Some(from) = from.filter(|from| self.peer(*from).is_none()) {
-            self.meet(from, &text(headers, "x-peerurls"));
+            self.add_unknown_peer(from, &text(headers, "x-peerurls"));
         }
         None
     }
 
-    /// Whether a member is not too old for this one, nor this one for it. One that does not say is
-    /// of etcd 2.0.
+    /// Whether neither member is too old for the other. A member that sends no version counts as etcd 2.0.
     fn is_compatible(&self, headers: &HeaderMap) -> bool {
         let version = |name| text(headers, name).parse().map(Version::release);
         let (server, min) = (
@@ -109,7 +108,7 @@ impl Transport {
     }
 
     fn stream(self: &Arc<Self>, headers: &HeaderMap, from: &str, stream: Stream) -> Response {
-        if let Some(refusal) = self.stranger(headers) {
+        if let Some(refusal) = self.check_compatibility(headers) {
             return refusal;
         }
         let Ok(from) = u64::from_str_radix(from, 16) else {
@@ -119,8 +118,8 @@ impl Transport {
             return self.refuse(StatusCode::GONE, "removed member");
         }
         let Some(peer) = self.peer(from) else {
-            // It comes again soon.
-            self.meet(from, &text(headers, "x-peerurls"));
+            // The sender retries soon.
+            self.add_unknown_peer(from, &text(headers, "x-peerurls"));
             return self.refuse(StatusCode::NOT_FOUND, "error sender not found");
         };
         if text(headers, "x-raft-to") != ids::to_text(self.config.member_id) {
@@ -177,7 +176,7 @@ async fn take_snapshot(State(transport): Shared, headers: HeaderMap, body: Body)
         .into_response()
 }
 
-/// The form that etcd's prober reads. It warns of clocks that differ, so the time is there.
+/// The format that etcd's prober reads. It includes the time, because the prober warns about clock skew.
 async fn probing(State(transport): Shared) -> Response {
     let now = transport.handler.wall_clock();
     let body = json!({ "OK": true, "Now": now }).to_string();
@@ -255,7 +254,7 @@ async fn time_to_live(State(transport): Shared, body: Bytes) -> Response {
     };
     match transport.handler.lease_time_to_live(request).await {
         Ok(mut response) => {
-            // A member that is etcd reads the header without looking whether there is one.
+            // An etcd member reads the header without checking that it exists.
             response.header.get_or_insert_default();
             let response = LeaseInternalResponse {
                 lease_time_to_live_response: Some(response),

@@ -1,6 +1,6 @@
-//! A snapshot on its way: one POST whose body is the message and then the database, of any length,
-//! as etcd sends and takes it. Before each snapshot the receiver is probed: a Cairn names the format of its engine, and
-//! gets the files of one instead of the database if the formats are equal.
+//! Sends and receives snapshots as etcd does: one POST whose body is the message and then the database, of any length.
+//! The receiver is probed before each snapshot. A Cairn member reports its engine format, and gets engine files instead
+//! of the database if the formats are equal.
 
 use std::{
     io::{self, ErrorKind},
@@ -31,18 +31,18 @@ use crate::{
     transport::Peer,
 };
 
-/// The longest message before a database: the members are in it, and nothing that grows with keys.
+/// Maximum size of the message before a database. It holds the members, and nothing that grows with the keys.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// A snapshot that gets no further for so long is given up.
-pub const STANDSTILL: Duration = Duration::from_secs(30);
-/// How long the other side may take to make a whole one durable, whatever its length,
-const ANSWER: Duration = Duration::from_secs(120);
-/// and how many bytes it reads again in a second at least, to check them.
+/// A snapshot transfer that makes no progress for this long is aborted.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the receiver may take to make a complete snapshot durable, plus the time to verify it.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The lowest rate, in bytes per second, at which the receiver is expected to verify a snapshot.
 const CHECKED_PER_SECOND: u64 = 20 << 20;
-/// The length of the message stands before it.
+/// The size of the length prefix of the message.
 const LENGTH_BYTES: usize = 8;
 
-/// Sends a snapshot to a member and tells raft how it ended.
+/// Sends a snapshot to a member, and reports the result to raft.
 pub(crate) async fn send(transport: Arc<Transport>, peer: Weak<Peer>, message: Message) {
     let to = message.to.unwrap_or_default();
     let mut index = snapshot_index(&message);
@@ -117,45 +117,45 @@ async fn send_to(
         let headers = request.headers_mut();
         headers.insert(ENGINE_FORMAT, HeaderValue::from(own_format));
     }
-    let answer = transport.client().send_patiently(request);
+    let answer = transport.client().send_without_timeout(request);
     let answer = watch(answer, &sent).await?;
     match answer.status() {
         StatusCode::NO_CONTENT => Ok(sent.load(Relaxed) & !ENDED),
-        status => Err(format!("it answers {status}")),
+        status => Err(format!("the member responded with {status}")),
     }
 }
 
-/// Marks a count as the last one.
+/// The bit that marks a byte count as final.
 const ENDED: u64 = 1 << 63;
 
-/// Waits for an answer for as long as what is sent gets on.
+/// Waits for the response for as long as the transfer makes progress.
 async fn watch<T>(
     answer: impl Future<Output = Result<T, String>>,
     sent: &AtomicU64,
 ) -> Result<T, String> {
     tokio::pin!(answer);
-    let mut looks = interval(Duration::from_secs(1));
+    let mut ticks = interval(Duration::from_secs(1));
     let mut last = (0, tokio::time::Instant::now());
     loop {
         tokio::select! {
             answer = &mut answer => return answer,
-            _ = looks.tick() => {}
+            _ = ticks.tick() => {}
         }
         let now = sent.load(Relaxed);
         if now != last.0 {
             last = (now, tokio::time::Instant::now());
         }
         let limit = match now & ENDED {
-            0 => STANDSTILL,
-            _ => ANSWER + Duration::from_secs((now & !ENDED) / CHECKED_PER_SECOND),
+            0 => STALL_TIMEOUT,
+            _ => RESPONSE_TIMEOUT + Duration::from_secs((now & !ENDED) / CHECKED_PER_SECOND),
         };
         if last.1.elapsed() > limit {
-            return Err(format!("it stands still after {} bytes", now & !ENDED));
+            return Err(format!("the transfer stalled after {} bytes", now & !ENDED));
         }
     }
 }
 
-/// Counts what goes through, so that a standstill is noticed.
+/// Counts the bytes sent, so that a stalled transfer is noticed.
 struct Counted {
     inner: SnapshotBody,
     sent: Arc<AtomicU64>,
@@ -199,7 +199,7 @@ pub(crate) async fn receive(
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
     if message.r#type != Some(MessageType::MsgSnap as i32) {
-        let text = "this is no snapshot message\n".to_owned();
+        let text = "this is not a snapshot message\n".to_owned();
         return (StatusCode::METHOD_NOT_ALLOWED, text);
     }
     let from = message.from.unwrap_or_default();
@@ -212,16 +212,16 @@ pub(crate) async fn receive(
         "receiving database snapshot"
     );
     let rest = tokio_stream::once(Ok(rest));
-    let chunks = chunks.timeout(STANDSTILL).map(|chunk| match chunk {
+    let chunks = chunks.timeout(STALL_TIMEOUT).map(|chunk| match chunk {
         Ok(chunk) => chunk.map_err(io::Error::other),
         Err(_) => Err(io::Error::new(
             ErrorKind::TimedOut,
-            "the snapshot stands still",
+            "the snapshot transfer stalled",
         )),
     });
     let body: SnapshotBody = Box::pin(rest.chain(chunks));
     let handler = Arc::clone(&transport.handler);
-    // In a task of its own: this one is dropped when the sender goes, and would leave things undone.
+    // In its own task: this one is dropped when the sender disconnects, and would leave the work half done.
     let taken = tokio::spawn(async move { handler.receive_snapshot(message, form, body).await });
     let taken = taken.await.unwrap_or_else(|error| Err(error.to_string()));
     match taken {
@@ -250,8 +250,9 @@ where
     let mut length = None;
     loop {
         while read.len() < wanted {
-            let chunk = timeout(STANDSTILL, chunks.next()).await;
-            let chunk = chunk.map_err(|_| "the snapshot's message does not come".to_owned())?;
+            let chunk = timeout(STALL_TIMEOUT, chunks.next()).await;
+            let chunk =
+                chunk.map_err(|_| "timed out waiting for the snapshot's message".to_owned())?;
             let chunk = chunk.ok_or("the snapshot ends before its message does")?;
             read.extend_from_slice(&chunk.map_err(|error| error.to_string())?);
         }

@@ -22,7 +22,7 @@ use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle, time::timeout};
 use tokio_stream::StreamExt as _;
 
 use crate::{
-    Answer, Client, Config, Handler, HashError, MemberHash, OutgoingSnapshot, SnapshotBody,
+    Client, Config, Handler, HandlerFuture, HashError, MemberHash, OutgoingSnapshot, SnapshotBody,
     SnapshotForm, Transport, router,
 };
 
@@ -45,7 +45,7 @@ struct Node {
 }
 
 impl Handler for Node {
-    fn step(&self, message: Message) -> Answer<'_, ()> {
+    fn step(&self, message: Message) -> HandlerFuture<'_, ()> {
         self.stepped.send(message).unwrap();
         Box::pin(async {})
     }
@@ -62,7 +62,7 @@ impl Handler for Node {
         &self,
         message: Message,
         best: SnapshotForm,
-    ) -> Answer<'_, Result<OutgoingSnapshot, String>> {
+    ) -> HandlerFuture<'_, Result<OutgoingSnapshot, String>> {
         let pieces = self.database.lock().clone();
         let pieces = pieces
             .into_iter()
@@ -80,7 +80,7 @@ impl Handler for Node {
         message: Message,
         form: SnapshotForm,
         mut body: SnapshotBody,
-    ) -> Answer<'_, Result<(), String>> {
+    ) -> HandlerFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let mut database = Vec::new();
             let read = loop {
@@ -112,7 +112,11 @@ impl Handler for Node {
         }]
     }
 
-    fn promote(&self, id: u64, token: Option<String>) -> Answer<'_, Result<Vec<Member>, Error>> {
+    fn promote(
+        &self,
+        id: u64,
+        token: Option<String>,
+    ) -> HandlerFuture<'_, Result<Vec<Member>, Error>> {
         Box::pin(async move {
             match id {
                 1 => Ok(self.members()),
@@ -123,7 +127,7 @@ impl Handler for Node {
         })
     }
 
-    fn renew_lease(&self, id: i64) -> Answer<'_, Result<i64, Error>> {
+    fn renew_lease(&self, id: i64) -> HandlerFuture<'_, Result<i64, Error>> {
         Box::pin(async move {
             match id {
                 7 => Ok(60),
@@ -135,7 +139,7 @@ impl Handler for Node {
     fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
-    ) -> Answer<'_, Result<LeaseTimeToLiveResponse, Error>> {
+    ) -> HandlerFuture<'_, Result<LeaseTimeToLiveResponse, Error>> {
         Box::pin(async move {
             match request.id {
                 7 => Ok(LeaseTimeToLiveResponse {
@@ -149,7 +153,7 @@ impl Handler for Node {
         })
     }
 
-    fn hash_kv(&self, revision: i64) -> Answer<'_, Result<MemberHash, Error>> {
+    fn hash_kv(&self, revision: i64) -> HandlerFuture<'_, Result<MemberHash, Error>> {
         Box::pin(async move {
             match revision {
                 ..5 => Err(Error::Compacted),
@@ -503,6 +507,9 @@ async fn members_hash_their_keys_for_their_own_cluster() {
     assert_eq!(ask(9, 4).await, HashError::Compacted);
     assert_eq!(ask(9, 10).await, HashError::FutureRevision);
     assert_eq!(ask(8, 7).await, HashError::ClusterMismatch);
-    let nobody = client.hash_kv(9, &urls[..1], 7, LIMIT).await.unwrap_err();
-    assert!(matches!(nobody, HashError::NoAnswer(_)), "{nobody}");
+    let unreachable = client.hash_kv(9, &urls[..1], 7, LIMIT).await.unwrap_err();
+    assert!(
+        matches!(unreachable, HashError::NoAnswer(_)),
+        "{unreachable}"
+    );
 }

@@ -1,4 +1,4 @@
-//! The members that this one talks with: what goes to each, and the tasks that read from each.
+//! The peers of this member: what is sent to each, and the tasks that read from each.
 
 use std::{
     collections::HashMap,
@@ -28,14 +28,14 @@ use crate::{
     snapshot,
 };
 
-/// Rest between two attempts to open a stream, as in etcd.
+/// The delay between two attempts to open a stream, as in etcd.
 const REDIAL: Duration = Duration::from_millis(100);
 /// Messages that may wait for the pipeline, which is for when no stream is attached.
 const PIPELINE: usize = 64;
-/// Bytes that are read of why a member refuses a stream.
+/// Maximum number of bytes read from the response that rejects a stream.
 const MAX_REFUSAL: usize = 1 << 10;
-/// Members that are talked with, from which on one that nobody has told this member of is not.
-const MAX_MET: usize = 64;
+/// With this many peers, unknown senders are no longer added as peers.
+const MAX_PEERS_FOR_UNKNOWN_SENDERS: usize = 64;
 
 /// Talks with all other members.
 pub struct Transport {
@@ -51,7 +51,7 @@ pub struct Transport {
 pub(crate) struct Peer {
     pub id: u64,
     pub urls: Mutex<Vec<String>>,
-    /// Calls that it did not take: each goes to the URL behind the one before.
+    /// The number of failed calls. After each, the next URL is used.
     failed_calls: AtomicUsize,
     pub message: Outbound,
     pub append: Outbound,
@@ -63,14 +63,14 @@ pub(crate) struct Peer {
     tasks: Mutex<JoinSet<()>>,
 }
 
-/// What went to and came from a member since this one knows it.
+/// The traffic to and from a member since it was added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traffic {
     /// The member.
     pub id: u64,
-    /// Whether it can be heard now.
+    /// Whether a stream from it is open.
     pub active: bool,
-    /// How often it could be heard no longer.
+    /// How often it became inactive.
     pub lost: u64,
     /// Bytes of messages sent on streams.
     pub sent_bytes: u64,
@@ -78,11 +78,11 @@ pub struct Traffic {
     pub received_bytes: u64,
     /// Messages that could not be sent.
     pub unsent: u64,
-    /// Streams and messages that brought what cannot be read.
+    /// Streams and messages from it that could not be decoded.
     pub unreceived: u64,
 }
 
-/// How well it can be heard.
+/// The state of the streams from a peer.
 #[derive(Debug, Default)]
 struct Link {
     open_streams: usize,
@@ -99,19 +99,19 @@ impl Peer {
         }
     }
 
-    /// Its URLs in turn, after so many that failed.
+    /// The URL to use after `failed` failures. The URLs are used in turn.
     fn url_after(&self, failed: usize) -> Option<String> {
         let urls = self.urls.lock();
         urls.get(failed % urls.len().max(1)).cloned()
     }
 
-    /// Where it is called: at the next of its URLs after each call that failed.
+    /// The URL for the next call. It changes after each failed call.
     pub fn url(&self) -> String {
         let failed = self.failed_calls.load(Relaxed);
         self.url_after(failed).unwrap_or_default()
     }
 
-    /// Notes that it did not take a call.
+    /// Records a failed call.
     pub fn call_failed(&self) {
         self.failed_calls.fetch_add(1, Relaxed);
     }
@@ -165,12 +165,12 @@ impl Transport {
         })
     }
 
-    /// For calls with an answer.
+    /// The client for short calls.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Begins to talk with a member; one that is known gets these URLs.
+    /// Adds a peer, or updates the URLs of a known one.
     pub fn add_peer(self: &Arc<Self>, id: u64, urls: Vec<String>) {
         if id == self.config.member_id {
             return;
@@ -211,17 +211,17 @@ impl Transport {
         peers.insert(id, peer);
     }
 
-    /// Begins to talk with a member that this one has not heard of: it may have been down while the
-    /// others were replaced, and learns who they are from their log, which needs its answers.
-    pub(crate) fn meet(self: &Arc<Self>, id: u64, urls: &str) {
+    /// Adds a sender that this member does not know as a peer. This member may have been down while the others were
+    /// replaced. It learns about them from their log, which they can only send if it responds.
+    pub(crate) fn add_unknown_peer(self: &Arc<Self>, id: u64, urls: &str) {
         let urls: Vec<String> = urls.split(',').map(str::to_owned).collect();
         let is_url = |url: &String| at(url, "/").is_ok();
-        if urls.iter().all(is_url) && self.peers.lock().len() < MAX_MET {
+        if urls.iter().all(is_url) && self.peers.lock().len() < MAX_PEERS_FOR_UNKNOWN_SENDERS {
             self.add_peer(id, urls);
         }
     }
 
-    /// Ends talking with a member.
+    /// Removes a peer, and closes its streams.
     pub fn remove_peer(&self, id: u64) {
         let removed = self.peers.lock().remove(&id);
         if let Some(peer) = removed {
@@ -236,7 +236,7 @@ impl Transport {
         }
     }
 
-    /// Ends talking with everybody.
+    /// Removes all peers.
     pub fn stop(&self) {
         let ids: Vec<u64> = self.peers.lock().keys().copied().collect();
         for id in ids {
@@ -244,20 +244,20 @@ impl Transport {
         }
     }
 
-    /// Since when a member can be heard; `None` when it cannot.
+    /// Since when a member is active; `None` when it is not.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
         let peers = self.peers.lock();
         peers.get(&id).and_then(|peer| peer.link.lock().since)
     }
 
-    /// Sends messages; never waits. What cannot be sent is dropped, and raft told of it.
+    /// Sends messages without blocking. A message that cannot be sent is dropped and reported to raft.
     pub fn send(self: &Arc<Self>, messages: Vec<Message>) {
         for message in messages {
             let to = message.to.unwrap_or_default();
             let is_snapshot = message.r#type == Some(MessageType::MsgSnap as i32);
             let Some(peer) = self.peer(to) else {
                 if is_snapshot {
-                    // Raft sends nothing else there until it hears.
+                    // Raft sends nothing else to that member until it gets a report.
                     self.handler.report_snapshot(to, false);
                 }
                 continue;
@@ -276,7 +276,7 @@ impl Transport {
         }
     }
 
-    /// How much went to and came from each member, by its ID.
+    /// The traffic to and from each member, by its ID.
     pub fn traffic(&self) -> Vec<Traffic> {
         let peers = self.peers.lock();
         let mut traffic: Vec<Traffic> = peers.values().map(|peer| peer.traffic()).collect();
@@ -288,7 +288,7 @@ impl Transport {
         self.peers.lock().get(&id).cloned()
     }
 
-    /// A request with the headers by which members know each other.
+    /// A request with the headers by which members identify each other.
     pub(crate) fn request(
         &self,
         method: Method,
@@ -312,7 +312,7 @@ impl Transport {
     }
 }
 
-/// Opens a stream of a member again and again, and steps what it brings.
+/// Keeps a stream from a member open, reconnecting as needed, and steps its messages.
 async fn read(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
     let mut attempt = 0;
     let mut logged = String::new();
@@ -346,7 +346,7 @@ async fn read(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
                 );
                 peer.closed(&error);
             }
-            // Once for each reason: a member that is away is asked ten times a second.
+            // Once for each reason: an unreachable member is dialed ten times a second.
             Err(error) if error != logged => {
                 warn!(
                     "stream-reader-type" = kind,
@@ -386,12 +386,12 @@ async fn open(
             Err(format!("peer {other} failed to find local node {own}"))
         }
         status => {
-            // It says why in a few words, as that it is of another cluster.
+            // The body has a short reason, such as a cluster ID mismatch.
             let body = Limited::new(response.into_body(), MAX_REFUSAL).collect();
-            let said = timeout(REDIAL, body).await.ok().and_then(Result::ok);
-            let said = said.map(|said| said.to_bytes()).unwrap_or_default();
-            let said = String::from_utf8_lossy(&said);
-            Err(format!("{}: {}", status, said.trim()))
+            let reason = timeout(REDIAL, body).await.ok().and_then(Result::ok);
+            let reason = reason.map(|reason| reason.to_bytes()).unwrap_or_default();
+            let reason = String::from_utf8_lossy(&reason);
+            Err(format!("{}: {}", status, reason.trim()))
         }
     }
 }

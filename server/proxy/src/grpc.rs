@@ -1,5 +1,4 @@
-//! etcd's proxy for gRPC: clients' calls are answered with what members say, and what many ask for at
-//! once members are asked once.
+//! etcd's gRPC proxy. It forwards calls to members, caches reads, and coalesces watches and lease renewals.
 
 mod cache;
 mod call;
@@ -34,7 +33,7 @@ use tonic::Status;
 use tower::ServiceExt;
 
 use cache::Cache;
-use call::{Call, Keep, Room};
+use call::{Call, Keep, MemoryBudget};
 pub use cluster::Advertised;
 use cluster::Known;
 use feeds::Feeds;
@@ -44,22 +43,22 @@ use members::Members;
 pub use members::{BadEndpoint, Calls};
 use namespace::Namespace;
 
-/// How a proxy for gRPC works.
+/// The settings of a gRPC proxy.
 #[derive(Clone, Debug)]
 pub struct GrpcOptions {
-    /// How members are reached.
+    /// How to connect to members.
     pub calls: Calls,
-    /// What stands before all keys in the store.
+    /// The prefix added to all keys.
     pub namespace: String,
-    /// Where owners of keys are named. Without it this proxy owns none.
+    /// The key prefix that records the owners of keys; empty disables leasing.
     pub leasing_prefix: String,
-    /// Whether a read of what a member has is never older than what clients have seen before.
+    /// Whether a serializable read never returns an older revision than clients have already seen.
     pub ordering: bool,
-    /// What clients are told when they ask who the members are.
+    /// What the proxy returns as the member list.
     pub advertised: Advertised,
 }
 
-/// A proxy for gRPC. Clones are cheap and share all they know.
+/// A gRPC proxy. Clones are cheap and share their state.
 #[derive(Clone, Debug)]
 pub struct Grpc(Arc<Proxy>);
 
@@ -70,9 +69,9 @@ struct Proxy {
     max_recv_bytes: usize,
     namespace: Namespace,
     ordering: bool,
-    /// The last revision that clients have seen, where that counts.
+    /// The highest revision that clients have seen, for `ordering`.
     seen: AtomicI64,
-    room: Room,
+    budget: MemoryBudget,
     leasing: Option<Leasing>,
     cache: Arc<Cache>,
     feeds: Arc<Feeds>,
@@ -82,10 +81,10 @@ struct Proxy {
 }
 
 impl Grpc {
-    /// A proxy that calls nobody yet.
+    /// Creates a proxy. It does not connect yet.
     ///
     /// # Errors
-    /// An endpoint that names no member.
+    /// An endpoint is invalid.
     pub fn new(options: &GrpcOptions) -> Result<Self, BadEndpoint> {
         let members = Members::new(&options.calls)?;
         let namespace = Namespace::new(&options.namespace);
@@ -98,7 +97,7 @@ impl Grpc {
             namespace,
             ordering: options.ordering,
             seen: AtomicI64::new(0),
-            room: Room::default(),
+            budget: MemoryBudget::default(),
             leasing: Leasing::new(&options.leasing_prefix),
             cache: Arc::default(),
             renewals: Renewals::default(),
@@ -107,9 +106,8 @@ impl Grpc {
         })))
     }
 
-    /// What it does by itself: it looks who the members are every `sync_interval`, if there is one, and
-    /// keeps other proxies knowing of it, and itself of them, if it is to. The tasks end with what is
-    /// returned.
+    /// Starts the background tasks that are configured: refreshing the member list every `sync_interval`, registering
+    /// this proxy, and following other proxies. Dropping the result ends the tasks.
     pub fn start(&self, sync_interval: Option<Duration>) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         if let Some(interval) = sync_interval {
@@ -132,8 +130,8 @@ impl Grpc {
         tasks
     }
 
-    /// Answers gRPC; what is none goes to `other`. What stands `around` answers gets the calls of services
-    /// that there are.
+    /// Serves gRPC, and passes other requests to `other`. `around` wraps the router that gets the calls of known
+    /// services.
     pub fn router(&self, around: impl FnOnce(Router) -> Router, other: Router) -> Router {
         let proxy = Arc::clone(&self.0);
         let answer = move |request| Arc::clone(&proxy).serve(request);
@@ -204,10 +202,10 @@ impl Proxy {
         answered.unwrap_or_else(|status| status.into_http())
     }
 
-    /// Answers a call with one request.
+    /// Serves a call that has a single request.
     async fn answer_one(&self, request: Request) -> Result<Response, Status> {
         let path = request.uri().path().to_owned();
-        let call = Call::read(request, self.max_send_bytes, &self.room).await?;
+        let call = Call::read(request, self.max_send_bytes, &self.budget).await?;
         match path.as_str() {
             "/etcdserverpb.KV/Range" => self.range(call).await,
             "/etcdserverpb.KV/Put" => self.put(call).await,
@@ -221,7 +219,7 @@ impl Proxy {
         }
     }
 
-    /// Passes a call and its answers on as they are.
+    /// Forwards a call and its responses unchanged.
     async fn forward(&self, call: &Call) -> Result<Response, Status> {
         let response = self.members.ask(call).await?;
         Ok(self.pass(response, None))
@@ -231,7 +229,7 @@ impl Proxy {
         call::pass(response, self.max_recv_bytes, keep)
     }
 
-    /// A member's answer of one message.
+    /// Sends a unary call to a member and decodes the response.
     async fn answer<M: Message + Default>(&self, call: &Call) -> Result<M, Status> {
         let response = self.members.ask(call).await?;
         call::message(response, self.max_recv_bytes).await

@@ -1,7 +1,7 @@
-//! Between clients and members.
+//! Proxies between clients and members.
 //!
-//! Owns: etcd's TCP gateway, which leads each connection to one member and looks at no byte of it; and
-//! etcd's proxy for gRPC, which takes calls and asks members once for what many want.
+//! Owns: etcd's TCP gateway, which forwards each connection to one member without inspecting it; and etcd's gRPC proxy,
+//! which caches reads and coalesces watches and lease renewals.
 //!
 //! Must never know: flags, DNS records, or how a client's connection is accepted.
 //!

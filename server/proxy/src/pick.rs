@@ -1,5 +1,4 @@
-//! Which endpoint the next connection goes to: RFC 2782's rules for SRV records, and one after the
-//! other where those have no say.
+//! Picks the endpoint for the next connection: by RFC 2782's rules for SRV records, otherwise round-robin.
 
 use std::sync::{
     Arc,
@@ -8,25 +7,25 @@ use std::sync::{
 
 use tokio::sync::{Notify, Semaphore};
 
-/// Of a hundred connections this many may go to endpoints without weight, beside some that have one:
-/// RFC 2782 gives them a very small chance, and etcd this one.
+/// The percentage of connections for endpoints of weight 0, when others have a weight. RFC 2782 gives them a very small
+/// chance; the value is etcd's.
 const WEIGHTLESS_OF_100: u32 = 1;
 
-/// Where a member may be.
+/// The address of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// Its host name or address.
     pub host: String,
     /// Its port.
     pub port: u16,
-    /// Of the SRV record: only the lowest of those that can be reached are used.
+    /// The SRV priority. Only reachable endpoints with the lowest value are used.
     pub priority: u16,
-    /// Of the SRV record: its share of the connections; 0 for a very small one.
+    /// The SRV weight: its share of the connections. 0 means a very small share.
     pub weight: u16,
 }
 
 impl Endpoint {
-    /// One that nobody says more of.
+    /// An endpoint without priority or weight.
     pub fn new(host: String, port: u16) -> Self {
         Self {
             host,
@@ -36,7 +35,7 @@ impl Endpoint {
         }
     }
 
-    /// As it is dialled and named in logs.
+    /// The address for dialing and for logs.
     pub fn address(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -46,19 +45,19 @@ impl Endpoint {
     }
 }
 
-/// An endpoint, and whether it could be reached when that was last tried.
+/// An endpoint, and whether it was reachable at the last attempt.
 #[derive(Debug)]
 pub(crate) struct Remote {
     endpoint: Endpoint,
     pub address: String,
     active: AtomicBool,
-    /// Places for connections that have had no byte from it.
+    /// Permits for connections that have received no byte from it yet.
     pub unanswered: Arc<Semaphore>,
-    /// Connections that wait for such a place.
+    /// Number of connections that wait for a permit.
     pub queued: AtomicUsize,
-    /// Connections that were answered.
+    /// Number of connections that got a response.
     pub answered: AtomicUsize,
-    /// Ends all connections that wait for an answer or for a place.
+    /// Closes all connections that wait for a response or a permit.
     pub given_up: Notify,
 }
 
@@ -75,7 +74,7 @@ impl Remote {
         self.active.load(Ordering::Acquire)
     }
 
-    /// Says whether it can be reached; returns whether that is news.
+    /// Records whether it is reachable, and returns whether that changed.
     pub fn set_active(&self, active: bool) -> bool {
         self.active.swap(active, Ordering::AcqRel) != active
     }
@@ -89,7 +88,7 @@ pub(crate) struct Remotes {
 }
 
 impl Remotes {
-    /// Each takes `max_unanswered` connections that have had no answer yet.
+    /// Each endpoint allows `max_unanswered` connections that have no response yet.
     pub fn new(endpoints: Vec<Endpoint>, max_unanswered: usize) -> Self {
         let remote = |endpoint: Endpoint| Remote {
             address: endpoint.address(),
@@ -110,12 +109,12 @@ impl Remotes {
         &self.all
     }
 
-    /// The place of the next one; `None` when none can be reached.
+    /// The index of the next endpoint; `None` if none is reachable.
     pub fn pick(&self) -> Option<usize> {
         self.pick_by(|below| rand::random_range(0..below))
     }
 
-    /// The same with `random` numbers of `0..below`.
+    /// Like `pick`, with `random(below)` returning a number in `0..below`.
     fn pick_by(&self, mut random: impl FnMut(u32) -> u32) -> Option<usize> {
         let active = || (0..self.all.len()).filter(|&at| self.all[at].is_active());
         let endpoint = |at: usize| &self.all[at].endpoint;

@@ -1,4 +1,5 @@
-//! A connection comes in, one goes out, and bytes go both ways until both sides are done.
+//! The TCP gateway. It opens one connection to a member for each client, and copies bytes both ways until both sides
+//! are done.
 
 use std::{
     io,
@@ -24,33 +25,32 @@ use tracing::{debug, info, warn};
 
 use crate::pick::{Endpoint, Remote, Remotes};
 
-/// How long an endpoint has to take a connection. etcd waits as long as the system does, some two
-/// minutes, with the client before it.
-const CONNECT: Duration = Duration::from_secs(10);
-/// Time between two tries of endpoints that could not be reached, when nobody says.
+/// The timeout for connecting to an endpoint. etcd uses the system's timeout of about two minutes, while the client
+/// waits.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default retry delay for unreachable endpoints.
 const RETRY: Duration = Duration::from_secs(300);
-/// It is never shorter.
-const SHORTEST_RETRY: Duration = Duration::from_millis(10);
-/// Bytes that wait in each direction of a connection, at most.
+/// The minimum retry delay.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// The buffer size for each direction of a connection, in bytes.
 const BUFFER: usize = 16 << 10;
-/// Connections that are asked after so long of silence, so often, whether they live, as those of Go's
-/// programs: of one whose other end is gone nothing is left after some minutes.
+/// The TCP keepalive interval and probe count, as in Go. A connection whose peer is gone closes after a few minutes.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_TRIES: u32 = 9;
-/// After a failed accept, as for want of file descriptors, the loop rests so long.
-const ACCEPT_REST: Duration = Duration::from_millis(50);
+/// The pause after a failed accept, for example when file descriptors run out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// How a proxy works.
+/// The settings of a TCP gateway.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Time between two tries of an endpoint that could not be reached; 5 minutes when zero.
+    /// The retry delay for an unreachable endpoint; 5 minutes when zero.
     pub retry_delay: Duration,
-    /// Clients that are served at once; more wait to be accepted.
+    /// Maximum number of concurrent clients; more wait to be accepted.
     pub max_connections: usize,
-    /// Maximum number of connections to one endpoint that have had no byte from it; more wait. An endpoint that
-    /// leads back to this gateway never answers, and would otherwise multiply connections without end.
+    /// Maximum number of connections to one endpoint that have received no byte from it; more wait. An endpoint that
+    /// loops back to this gateway never responds, and would otherwise multiply connections without limit.
     pub max_unanswered: usize,
-    /// A connection without an answer ends after this time, if others wait for its place.
+    /// A connection without a response is closed after this time, if others wait for its permit.
     pub answer_timeout: Duration,
 }
 
@@ -60,16 +60,16 @@ pub struct Tcp {
     remotes: Remotes,
     retry_delay: Duration,
     answer_timeout: Duration,
-    /// One place is always taken, for the next client.
+    /// One permit is always held for the next client.
     pub(crate) room: Arc<Semaphore>,
 }
 
 impl Tcp {
-    /// A proxy that leads to these.
+    /// A proxy that forwards to these endpoints.
     pub fn new(endpoints: Vec<Endpoint>, options: Options) -> Arc<Self> {
         let retry_delay = match options.retry_delay {
             Duration::ZERO => RETRY,
-            delay => delay.max(SHORTEST_RETRY),
+            delay => delay.max(MIN_RETRY_DELAY),
         };
         Arc::new(Self {
             remotes: Remotes::new(endpoints, options.max_unanswered),
@@ -79,7 +79,7 @@ impl Tcp {
         })
     }
 
-    /// Serves whoever connects; never ends. When the task is dropped, so are all connections.
+    /// Serves clients forever. Dropping the future closes all connections.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         let all = self.remotes.all().iter();
         let endpoints: Vec<&str> = all.map(|remote| remote.address.as_str()).collect();
@@ -87,25 +87,25 @@ impl Tcp {
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&self).monitor());
         loop {
-            // What has ended is let go of, so that the set is no longer than the connections are many.
+            // Reap finished tasks, so that the set does not outgrow the number of connections.
             while tasks.try_join_next().is_some() {}
             let Ok(room) = Arc::clone(&self.room).acquire_owned().await else {
                 return;
             };
             match listener.accept().await {
                 Ok((client, _)) => {
-                    tasks.spawn(Arc::clone(&self).lead(client, room));
+                    tasks.spawn(Arc::clone(&self).forward(client, room));
                 }
                 Err(error) => {
                     debug!(%error, "could not accept a connection");
-                    sleep(ACCEPT_REST).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
     }
 
-    /// Leads a client to an endpoint. When none can be reached its connection ends.
-    async fn lead(self: Arc<Self>, mut client: TcpStream, _room: OwnedSemaphorePermit) {
+    /// Forwards a client to an endpoint. If none is reachable, its connection is closed.
+    async fn forward(self: Arc<Self>, mut client: TcpStream, _room: OwnedSemaphorePermit) {
         let Some((remote, mut member)) = self.connect(&client).await else {
             return;
         };
@@ -113,8 +113,8 @@ impl Tcp {
             keep_alive(stream);
         }
         let is_answered = Arc::clone(&member.is_answered);
-        // A side that has said all it has to say may still be answered: its end is passed on, and
-        // the connection ends when both sides have, or when one is broken.
+        // A half-close is forwarded, so a side that has finished sending still gets its response. The connection ends
+        // when both sides have closed, or when one fails.
         let both = copy_bidirectional_with_sizes(&mut client, &mut member, BUFFER, BUFFER);
         tokio::select! {
             both = both => if let Err(error) = both {
@@ -126,9 +126,9 @@ impl Tcp {
         }
     }
 
-    /// Returns when a connection has had no answer for too long while others wait for its place. If the endpoint
-    /// answered no connection in that time, all unanswered ones end at once: in a loop those that are left would cause
-    /// new ones.
+    /// Returns when a connection has had no response for too long while others wait for its permit. If the endpoint
+    /// responded to no connection in that time, all unanswered connections close at once: in a loop, any that remained
+    /// would cause new ones.
     async fn wait_unanswered(&self, remote: &Remote, is_answered: &AtomicBool) {
         loop {
             let answered = remote.answered.load(Relaxed);
@@ -162,7 +162,7 @@ impl Tcp {
             let mut place = Arc::clone(&remote.unanswered).try_acquire_owned().ok();
             if place.is_none() {
                 remote.queued.fetch_add(1, Relaxed);
-                // Places that are free because all ended are not for those that waited behind them.
+                // Permits freed by closing all connections must not go to the connections queued behind them.
                 place = tokio::select! {
                     biased;
                     () = remote.given_up.notified() => None,
@@ -197,11 +197,11 @@ impl Tcp {
         None
     }
 
-    /// Tries again and again to reach what could not be.
+    /// Retries unreachable endpoints periodically.
     async fn monitor(self: Arc<Self>) {
         let mut rounds = interval(self.retry_delay);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The first one is now.
+        // The first tick is immediate.
         rounds.tick().await;
         loop {
             rounds.tick().await;
@@ -232,7 +232,7 @@ impl Tcp {
     }
 }
 
-/// A connection to an endpoint, which has one of the places for unanswered ones until its first byte comes.
+/// A connection to an endpoint. It holds a permit for unanswered connections until its first byte arrives.
 struct Answering<'a> {
     stream: TcpStream,
     remote: &'a Remote,
@@ -248,7 +248,7 @@ impl AsyncRead for Answering<'_> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        // An end is no answer: it may be that of a connection that leads back here.
+        // EOF is not a response: it may come from a connection that loops back here.
         if buffer.filled().len() > before && self.place.take().is_some() {
             self.is_answered.store(true, Relaxed);
             self.remote.answered.fetch_add(1, Relaxed);
@@ -275,19 +275,19 @@ impl AsyncWrite for Answering<'_> {
     }
 }
 
-/// Whether a client has ended its connection and left nothing to read.
+/// Whether a client has closed its connection and left nothing to read.
 async fn has_ended(client: &TcpStream) -> bool {
     let peeked = timeout(Duration::ZERO, client.peek(&mut [0])).await;
     matches!(peeked, Ok(Ok(0) | Err(_)))
 }
 
-/// Names are looked up anew each time: a member may have moved.
+/// Resolves the name on each attempt, because a member may have moved.
 async fn dial(remote: &Remote) -> io::Result<TcpStream> {
     let dial = async {
         let addresses = resolve(remote.host(), remote.port()).await?;
         TcpStream::connect(addresses.as_slice()).await
     };
-    match timeout(CONNECT, dial).await {
+    match timeout(CONNECT_TIMEOUT, dial).await {
         Ok(dialled) => dialled,
         Err(_) => Err(io::Error::new(
             io::ErrorKind::TimedOut,
@@ -301,7 +301,7 @@ fn keep_alive(stream: &TcpStream) {
         .with_time(KEEPALIVE)
         .with_interval(KEEPALIVE)
         .with_retries(KEEPALIVE_TRIES);
-    // A connection that takes neither works all the same.
+    // The connection also works without these options.
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
     let _ = stream.set_nodelay(true);
 }

@@ -51,7 +51,7 @@ async fn proxy(endpoints: &[SocketAddr], max_connections: usize) -> (SocketAddr,
     (address, Task(tokio::spawn(proxy.serve(listener))))
 }
 
-/// Answers each connection, once that has said all it has to say, with `name` and what was said.
+/// After a client's half-close, responds with `name` and the bytes received.
 async fn echo(listener: TcpListener, name: u8) {
     loop {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -123,20 +123,20 @@ async fn without_any_endpoint_a_connection_ends() {
 }
 
 #[tokio::test]
-async fn who_comes_beyond_the_limit_waits_for_a_place() {
+async fn a_client_beyond_the_connection_limit_waits() {
     let (listener, member) = listen().await;
     let (address, _proxy) = proxy(&[member], 1).await;
     let first = TcpStream::connect(address).await.unwrap();
     let (held, _) = listener.accept().await.unwrap();
     let _second = TcpStream::connect(address).await.unwrap();
-    // Nothing can come of it for as long as the first one has the place.
+    // It is not forwarded while the first connection holds the permit.
     let early = tokio::time::timeout(SOON * 5, listener.accept()).await;
     assert!(early.is_err());
     drop((first, held));
     listener.accept().await.unwrap();
 }
 
-/// An address that passes on to `to` whatever comes, and how many connections that were at once, at most.
+/// Starts a forwarder to `to`. Returns its address, and its current and peak numbers of connections.
 async fn counted(to: SocketAddr) -> (SocketAddr, Arc<[AtomicUsize; 2]>, Task) {
     let (listener, address) = listen().await;
     let counts = Arc::new([const { AtomicUsize::new(0) }; 2]);
@@ -178,7 +178,7 @@ async fn a_gateway_that_leads_to_itself_through_another_makes_few_connections() 
     }
     let most = counts[1].load(Relaxed);
     assert!((UNANSWERED..=UNANSWERED + 1).contains(&most), "{most}");
-    // When the client is gone nothing goes round any more.
+    // The loop ends when the client disconnects.
     let began = std::time::Instant::now();
     while counts[0].load(Relaxed) > 0 {
         assert!(began.elapsed() < ANSWER * 20, "{counts:?}");
@@ -198,10 +198,10 @@ async fn connections_to_a_member_that_hangs_end_when_others_want_their_places() 
     for _ in 0..UNANSWERED {
         led.push(listener.accept().await.unwrap().0);
     }
-    // Nobody else comes: they may stay.
+    // No other client waits, so they stay open.
     sleep(ANSWER * 2).await;
     assert_eq!(silent[0].try_write(b"x").unwrap(), 1);
-    // One more waits for a place, until all of them are told that nothing comes. The next one is led again.
+    // One more waits for a permit, until all of them are closed. The next one is forwarded again.
     let mut one_more = TcpStream::connect(address).await.unwrap();
     let ended = tokio::time::timeout(ANSWER * 20, one_more.read(&mut [0])).await;
     assert!(matches!(ended, Ok(Ok(0) | Err(_))), "{ended:?}");

@@ -17,15 +17,15 @@ pub struct Report {
     /// The ID of the cluster that it follows, in hexadecimal.
     #[serde(rename = "clusterID")]
     pub cluster_id: String,
-    /// From when on every moment can be restored. `None` until there is a base that the log continues.
+    /// The start of the recoverable time range. `None` until there is a base that the log continues.
     pub recoverable_from: Option<i64>,
-    /// Until when. It does not advance while nothing is written.
+    /// The end of that range. It does not advance while nothing is written.
     pub recoverable_to: Option<i64>,
     /// For how long writes may be missing in the archive.
     pub lag_seconds: u64,
     /// When the newest base of the history was taken.
     pub last_base: Option<i64>,
-    /// When a test restore of the history passed last.
+    /// When a test restore of the history last passed.
     pub last_verified: Option<i64>,
     /// When `bases` were listed.
     pub listed: Option<i64>,

@@ -1,15 +1,14 @@
-//! The bootstrap guard: which member may make or join a cluster, decided from what is on its disk
-//! and what the operator wrote for it.
+//! The bootstrap guard: decides whether a member may create or join a cluster, from its disk and its bootstrap record.
 //!
-//! An empty disk is the dangerous case: a member that founds a cluster because its disk was lost
-//! makes a second, empty cluster under the name of the first. So under an operator a member with an
-//! empty disk does nothing that one certain record, made for one certain pod, does not name.
+//! An empty disk is the dangerous case. A member that bootstraps because its disk was lost creates a second, empty
+//! cluster with the name of the first. So under an operator, a member with an empty disk acts only on a record that
+//! names its pod, and only once.
 //!
-//! Owns: the [`Record`] (written by the operator, read by the server), the [`Identity`] (a file
-//! beside the data), the exit codes, the table, [`decide`], the sizing of disks, [`room`], and what
-//! backups report to the operator, [`backup`].
+//! Owns: the [`Record`] (written by the operator, read by the server), the [`Identity`] (a file beside the data), the
+//! exit codes, the decision table ([`decide`]), disk sizing ([`room`]), and the reports of backups to the operator
+//! ([`backup`]).
 //!
-//! Must never know: files, Kubernetes' API, or how a cluster is founded.
+//! Must never know: files, Kubernetes' API, or how a cluster is bootstrapped.
 //!
 //! Start reading in [`decide`].
 
@@ -20,33 +19,32 @@ pub mod room;
 
 use serde::{Deserialize, Serialize};
 
-/// The record's name in its ConfigMap, and so its file's name below the mount.
+/// The record's key in its ConfigMap, and so its file name in the mount.
 pub const RECORD_FILE: &str = "record.json";
 /// The identity's file, in the data directory beside `member/`.
 pub const IDENTITY_FILE: &str = "cairn-identity.json";
 
-/// The longest [`Record::record_id`], in bytes: it is the name of a file.
+/// Maximum length of [`Record::record_id`] in bytes. It is used as a file name.
 const MAX_RECORD_ID: usize = 200;
 
-/// What a member is told to begin with.
+/// A bootstrap record: the operator's instruction on how a member starts.
 ///
-/// Fields that it does not know are read over: an operator that is newer than its members may write
-/// some, and must not stop them with it.
+/// Unknown fields are ignored, so that a newer operator can add fields without stopping older members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Record {
-    /// Unique among all records that were ever written. It becomes a file's name: letters, digits,
-    /// `-`, `_` and `.` only.
+    /// Unique among all records that were ever written. It is used as a file name: only letters, digits, `-`, `_` and
+    /// `.`.
     #[serde(rename = "recordID")]
     pub record_id: String,
-    /// UID of the object that the cluster belongs to.
+    /// UID of the EtcdCluster.
     #[serde(rename = "clusterUID")]
     pub cluster_uid: String,
     /// Name of the member that it is for.
     pub member: String,
-    /// What it may do.
+    /// What the member may do.
     pub action: Action,
-    /// The one pod that may do it.
+    /// UID of the only pod that may do it.
     #[serde(
         rename = "memberPodUID",
         default,
@@ -65,25 +63,25 @@ pub struct Record {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
-    /// Nothing; with data neither.
+    /// Wait, even with data.
     Hold,
-    /// Found a cluster.
+    /// Bootstrap a new cluster.
     New,
-    /// Join the cluster that exists.
+    /// Join the existing cluster.
     Join,
-    /// Nothing: its data must be there.
+    /// Run on existing data. An empty disk is refused.
     Run,
     /// Reserved, and refused. Restored data are on the disk before their member starts.
     Restore,
-    /// Nothing; with data, go on alone: what it has becomes the whole cluster, once for each record.
+    /// Force a new one-member cluster from existing data, once for each record. An empty disk is refused.
     ForceNew,
 }
 
-/// Whose data a disk holds. Written and synced before the first data are.
+/// Identifies the owner of the data on a disk. It is written and synced before the first data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Identity {
-    /// UID of the object that the cluster belongs to.
+    /// UID of the EtcdCluster.
     #[serde(rename = "clusterUID")]
     pub cluster_uid: String,
     /// Name of the member.
@@ -98,21 +96,21 @@ pub struct Identity {
         skip_serializing_if = "Option::is_none"
     )]
     pub last_record_id: Option<String>,
-    /// How the data began. A crash between the log and its first entry goes on by this, whatever
-    /// has become of the record.
+    /// How the member was bootstrapped. After a crash between creating the log and writing its first entry, the member
+    /// continues from this, even if the record has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub begun: Option<Begun>,
-    /// ID of the record by which the member is going on alone, until that is done. Half of it must
-    /// not meet the other members, so it is finished whatever has become of the record.
+    /// ID of the `force-new` record that is being executed, until that is done. A half-forced member must not contact
+    /// the others, so it finishes even if the record has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forcing: Option<String>,
 }
 
-/// How a member's data began.
+/// How a member was bootstrapped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Begun {
-    /// Whether it joined a cluster; otherwise it founded one.
+    /// Whether it joined a cluster; otherwise it created one.
     pub join: bool,
     /// The record's [`Record::initial_cluster`].
     #[serde(default)]
@@ -122,12 +120,12 @@ pub struct Begun {
     pub token: String,
 }
 
-/// What the member knows of itself from its pod.
+/// The member's identity, from its pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     /// UID of the pod.
     pub uid: String,
-    /// UID of the object that the cluster belongs to.
+    /// UID of the EtcdCluster.
     pub cluster_uid: String,
     /// Name of the member.
     pub member: String,
@@ -145,22 +143,22 @@ pub struct Disk {
 /// What a member does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// It runs on its data. It must not found or join anything.
+    /// Run on existing data, without creating or joining a cluster.
     Run,
-    /// It begins as the record says: `new` or `join`.
+    /// Bootstrap as the record says: `new` or `join`.
     Begin,
-    /// It goes on alone, as the record with this ID says or said.
+    /// Force a new one-member cluster, for the record with this ID.
     Force(String),
-    /// It stays alive and looks again; the text says for what it waits.
+    /// Stay alive and check again. The text says what the member waits for.
     Wait(String),
-    /// It ends.
+    /// Exit.
     Refuse(Refusal),
 }
 
 /// Why a member must not start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The data of a member that had some are gone.
+    /// The member had data, and they are lost.
     #[error(
         "this member's data are gone: the record says '{record}', and the disk is empty. Put the \
          disk back, or remove this member from the cluster and add a new one"
@@ -169,45 +167,44 @@ pub enum Refusal {
         /// The record's action.
         record: String,
     },
-    /// The disk is somebody else's.
+    /// The disk belongs to another member or cluster.
     #[error(
         "the disk holds {owner}; this is member {member} of the cluster with UID {cluster_uid}. \
          Nothing on it was touched: give the member its own disk"
     )]
     Foreign {
-        /// Whose it is.
+        /// Describes the data on the disk.
         owner: String,
-        /// Who we are.
+        /// The name of this member.
         member: String,
-        /// Of which cluster.
+        /// The UID of this member's cluster.
         cluster_uid: String,
     },
-    /// The cluster has removed this member for good.
+    /// The cluster has permanently removed this member.
     #[error(
-        "the cluster has removed this member for good; its data are of no more use. Delete the \
+        "the cluster has permanently removed this member, and its data cannot be used. Delete the \
          member, or add one under a new name"
     )]
     Removed,
-    /// What is on the disk is not what was written there. Not of the table: the server finds it when
-    /// it reads its data.
+    /// The data on the disk are corrupt. The server detects this when it reads them; [`decide`] never returns it.
     #[error("{0}")]
     Damaged(String),
-    /// The disk answers with errors. Not of the table: the server finds it in use.
+    /// The disk returns I/O errors. The server detects this while it runs; [`decide`] never returns it.
     #[error("{0}")]
     DiskFailed(String),
-    /// What is on the disk cannot be a cluster. Not of the table: the server finds it in its log.
+    /// No new cluster can be forced from the data. The server detects this in its log; [`decide`] never returns it.
     #[error("{0}")]
     NotForced(String),
-    /// The record asks for what this version cannot do.
-    #[error("the record says '{0}', which this version cannot do yet; nothing was touched")]
-    NotThere(&'static str),
+    /// This version does not support the record's action.
+    #[error("the record says '{0}', which this version does not support; nothing was touched")]
+    Unsupported(&'static str),
 }
 
 impl Record {
-    /// Reads a record as its file holds it.
+    /// Parses the content of a record file.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The JSON or the record ID is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let record: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let id = &record.record_id;
@@ -217,13 +214,13 @@ impl Record {
             Ok(record)
         } else {
             Err(format!(
-                "recordID {id:?} is not one: at most {MAX_RECORD_ID} letters, digits, '-', '_' \
+                "recordID {id:?} is not valid: use at most {MAX_RECORD_ID} letters, digits, '-', '_' \
                  and '.'"
             ))
         }
     }
 
-    /// How data begin that this record makes; `None` when it makes none.
+    /// The bootstrap settings of a `new` or `join` record; `None` for other actions.
     pub fn begins(&self) -> Option<Begun> {
         let join = match self.action {
             Action::New => false,
@@ -245,27 +242,27 @@ impl Refusal {
             Self::DataLost { .. } => 64,
             Self::Foreign { .. } => 65,
             Self::Removed => 66,
-            Self::NotThere(_) => 67,
+            Self::Unsupported(_) => 67,
             Self::Damaged(_) => 68,
             Self::NotForced(_) => 69,
             Self::DiskFailed(_) => 70,
         }
     }
 
-    /// One word for conditions and termination messages.
+    /// The reason in one word, for conditions and termination messages.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::DataLost { .. } => "DataLost",
             Self::Foreign { .. } => "ForeignData",
             Self::Removed => "MemberRemoved",
-            Self::NotThere(_) => "NotSupported",
+            Self::Unsupported(_) => "NotSupported",
             Self::Damaged(_) => "DataDamaged",
             Self::NotForced(_) => "NotForced",
             Self::DiskFailed(_) => "DiskFailed",
         }
     }
 
-    /// What the member leaves behind for the operator to read.
+    /// The termination message for the operator.
     pub fn termination(&self) -> Termination {
         Termination {
             reason: self.reason().to_owned(),
@@ -279,21 +276,21 @@ impl Refusal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Termination {
-    /// One word.
+    /// The reason, in one word.
     pub reason: String,
-    /// What to do.
+    /// What happened, and what to do.
     pub message: String,
     /// The process's exit code.
     pub exit_code: u8,
 }
 
-/// The table: what a member does with this disk and this record. `used` says whether the record
-/// was already acted on in this pod's life.
+/// The decision table: what a member does with this disk and this record. `used` says whether this pod has already
+/// acted on the record.
 pub fn decide(disk: &Disk, record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
     if let Some(refusal) = foreign(disk, pod) {
         return Decision::Refuse(refusal);
     }
-    // A record for somebody else is no record: the mount may lag behind, or be wrong.
+    // A record for another member or cluster is ignored: the mount may be stale or wrong.
     let for_us =
         |record: &&Record| record.cluster_uid == pod.cluster_uid && record.member == pod.member;
     match (disk.data, record.filter(for_us), record) {
@@ -322,7 +319,7 @@ fn foreign(disk: &Disk, pod: &Pod) -> Option<Refusal> {
                 None => String::new(),
             }
         ),
-        // The identity is synced before the first data: data without one came from elsewhere.
+        // The identity is synced before the first data, so data without one are foreign.
         None if disk.data => "data without an identity file".to_owned(),
         None => return None,
     };
@@ -348,7 +345,7 @@ fn with_data(disk: &Disk, record: Option<&Record>, pod: &Pod) -> Decision {
     match record.action {
         Action::Hold => Decision::Wait("the operator holds this member".to_owned()),
         _ if done == Some(&record.record_id) => Decision::Run,
-        Action::Restore => Decision::Refuse(Refusal::NotThere("restore")),
+        Action::Restore => Decision::Refuse(Refusal::Unsupported("restore")),
         Action::ForceNew if own.is_none_or(|uid| *uid == pod.uid) => {
             Decision::Force(record.record_id.clone())
         }
@@ -373,7 +370,7 @@ fn without_data(record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
         Action::ForceNew => lost("force-new"),
         Action::New | Action::Join if own && used => lost("done"),
         Action::New | Action::Join if own => Decision::Begin,
-        Action::Restore if own => Decision::Refuse(Refusal::NotThere("restore")),
+        Action::Restore if own => Decision::Refuse(Refusal::Unsupported("restore")),
         _ => Decision::Wait("the record is for another pod".to_owned()),
     }
 }
@@ -475,7 +472,7 @@ mod tests {
         ] {
             let force = record(Action::ForceNew, pod);
             assert_eq!(word(&disk, Some(&force), false), expected);
-            // Without data there is nothing to go on with.
+            // A new cluster cannot be forced without data.
             assert_eq!(word(&Disk::default(), Some(&force), false), "64");
         }
         disk.identity.as_mut().unwrap().forcing = Some("r0".into());
@@ -514,7 +511,7 @@ mod tests {
 
     #[test]
     fn an_empty_disk_begins_once_and_only_in_the_pod_that_is_named() {
-        // An identity without data: the crash between the two.
+        // An identity without data is left by a crash between writing the two.
         for identity in [None, Some(own())] {
             let disk = Disk {
                 data: false,

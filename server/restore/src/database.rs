@@ -1,4 +1,4 @@
-//! Rows on their way into an etcd database file.
+//! Writes rows into an etcd database file.
 
 use std::io::{self, Write};
 
@@ -6,12 +6,12 @@ use bolt::{Plan, Planner, Writer};
 use mvcc::Read;
 use state::{BucketSink, CopyError};
 
-/// A state that gives its rows as often as needed, each time the same.
+/// A state that can be read repeatedly, and yields the same rows each time.
 pub trait Rows {
-    /// Gives `sink` all buckets with their rows.
+    /// Passes all buckets with their rows to `sink`.
     ///
     /// # Errors
-    /// The sink's, and the state's own.
+    /// Errors of the sink or of the state.
     fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>>;
 }
 
@@ -28,10 +28,10 @@ impl<S: Read> Rows for State<'_, S> {
     }
 }
 
-/// Lays out a database file, by the lengths of the rows.
+/// Lays out a database file from the lengths of the rows.
 ///
 /// # Errors
-/// The state's, and rows that such a file cannot hold.
+/// Errors of the state, and rows that such a file cannot hold.
 pub fn plan<R: Rows>(rows: &R) -> io::Result<Plan> {
     let mut sink = Planning(Planner::new());
     rows.copy_to(&mut sink).map_err(io::Error::other)?;
@@ -41,7 +41,7 @@ pub fn plan<R: Rows>(rows: &R) -> io::Result<Plan> {
 /// Writes the file as it was laid out.
 ///
 /// # Errors
-/// The state's, and those of `file`.
+/// Errors of the state or of `file`.
 pub fn write<R: Rows>(rows: &R, plan: Plan, file: impl Write) -> io::Result<()> {
     let mut sink = Writing::begin(plan, file)?;
     rows.copy_to(&mut sink).map_err(io::Error::other)?;

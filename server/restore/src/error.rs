@@ -1,14 +1,14 @@
-//! What can go wrong, in words an operator can act on. Where etcdutl has words for it they are its own.
+//! Errors, in words an operator can act on. Where etcdutl has a message for one, it is used.
 
 use std::{io, path::PathBuf};
 
 /// Why a snapshot cannot be read or restored. Nothing was changed then.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The members of the new cluster do not fit each other.
+    /// The member list of the new cluster is inconsistent.
     #[error("{0}")]
     Founding(String),
-    /// There are data in the target already.
+    /// The target already holds data.
     #[error("{what} {path:?} {problem}")]
     Occupied {
         /// `data-dir` or `wal-dir`.
@@ -23,7 +23,7 @@ pub enum Error {
         "the restored data need {needed} bytes, and {} has {free} free: free space there or choose \
          another disk", path.display()
     )]
-    Room {
+    NoSpace {
         /// The folder.
         path: PathBuf,
         /// Bytes that the data take.
@@ -42,14 +42,14 @@ pub enum Error {
     /// The rows of the snapshot could not be copied.
     #[error("could not restore the rows: {0}")]
     Rows(String),
-    /// The operating system refused.
+    /// An operating system call failed.
     #[error("could not {action} {}: {source}", path.display())]
     Disk {
         /// What was tried.
         action: &'static str,
         /// On which file or folder.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The log could not be written.

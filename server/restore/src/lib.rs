@@ -1,14 +1,13 @@
-//! Snapshots as files: reads and checks them, and makes the data directories of a new cluster.
+//! Snapshot files: reads and checks them, and creates the data directories of a new cluster.
 //!
-//! Owns: what a restore does, by the rules of `etcdutl snapshot restore`: new IDs, the members, a
-//! log that begins with the snapshot, a directory that is there as a whole or not at all. Also the
-//! way between rows and database files, which snapshots, exports and backups share ([`plan`],
-//! [`write`], [`Snapshot`]).
+//! Owns: what a restore does, by the rules of `etcdutl snapshot restore`: new IDs, the members, a log that begins with
+//! the snapshot, and a directory that appears atomically. Also the conversion between rows and database files, which
+//! snapshots, exports and backups share ([`plan`], [`write`], [`Snapshot`]).
 //!
 //! Must never know: flags, sockets, engines, async runtimes, where a snapshot comes from.
 //!
-//! Start reading in [`restore`], then `snapshot.rs` (the file that is read) and `target.rs` (the
-//! directory that is made). `status.rs` counts and hashes what is in a snapshot.
+//! Start reading in [`restore`], then `snapshot.rs` (the file that is read) and `target.rs` (the directory that is
+//! created). `status.rs` counts and hashes the content of a snapshot.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -34,16 +33,16 @@ use wal::Metadata;
 /// The term of the entry that a restored state stands for.
 const TERM: u64 = 1;
 
-/// The cluster that begins with a snapshot: its members, and which of them this data is for. Give
-/// all members of the cluster the same list and token, or they will not know each other.
+/// The new cluster that starts from a snapshot: its members, and which of them this data is for. Give all members the
+/// same list and token, or they will not recognize each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Founding {
     /// The name of the member whose data directory is made.
     pub name: String,
     /// All members.
     pub members: Vec<FoundingMember>,
-    /// What IDs are made of besides peer URLs: with another token the new cluster refuses members of
-    /// the old one.
+    /// The cluster token, from which IDs are derived together with the peer URLs. With a different token, the new
+    /// cluster rejects members of the old one.
     pub token: String,
 }
 
@@ -65,7 +64,7 @@ pub struct Target {
     pub wal_dir: Option<PathBuf>,
 }
 
-/// What is done to revisions, as by etcdutl's `--bump-revision` and `--mark-compacted`.
+/// Changes to revisions, as etcdutl's `--bump-revision` and `--mark-compacted` make them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Revisions {
     /// By how much the newest revision rises. Clients that saw later revisions of the old cluster
@@ -76,7 +75,7 @@ pub struct Revisions {
     pub mark_compacted: bool,
 }
 
-/// What was made.
+/// The result of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// The ID of the member that the data are for.
@@ -87,22 +86,22 @@ pub struct Restored {
     pub revision: i64,
 }
 
-/// Makes a data directory of a snapshot or of an etcd's `member/snap/db`. An etcd 3.7 and a Cairn start
-/// on it.
+/// Creates a data directory from a snapshot or from an etcd's `member/snap/db`. Both etcd 3.7 and Cairn can start on
+/// it.
 ///
-/// The snapshot is checked first, by its SHA-256 if it has one, otherwise page by page. The directory
-/// gets its content by one rename after everything in it is durable. After an interruption call again:
-/// it removes what the last call left.
+/// The snapshot is checked first: against its SHA-256 if it has one, otherwise page by page. The directory gets its
+/// content with one rename, after everything is durable. After an interruption, call this again: it removes what the
+/// last call left.
 ///
 /// # Errors
-/// What is wrong and what to do. The target is as it was.
+/// What is wrong and what to do. The target is unchanged.
 pub fn restore(
     database: &Path,
     founding: &Founding,
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
-    // What takes no time comes first.
+    // The quick checks come first.
     founding.check()?;
     target.check()?;
     let snapshot = Snapshot::open(database)?;
@@ -113,7 +112,7 @@ pub fn restore(
 /// Does the same with any state, which must not change meanwhile: it is read twice.
 ///
 /// # Errors
-/// As [`restore`]'s.
+/// As [`restore`].
 pub fn restore_rows<R: Rows>(
     rows: &R,
     founding: &Founding,
@@ -146,7 +145,7 @@ pub fn restore_rows<R: Rows>(
 }
 
 impl Founding {
-    /// The ID of the member that data are for, and all members.
+    /// Validates the member list. Returns the ID of the member that the data is for, and all members.
     fn check(&self) -> Result<(u64, Members), Error> {
         let refused = |problem: String| Err(Error::Founding(problem));
         let mut own = None;

@@ -1,4 +1,4 @@
-//! A snapshot file: etcd's database, mostly with a SHA-256 of it behind the last page.
+//! A snapshot file: etcd's database, usually followed by its SHA-256.
 
 use std::{
     fs::File,
@@ -13,7 +13,8 @@ use state::{BucketRow, BucketSink, BucketSource, CopyError};
 
 use crate::{Error, Rows};
 
-/// A SHA-256, and what etcd's tools take the length of a file by to see whether there is one.
+/// The size of a SHA-256, and the smallest page size. With these, etcd's tools infer from a file's length whether it
+/// has a checksum.
 const SUM_BYTES: u64 = 32;
 const MIN_PAGE_BYTES: u64 = 512;
 /// Bytes that are read and summed at once.
@@ -38,7 +39,7 @@ impl Snapshot {
     /// Opens a snapshot, or an etcd's `member/snap/db`. Only its first pages are read.
     ///
     /// # Errors
-    /// What the file is instead, and what to do.
+    /// Why the file is not a snapshot, and what to do.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let file = File::open(path).map_err(Error::disk("open", path))?;
         let refused = |problem: String| Error::Snapshot {
@@ -102,15 +103,15 @@ impl Snapshot {
     /// Whether there is a SHA-256 at its end.
     ///
     /// # Errors
-    /// The disk's.
+    /// I/O errors.
     pub fn has_sum(&self) -> Result<bool, Error> {
         has_sum(&self.file).map_err(Error::disk("read", &self.path))
     }
 
-    /// Checks that all pages fit each other.
+    /// Checks that all pages are consistent.
     ///
     /// # Errors
-    /// The first one that does not, and what to do.
+    /// The first inconsistent page, and what to do.
     pub fn check_pages(&self) -> Result<(), Error> {
         let checked = self.database.check();
         checked.map_err(|error| self.refused(unusable(&error)))
@@ -172,14 +173,14 @@ fn listed(bytes: &[u8]) -> String {
     format!("[{}]", bytes.join(" "))
 }
 
-/// Says why a file cannot be used, without the name of the crate that found it.
+/// Describes why a file cannot be used, without the name of the crate that found it.
 fn unusable(error: &bolt::Error) -> String {
     let error = error.to_string();
     let error = error.strip_prefix("bolt: ").unwrap_or(&error);
     format!("cannot be used: {error}")
 }
 
-/// The program for a file that is compressed.
+/// The program that decompresses the file, if it is compressed.
 fn decompressor(file: &File) -> io::Result<Option<&'static str>> {
     let mut begin = [0; 8];
     match file.read_exact_at(&mut begin, 0) {
@@ -192,32 +193,32 @@ fn decompressor(file: &File) -> io::Result<Option<&'static str>> {
     Ok(known.map(|(_, program)| *program))
 }
 
-/// What a file says of its own bytes.
+/// The result of comparing a file with its checksum.
 enum Sum {
-    /// Nothing: it is a copy of an etcd's `member/snap/db`, or was cut.
+    /// It has no checksum: it is a copy of an etcd's `member/snap/db`, or was truncated.
     Missing,
-    /// It has the bytes that were summed.
+    /// The checksum matches.
     Intact,
-    /// It has others.
+    /// The checksum does not match.
     Differs { expected: Vec<u8>, found: Vec<u8> },
 }
 
-/// Whether a database file ends in a SHA-256 of all before it.
+/// Whether a database file ends in the SHA-256 of the bytes before it.
 ///
 /// # Errors
-/// The disk's, and [`ErrorKind::InvalidData`] if the bytes are others than those that were summed.
+/// I/O errors, and [`ErrorKind::InvalidData`] if the checksum does not match.
 pub fn has_intact_sum(file: &File) -> io::Result<bool> {
     match sum(file)? {
         Sum::Missing => Ok(false),
         Sum::Intact => Ok(true),
         Sum::Differs { .. } => Err(io::Error::new(
             ErrorKind::InvalidData,
-            "its bytes are not those that the checksum at its end was made of",
+            "its content does not match the checksum at its end",
         )),
     }
 }
 
-/// Whether a file has a sum shows by its length, as in etcd's tools: pages have at least 512 bytes.
+/// Infers from a file's length whether it has a checksum, as etcd's tools do: pages have at least 512 bytes.
 fn has_sum(file: &File) -> io::Result<bool> {
     Ok(file.metadata()?.len() % MIN_PAGE_BYTES == SUM_BYTES)
 }

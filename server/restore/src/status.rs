@@ -1,4 +1,4 @@
-//! What `etcdutl snapshot status` says of a snapshot.
+//! What `etcdutl snapshot status` reports about a snapshot.
 
 use std::{
     collections::HashSet,
@@ -77,7 +77,7 @@ struct Summary {
     revision: i64,
     version: Option<String>,
     bucket: Bucket,
-    /// Keys are known by 128 bits: two of them never have the same ones by chance.
+    /// Keys are identified by a 128-bit hash, which never collides by chance.
     hashers: [RandomState; 2],
     keys: HashSet<[u64; 2]>,
     /// The first row that is not understood.

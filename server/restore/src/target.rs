@@ -1,4 +1,4 @@
-//! The data directory that is made: a draft until everything in it is durable, then renamed.
+//! Creates the data directory: it is a draft until everything in it is durable, and is then renamed.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -23,13 +23,13 @@ use crate::{
 
 /// Where etcd and Cairn look for data, below the data directory.
 const MEMBER: &str = "member";
-/// The name of this folder until it is whole. Servers ignore it.
+/// The name of that folder until it is complete. Servers ignore it.
 const DRAFT: &str = "member.restoring";
 /// What a new file system has at its root.
 const LOST_FOUND: &str = "lost+found";
 /// The log, usually below [`MEMBER`].
 const LOG: &str = "wal";
-/// The end of the name of a log elsewhere until it is whole.
+/// The suffix of a log outside the data directory, until it is complete.
 const LOG_DRAFT: &str = ".restoring";
 /// Mode of all files.
 const FILE_MODE: u32 = 0o600;
@@ -60,7 +60,7 @@ impl Target {
             return Ok(());
         }
         let problem = if names.iter().any(|name| name == DRAFT) {
-            // The last one died between the renames of the log and of the data.
+            // The last restore may have crashed between renaming the log and renaming the data.
             "exists: if an interrupted restore has left it, delete it and try again"
         } else {
             "exists: name a directory that does not exist yet"
@@ -87,7 +87,7 @@ fn names_in(folder: &Path) -> Result<Vec<std::ffi::OsString>, Error> {
     }
 }
 
-/// A data directory in the making. Dropped before it is whole it removes all that was made.
+/// A data directory under construction. If it is dropped before it is complete, it removes everything that it created.
 pub(crate) struct Draft<'a> {
     target: &'a Target,
     vfs: Arc<OsVfs>,
@@ -96,7 +96,7 @@ pub(crate) struct Draft<'a> {
     _lock: File,
     /// Where the log is written.
     log: PathBuf,
-    /// Whether a log outside of the data directory has its name.
+    /// Whether a log outside the data directory has been renamed into place.
     is_log_placed: bool,
     /// Whether the data directory was made, too.
     is_new: bool,
@@ -169,8 +169,8 @@ impl<'a> Draft<'a> {
         self.write_log(refound, metadata)?;
         failpoint::RESTORE_BEFORE_RENAME.hit();
         if let Some(log) = self.target.outer_log() {
-            // Before the data: without the log's snapshot both etcd and Cairn refuse to start. Data
-            // without a log would be a new cluster for an etcd.
+            // Before the data. Both etcd and Cairn refuse to start on a log without its snapshot, but etcd would treat
+            // data without a log as a new cluster.
             self.rename(&self.log, log)?;
             self.is_log_placed = true;
             self.sync(log.parent().unwrap_or(log))?;
@@ -193,7 +193,7 @@ impl<'a> Draft<'a> {
         let mut planning = Planning::begin();
         copy(rows, refound, &mut planning, path)?;
         let plan = planning.finish().map_err(failed)?;
-        self.check_room(plan.file_bytes())?;
+        self.check_free_space(plan.file_bytes())?;
         let file = create(path).map_err(failed)?;
         let buffer = BufWriter::with_capacity(BUFFER_BYTES, &file);
         let mut writing = Writing::begin(plan, buffer).map_err(failed)?;
@@ -204,12 +204,12 @@ impl<'a> Draft<'a> {
     }
 
     /// Refuses a disk that is too small before it is filled.
-    fn check_room(&self, database_bytes: u64) -> Result<(), Error> {
+    fn check_free_space(&self, database_bytes: u64) -> Result<(), Error> {
         let free_in = |folder: &Path| {
             let free = self.vfs.free_bytes(folder);
-            free.map_err(Error::disk("look at the disk of", folder))
+            free.map_err(Error::disk("check the free space in", folder))
         };
-        // A new segment follows that of the snapshot's record before the first one goes.
+        // The segment with the snapshot record is created before the first segment is deleted.
         let log_bytes = 2 * wal::SEGMENT_BYTES;
         let (needed, outer) = match self.target.outer_log().and(self.log.parent()) {
             None => (database_bytes + log_bytes, None),
@@ -219,7 +219,7 @@ impl<'a> Draft<'a> {
         for (folder, needed) in parts.chain(outer.map(|parent| (parent, log_bytes))) {
             let free = free_in(folder)?;
             if free < needed {
-                return Err(Error::Room {
+                return Err(Error::NoSpace {
                     path: folder.parent().unwrap_or(folder).to_owned(),
                     needed,
                     free,
@@ -265,7 +265,7 @@ impl Drop for Draft<'_> {
         if self.is_whole {
             return;
         }
-        // What cannot be removed now goes with the next restore.
+        // The next restore removes what cannot be removed now.
         let _ = remove(&self.log);
         if let Some(log) = self.target.outer_log().filter(|_| self.is_log_placed) {
             let _ = remove(log);
@@ -306,7 +306,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a file that only its owner can read, as etcd does: there are hashes of passwords in it.
+/// Creates a file that only its owner can read, as etcd does: it holds password hashes.
 fn create(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     options
@@ -320,7 +320,7 @@ fn create(path: &Path) -> io::Result<File> {
 /// Writes etcd's `.snap` file into `folder`: an etcd looks for one for each snapshot that its log names.
 ///
 /// # Errors
-/// The disk's.
+/// I/O errors.
 pub fn write_snap(snapshot: &raftpb::Snapshot, folder: &Path) -> io::Result<()> {
     let metadata = snapshot.metadata.clone().unwrap_or_default();
     let (term, index) = (metadata.term(), metadata.index());

@@ -1,4 +1,4 @@
-//! What must hold after each step, whatever happens.
+//! The invariants that are checked after each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +14,11 @@ use state::Version;
 
 use crate::{
     convert,
-    node::{Applied, BY_THE_CLOCK, COMPARE_EVERY, Node},
+    node::{Applied, COMPARE_EVERY, EXPIRY_FLAG, Node},
     world::Time,
 };
 
-/// How far a member was in this life.
+/// A member's progress since its last start.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mark {
     life: u64,
@@ -31,32 +31,32 @@ struct Mark {
 /// What all members have shown so far.
 #[derive(Default)]
 pub(crate) struct Checks {
-    /// Who led in a term.
+    /// The leader of each term.
     pub leaders: BTreeMap<u64, u64>,
     /// The entries that were applied: term and checksum by index.
     pub entries: BTreeMap<u64, (u64, u32)>,
-    /// The highest commit index of anybody.
+    /// The highest commit index of any member.
     commit: u64,
     marks: BTreeMap<u64, Mark>,
-    /// The state of whoever applied an entry at which members are compared, by where its hash counts
-    /// from: a hash that was kept of a compaction counts from the one before.
+    /// The state at each comparison index, keyed also by the start revision of its hash: the stored hash of a
+    /// compaction starts at the previous compaction.
     states: BTreeMap<(u64, i64), String>,
     /// The hashes of compactions, by the revisions that they cover.
     hashes: BTreeMap<(i64, i64), u32>,
     /// All events, by their revisions.
     truth: BTreeMap<i64, Vec<Event>>,
-    /// Those that the cluster has had.
+    /// The versions that the cluster has had.
     pub versions: BTreeSet<Version>,
-    /// Until when leases live at least that were renewed.
+    /// The earliest allowed expiry of each renewed lease.
     kept: BTreeMap<i64, Time>,
-    /// When leases were granted that have not ended.
+    /// The grant time of each live lease.
     granted: BTreeMap<i64, Time>,
-    /// When leaders decided by their clocks that a lease had ended, by the ID of the request.
+    /// When a leader found a lease expired by its clock, by the ID of the revocation request.
     decided: BTreeMap<u64, Time>,
 }
 
 impl Checks {
-    /// The last entry that anybody applied.
+    /// The last index that any member applied.
     pub fn applied(&self) -> u64 {
         self.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
@@ -71,7 +71,7 @@ impl Checks {
         self.truth.values().flatten().cloned().collect()
     }
 
-    /// After each step of a member. `durable` says how far the logs of members reach that are down.
+    /// Runs after each step of a member. `durable` has the last durable index of each member that is down.
     pub fn step(
         &mut self,
         node: &Node,
@@ -112,7 +112,7 @@ impl Checks {
         self.commit = self.commit.max(status.commit);
     }
 
-    /// A term has one leader, and that has all that is committed.
+    /// A term has one leader, and that leader has all committed entries.
     fn leader(&mut self, node: &Node, status: &Status, before: &Mark, now: &Mark) {
         let id = node.id;
         let leader = *self.leaders.entry(now.term).or_insert(id);
@@ -133,18 +133,18 @@ impl Checks {
         self.leaders.last_key_value().map_or(0, |(term, _)| *term)
     }
 
-    /// A lease was renewed: it lives until then at least.
+    /// Records a renewal: the lease must not expire before `until`.
     pub fn renewed(&mut self, lease: i64, until: Time) {
         self.kept.insert(lease, until);
     }
 
-    /// A leader has decided that leases have ended, and asks for it by these requests.
+    /// Records the requests with which a leader revokes expired leases.
     pub fn decided(&mut self, requests: Vec<u64>, now: Time) {
         let requests = requests.into_iter();
         self.decided.extend(requests.map(|request| (request, now)));
     }
 
-    /// After each batch of entries.
+    /// Runs after each batch of entries.
     pub fn applied_batch(&mut self, node: &Node, applied: &Applied, now: Time) {
         self.entries_and_events(node.id, &applied.entries, &applied.events, now);
         if let Some(hash) = &applied.hash {
@@ -158,7 +158,7 @@ impl Checks {
         }
     }
 
-    /// What a member has applied.
+    /// Checks the entries and events that a member has applied.
     pub fn entries_and_events(
         &mut self,
         id: u64,
@@ -185,9 +185,8 @@ impl Checks {
         assert_eq!(before, own, "member {id} applied another entry {index}");
     }
 
-    /// No clock ends a lease before the time that it was given when it was last renewed. Only one that was
-    /// granted meanwhile under the ID of the one that had ended goes in its place, as in etcd: requests name
-    /// no more than the ID.
+    /// A lease must not expire before the deadline of its last renewal. As in etcd, there is one exception: a
+    /// revocation names only the ID, so it also removes a lease that was granted meanwhile with the expired lease's ID.
     fn lease_end(&mut self, entry: &Entry, now: Time) {
         let data = entry.data.clone().unwrap_or_default();
         if entry.r#type() != EntryType::EntryNormal || data.is_empty() {
@@ -195,7 +194,7 @@ impl Checks {
         }
         let request = InternalRaftRequest::decode(data).unwrap();
         let id = request.header.unwrap().id;
-        let by_clock = id & BY_THE_CLOCK != 0;
+        let by_clock = id & EXPIRY_FLAG != 0;
         if let Some(grant) = &request.lease_grant {
             self.granted.entry(grant.id).or_insert(now);
         }
@@ -241,7 +240,7 @@ impl Checks {
     }
 }
 
-/// What is committed lies durably with a majority.
+/// Committed entries are durable on a quorum.
 fn on_quorum(node: &Node, status: &Status, others: &BTreeMap<u64, u64>, ups: &[&Node]) {
     let voters = status.peers.iter().filter(|peer| !peer.is_learner);
     let voters: Vec<u64> = voters.map(|peer| peer.id).collect();
@@ -250,7 +249,7 @@ fn on_quorum(node: &Node, status: &Status, others: &BTreeMap<u64, u64>, ups: &[&
         None => others.get(*id).is_some_and(|last| *last >= status.commit),
     };
     let have = voters.iter().filter(holds).count();
-    let told = |id: &u64| match ups.iter().find(|other| other.id == *id) {
+    let describe = |id: &u64| match ups.iter().find(|other| other.id == *id) {
         Some(up) => format!(
             "{id}: synced {} of {}, term {:?} there",
             up.synced,
@@ -264,13 +263,13 @@ fn on_quorum(node: &Node, status: &Status, others: &BTreeMap<u64, u64>, ups: &[&
         "member {} commits {} with {have} of {:?}",
         node.id,
         status.commit,
-        voters.iter().map(told).collect::<Vec<_>>()
+        voters.iter().map(describe).collect::<Vec<_>>()
     );
 }
 
 /// Whether a member has the leader's entry at an index, durably.
 fn holds(node: &Node, leader: &Node, index: u64) -> bool {
-    // Not what raft takes for durable, which may lag.
+    // Read the log itself: raft's view of durability may lag.
     let (own, leaders) = (node.wal.reader(), leader.wal.reader());
     let differs = match (own.term(index), leaders.term(index)) {
         (Some(own), Some(leaders)) => own != leaders,

@@ -1,4 +1,4 @@
-//! Clients: what they ask for, and what is recorded of it.
+//! Simulated clients: their requests, and the recorded history.
 
 use std::collections::BTreeMap;
 
@@ -19,15 +19,15 @@ pub(crate) const LEASES: i64 = 5;
 /// How far back they read and compact, in revisions.
 const BACK: i64 = 60;
 
-/// All clients, and what they have been told.
+/// All clients, and what they have learned from responses.
 #[derive(Default)]
 pub(crate) struct Clients {
     pub operations: Vec<Operation>,
-    /// The newest revision that any was told.
+    /// The newest revision in any response.
     pub newest: i64,
     /// The mod revision of each key when it was last read.
     known: BTreeMap<Bytes, i64>,
-    /// What the recorder promises of leases: see [`Request::LeaseGrant`].
+    /// The minimum lifetime of leases: see [`Request::LeaseGrant`].
     pub lease_time: Time,
 }
 
@@ -39,7 +39,7 @@ impl Clients {
         }
     }
 
-    /// What a client asks for next.
+    /// Chooses a client's next request.
     pub fn request(&self, rng: &mut StdRng) -> Request {
         let n = self.operations.len();
         match rng.random_range(0..100) {
@@ -91,7 +91,7 @@ impl Clients {
         }
     }
 
-    /// Writes a key if it is as it was last read.
+    /// A compare-and-swap against the last read of a key.
     fn swap(&self, rng: &mut StdRng, n: usize) -> Request {
         let key = key(rng);
         let known = self.known.get(&key).copied().unwrap_or_default();
@@ -116,7 +116,7 @@ impl Clients {
         })
     }
 
-    /// Notes what a client was told.
+    /// Records what a client learns from a response.
     pub fn note(&mut self, response: &Response) {
         self.newest = self.newest.max(response.revision);
         if let ResponseKind::Range { kvs, .. } = &response.kind {
@@ -157,8 +157,8 @@ fn put(rng: &mut StdRng, n: usize) -> Request {
     }
 }
 
-/// Changes several keys at one revision, reads them, and now and then the past too, which may be
-/// compacted: then nothing may have changed.
+/// A transaction that changes several keys and reads them. Sometimes it also reads an old revision. If that is
+/// compacted, nothing may change.
 fn several(past: i64, rng: &mut StdRng, n: usize) -> Request {
     let past = if rng.random_bool(0.3) { past } else { 0 };
     let first = rng.random_range(0..KEYS - 3);
@@ -189,7 +189,7 @@ fn several(past: i64, rng: &mut StdRng, n: usize) -> Request {
     })
 }
 
-/// Reads now and in the past, through the log when there is something to write.
+/// A transaction that reads the current and an old revision. It goes through the log if it has a write.
 fn reading_txn(past: i64, rng: &mut StdRng) -> Request {
     let range = |revision| TxnOp::Range {
         keys: KeyRange::all(),
@@ -212,7 +212,7 @@ fn reading_txn(past: i64, rng: &mut StdRng) -> Request {
 }
 
 /// Whether a request is answered from a member's state, and does not go into the log.
-pub(crate) fn only_reads(request: &Request) -> bool {
+pub(crate) fn is_read_only(request: &Request) -> bool {
     match request {
         Request::Range { .. } => true,
         Request::Txn(txn) => mvcc::is_read_only(&wire::to_txn(txn)),
@@ -220,7 +220,7 @@ pub(crate) fn only_reads(request: &Request) -> bool {
     }
 }
 
-/// Answers a read from a member's state.
+/// Serves a read from a member's state.
 pub(crate) fn read(node: &Node, request: &Request) -> Outcome {
     let published = node.machine.published();
     let view = &published.view;
@@ -247,7 +247,7 @@ pub(crate) fn read(node: &Node, request: &Request) -> Outcome {
     }
 }
 
-/// What a client makes of an error.
+/// The outcome that a client records for an error.
 pub(crate) fn refused(error: Error) -> Outcome {
     Outcome::Refused(match error {
         Error::Compacted => Refusal::Compacted,

@@ -1,4 +1,4 @@
-//! Between the log, the state machine and what is recorded; `history::wire` has the messages of clients.
+//! Conversions between the log, the state machine and the recorded history. `history::wire` converts client messages.
 
 use history::{
     Event, EventKind, Request, ResponseKind,
@@ -14,10 +14,10 @@ use proto::{
 };
 use state::Reply;
 
-/// The time to live that all leases are granted, in seconds.
+/// The TTL of all leases, in seconds.
 pub(crate) const LEASE_SECONDS: i64 = 3;
 
-/// What goes into the log for a request that changes something.
+/// The log entry for a write request.
 pub(crate) fn to_entry(request: &Request) -> InternalRaftRequest {
     let mut entry = InternalRaftRequest::default();
     match request {
@@ -47,7 +47,7 @@ pub(crate) fn to_entry(request: &Request) -> InternalRaftRequest {
     entry
 }
 
-/// An answer of the state machine.
+/// Converts a reply of the state machine.
 pub(crate) fn of_reply(reply: Reply) -> history::Response {
     let (header, kind) = match reply {
         Reply::Put(response) => (response.header, of_put(response)),
@@ -68,7 +68,7 @@ pub(crate) fn revision(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// An event of the store, without what was before.
+/// Converts an event of the store, without its previous value.
 pub(crate) fn of_event(event: &mvcc::Event) -> Event {
     Event {
         kind: match event.kind {

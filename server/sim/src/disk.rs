@@ -1,4 +1,4 @@
-//! What survives a crash, as far as it does.
+//! Simulated disks, and what survives a crash.
 
 use std::{collections::BTreeMap, convert::Infallible, path::Path, sync::Arc};
 
@@ -9,9 +9,9 @@ use proto::raftpb::{Entry, EntryType, HardState};
 use state::{BucketRow, BucketSink, BucketSource, Member, members};
 use wal::{MemVfs, Metadata, Vfs, VfsFile, Wal};
 
-/// Small, so that the log is cut often, and shortened.
+/// Small, so that the log is often cut and truncated.
 const SEGMENT_BYTES: u64 = 4 << 10;
-/// Bits that decay lie so many bytes before the end of what was written, at most.
+/// The maximum distance of a flipped bit from the end of the written data, in bytes.
 const TAIL_BYTES: u64 = 1 << 10;
 pub(crate) const LOG: &str = "/wal";
 
@@ -19,22 +19,21 @@ pub(crate) const LOG: &str = "/wal";
 pub(crate) struct Disk {
     pub files: Arc<MemVfs>,
     pub engine: Arc<MemEngine>,
-    /// The databases of snapshots that came, which were synced before raft heard of them.
+    /// The databases of received snapshots. They are synced before raft sees the snapshot.
     pub received: BTreeMap<u64, Arc<Buckets>>,
 }
 
-/// How a member ends.
+/// How a member crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Crash {
-    /// The process is killed; the log's writes are in the system's hands. Rows of the engine that
-    /// were not flushed are lost.
+    /// The process is killed. The kernel keeps the log's writes, but unflushed rows of the engine are lost.
     Kill,
-    /// The power is cut: what was not synced is lost, by chance and piece by piece.
+    /// The power is cut: random parts of the unsynced data are lost.
     PowerCut,
 }
 
 impl Disk {
-    /// Of a founding member: the log begins with all founding members, as the server makes it.
+    /// The disk of an initial member: the log begins with all initial members, as the server creates it.
     pub fn found(id: u64, members: &[Member]) -> Self {
         let (disk, mut wal) = Self::create(id);
         let changes = members::found(members);
@@ -54,7 +53,7 @@ impl Disk {
         disk
     }
 
-    /// Of a member that joins: nothing.
+    /// The empty disk of a joining member.
     pub fn join(id: u64) -> Self {
         Self::create(id).0
     }
@@ -74,7 +73,7 @@ impl Disk {
         (disk, created.unwrap())
     }
 
-    /// What a crash leaves.
+    /// The disk after a crash.
     pub fn crash(&self, how: Crash, chance: u64) -> Self {
         let files = match how {
             Crash::PowerCut => Arc::new(self.files.crash(chance)),
@@ -89,7 +88,7 @@ impl Disk {
         }
     }
 
-    /// One bit near the end of what was written to the log turns, and nobody notices.
+    /// Silently flips one bit near the end of the log.
     pub fn decay(&self, chance: u64) {
         let names = self.files.list(Path::new(LOG)).unwrap();
         let segments = names.iter().filter(|name| name.ends_with(".wal"));
@@ -104,8 +103,8 @@ impl Disk {
         let at = last - usize::try_from(chance % reach).unwrap();
         let turned = content[at] ^ (1 << (chance >> 32 & 7));
         if turned == 0 {
-            // A length of zero ends the log, as in etcd. In the last bytes of a sector nothing tells that from a write
-            // that a power cut tore.
+            // A length of zero ends the log, as in etcd. In the last bytes of a sector, this cannot be distinguished
+            // from a torn write.
             return;
         }
         file.write_at(&[turned], at as u64).unwrap();
@@ -115,7 +114,7 @@ impl Disk {
     /// Another disk with the same content.
     pub fn copy(&self) -> Self {
         Self {
-            // Everything is synced by now: a cut takes nothing.
+            // Everything is synced by now, so a cut loses nothing.
             files: Arc::new(self.files.crash(0)),
             engine: Arc::new(self.engine.crash(usize::MAX)),
             received: self.received.clone(),
@@ -130,7 +129,7 @@ pub(crate) fn wal_options() -> wal::Options {
     }
 }
 
-/// An engine with a state, durable.
+/// An engine that durably holds `state`.
 pub(crate) fn filled(state: &Buckets) -> Arc<MemEngine> {
     let engine = MemEngine::default();
     state::import(&engine, state).unwrap();

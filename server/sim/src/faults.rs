@@ -1,4 +1,4 @@
-//! What breaks, and how it is repaired.
+//! Fault injection and repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +10,14 @@ use crate::{
     world::{Event, MILLI, SECOND, Time, World, member},
 };
 
-/// Voters that a cluster shrinks to, one of these.
-const FEWEST: [usize; 2] = [1, 3];
-/// Voters that it grows to.
-const MOST: usize = 5;
-/// A learner is promoted when it has so much of the leader's log, in hundredths.
+/// The possible values for the minimum number of voters.
+const MIN_VOTERS: [usize; 2] = [1, 3];
+/// The maximum number of voters.
+const MAX_VOTERS: usize = 5;
+/// A learner is promoted when it has this percentage of the leader's log.
 const READY_PERCENT: u64 = 90;
 
-/// What is repaired after a while.
+/// A fault to repair after a while.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Repair {
     Network,
@@ -26,43 +26,43 @@ pub(crate) enum Repair {
     Fuse(u64),
 }
 
-/// What happens to members beside their own doing.
+/// The state of external actions on members: membership changes and disk damage.
 pub(crate) struct Keeper {
     /// The ID of the next member.
     next: u64,
     /// Members that were started after they were added.
     pub started: BTreeSet<u64>,
-    /// Disks as they were before they decayed.
+    /// Disks as they were before a bit was flipped.
     pub copies: BTreeMap<u64, Disk>,
-    /// Whether disks decay when members crash.
+    /// Whether crashes may flip bits on disks.
     decay: bool,
-    /// Voters that are left at least.
-    fewest: usize,
+    /// The minimum number of voters.
+    min_voters: usize,
 }
 
 impl Keeper {
     pub fn new(next: u64, rng: &mut StdRng) -> Self {
         Self {
             next,
-            fewest: FEWEST[rng.random_range(0..FEWEST.len())],
+            min_voters: MIN_VOTERS[rng.random_range(0..MIN_VOTERS.len())],
             started: BTreeSet::new(),
             copies: BTreeMap::new(),
             decay: true,
         }
     }
 
-    /// Whether the disk of a member that just crashed decays.
+    /// Whether to flip a bit on the disk of a member that just crashed.
     pub fn decays(&self, rng: &mut StdRng) -> bool {
         self.decay && rng.random_bool(0.05)
     }
 }
 
 impl World {
-    /// One thing breaks.
+    /// Injects one fault.
     pub(crate) fn fault(&mut self) {
         let next = self.rng.random_range(SECOND / 2..4 * SECOND);
         self.after(next, Event::Fault);
-        // Who removes a member has it up, see `World::part`.
+        // Removed members get no faults: they must stay up, see `World::part`.
         let stay = self.slots.iter().filter(|(_, slot)| !slot.removed);
         let ids: Vec<u64> = stay.map(|(id, _)| *id).collect();
         let id = ids[self.rng.random_range(0..ids.len())];
@@ -103,7 +103,7 @@ impl World {
         })
     }
 
-    /// A member dies at one of its next steps, wherever that is.
+    /// A member crashes at one of its next steps.
     fn fault_fuse(&mut self, id: u64) -> Option<&'static str> {
         let steps = self.rng.random_range(0..60);
         self.node(id)?.fuse = Some(steps);
@@ -111,7 +111,7 @@ impl World {
         Some("crash within a step")
     }
 
-    /// A member dies within one of its next writes.
+    /// A member crashes during one of its next writes.
     fn fault_disk_fails(&mut self, id: u64) -> Option<&'static str> {
         let calls = self.rng.random_range(0..30);
         let node = self.node(id)?;
@@ -208,8 +208,8 @@ impl World {
         Some("slow apply")
     }
 
-    /// A snapshot is on its way into a member: now and then it takes long there, and meanwhile the
-    /// member is cut off until it needs another.
+    /// Runs while a member installs a snapshot. Sometimes delays the installation, and partitions the member until it
+    /// needs another snapshot.
     pub(crate) fn disturb_install(&mut self, id: u64) {
         if !self.settings.faults || self.rng.random_bool(0.7) {
             return;
@@ -233,8 +233,8 @@ impl World {
         *self.report.faults.entry("slow install").or_default() += 1;
     }
 
-    /// A member has just won an election. Now and then something is in the way of the first entry
-    /// of its term, before which it must not answer reads.
+    /// Runs when a member wins an election. Sometimes delays the first entry of its term, before which it must not
+    /// serve reads.
     pub(crate) fn disturb_leader(&mut self, id: u64) {
         if !self.settings.faults || self.rng.random_bool(0.7) {
             return;
@@ -244,7 +244,7 @@ impl World {
         let name = match self.rng.random_range(0..5) {
             0 => self.fault_pause(id, lasts).map(|_| "pause of a new leader"),
             1 => self.node(id).map(|node| {
-                // It dies within the steps that bring the entry to its quorum.
+                // The leader crashes while it replicates the entry to a quorum.
                 node.fuse = Some(lasts as u32 % 8);
                 "crash of a new leader"
             }),
@@ -271,8 +271,8 @@ impl World {
         }
     }
 
-    /// All who may have voted for a new leader lose their power, and come back without hearing of
-    /// it: who does not remember its vote votes again in that term, and for another.
+    /// All possible voters of a new leader lose power, and restart partitioned from it. A member that forgot its vote
+    /// would vote for another candidate in the same term.
     fn fault_voters(&mut self, leader: u64, ids: &[u64]) -> Option<&'static str> {
         let stays = |id: &u64| self.slots.get(id).is_some_and(|slot| !slot.removed);
         let others = ids.iter().copied().filter(|id| *id != leader && stays(id));
@@ -291,8 +291,8 @@ impl World {
         Some("power cut of the voters of a new leader")
     }
 
-    /// Leases have ended by a leader's clock. Now and then another member is to lead before that is in the
-    /// log, and this one hears of it late: meanwhile the other one may renew them.
+    /// Runs when leases expire on a leader. Sometimes transfers leadership before the revocations are in the log, and
+    /// the old leader learns of it late. Meanwhile the new leader may renew the leases.
     pub(crate) fn disturb_revocation(&mut self, id: u64) {
         if !self.settings.faults || self.rng.random_bool(0.8) {
             return;
@@ -328,7 +328,7 @@ impl World {
         Some("transfer")
     }
 
-    /// Who takes itself for the leader, in the newest term of these.
+    /// The member with the newest term among those that consider themselves leader.
     fn leader(&self) -> Option<u64> {
         let ups = self.slots.values().filter_map(|slot| slot.node.as_deref());
         let statuses = ups.map(|node| node.driver.status());
@@ -338,7 +338,7 @@ impl World {
             .map(|status| status.id)
     }
 
-    /// A member is added, promoted or removed, as far as the server would let it.
+    /// Adds, promotes or removes a member, if the server would allow it.
     fn change_members(&mut self) -> Option<&'static str> {
         let leader = self.leader()?;
         let status = self.node(leader)?.driver.status();
@@ -365,8 +365,8 @@ impl World {
             self.settle(leader);
             return Some("promotion");
         }
-        let fewest = self.keeper.fewest;
-        if voters.len() < MOST && (draw < 5 || voters.len() <= fewest) {
+        let min_voters = self.keeper.min_voters;
+        if voters.len() < MAX_VOTERS && (draw < 5 || voters.len() <= min_voters) {
             let new = Member {
                 is_learner: true,
                 name: String::new(),
@@ -376,7 +376,7 @@ impl World {
             self.configure(leader, |id| members::add(id, &new));
             return Some("new learner");
         }
-        if voters.len() <= fewest {
+        if voters.len() <= min_voters {
             return None;
         }
         let gone = match draw % 2 {
@@ -386,7 +386,7 @@ impl World {
         let active = status.peers.iter().filter(|peer| {
             !peer.is_learner && peer.id != gone && (peer.recent_active || peer.id == leader)
         });
-        // As the server: those that are left and heard of must be a quorum.
+        // As in the server: the remaining active voters must be a quorum.
         if active.count() <= (voters.len() - 1) / 2 || !known.may_remove_voter(gone) {
             return None;
         }
@@ -426,8 +426,8 @@ impl World {
         }
     }
 
-    /// Everything is repaired, and nothing breaks any more. Who stands still goes on when its time has come: what
-    /// it does next is put off until then.
+    /// Repairs all faults, and injects no more. A paused member resumes when its pause ends, and its steps are deferred
+    /// until then.
     pub(crate) fn repair_all(&mut self) {
         self.settings.faults = false;
         self.network.heal();

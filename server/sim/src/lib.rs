@@ -1,16 +1,15 @@
-//! A world of some members in one thread, made of one seed.
+//! A deterministic simulation of a cluster, in one thread and from one seed.
 //!
-//! Owns: a clock that moves from event to event, a network that loses, doubles, delays, reorders
-//! and clogs, disks whose unsynced writes a crash takes, and which fail, fill, hang and decay,
-//! clocks that go wrong, members that come and go, clients and watchers, and what must hold at each
-//! step. It drives the very code that serves: the raft driver, the write-ahead log, the state
-//! machine, the store and the watch hub, on the file system and the engine in memory. Only the
-//! server's threads are not in it: here each of their steps is an event, and a crash may come
-//! between any two. What clients and watchers saw is judged by crate `history`.
+//! Owns: a clock that jumps from event to event; a network that drops, duplicates, delays, reorders and stalls
+//! messages; disks that lose unsynced writes in a crash, fail, fill up, hang and flip bits; clock drift and jumps;
+//! membership changes; clients and watchers; and the invariants of each step.
 //!
-//! Nothing depends on it. Start reading in `world.rs`: `World::happen` is one event, `World::heal`
-//! the happy end. Then `node.rs` (a member), `faults.rs` (what breaks) and `checks.rs` (what must
-//! hold).
+//! It runs the production code: the raft driver, the write-ahead log, the state machine, the store and the watch hub,
+//! on an in-memory file system and engine. Only the server's threads are replaced: each of their steps is an event, and
+//! a crash may happen between any two. The crate `history` checks what clients and watchers saw.
+//!
+//! Nothing depends on it. Start reading in `world.rs`: `World::handle_event` runs one event, and `World::heal` the
+//! final recovery. Then read `node.rs` (a member), `faults.rs` (fault injection) and `checks.rs` (invariants).
 
 // Support for tests: a failed step is a failed test.
 #![allow(clippy::unwrap_used)]

@@ -1,4 +1,4 @@
-//! The network between members: who reaches whom, how fast, and what is lost.
+//! The network between members: partitions, latency and message loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,37 +12,37 @@ use crate::world::{MICRO, MILLI, Time};
 pub(crate) struct Network {
     /// Directions in which nothing arrives.
     pub cut: BTreeSet<(u64, u64)>,
-    /// Directions in which everything waits until a time, and arrives at once then.
+    /// Directions in which messages are held until a time, and then all arrive at once.
     pub clogged: BTreeMap<(u64, u64), Time>,
-    /// Of a thousand messages so many are lost.
+    /// Lost messages per thousand.
     pub lost: u32,
-    /// Of a thousand so many come twice.
+    /// Duplicated messages per thousand.
     pub doubled: u32,
-    /// Added to the time that a message takes, at most.
+    /// The maximum additional latency.
     pub slow: Time,
 }
 
-/// What becomes of a message.
+/// What happens to a message.
 pub(crate) enum Fate {
     Lost,
-    /// It arrives after these times, once or twice.
+    /// It arrives after these delays, once or twice.
     Arrives(Time, Option<Time>),
 }
 
 impl Network {
-    /// A network without faults.
+    /// Removes all network faults.
     pub fn heal(&mut self) {
         *self = Self::default();
     }
 
-    /// What becomes of a message that is sent now.
+    /// Decides what happens to a message that is sent now.
     pub fn fate(&self, rng: &mut StdRng, message: &Message, now: Time) -> Fate {
         let link = (message.from(), message.to());
         if self.cut.contains(&link) || rng.random_range(0..1000) < self.lost {
             return Fate::Lost;
         }
         let delay = self.delay(rng, link, now);
-        // A connection delivers once; raft copes with all doubles but those of proposals.
+        // A connection delivers a message once. Raft tolerates duplicates of all messages except proposals.
         let may_double = message.r#type() != MessageType::MsgProp;
         let twice = may_double && rng.random_range(0..1000) < self.doubled;
         let again = twice.then(|| delay + rng.random_range(0..50 * MILLI));
@@ -61,7 +61,7 @@ impl Network {
         clogged + slow + rng.random_range(100 * MICRO..2 * MILLI)
     }
 
-    /// Cuts a member off, in one direction or both.
+    /// Partitions a member from the others, in one direction or both.
     pub fn isolate(&mut self, id: u64, others: &[u64], from: bool, to: bool) {
         for other in others {
             if from {

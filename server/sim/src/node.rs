@@ -1,5 +1,5 @@
-//! One member: what runs on its disk, and what its threads have still to do. Each method is one
-//! step of one of the server's threads; a crash may come between any two, and within most.
+//! One running member, and the pending work of its threads. Each method is one step of one of the server's threads. A
+//! crash may happen between any two steps, and within most.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,65 +27,65 @@ use crate::disk::{Buckets, Disk, LOG, filled, wal_options};
 const CATCH_UP: u64 = 10;
 /// Bytes of entries that stay in memory, that go in one message, and that are applied at once.
 const CACHE_BYTES: usize = 1 << 10;
-/// Messages to a follower that are not answered.
+/// The maximum number of unacknowledged messages to a follower.
 const MAX_INFLIGHT: usize = 16;
-/// The raft clock, as etcd's.
+/// The raft tick interval, as in etcd.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// Added to leases when the leader changes, as the server adds its election timeout.
 const ELECTION: Duration = Duration::from_secs(1);
-/// A proposal that raft did not take for so long is given up.
+/// A proposal is dropped if raft does not accept it within this time.
 const PROPOSAL_LIMIT: Duration = Duration::from_secs(3);
-/// A read that has had no answer for so long is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
-/// Bytes of events that wait for a watcher before it reads history: a few.
+/// A read without a response is retried after this time.
+const READ_RETRY: Duration = Duration::from_millis(500);
+/// The event buffer of a stream, in bytes. It is small, so that watchers often fall back to reading history.
 const STREAM_BYTES: usize = 600;
-/// Above this a response is cut for watchers that take fragments.
+/// Larger responses are fragmented for watchers that accept fragments.
 const FRAGMENT_BYTES: usize = 200;
-/// A longer time between two looks at the leases is a pause.
+/// A longer gap between two lease scans counts as a pause.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Between two looks at the leases.
+/// The interval between lease scans.
 pub(crate) const LEASE_SCAN: Duration = Duration::from_millis(500);
 /// The engines of members are compared at entries that are multiples of this.
 pub(crate) const COMPARE_EVERY: u64 = 32;
 
-/// Marks the IDs of requests that end a lease by a leader's clock.
-pub(crate) const BY_THE_CLOCK: u64 = 1 << 63;
+/// Marks the IDs of requests that revoke an expired lease.
+pub(crate) const EXPIRY_FLAG: u64 = 1 << 63;
 
-/// Why a member ends.
+/// Why a member dies.
 #[derive(Debug)]
 pub(crate) enum Died {
-    /// Its fuse burned down.
+    /// Its crash countdown, `fuse`, reached zero.
     Fuse,
     /// Its log could not be written.
     Disk(String),
 }
 
-/// Who waits for a request's end.
+/// The caller that waits for the result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waits {
+pub(crate) enum Waiter {
     /// An operation of a client.
     Client(usize),
-    /// The member itself, to be known in the cluster.
+    /// The member itself, which publishes its attributes.
     Itself,
-    /// Whoever looks after the members.
+    /// The simulated administrator, which changes the membership.
     Keeper,
 }
 
-/// Who waits until a leader is known to lead, and all that was committed is applied.
+/// A caller that waits until the leader is confirmed and all committed entries are applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reader {
     /// An operation of a client.
     Client(usize),
-    /// Who keeps a lease, since a time of the member's clock.
+    /// A lease renewal, with its start time on the member's clock.
     Holder(i64, Duration),
 }
 
-/// A lease that has ended by this leader's clock.
+/// A lease that has expired by this leader's clock.
 struct Ended {
     lease: i64,
-    /// In which it decided so.
+    /// The term in which the leader found it expired.
     term: u64,
-    /// What was committed by then. Somebody may have granted the lease's ID anew in it.
+    /// The commit index at that time. An entry up to it may have granted a new lease with the same ID.
     committed: u64,
     request: Bytes,
 }
@@ -96,29 +96,29 @@ struct Round {
     readers: Vec<Reader>,
 }
 
-/// What waits for apply.
+/// Work for the apply thread.
 pub(crate) enum ToApply {
     Entries(Vec<Entry>),
     Install(SnapshotMetadata),
 }
 
-/// What applying did.
+/// The result of applying a batch.
 #[derive(Default)]
 pub(crate) struct Applied {
     pub entries: Vec<Entry>,
     pub events: Vec<RevisionEvents>,
-    pub replies: Vec<(Waits, Result<Reply, Error>)>,
+    pub replies: Vec<(Waiter, Result<Reply, Error>)>,
     pub members: Vec<MemberChange>,
-    /// Of a compaction.
+    /// The hash of a compaction.
     pub hash: Option<KeyValueHash>,
     pub removed_self: bool,
 }
 
-/// What leaves a member.
+/// The output of a member.
 #[derive(Default)]
 pub(crate) struct Out {
     pub send: Vec<Message>,
-    /// Senders of snapshots, and whether these were taken.
+    /// Senders of snapshots, and whether each snapshot was accepted.
     pub taken: Vec<(u64, bool)>,
     /// Reads that can be answered.
     pub reads: Vec<Reader>,
@@ -127,7 +127,7 @@ pub(crate) struct Out {
 /// A running member.
 pub(crate) struct Node {
     pub id: u64,
-    /// Which of its lives this is; counts over all members.
+    /// Identifies this run of the member. It is unique across all members.
     pub life: u64,
     pub disk: Disk,
     pub driver: Driver,
@@ -140,35 +140,35 @@ pub(crate) struct Node {
     pub synced: u64,
     pub fetches: VecDeque<FetchRequest>,
     pub to_apply: VecDeque<ToApply>,
-    /// What is applied and was not told of yet. A crash right after it may keep it: then nobody else
-    /// may ever apply these entries one by one.
-    pub untold: Option<(Vec<Entry>, Vec<RevisionEvents>)>,
-    /// States that this member sends, by their index.
+    /// Applied entries that are not reported to the checks yet. They may survive an immediate crash, and then no other
+    /// member may ever apply them one by one.
+    pub unreported: Option<(Vec<Entry>, Vec<RevisionEvents>)>,
+    /// Snapshots that this member sends, by their index.
     pub sends: BTreeMap<u64, Arc<Buckets>>,
-    /// Families that the defragmentation under way has yet to write anew.
+    /// Column families that the current defragmentation has yet to rewrite.
     pub fragmented: VecDeque<Family>,
-    /// Snapshots that took the place of its state.
+    /// The number of installed snapshots.
     pub installed: usize,
-    /// Whether clients are let in: it is known in the cluster.
+    /// Whether it serves clients, which it does once it has published its attributes.
     pub serving: bool,
-    /// Whether a disk that fails is no surprise.
+    /// Whether disk errors are expected.
     pub disk_may_fail: bool,
-    /// Whether the disk says that it has synced and has not: the control that must fail.
+    /// Whether the disk only pretends to sync. This is the control case, which must fail.
     pub forgets: bool,
-    /// Steps that it still takes before it dies.
+    /// The number of steps until it crashes.
     pub fuse: Option<u32>,
-    /// Requests under way, by their IDs.
-    asked: BTreeMap<u64, Waits>,
+    /// Pending requests, by their IDs.
+    asked: BTreeMap<u64, Waiter>,
     held: VecDeque<(u64, Bytes, Duration)>,
-    /// What this member's clock has ended, and the term in which it led. Raft hears of it a while later.
+    /// Leases that have expired by this member's clock. Their revocations are proposed a while later.
     decided: Vec<Ended>,
     readers: Vec<Reader>,
     rounds: BTreeMap<u64, Round>,
     ready: Vec<(ReadReady, Vec<Reader>)>,
-    /// Who sent a snapshot that is on its way to the log, and the write that it is part of.
+    /// The sender of a snapshot that is not yet in the log, and the write that contains the snapshot.
     pub received: Option<(u64, Option<u64>)>,
     leads: bool,
-    /// Whether it has won an election, and nobody has asked yet.
+    /// Whether it has won an election that the world has not handled yet.
     pub elected: bool,
     scanned: Duration,
     next_id: u64,
@@ -211,7 +211,7 @@ impl Node {
         let last_term = reader.term(last_index).unwrap_or_default();
         let mut hard_state = recovered.hard_state;
         if hard_state.term() < last_term {
-            // As the server: a cut kept the entries of a write and not its state.
+            // As in the server: a power cut kept the entries of a write, but not its hard state.
             (hard_state.term, hard_state.vote) = (Some(last_term), Some(0));
         }
         let boot = Boot {
@@ -226,7 +226,7 @@ impl Node {
         };
         let config = Config {
             seed,
-            // Small, so that entries leave memory, and outputs are cut, within a minute.
+            // Small, so that entries are evicted and outputs are split within a minute.
             cache_bytes: CACHE_BYTES,
             max_size_per_msg: CACHE_BYTES as u64,
             max_committed_bytes_per_output: CACHE_BYTES as u64,
@@ -247,7 +247,7 @@ impl Node {
             appends: VecDeque::new(),
             fetches: VecDeque::new(),
             to_apply: VecDeque::new(),
-            untold: None,
+            unreported: None,
             sends: BTreeMap::new(),
             fragmented: VecDeque::new(),
             installed: 0,
@@ -269,7 +269,7 @@ impl Node {
         })
     }
 
-    /// Nothing makes it die any more.
+    /// Cancels all pending crashes.
     pub fn spare(&mut self) {
         self.fuse = None;
         self.disk_may_fail = false;
@@ -277,7 +277,7 @@ impl Node {
         self.disk.files.fill_after(u64::MAX);
     }
 
-    /// A place where a crash may come.
+    /// A point at which a crash may happen.
     fn boundary(&mut self) -> Result<(), Died> {
         match &mut self.fuse {
             Some(0) => Err(Died::Fuse),
@@ -294,8 +294,8 @@ impl Node {
         self.next_id
     }
 
-    /// Takes a request that goes into the log.
-    pub fn propose(&mut self, mut request: InternalRaftRequest, waits: Waits, now: Duration) {
+    /// Proposes a write request.
+    pub fn propose(&mut self, mut request: InternalRaftRequest, waits: Waiter, now: Duration) {
         let id = self.next_id();
         request.header = Some(RequestHeader {
             id,
@@ -306,9 +306,9 @@ impl Node {
         self.held.push_back((id, data, now + PROPOSAL_LIMIT));
     }
 
-    /// Tells the cluster of this member; it serves once that is applied.
+    /// Publishes this member's attributes. It serves once that entry is applied.
     pub fn publish(&mut self, now: Duration) {
-        if self.serving || self.asked.values().any(|waits| *waits == Waits::Itself) {
+        if self.serving || self.asked.values().any(|waits| *waits == Waiter::Itself) {
             return;
         }
         let request = InternalRaftRequest {
@@ -321,10 +321,10 @@ impl Node {
             }),
             ..InternalRaftRequest::default()
         };
-        self.propose(request, Waits::Itself, now);
+        self.propose(request, Waiter::Itself, now);
     }
 
-    /// Takes a version that the cluster may have from now on.
+    /// Proposes a new cluster version.
     pub fn raise_version(&mut self, version: Version, now: Duration) {
         let request = InternalRaftRequest {
             cluster_version_set: Some(ClusterVersionSetRequest {
@@ -332,24 +332,23 @@ impl Node {
             }),
             ..InternalRaftRequest::default()
         };
-        self.propose(request, Waits::Keeper, now);
+        self.propose(request, Waiter::Keeper, now);
     }
 
-    /// Takes a change of the members, made with an ID of this member's. It does not wait: it was made for the
-    /// members that there are now, and behind another change it could leave none.
+    /// Proposes a membership change with a request ID of this member. The change is not queued: it was validated for
+    /// the current members, and after another change it could remove the last one.
     pub fn configure(&mut self, change: impl FnOnce(u64) -> ConfChange) {
         let id = self.next_id();
-        self.asked.insert(id, Waits::Keeper);
+        self.asked.insert(id, Waiter::Keeper);
         let _ = self.driver.propose_conf_change(&change(id));
     }
 
-    /// Takes a linearizable read.
+    /// Queues a linearizable read.
     pub fn read(&mut self, reader: Reader) {
         self.readers.push(reader);
     }
 
-    /// Renews a lease, as a leader that was confirmed by others, if that was not long ago. Returns
-    /// whether it lives on.
+    /// Renews a lease, if a quorum has recently confirmed this leader. Returns whether the lease was renewed.
     pub fn renew(&self, lease: i64, since: Duration, now: Duration) -> bool {
         now.saturating_sub(since) <= ELECTION
             && self.with_leases(|leases| {
@@ -357,7 +356,7 @@ impl Node {
             })
     }
 
-    /// One round of the raft thread: hands raft what waits, and takes what comes out.
+    /// One iteration of the raft thread: passes pending input to raft, and handles its outputs.
     pub fn round(&mut self, now: Duration) -> Result<Out, Died> {
         self.hand_over(now);
         let mut out = Out::default();
@@ -365,7 +364,7 @@ impl Node {
             self.boundary()?;
             self.take(output, now, &mut out);
         }
-        // Raft had no use for a snapshot that is not on its way to the log.
+        // If the snapshot is not queued for the log, raft has ignored it.
         if let Some((from, _)) = self.received.take_if(|(_, number)| number.is_none()) {
             out.taken.push((from, true));
         }
@@ -443,7 +442,7 @@ impl Node {
         ready.flat_map(|(_, readers)| readers).collect()
     }
 
-    /// Takes a message of another member. `state` comes with a snapshot.
+    /// Handles a message from a peer. `state` accompanies a snapshot.
     pub fn step(&mut self, message: Message, state: Option<Arc<Buckets>>, out: &mut Out) {
         let from = message.from();
         let admitted = state::validate::admit_message(&message);
@@ -455,7 +454,7 @@ impl Node {
         }
         match self.driver.step(message) {
             Ok(()) if is_snapshot => {
-                // An earlier one that nobody told of is overtaken.
+                // This supersedes an earlier snapshot whose sender has no response yet.
                 let overtaken = self.received.replace((from, None));
                 out.taken.extend(overtaken.map(|(from, _)| (from, false)));
             }
@@ -469,7 +468,7 @@ impl Node {
         }
     }
 
-    /// One round of the log thread: writes what waits, up to `gather` writes, with one sync.
+    /// One iteration of the log thread: performs up to `gather` pending writes with one sync.
     pub fn write(&mut self, gather: usize) -> Result<Out, Died> {
         let count = self.appends.len().min(gather);
         let appends: Vec<Append> = self.appends.drain(..count).map(|(one, _)| one).collect();
@@ -487,8 +486,8 @@ impl Node {
             self.driver.persisted(number);
         }
         self.boundary()?;
-        // Only now: of a member that dies above, the sender of a snapshot hears as its connection
-        // ends, so `received` has to be there still.
+        // Not earlier: if the member crashes above, `received` must still name the sender, which then sees its
+        // connection close.
         let due = |(_, at): &mut (u64, Option<u64>)| at.is_some_and(|at| Some(at) <= written);
         if let Some((from, _)) = self.received.take_if(due) {
             out.taken.push((from, true));
@@ -520,12 +519,12 @@ impl Node {
         Ok(())
     }
 
-    /// Reads entries that have left memory.
+    /// Reads entries that were evicted from memory.
     pub fn fetch(&mut self) {
         while let Some(request) = self.fetches.pop_front() {
             let max_bytes = usize::try_from(request.max_bytes).unwrap();
             let entries = match self.wal.reader().read(request.lo, request.hi, max_bytes) {
-                // Others took their place meanwhile, as at the server.
+                // The entries were overwritten meanwhile, as can happen in the server.
                 Err(wal::Error::Unavailable { .. }) => Vec::new(),
                 entries => entries.unwrap(),
             };
@@ -583,13 +582,13 @@ impl Node {
             .machine
             .apply(&entries, now, &|id| asked.contains_key(&id))
             .unwrap();
-        self.untold = Some((entries.clone(), outcome.events.clone()));
+        self.unreported = Some((entries.clone(), outcome.events.clone()));
         self.boundary()?;
         if !outcome.conf_changes.is_empty() {
             self.disk.engine.flush_all(true).unwrap();
             self.boundary()?;
         }
-        self.untold = None;
+        self.unreported = None;
         let applied = outcome.published.applied;
         let revision = outcome.published.view.revision();
         self.hub.publish(&outcome.events, revision);
@@ -608,7 +607,7 @@ impl Node {
         let replies = outcome.replies.into_iter();
         let replies = replies.filter_map(|(id, reply)| Some((self.asked.remove(&id)?, reply)));
         let replies: Vec<_> = replies.collect();
-        if replies.iter().any(|(waits, _)| *waits == Waits::Itself) {
+        if replies.iter().any(|(waits, _)| *waits == Waiter::Itself) {
             self.serving = true;
         }
         Ok(Applied {
@@ -621,7 +620,7 @@ impl Node {
         })
     }
 
-    /// Offers the state of now to a member that is behind the log.
+    /// Offers a snapshot of the current state to a member that is behind the log.
     fn offer(&mut self, peer: u64) {
         let published = self.machine.published();
         let mut state = Buckets::default();
@@ -632,7 +631,7 @@ impl Node {
         }
     }
 
-    /// Another member's state takes the place of this one's.
+    /// Replaces this member's state with a received snapshot.
     fn install(&mut self, snapshot: &SnapshotMetadata, now: Duration) -> Vec<MemberChange> {
         let index = snapshot.index();
         if index <= self.machine.published().applied.index {
@@ -649,7 +648,7 @@ impl Node {
         replaced.members
     }
 
-    /// Shortens the log, as the server does.
+    /// Truncates the log, as the server does.
     pub fn truncate(&mut self) -> Result<(), Died> {
         let Some(persisted) = state::persisted(&*self.disk.engine).unwrap() else {
             return Ok(());
@@ -675,13 +674,13 @@ impl Node {
         Ok(())
     }
 
-    /// Does one piece of compaction. Returns whether there was any.
+    /// Runs one batch of a compaction. Returns whether there was one.
     pub fn compact(&mut self) -> bool {
         let progress = self.machine.compaction_step().unwrap();
         progress != CompactionProgress::Idle
     }
 
-    /// Begins to defragment the engine, beside all that goes on.
+    /// Starts a background defragmentation of the engine.
     pub fn begin_defragment(&mut self) {
         self.fragmented = Family::ALL.into();
     }
@@ -696,7 +695,7 @@ impl Node {
         }
     }
 
-    /// Looks at the leases, and decides the end of those that have ended. Returns the IDs of the requests.
+    /// Finds expired leases and queues their revocations. Returns the request IDs.
     pub fn scan_leases(&mut self, now: Duration) -> Vec<u64> {
         let pause = now.saturating_sub(self.scanned);
         self.scanned = now;
@@ -705,14 +704,14 @@ impl Node {
                 return Vec::new();
             }
             if pause > PAUSE {
-                leases.forgive(pause - LEASE_SCAN);
+                leases.extend_by_pause(pause - LEASE_SCAN);
             }
             leases.expired(now, REVOKES_PER_SCAN)
         });
         let (term, committed) = (self.driver.status().term, self.driver.commit());
         let mut requests = Vec::new();
         for lease in ended {
-            let request_id = self.next_id() | BY_THE_CLOCK;
+            let request_id = self.next_id() | EXPIRY_FLAG;
             requests.push(request_id);
             let request = InternalRaftRequest {
                 header: Some(RequestHeader {
@@ -732,7 +731,7 @@ impl Node {
         requests
     }
 
-    /// Does something with the leases.
+    /// Runs a closure on the lessor.
     pub fn with_leases<T>(&self, act: impl FnOnce(&mut Lessor) -> T) -> T {
         act(&mut self.machine.lessor().lock().unwrap())
     }
@@ -741,7 +740,7 @@ impl Node {
         self.driver.apply_conf_change(change).unwrap();
     }
 
-    /// Ticks the clock of elections, and asks again what was not answered.
+    /// Ticks the raft clock, and retries unanswered reads.
     pub fn tick(&mut self, now: Duration) {
         let applied = self.machine.published().applied.index;
         let (due, wait): (Vec<Ended>, _) = std::mem::take(&mut self.decided)
@@ -750,7 +749,7 @@ impl Node {
         self.decided = wait;
         for ended in due {
             if self.with_leases(|leases| leases.has_ended(ended.lease)) {
-                // What raft does not take is dropped.
+                // A proposal that raft rejects is dropped.
                 let proposed = vec![ended.request];
                 let _ = self.driver.propose_as_leader(ended.term, proposed);
             }
@@ -762,7 +761,7 @@ impl Node {
         let age = oldest.unwrap_or_default().as_nanos() / TICK.as_nanos();
         self.driver.tick(usize::try_from(age).unwrap());
         for (ctx, round) in &mut self.rounds {
-            if now.saturating_sub(round.asked) >= ASK_AGAIN {
+            if now.saturating_sub(round.asked) >= READ_RETRY {
                 round.asked = now;
                 let _ = self.driver.read_index(*ctx);
             }

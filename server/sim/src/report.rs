@@ -1,35 +1,35 @@
-//! What a run came to.
+//! The statistics of a run.
 
 use std::{collections::BTreeMap, fmt};
 
 use history::Summary;
 
-/// How much happened in one world or several.
+/// Counters for one world or several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Seconds of the world until the happy end.
+    /// Simulated seconds before the final recovery.
     pub seconds: u64,
     /// Events of all kinds.
     pub events: u64,
-    /// Messages that members took.
+    /// Messages that were delivered.
     pub delivered: u64,
     /// Messages that were lost.
     pub lost: u64,
     /// Operations that clients began.
     pub operations: u64,
-    /// Those that were done and answered.
+    /// Operations that succeeded with a response.
     pub answered: u64,
-    /// Those that changed something, of these.
+    /// Successful operations that changed something.
     pub writes: u64,
-    /// Those without an answer that turned out to be done.
+    /// Writes without a response that turned out to be applied.
     pub unknown_done: u64,
-    /// Leases that ended by themselves, with keys.
+    /// Leases that expired with keys attached.
     pub expired: u64,
     /// Times that leases were renewed.
     pub renewed: u64,
-    /// Events that watchers were told.
+    /// Events that watchers received.
     pub watched: u64,
-    /// Times that watchers were told they know everything.
+    /// Progress notifications that watchers received.
     pub progress: u64,
     /// Entries that were committed.
     pub entries: u64,
@@ -39,15 +39,15 @@ pub struct Report {
     pub crashes: u64,
     /// Members that started.
     pub starts: u64,
-    /// Disks that decayed, and members that refused to start on one.
+    /// Disks on which a bit was flipped.
     pub decays: u64,
-    /// Members that refused to start on a decayed disk.
+    /// Members that refused to start on such a disk.
     pub refused_starts: u64,
     /// Snapshots that members installed.
     pub snapshots: u64,
     /// Versions that the cluster has had.
     pub raised: u64,
-    /// What broke, and how often.
+    /// The number of faults of each kind.
     pub faults: BTreeMap<&'static str, u64>,
 }
 
@@ -60,7 +60,7 @@ impl Report {
         self.progress = summary.progress as u64;
     }
 
-    /// Adds another world's.
+    /// Adds the counters of another world.
     pub fn add(&mut self, other: &Self) {
         let numbers = [
             (&mut self.seconds, other.seconds),
@@ -92,7 +92,7 @@ impl Report {
         }
     }
 
-    /// How many things broke.
+    /// The total number of faults.
     pub fn broken(&self) -> u64 {
         self.faults.values().sum()
     }

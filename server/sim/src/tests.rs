@@ -1,14 +1,13 @@
-//! Worlds of many seeds, the same ones each time. `CAIRN_SIM` sets how many, `CAIRN_SIM_SEED` the
-//! first; `make sim` has others. A seed that failed is tried again by `make sim SEED=...`, and belongs into [`NAMED`] once
-//! it is understood.
+//! Simulates a fixed range of seeds. `CAIRN_SIM` sets their number, `CAIRN_SIM_SEED` the first one. `make sim` uses
+//! other seeds. Repeat a failed seed with `make sim SEED=...`, and add it to [`NAMED`] once you understand it.
 
 use crate::{Report, Settings, World};
 
-/// Worlds in the gate: a minute or less, by how busy the machine is.
+/// Worlds in the gate: a minute or less, depending on the machine's load.
 const RUNS: u64 = 400;
-/// The first of them.
+/// The first seed.
 const FIRST: u64 = 1_885_287_434_158_107;
-/// Worlds that showed something once: a bug of etcd that was put in (see `BUGS.md`), or one of ours.
+/// Seeds that once found a bug: an injected bug of etcd (see `BUGS.md`), or one of ours.
 const NAMED: &[(&str, u64)] = &[
     ("etcd #13766 #15220 #17529 #17780 #18089 #18667 #19179", 0),
     ("etcd #15271 #20221", 1),
@@ -41,7 +40,7 @@ fn a_cluster_keeps_its_promises_whatever_happens() {
     if runs < RUNS / 10 {
         return;
     }
-    // A world in which nothing happens would promise anything.
+    // A world without activity would pass every check.
     assert!(all.operations >= 20 * all.seconds, "{all}");
     assert!(all.answered > all.operations / 2, "{all}");
     assert!(5 * all.broken() >= all.seconds, "{all}");
@@ -54,7 +53,7 @@ fn a_cluster_keeps_its_promises_whatever_happens() {
         "{all}"
     );
     assert!(all.progress > 50 * runs, "{all}");
-    // In some worlds members of the version before are replaced one by one.
+    // In some worlds, members of the previous version are replaced one by one.
     let of_new_leaders = |name: &&&str| name.contains("new leader");
     assert_eq!(all.faults.keys().filter(of_new_leaders).count(), 5, "{all}");
     assert!(all.raised > runs + runs / 5, "{all}");
@@ -68,7 +67,7 @@ fn seeds_that_have_shown_something() {
     }
 }
 
-/// Without it the tests above might look at nothing.
+/// Without this control, the tests above might check nothing.
 #[test]
 #[should_panic]
 fn disks_that_do_not_sync_are_found_out() {

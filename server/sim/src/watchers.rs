@@ -1,4 +1,4 @@
-//! Watchers: each client's stream holds some, and makes them anew wherever it goes on.
+//! Watchers. Each client's stream has several, and recreates them when it reconnects.
 
 use bytes::Bytes;
 use history::{Event, KeyRange, WatchRecord, WatchReport, WatchResponse, wire};
@@ -10,28 +10,28 @@ use crate::{convert, node::Node, world::Time};
 
 /// Watchers of one stream.
 const WATCHERS: usize = 3;
-/// Bytes that a client takes at once.
+/// Bytes that a client reads at once.
 const TAKE_BYTES: usize = 2000;
-/// Bytes of history that are read at once: few, so that a watcher is caught up in pieces.
+/// Bytes of history that are read at once. This is small, so that a watcher catches up in several steps.
 pub(crate) const CATCH_UP_BYTES: usize = 400;
 
-/// One watcher, whatever stream it is in.
+/// One watcher, across all its streams.
 struct Watcher {
     record: WatchRecord,
     progress_notify: bool,
     fragment: bool,
-    /// What it asks for next, 0 for what comes from now on.
+    /// Its next start revision; 0 for future events only.
     next: i64,
-    /// The beginning of a response of which the rest is to come.
+    /// The fragments of an incomplete response.
     part: Vec<Event>,
 }
 
 /// A client's stream.
 pub(crate) struct Session {
-    /// The member and its life, and the stream there.
+    /// The member's ID, its run, and the stream ID there.
     at: Option<(u64, u64, u64)>,
     watchers: Vec<Watcher>,
-    /// When each of this stream was made.
+    /// How often the stream was opened.
     pub opened: usize,
 }
 
@@ -62,12 +62,12 @@ impl Session {
         }
     }
 
-    /// Where its stream is.
+    /// The member and the run that the stream is connected to.
     pub fn member(&self) -> Option<(u64, u64)> {
         self.at.map(|(id, life, _)| (id, life))
     }
 
-    /// Opens a stream at a member and makes all watchers there, each where it was.
+    /// Opens a stream at a member, and resumes all watchers there.
     pub fn open(&mut self, node: &mut Node) {
         let stream = node.hub.open_stream();
         self.at = Some((node.id, node.life, stream));
@@ -91,7 +91,7 @@ impl Session {
         }
     }
 
-    /// Takes what waits at the member.
+    /// Reads the responses that are queued at the member.
     pub fn take(&mut self, node: &mut Node, now: Time) {
         let Some((_, _, stream)) = self.at else {
             return;
@@ -102,14 +102,14 @@ impl Session {
             return;
         };
         for response in responses {
-            // What stands on the wire, as a client decodes it.
+            // Encode and decode, as on the wire.
             let bytes = response.encode_to_vec();
             let response = etcdserverpb::WatchResponse::decode(&bytes[..]).unwrap();
-            self.told(node, stream, response, now);
+            self.record_response(node, stream, response, now);
         }
     }
 
-    fn told(
+    fn record_response(
         &mut self,
         node: &mut Node,
         stream: u64,
@@ -150,14 +150,14 @@ impl Session {
         }
     }
 
-    /// Asks for progress of the whole stream.
+    /// Requests a progress notification for the whole stream.
     pub fn ask_progress(&self, node: &mut Node) {
         if let Some((_, _, stream)) = self.at {
             node.hub.request_progress(stream);
         }
     }
 
-    /// What its watchers saw; they waited for a revision.
+    /// The records of its watchers, which have waited for revision `reached`.
     pub fn records(self, reached: i64) -> impl Iterator<Item = WatchRecord> {
         self.watchers.into_iter().map(move |watcher| WatchRecord {
             reached,

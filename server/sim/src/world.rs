@@ -1,4 +1,4 @@
-//! The world: a clock that only moves from event to event, members, clients, and what must hold.
+//! The simulated world: an event-driven clock, members, clients and invariants.
 
 use std::{
     cmp::Reverse,
@@ -21,7 +21,7 @@ use crate::{
     disk::{Buckets, Crash, Disk},
     faults::Keeper,
     network::{Fate, Network},
-    node::{Died, LEASE_SCAN, Node, Out, Reader, TICK, Waits},
+    node::{Died, LEASE_SCAN, Node, Out, Reader, TICK, Waiter},
     report::Report,
     watchers::Session,
 };
@@ -31,68 +31,67 @@ pub type Time = u64;
 
 pub(crate) const MICRO: Time = 1_000;
 pub(crate) const MILLI: Time = 1_000 * MICRO;
-/// A second of the world.
+/// One simulated second.
 pub const SECOND: Time = 1_000 * MILLI;
 
-/// The server of members that are still of the version before.
+/// The server version of members that are not upgraded yet.
 const OLD_SERVER: Version = Version::new(3, 6, 16);
-/// How often a founder is one of them.
+/// The probability that an initial member has that version.
 const OLD_FOUNDERS: f64 = 0.3;
-/// How often a member that crashed comes back with the newest server.
+/// The probability that a crashed member restarts with the newest version.
 const UPGRADES: f64 = 0.3;
-/// Members at the beginning, one of these.
+/// The possible numbers of initial members.
 const FOUNDERS: [u64; 8] = [1, 3, 3, 3, 3, 3, 3, 5];
 const CLIENTS: u64 = 10;
 const SESSIONS: usize = 4;
-/// A client waits so long for an answer.
-const PATIENCE: Time = SECOND;
-/// Between two looks of a member at its log, engine and watchers.
-const HOUSE: Time = SECOND;
-/// A removed member stays so long.
+/// The request timeout of clients.
+const REQUEST_TIMEOUT: Time = SECOND;
+/// The interval of a member's housekeeping for its log, engine and watchers.
+const HOUSEKEEPING_INTERVAL: Time = SECOND;
+/// How long a removed member keeps running.
 const PARTING: Time = SECOND;
-/// The happy end: everything heals, and must come to rest within this time.
+/// After all faults are repaired, the cluster must converge within this time.
 const HEALING: Time = 60 * SECOND;
-/// How long it must be quiet to be at rest.
+/// How long the cluster must be unchanged to count as converged.
 const QUIET: Time = 2 * SECOND;
-/// A stream has no more for its client than it takes so often.
-const MOST_TAKES: usize = 10_000;
-/// A lease lives for this share of its time at least, in hundredths, however fast the clock of its
-/// leader is.
+/// The maximum number of reads that it takes to drain a stream.
+const MAX_TAKES: usize = 10_000;
+/// A lease lives for at least this percentage of its TTL, however fast its leader's clock runs.
 const LEASE_SHARE: u64 = 90;
 
-/// What happens next.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// Of a member in one of its lives.
+    /// A step of one run of a member.
     Member(u64, u64, Step),
     Deliver(Box<Message>),
-    /// A sender of a snapshot hears of it.
+    /// The sender of a snapshot learns the result.
     Taken {
         sender: u64,
         member: u64,
         ok: bool,
     },
     Start(u64),
-    /// A removed member goes.
+    /// A removed member shuts down.
     Part(u64),
     /// A request arrives at a member.
     Ask {
         member: u64,
         operation: usize,
     },
-    /// An answer arrives at a client.
+    /// A response arrives at a client.
     Answer(usize, Box<Outcome>),
     /// A client begins its next operation.
     Think(u64),
-    /// A client waits no longer.
+    /// A client's request times out.
     GiveUp(usize),
-    /// A client looks at its stream.
+    /// A client polls its watch stream.
     Watch(usize),
-    /// Who holds a lease wants to keep it.
+    /// The holder of a lease renews it.
     Renew(i64),
-    /// Something breaks.
+    /// A fault is injected.
     Fault,
-    /// Something is repaired.
+    /// A fault is repaired.
     Repair(crate::faults::Repair),
 }
 
@@ -105,7 +104,7 @@ pub(crate) enum Step {
     Apply,
     Compact,
     Defragment,
-    House,
+    Housekeeping,
     Leases,
 }
 
@@ -138,37 +137,37 @@ impl Ord for Due {
 /// A member's machine: it may be up or down, slow, and its clock wrong.
 pub(crate) struct Slot {
     pub node: Option<Box<Node>>,
-    /// What lies there while nothing runs.
+    /// The disk, while the member is down.
     disk: Option<Disk>,
-    /// How far its log reached durably when it went down.
+    /// The last durable index of its log when it went down.
     persisted: u64,
-    /// Parts per million of the true speed.
+    /// The speed of its clock, in parts per million of the true speed.
     rate: u64,
     /// How far its clock jumped.
     pub jumped: Time,
     /// Nothing runs until then.
     pub paused: Time,
-    /// A write or a read of the log takes so long, at most.
+    /// The maximum latency of a log write or read.
     pub slow_disk: Time,
-    /// Nothing is written nor read until then.
+    /// Disk I/O hangs until then.
     pub hung_disk: Time,
-    /// A batch waits so long for apply, at most.
+    /// The maximum delay before a batch is applied.
     pub slow_apply: Time,
     pub removed: bool,
-    /// Of the server that runs there, or did: a start may be of a newer one.
+    /// The version of the server that runs or last ran there. A restart may upgrade it.
     server: Version,
-    /// Steps that are under way already.
+    /// Steps that are already scheduled.
     scheduled: BTreeMap<Step, u64>,
 }
 
-/// What a world is made of, besides its seed.
+/// The parameters of a world, besides its seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// How long things break, in seconds of the world.
+    /// How long faults are injected, in simulated seconds.
     pub seconds: u64,
-    /// Whether anything breaks.
+    /// Whether faults are injected.
     pub faults: bool,
-    /// Whether disks say that they have synced and have not: what must hold then does not.
+    /// Whether disks only pretend to sync, which must violate the invariants.
     pub forgetful_disks: bool,
 }
 
@@ -182,7 +181,7 @@ impl Default for Settings {
     }
 }
 
-/// Everything there is.
+/// The whole simulation.
 pub struct World {
     pub(crate) rng: StdRng,
     pub(crate) now: Time,
@@ -190,8 +189,8 @@ pub struct World {
     lives: u64,
     queue: BinaryHeap<Reverse<Due>>,
     pub(crate) slots: BTreeMap<u64, Slot>,
-    /// The last durable entry of removed members that are gone. Until a leader has applied a removal it counts
-    /// what they held: of those that stay, a majority then meets every other one all the same.
+    /// The last durable index of removed members that have shut down. A leader counts their entries until it has
+    /// applied the removal. Majorities of the remaining members still intersect then.
     parted: BTreeMap<u64, u64>,
     pub(crate) network: Network,
     pub(crate) keeper: Keeper,
@@ -202,7 +201,7 @@ pub struct World {
     pub(crate) settings: Settings,
     /// Whether clocks of this world may jump.
     pub(crate) clocks_jump: bool,
-    /// The happy end has begun.
+    /// Whether the final recovery has begun.
     heals: bool,
 }
 
@@ -259,15 +258,15 @@ impl World {
         world
     }
 
-    /// Lives through it all: faults, then the happy end, then the judgement.
+    /// Runs the simulation: faults, then the final recovery, then the history check.
     pub fn run(mut self) -> Report {
         let end = self.settings.seconds * SECOND;
-        self.live_until(end);
+        self.run_until(end);
         self.heal();
         self.judge()
     }
 
-    fn live_until(&mut self, end: Time) {
+    fn run_until(&mut self, end: Time) {
         while let Some(Reverse(due)) = self.queue.pop() {
             if due.at > end {
                 self.queue.push(Reverse(due));
@@ -275,7 +274,7 @@ impl World {
             }
             self.now = self.now.max(due.at);
             self.report.events += 1;
-            self.happen(due.event);
+            self.handle_event(due.event);
         }
         self.now = end;
     }
@@ -289,7 +288,7 @@ impl World {
         }));
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Member(id, life, step) => self.step(id, life, step),
             Event::Deliver(message) => self.deliver(message),
@@ -340,14 +339,14 @@ impl World {
         self.slots.get_mut(&id)?.node.as_deref_mut()
     }
 
-    /// What a member's clock says.
+    /// The time on a member's clock.
     pub(crate) fn clock(&self, id: u64) -> Duration {
         let slot = &self.slots[&id];
         Duration::from_nanos(self.now / 1000 * slot.rate / 1000 + slot.jumped)
     }
 
-    /// A member starts on its disk. One whose log is damaged does not, and gets it back from a copy
-    /// that was made before.
+    /// Starts a member on its disk. If the log is damaged, the start fails and the disk is restored from an earlier
+    /// copy.
     fn start(&mut self, id: u64) {
         let seed = self.rng.random();
         self.lives += 1;
@@ -377,9 +376,10 @@ impl World {
             let first = self.rng.random_range(0..period.as_nanos() as u64);
             self.after(first, Event::Member(id, life, step));
         }
-        let first = self.rng.random_range(0..HOUSE);
-        self.after(first, Event::Member(id, life, Step::House));
-        // The last one may have ended when a change was done and nobody told, with no other member to tell it.
+        let first = self.rng.random_range(0..HOUSEKEEPING_INTERVAL);
+        self.after(first, Event::Member(id, life, Step::Housekeeping));
+        // The previous run may have crashed after it applied a change and before it reported it, with no other member
+        // to report it.
         for change in Members::default().changes_to(&members) {
             self.follow(&change);
         }
@@ -389,7 +389,7 @@ impl World {
         self.settle(id);
     }
 
-    /// A member ends. Its clients hear nothing more of what they asked.
+    /// Stops a member. Its pending requests get no response.
     pub(crate) fn end(&mut self, id: u64, how: Crash) {
         let chance = self.rng.random();
         let Some(slot) = self.slots.get_mut(&id) else {
@@ -409,7 +409,7 @@ impl World {
         }
     }
 
-    /// A member ends, and comes back after a while.
+    /// Crashes a member, and restarts it after a while.
     pub(crate) fn crash(&mut self, id: u64, how: Crash) {
         self.end(id, how);
         self.report.crashes += 1;
@@ -493,7 +493,7 @@ impl World {
             Step::Fetch => node.fetch(),
             Step::Apply => {
                 let applied = node.apply(gather, clock);
-                if let Some((entries, events)) = node.untold.take() {
+                if let Some((entries, events)) = node.unreported.take() {
                     self.checks
                         .entries_and_events(id, &entries, &events, self.now);
                 }
@@ -503,7 +503,7 @@ impl World {
                 node.compact();
             }
             Step::Defragment => node.defragment(),
-            Step::House => {
+            Step::Housekeeping => {
                 if flushes {
                     node.disk.engine.flush_all(true).unwrap();
                 }
@@ -528,7 +528,7 @@ impl World {
         Ok(())
     }
 
-    /// A leader raises the version of the cluster to what all members can do, if it hears of all.
+    /// A leader raises the cluster version to the highest one that all members support, if it can reach them all.
     fn decide_version(&mut self, id: u64) {
         let clock = self.clock(id);
         let Some(node) = self.slots[&id].node.as_deref() else {
@@ -546,7 +546,7 @@ impl World {
         }
     }
 
-    /// What the members can do, if all of them are up.
+    /// The highest version that all members support, if all of them are up.
     fn allowed_version(&self, members: &Members) -> Option<Version> {
         let versions = members.iter().map(|member| {
             let slot = self.slots.get(&member.id)?;
@@ -555,7 +555,7 @@ impl World {
         version::decide(None, versions, &version::Downgrade::default())
     }
 
-    /// After each step of a member: its raft thread runs, and what comes out goes its way.
+    /// Runs a member's raft thread after each of its steps, and dispatches the outputs.
     pub(crate) fn settle(&mut self, id: u64) {
         let clock = self.clock(id);
         let Some(node) = self.node(id) else {
@@ -641,7 +641,7 @@ impl World {
         }
     }
 
-    /// A message does not arrive. Of one that carries a snapshot its sender hears.
+    /// Drops a message. If it carries a snapshot, its sender is notified.
     fn lose(&mut self, message: &Message) {
         self.report.lost += 1;
         if message.r#type() == MessageType::MsgSnap {
@@ -689,7 +689,7 @@ impl World {
         let node = self.slots[&id].node.as_deref().unwrap();
         self.checks.applied_batch(node, &applied, self.now);
         for (waits, reply) in applied.replies {
-            if let Waits::Client(operation) = waits {
+            if let Waiter::Client(operation) = waits {
                 let outcome = match reply {
                     Ok(reply) => Outcome::Done(convert::of_reply(reply)),
                     Err(error) => clients::refused(error),
@@ -705,8 +705,8 @@ impl World {
         }
     }
 
-    /// A removed member goes. While no more than two stay, these must know of it first, or they may wait for
-    /// its vote for ever: who removes members of a small cluster is told to have the others up.
+    /// Shuts down a removed member. If at most two members remain, they must first know of the removal, or they may
+    /// wait for its vote forever. Users are advised to keep the other members up when they shrink a small cluster.
     fn part(&mut self, id: u64) {
         let mut stay = self.slots.values().filter(|slot| !slot.removed);
         let knows = |slot: &Slot| {
@@ -722,10 +722,10 @@ impl World {
         }
     }
 
-    /// The members have changed: whoever is new starts, whoever is gone goes sooner or later.
+    /// Follows a membership change: starts a new member, and eventually shuts down a removed one.
     fn follow(&mut self, change: &MemberChange) {
         match change {
-            // Each member is told of it; the first one counts.
+            // Each member reports the change. Only the first report counts.
             MemberChange::Add(member)
                 if !self.slots.contains_key(&member.id)
                     && !self.parted.contains_key(&member.id)
@@ -801,14 +801,14 @@ impl World {
         });
         let delay = self.on_the_way();
         self.after(delay, Event::Ask { member, operation });
-        self.after(PATIENCE, Event::GiveUp(operation));
+        self.after(REQUEST_TIMEOUT, Event::GiveUp(operation));
     }
 
     fn on_the_way(&mut self) -> Time {
         self.rng.random_range(50 * MICRO..2 * MILLI)
     }
 
-    /// Members that clients may ask. Learners are left alone: they answer little.
+    /// Members that clients may use. Learners are excluded, because they serve few requests.
     pub(crate) fn serving(&self) -> Vec<u64> {
         let ups = self.slots.iter().filter_map(|(id, slot)| {
             let node = slot.node.as_deref()?;
@@ -830,7 +830,7 @@ impl World {
         let request = self.clients.operations[operation].request.clone();
         let node = self.node(member).filter(|node| node.serving);
         let (Some(node), Some(clock)) = (node, clock) else {
-            // Nobody listens.
+            // The connection is refused.
             return self.answer(operation, Outcome::Refused(history::Refusal::Other));
         };
         if let Request::Range {
@@ -840,10 +840,14 @@ impl World {
             let outcome = clients::read(node, &request);
             return self.answer(operation, outcome);
         }
-        if clients::only_reads(&request) {
+        if clients::is_read_only(&request) {
             node.read(Reader::Client(operation))
         } else {
-            node.propose(convert::to_entry(&request), Waits::Client(operation), clock)
+            node.propose(
+                convert::to_entry(&request),
+                Waiter::Client(operation),
+                clock,
+            )
         }
         self.settle(member);
     }
@@ -856,7 +860,7 @@ impl World {
     fn answered(&mut self, operation: usize, outcome: Outcome) {
         let recorded = &mut self.clients.operations[operation];
         if recorded.end.is_some() {
-            // It has given up.
+            // The client has timed out.
             return;
         }
         recorded.end = Some(self.now);
@@ -883,7 +887,7 @@ impl World {
         self.after(delay, Event::Think(client));
     }
 
-    /// Who holds a lease asks the leader that some member knows to renew it, now and then too late.
+    /// The holder of a lease renews it at the leader that some member reports, sometimes too late.
     fn renew(&mut self, lease: i64) {
         if self.heals {
             return;
@@ -911,7 +915,7 @@ impl World {
         }
     }
 
-    /// A client looks at its stream: opens it, takes what waits, or goes elsewhere with it.
+    /// A client polls its watch stream: it opens the stream, reads responses, or moves to another member.
     fn watch(&mut self, session: usize) {
         let delay = match self.rng.random_range(0..10) {
             0 => self.rng.random_range(0..3 * SECOND),
@@ -953,8 +957,8 @@ impl World {
 
     // The end.
 
-    /// No more faults: all members come to the same state, more is possible, and every watcher is
-    /// told all of it.
+    /// The final recovery, without faults: all members converge, new requests succeed, and every watcher receives all
+    /// events.
     fn heal(&mut self) {
         self.heals = true;
         self.report.seconds = self.now / SECOND;
@@ -963,8 +967,8 @@ impl World {
         let mut last = None;
         while self.now < end {
             let until = self.now + QUIET;
-            self.live_until(until);
-            let at_rest = self.at_rest();
+            self.run_until(until);
+            let at_rest = self.converged_index();
             if at_rest.is_some() && at_rest == last {
                 break;
             }
@@ -975,7 +979,7 @@ impl World {
             "the cluster does not come to rest: {}",
             self.describe()
         );
-        // What a healed cluster cannot do is no good. Who was removed may still have to notice.
+        // A recovered cluster must serve requests. Removed members may not have noticed their removal yet.
         let mut members = self.serving();
         members.retain(|id| !self.slots[id].removed);
         let first = self.clients.operations.len();
@@ -983,24 +987,24 @@ impl World {
             self.begin(CLIENTS + client, member);
         }
         let until = self.now + 2 * QUIET;
-        self.live_until(until);
+        self.run_until(until);
         for operation in &self.clients.operations[first..] {
             assert!(
                 operation.outcome != Outcome::Unknown,
-                "nobody answers {operation:?}: {}",
+                "no response to {operation:?}: {}",
                 self.describe()
             );
         }
-        let rest = self.at_rest();
+        let rest = self.converged_index();
         assert!(rest.is_some(), "{}", self.describe());
     }
 
-    /// Where the cluster is, if all of its members are there.
-    fn at_rest(&self) -> Option<u64> {
+    /// The cluster's applied index, if all members have reached it.
+    fn converged_index(&self) -> Option<u64> {
         let applied = self.checks.applied();
         let nodes = self.slots.values().filter(|slot| !slot.removed);
         let at = |slot: &Slot| {
-            // One that stands still yet is at no rest, though nothing moves.
+            // A member that is still paused has not converged, although its state does not change.
             let node = slot.node.as_deref().filter(|_| slot.paused <= self.now)?;
             Some((
                 node.machine.published().applied.index,
@@ -1024,8 +1028,8 @@ impl World {
         nodes.collect()
     }
 
-    /// In the end the cluster has the version that its members allow.
-    fn judge_version(&mut self) {
+    /// Checks that the cluster ends with the version that its members allow.
+    fn check_version(&mut self) {
         let mut nodes = self.slots.values().filter(|slot| !slot.removed);
         let node = nodes.find_map(|slot| slot.node.as_deref()).unwrap();
         let published = node.machine.published();
@@ -1038,10 +1042,10 @@ impl World {
         self.report.raised = self.checks.versions.len() as u64;
     }
 
-    /// Compares the members, and has the history judged.
+    /// Compares the members, and checks the history.
     fn judge(mut self) -> Report {
         let now = self.now;
-        // Streams of members that went are made anew, and all take what is left for them.
+        // Reopen the streams of members that are gone, and drain all streams.
         for session in &mut self.sessions {
             let (id, life) = session.member().unwrap_or_default();
             let slot = self.slots.get_mut(&id);
@@ -1064,7 +1068,7 @@ impl World {
             self.checks.compare(node, self.checks.applied());
             self.report.snapshots += node.installed as u64;
         }
-        self.judge_version();
+        self.check_version();
         let reached = self.checks.revision();
         let sessions = std::mem::take(&mut self.sessions).into_iter();
         let history = History {
@@ -1082,9 +1086,9 @@ impl World {
     }
 }
 
-/// Takes all that a member has for a stream.
+/// Reads all responses that a member has for a stream.
 fn take_all(session: &mut Session, node: &mut Node, now: Time) {
-    for _ in 0..MOST_TAKES {
+    for _ in 0..MAX_TAKES {
         session.take(node, now);
         if node.hub.gauges().pending_events == 0 && !node.hub.is_behind() {
             break;
@@ -1097,7 +1101,7 @@ fn periodic(step: Step) -> Option<(Step, Time)> {
     match step {
         Step::Tick => Some((step, TICK.as_nanos() as u64)),
         Step::Leases => Some((step, LEASE_SCAN.as_nanos() as u64)),
-        Step::House => Some((step, HOUSE)),
+        Step::Housekeeping => Some((step, HOUSEKEEPING_INTERVAL)),
         Step::Write | Step::Fetch | Step::Apply | Step::Compact | Step::Defragment => None,
     }
 }

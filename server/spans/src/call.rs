@@ -1,5 +1,5 @@
-//! The span of a gRPC call, as OpenTelemetry's Go library for gRPC servers makes it: name,
-//! attributes, parent and outcome.
+//! The span of a gRPC call, as OpenTelemetry's Go library for gRPC servers creates it: name, attributes, parent and
+//! outcome.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
@@ -19,11 +19,11 @@ use crate::{
     part::{self, Parts},
 };
 
-/// Scopes of spans are those of etcd's, by which people look for them.
+/// The scopes are etcd's, because users search for spans by them.
 const CALLS: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
 const PARTS: &str = "go.etcd.io/etcd";
 
-/// gRPC's codes as spans have them, by number, and whether one is the server's fault.
+/// The names of gRPC codes in spans, by number, and whether each is a server error.
 const CODES: [(&str, bool); 17] = [
     ("OK", false),
     ("CANCELLED", false),
@@ -44,8 +44,7 @@ const CODES: [(&str, bool); 17] = [
     ("UNAUTHENTICATED", false),
 ];
 
-/// The address that a client connected to. Whoever accepts a connection puts this into the
-/// extensions of its requests, if there are spans.
+/// The address that a client connected to. The listener puts it into the request's extensions, if tracing is enabled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Local {
     host: Arc<str>,
@@ -61,8 +60,8 @@ impl From<SocketAddr> for Local {
     }
 }
 
-/// A socket of the file system. What looks like a port is one, as in etcd, whose unix sockets are
-/// named like addresses.
+/// A unix socket. As in etcd, whose sockets are named like addresses, a suffix that looks like a port is reported as
+/// one.
 impl From<&Path> for Local {
     fn from(path: &Path) -> Self {
         let text = path.to_string_lossy();
@@ -79,7 +78,7 @@ impl From<&Path> for Local {
     }
 }
 
-/// Makes spans of calls. Clones are cheap.
+/// Creates spans for calls. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Tracer {
     calls: SdkTracer,
@@ -95,7 +94,7 @@ impl Tracer {
         }
     }
 
-    /// A gRPC call begins; `None` when it is not sampled.
+    /// Starts the span of a gRPC call; `None` if it is not sampled.
     pub fn call<B>(&self, request: &Request<B>) -> Option<Call> {
         let parent = TraceContextPropagator::new()
             .extract_with_context(&Context::new(), &Headers(request.headers()));
@@ -113,23 +112,23 @@ impl Tracer {
         let span = span.with_kind(SpanKind::Server).with_attributes(attributes);
         let span = self.calls.build_with_context(span, &parent);
         let context = Context::new().with_span(span);
-        // Parts of a call that is not sampled are not sampled either, so nobody needs to look.
+        // Child spans of an unsampled call are not sampled either, so it needs no context.
         let sampled = context.span().span_context().is_sampled();
         sampled.then(|| Call(context.with_value(Parts(self.parts.clone()))))
     }
 }
 
-/// A call that is under way and sampled.
+/// A sampled call in progress.
 #[derive(Debug)]
 pub struct Call(Context);
 
 impl Call {
-    /// The call as a whole, for what is done in it.
+    /// The call's own span, as the parent for work done in it.
     pub fn whole(&self) -> Part {
         Part::of_context(self.0.clone())
     }
 
-    /// Its answer has this code of gRPC, and says this of the failure.
+    /// Records the gRPC code and error message of the response.
     pub fn answered(&self, code: usize, message: &str) {
         let (_, fault) = code_of(code);
         if fault {
@@ -137,7 +136,7 @@ impl Call {
         }
     }
 
-    /// It ends with this code.
+    /// Ends the span with this code.
     pub fn end(&self, code: usize) {
         let span = self.0.span();
         let (name, _) = code_of(code);
@@ -150,7 +149,7 @@ fn code_of(code: usize) -> (&'static str, bool) {
     CODES.get(code).copied().unwrap_or(CODES[2])
 }
 
-/// Where a call names the trace that it is part of.
+/// Reads the trace context from a call's headers.
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {

@@ -1,5 +1,5 @@
-//! The way to a collector: sampled spans wait in a bounded queue and leave in batches, from a
-//! thread of their own. While the collector cannot be reached they are dropped.
+//! Exports spans to a collector. Sampled spans wait in a bounded queue, and a separate thread sends them in batches.
+//! They are dropped while the collector is unreachable.
 
 use std::{
     io,
@@ -20,60 +20,59 @@ use tracing::{info, warn};
 
 use crate::{Tracer, Work};
 
-/// What [`Settings::per_million`] counts of.
+/// The denominator of [`Settings::per_million`].
 const MILLION: u32 = 1_000_000;
-/// How long the end of a process waits for its last spans to leave.
-const LAST_SPANS: Duration = Duration::from_secs(3);
+/// How long shutdown waits for the last spans to be sent.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Where spans go, what they say of this process, and how many there are.
+/// The tracing settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Host and port of a collector that speaks OTLP over gRPC, without TLS.
     pub address: String,
-    /// The same for all members of a cluster.
+    /// The service name; the same for all members of a cluster.
     pub service_name: String,
-    /// This member's own, if it is to be told from others.
+    /// The instance ID, which distinguishes this member from the others.
     pub instance_id: Option<String>,
-    /// Of a million calls that are part of nobody's trace, and of a million pieces of [`Work`], so
-    /// many begin one. A call that is part of a trace is sampled when its caller is.
+    /// How many of a million calls without a parent span, and of a million pieces of [`Work`], start a trace. A call
+    /// with a parent span is sampled if its parent is.
     pub per_million: u32,
 }
 
-/// Why there can be no spans.
+/// Why tracing cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The connection cannot be described.
-    #[error("could not prepare the way to the collector {address}: {source}")]
+    /// The exporter cannot be configured.
+    #[error("could not set up the exporter for the collector {address}: {source}")]
     Exporter {
-        /// As it was given.
+        /// The collector's address as given.
         address: String,
-        /// What is wrong with it.
+        /// The cause.
         source: ExporterBuildError,
     },
-    /// The system gives no thread.
+    /// The exporter's thread cannot be started.
     #[error("could not start the thread that sends spans: {source}")]
     Runtime {
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
 }
 
-/// A collector that takes this process's spans. It outlives the runtime that serves calls, since
-/// some of them end only with that.
+/// Exports this process's spans. It must outlive the runtime that serves calls, because some calls end only with that
+/// runtime.
 #[derive(Debug)]
 pub struct Collector {
     provider: SdkTracerProvider,
-    /// Where the connection lives.
+    /// Runs the connection.
     runtime: Runtime,
 }
 
 impl Collector {
-    /// Begins to send spans. Nothing is asked of the collector yet: it may come later. This and its
-    /// end block, so they must not be called within a runtime.
+    /// Starts exporting spans. It does not connect yet, so the collector may start later. Starting and ending block, so
+    /// do not call them within a runtime.
     ///
     /// # Errors
-    /// When the address is none, a variable of OpenTelemetry's is set to nonsense, or there is no
-    /// thread for the connection.
+    /// The address or an OpenTelemetry environment variable is invalid, or the thread cannot be started.
     pub fn start(settings: &Settings) -> Result<Self, Error> {
         let address = settings.address.clone();
         let runtime = runtime::Builder::new_multi_thread()
@@ -92,7 +91,7 @@ impl Collector {
             source,
         })?;
         let provider = SdkTracerProvider::builder()
-            .with_batch_exporter(Teller {
+            .with_batch_exporter(LoggingExporter {
                 exporter,
                 address,
                 lost: AtomicBool::new(false),
@@ -106,30 +105,30 @@ impl Collector {
         Ok(Self { provider, runtime })
     }
 
-    /// What makes spans of calls.
+    /// The tracer for calls.
     pub fn tracer(&self) -> Tracer {
         Tracer::new(&self.provider)
     }
 
-    /// What makes traces of this process's own work, which have this scope.
+    /// The tracer for this process's background work, with this scope.
     pub fn work(&self, scope: &'static str) -> Work {
         Work::new(&self.provider, scope)
     }
 
-    /// Sends what waits, for a few seconds at most.
+    /// Flushes queued spans, for a few seconds at most.
     pub fn end(self) {
-        self.end_within(LAST_SPANS);
+        self.end_within(FLUSH_TIMEOUT);
     }
 
-    /// Gives up what waits: a process that cannot go on waits for nobody.
+    /// Drops queued spans, so that a failing process exits without delay.
     pub fn abandon(self) {
         self.end_within(Duration::ZERO);
     }
 
     fn end_within(self, limit: Duration) {
-        // What did not leave in time is lost, and nobody can do anything about it.
+        // Spans that were not sent in time are lost.
         let _ = self.provider.shutdown_with_timeout(limit);
-        // Otherwise a question to a name server that does not answer would hold the end up.
+        // Otherwise a hanging DNS query would delay the shutdown.
         self.runtime.shutdown_background();
     }
 }
@@ -141,7 +140,7 @@ fn sampler(per_million: u32) -> Sampler {
     }
 }
 
-/// As in etcd the SDK says nothing of itself.
+/// As in etcd, the resource has no SDK attributes.
 fn resource(settings: &Settings) -> Resource {
     let instance = settings.instance_id.clone();
     Resource::builder_empty()
@@ -151,15 +150,15 @@ fn resource(settings: &Settings) -> Resource {
         .build()
 }
 
-/// Tells once that the collector is out of reach, and once that it is back.
+/// Logs once when the collector becomes unreachable, and once when it recovers.
 #[derive(Debug)]
-struct Teller {
+struct LoggingExporter {
     exporter: SpanExporter,
     address: String,
     lost: AtomicBool,
 }
 
-impl opentelemetry_sdk::trace::SpanExporter for Teller {
+impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let sent = self.exporter.export(batch).await;
         let was_lost = self.lost.swap(sent.is_err(), Relaxed);

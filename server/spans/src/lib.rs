@@ -1,8 +1,7 @@
-//! What calls do, as OpenTelemetry's spans, and their way to a collector.
+//! OpenTelemetry traces, and their export to a collector.
 //!
-//! Owns: which calls are sampled, what the span of a gRPC call says, the spans of parts of a call,
-//! those of work that nobody called for, and the queue in front of the collector, which never holds
-//! anybody up.
+//! Owns: sampling, the span of a gRPC call, its child spans (called parts), the spans of background work, and the
+//! export queue, which never blocks a caller.
 //!
 //! Must never know: what the calls are about.
 //!

@@ -1,6 +1,6 @@
-//! Spans of parts of a call. Which call a piece of code works for follows from the task that runs
-//! it, so that nothing between has to pass it on; code that works for none, or for one that is not
-//! sampled, only looks at a variable of its thread, and in a process without spans at one of all.
+//! Child spans of a call, called parts. The current span follows from the running task, so code in between need not
+//! pass it on. Code outside a sampled call only reads a thread-local variable, or one global flag if tracing is
+//! disabled.
 
 use std::{
     borrow::Cow,
@@ -19,31 +19,31 @@ use opentelemetry::{
 use opentelemetry_sdk::{propagation::TraceContextPropagator, trace::SdkTracer};
 use pin_project_lite::pin_project;
 
-/// Bytes of a text in a span, at most. Keys may be longer than what a queue of spans should hold.
+/// Maximum length of a string in a span, in bytes. Keys may be too long for the span queue.
 const MAX_TEXT: usize = 4096;
 
-/// Whether this process has begun to make spans. Most never do, and should pay next to nothing.
-static ARE_SPANS: AtomicBool = AtomicBool::new(false);
+/// Whether tracing is enabled in this process. Most processes never enable it, and should pay almost nothing.
+static IS_ENABLED: AtomicBool = AtomicBool::new(false);
 
-/// From now on there may be calls that are sampled.
+/// Enables tracing in this process.
 pub(crate) fn begin() {
-    ARE_SPANS.store(true, Relaxed);
+    IS_ENABLED.store(true, Relaxed);
 }
 
-fn are_spans() -> bool {
-    ARE_SPANS.load(Relaxed)
+fn is_enabled() -> bool {
+    IS_ENABLED.load(Relaxed)
 }
 
-/// In the context of a call: what makes spans of its parts.
+/// The tracer for child spans, stored in a call's context.
 pub(crate) struct Parts(pub SdkTracer);
 
-/// A part of a call, or nothing where no call is sampled. Its span ends when this is dropped, and
-/// with it what is done in it.
+/// A child span, or a no-op if the call is not sampled. The span ends when this and the work that runs in it are
+/// dropped.
 #[derive(Clone, Debug, Default)]
 #[must_use = "a part ends when it is dropped"]
 pub struct Part(Option<Context>);
 
-/// Begins a part of the call that this code works for. `attributes` is asked only if there is one.
+/// Starts a child of the current span. `attributes` is called only if there is one.
 pub fn part<const N: usize>(
     name: &'static str,
     attributes: impl FnOnce() -> [KeyValue; N],
@@ -51,7 +51,7 @@ pub fn part<const N: usize>(
     begin_part(SpanKind::Internal, || (name.into(), attributes()))
 }
 
-/// The same for a request that goes to another process, with its name and attributes.
+/// Like [`part`], for a request to another process. `describe` returns its name and attributes.
 pub fn request<const N: usize>(describe: impl FnOnce() -> (String, [KeyValue; N])) -> Part {
     begin_part(SpanKind::Client, || {
         let (name, attributes) = describe();
@@ -63,7 +63,7 @@ fn begin_part<const N: usize>(
     kind: SpanKind,
     describe: impl FnOnce() -> (Cow<'static, str>, [KeyValue; N]),
 ) -> Part {
-    if !are_spans() {
+    if !is_enabled() {
         return Part::default();
     }
     Part(Context::map_current(|context| {
@@ -76,9 +76,9 @@ fn begin_part<const N: usize>(
     }))
 }
 
-/// The part that this code works for, to be passed on to another task.
+/// The current span, to pass to another task.
 pub fn this_call() -> Part {
-    if !are_spans() {
+    if !is_enabled() {
         return Part::default();
     }
     Part(Context::map_current(|context| {
@@ -86,15 +86,15 @@ pub fn this_call() -> Part {
     }))
 }
 
-/// Says that something happened in the part that this code works for.
+/// Adds an event to the current span.
 #[inline]
 pub fn event(what: &'static str) {
-    if are_spans() {
+    if is_enabled() {
         get_active_span(|span| span.add_event(what, Vec::new()));
     }
 }
 
-/// Says why the part that this code works for has failed.
+/// Records an error in the current span.
 pub fn failed(error: &dyn Error) {
     get_active_span(|span| span.record_error(error));
 }
@@ -104,7 +104,7 @@ pub fn attribute(key: &'static str, value: impl Into<Value>) -> KeyValue {
     KeyValue::new(key, value)
 }
 
-/// Bytes as an attribute's text; what is long is cut off.
+/// Converts bytes to an attribute's text, truncated if it is long.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_TEXT)]).into_owned()
 }
@@ -119,28 +119,28 @@ impl Part {
         self.0.is_some()
     }
 
-    /// Says more of it. `attribute` is asked only if there is a span.
+    /// Adds an attribute. `attribute` is called only if there is a span.
     pub fn note(&self, attribute: impl FnOnce() -> KeyValue) {
         if let Some(context) = &self.0 {
             context.span().set_attribute(attribute());
         }
     }
 
-    /// It came to nothing, and why.
+    /// Marks the span as failed.
     pub fn fail(&self, error: &dyn Error) {
         if let Some(context) = &self.0 {
             context.span().set_status(Status::error(error.to_string()));
         }
     }
 
-    /// Tells who is asked which trace the request is part of.
+    /// Writes the trace context into the headers of an outgoing request.
     pub fn announce(&self, headers: &mut HeaderMap) {
         if let Some(context) = &self.0 {
             TraceContextPropagator::new().inject_context(context, &mut Announced(headers));
         }
     }
 
-    /// Does something in this part.
+    /// Runs a future in this span.
     pub fn run<F: Future>(self, future: F) -> Within<F> {
         Within {
             future,
@@ -153,7 +153,7 @@ struct Announced<'a>(&'a mut HeaderMap);
 
 impl Injector for Announced<'_> {
     fn set(&mut self, key: &str, value: String) {
-        // An empty state of the trace says nothing.
+        // Omit an empty trace state.
         if let (Ok(key), Ok(value)) = (key.parse::<HeaderName>(), HeaderValue::try_from(value))
             && !value.is_empty()
         {
@@ -163,7 +163,7 @@ impl Injector for Announced<'_> {
 }
 
 pin_project! {
-    /// What is done in a part of a call.
+    /// A future that runs in a span.
     #[must_use = "futures do nothing unless polled"]
     pub struct Within<F> {
         #[pin]

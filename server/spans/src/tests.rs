@@ -4,7 +4,7 @@ use http::Request;
 
 use crate::{Collector, Local, Settings, Tracer, part, this_call};
 
-/// Nobody listens there: what is tried here must not wait for a collector.
+/// Nothing listens at this address: the code under test must not wait for a collector.
 fn collector(per_million: u32) -> Collector {
     Collector::start(&Settings {
         address: "127.0.0.1:1".to_owned(),
@@ -15,7 +15,7 @@ fn collector(per_million: u32) -> Collector {
     .unwrap()
 }
 
-/// A call whose caller has decided, or has not.
+/// A call with or without a sampling decision by its caller.
 fn request(flags: Option<&str>) -> Request<()> {
     let mut request = Request::builder().uri("/p.S/M");
     if let Some(flags) = flags {
@@ -71,7 +71,7 @@ async fn finds_its_call(tracer: &Tracer) {
 }
 
 #[test]
-fn an_address_that_is_none_is_told() {
+fn an_invalid_address_is_an_error() {
     let settings = Settings {
         address: "two words".to_owned(),
         service_name: String::new(),

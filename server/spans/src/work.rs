@@ -1,4 +1,4 @@
-//! Traces of what a process does by itself.
+//! Traces of background work.
 
 use opentelemetry::{
     Context, KeyValue,
@@ -11,7 +11,7 @@ use crate::{
     part::{self, Parts},
 };
 
-/// Begins traces of work that nobody called for. Clones are cheap.
+/// Starts traces of background work. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Work(SdkTracer);
 
@@ -21,7 +21,7 @@ impl Work {
         Self(provider.tracer(scope))
     }
 
-    /// Some work begins; what is done in it is part of its trace. Nothing when it is not sampled.
+    /// Starts a trace, and returns its root span. It is a no-op if the trace is not sampled.
     pub fn begin<const N: usize>(&self, name: &'static str, attributes: [KeyValue; N]) -> Part {
         let span = self.0.span_builder(name).with_attributes(attributes);
         let span = self.0.build_with_context(span, &Context::new());

@@ -1,4 +1,4 @@
-//! Takes databases from members and puts them into an archive.
+//! Downloads snapshots from members and uploads them to an archive as bases.
 
 use std::{
     cell::Cell,
@@ -13,14 +13,14 @@ use record::backup::BaseInfo;
 use tokio::task::spawn_blocking;
 
 use super::{
-    client::{Following, Members, Unopened, receive},
+    client::{FollowError, Following, Members, receive},
     history, now,
     progress::{during, size},
     scratch::Scratch,
 };
 
-/// A database of a member, checked.
-pub(super) struct Taken {
+/// A downloaded and verified snapshot.
+pub(super) struct DownloadedBase {
     file: File,
     pub manifest: Manifest,
     /// In hexadecimal digits.
@@ -38,7 +38,7 @@ pub(super) async fn back_up_now(
         .map(|found| found.history);
     let (history, taken) = match found {
         Ok(history) => (history, take_with_position(members, scratch, None).await?),
-        Err(history::Error::Members(Unopened::Unsupported)) => {
+        Err(history::Error::Members(FollowError::Unsupported)) => {
             let taken = take(members, scratch, None).await?;
             (
                 history::find_for_etcd(archive, &taken.cluster_id, &taken.manifest).await?,
@@ -54,17 +54,17 @@ pub(super) async fn back_up_now(
     taken.upload(archive, history.id).await
 }
 
-/// Gets a database with the checksum of its last entry. By that the next backup recognizes the cluster, also when no log
-/// was archived. `previous` is the member that sent the last base.
+/// Downloads a snapshot and the checksum of its last entry. The next backup recognizes the cluster by that checksum,
+/// even if no log was archived. `previous` is the member that sent the last base.
 pub(super) async fn take_with_position(
     members: &Members,
     scratch: &Scratch,
     previous: Option<&str>,
-) -> anyhow::Result<Taken> {
+) -> anyhow::Result<DownloadedBase> {
     let mut following = members.follow(None).await?;
     let mut taken = take(members, scratch, previous).await?;
     let (found, needed) = (taken.manifest.index, following.after.index);
-    // The log in the archive may begin only there.
+    // The archived log may begin no earlier than that entry.
     ensure!(
         found >= needed,
         "the member lags: its snapshot ends with entry {found}, and {needed} is needed"
@@ -88,12 +88,12 @@ async fn checksum_at(following: &mut Following, index: u64) -> anyhow::Result<u3
     }
 }
 
-/// Gets the database of a member.
+/// Downloads the snapshot of a member.
 async fn take(
     members: &Members,
     scratch: &Scratch,
     previous: Option<&str>,
-) -> anyhow::Result<Taken> {
+) -> anyhow::Result<DownloadedBase> {
     let (status, mut blobs) = members.current_snapshot(previous).await?;
     let mut file = scratch.create_file(status.db_size_in_use.try_into().unwrap_or_default())?;
     let remaining = Cell::new(0);
@@ -114,7 +114,7 @@ async fn take(
     });
     let (file, index, term, revision) = taken.await??;
     let header = status.header.unwrap_or_default();
-    Ok(Taken {
+    Ok(DownloadedBase {
         cluster_id: format!("{:x}", header.cluster_id),
         file,
         manifest: Manifest {
@@ -129,8 +129,8 @@ async fn take(
     })
 }
 
-impl Taken {
-    /// Puts it into the archive.
+impl DownloadedBase {
+    /// Uploads the snapshot as a base.
     pub async fn upload(self, archive: &Archive, history: HistoryId) -> anyhow::Result<BaseInfo> {
         let before = archive.transferred();
         let progress = || {
@@ -181,7 +181,7 @@ fn contents(file: &File) -> anyhow::Result<(u64, u64, i64)> {
     let newest = database.rows(b"key")?.last().transpose()?;
     let newest = newest.and_then(|(key, _)| mvcc::RowKey::decode(&key));
     let newest = newest.map_or(1, |key| key.revision.main);
-    // When all keys are gone, only the compaction knows.
+    // If all keys were deleted and compacted, only the compaction has the revision.
     let compacted = meta.iter().find(|(key, _)| *key == mvcc::SCHEDULED_COMPACT);
     let compacted =
         compacted.and_then(|(_, value)| Some(i64::from_be_bytes(value.get(..8)?.try_into().ok()?)));

@@ -1,4 +1,4 @@
-//! The members of a cluster, as a backup reaches them.
+//! The client that backups use to reach the members of a cluster.
 
 use std::{error::Error as _, iter::successors, sync::Arc, time::Duration};
 
@@ -26,28 +26,28 @@ use tonic::{
 };
 use tower::{Service, service_fn};
 
-/// After so long without a frame a member is asked whether it lives. gRPC's servers cut off clients that ask more often.
+/// The keepalive interval. gRPC servers disconnect clients that ping more often.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// What members say to a login when nobody needs one.
+/// The error for a login while authentication is disabled.
 const NO_AUTH: &str = "authentication is not enabled";
-/// The longest message: a request of a client can be as long as the members allow.
+/// Maximum size of a message. An entry can be as large as the members allow a request to be.
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 /// Bytes of the SHA-256 at the end of a snapshot.
 const SUM_BYTES: usize = 32;
-/// How long a member may send nothing of a snapshot.
-const SILENCE: Duration = Duration::from_secs(60);
-/// How long a member may take to begin a snapshot: it reads its whole state first.
-const SNAPSHOT: Duration = Duration::from_secs(300);
+/// Idle timeout of a snapshot download.
+const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the start of a snapshot. The member reads its whole state first.
+const SNAPSHOT_START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Members send something on a journal each second. One that is silent for so long is left.
-const JOURNAL_SILENCE: Duration = Duration::from_secs(10);
-/// How long a member that is down is waited for when the others no longer have an entry.
-const GAP_PATIENCE: Duration = Duration::from_secs(10);
+/// Idle timeout of a journal. Members send a response every second.
+const JOURNAL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for a member that is down when the others no longer have an entry.
+const GAP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How often the followed member is checked by a linearizable request.
 const STALE_CHECK: Duration = Duration::from_secs(5);
-/// A member with more committed entries to apply is used last. etcd refuses writes from here on.
+/// A member with more unapplied entries than this is used last. etcd refuses writes at the same backlog.
 const MAX_BACKLOG: u64 = 5000;
 
 type Token = MetadataValue<Ascii>;
@@ -59,7 +59,7 @@ pub(super) struct Member {
     channel: Channel,
 }
 
-/// All members that were named. Clones are cheap and share connections.
+/// The configured endpoints. Clones are cheap and share connections.
 #[derive(Clone)]
 pub(crate) struct Members {
     endpoints: Arc<Vec<Member>>,
@@ -72,7 +72,7 @@ pub(crate) struct Members {
     limit: Duration,
 }
 
-/// A journal that is open.
+/// An open journal stream.
 pub(crate) struct Following {
     pub opened: Opened,
     pub after: Position,
@@ -88,21 +88,21 @@ impl Following {
         if let Some(first) = self.first.take() {
             return Ok(first);
         }
-        match timeout(JOURNAL_SILENCE, self.responses.message()).await {
-            Ok(Ok(response)) => response.context("the member ended it"),
+        match timeout(JOURNAL_IDLE_TIMEOUT, self.responses.message()).await {
+            Ok(Ok(response)) => response.context("the member closed the stream"),
             Ok(Err(status)) => bail!("{}", status.message()),
-            Err(_) => bail!("the member is silent"),
+            Err(_) => bail!("the member stopped sending"),
         }
     }
 }
 
-/// Why no member opens its journal.
+/// Why no journal could be opened.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unopened {
-    /// The logs of all members begin behind the position.
-    #[error("the logs of all members begin behind the last entry that is archived")]
+pub(crate) enum FollowError {
+    /// The logs of all members begin after the position.
+    #[error("the logs of all members begin after the last archived entry")]
     Gone,
-    /// The cluster has other entries.
+    /// The cluster has different entries than the archive.
     #[error("the cluster has another history than the archive")]
     OtherHistory,
     /// No member has a journal.
@@ -117,7 +117,7 @@ pub(crate) enum Unopened {
 
 impl Members {
     /// # Errors
-    /// An endpoint that names no member, or certificates that cannot be read.
+    /// An endpoint is invalid, or the certificates cannot be read.
     pub fn new(client: &Client) -> anyhow::Result<Self> {
         let secure =
             client.certificate.is_some() || client.ca.is_some() || client.insecure_skip_verify;
@@ -191,9 +191,9 @@ impl Members {
         member: &Member,
         linearizable: bool,
     ) -> Result<Vec<String>, Status> {
-        let list = self.ask(member, self.limit, async |channel, token| {
+        let list = self.call(member, self.limit, async |channel, token| {
             ClusterClient::new(channel)
-                .member_list(with(token, MemberListRequest { linearizable }))
+                .member_list(with_token(token, MemberListRequest { linearizable }))
                 .await
         });
         let voters = list
@@ -207,15 +207,15 @@ impl Members {
             .collect())
     }
 
-    /// Asks a member something, with a token if the user has one. A token that has ended is replaced once.
-    async fn ask<T>(
+    /// Calls a member, with an auth token if a user is configured. An expired token is replaced once.
+    async fn call<T>(
         &self,
         member: &Member,
         limit: Duration,
-        ask: impl AsyncFn(Channel, Option<Token>) -> Result<T, Status>,
+        call: impl AsyncFn(Channel, Option<Token>) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let limited = async |token| {
-            let asked = timeout(limit, ask(member.channel.clone(), token)).await;
+            let asked = timeout(limit, call(member.channel.clone(), token)).await;
             asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
         };
         let Some((name, password)) = &self.user else {
@@ -243,25 +243,27 @@ impl Members {
         limited(token).await
     }
 
-    /// Opens the journal of a member, behind `after` or behind the newest entry. Only when no member has the next entry
-    /// it counts as gone.
-    pub(super) async fn follow(&self, after: Option<Position>) -> Result<Following, Unopened> {
+    /// Opens a member's journal after the position `after`, or after the newest entry. The next entry counts as gone
+    /// only if no member has it.
+    pub(super) async fn follow(&self, after: Option<Position>) -> Result<Following, FollowError> {
         match self.follow_any(after).await {
-            Err((Unopened::Gone, true)) => sleep(GAP_PATIENCE).await,
+            Err((FollowError::Gone, true)) => sleep(GAP_GRACE_PERIOD).await,
             followed => return followed.map_err(|(error, _)| error),
         }
         self.follow_any(after).await.map_err(|(error, _)| error)
     }
 
-    /// An error comes with whether some members did not answer.
-    async fn follow_any(&self, after: Option<Position>) -> Result<Following, (Unopened, bool)> {
+    /// The flag in the error is true if some members did not respond.
+    async fn follow_any(&self, after: Option<Position>) -> Result<Following, (FollowError, bool)> {
         let (found, mut failed) = self.statuses().await;
         let (mut gone, mut unsupported) = (0, 0);
         for (member, _) in &found {
-            let opened = self.ask(member, self.limit, async |channel, token| {
+            let opened = self.call(member, self.limit, async |channel, token| {
                 let mut client =
                     JournalClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-                let responses = client.follow(with(token, FollowRequest { after })).await?;
+                let responses = client
+                    .follow(with_token(token, FollowRequest { after }))
+                    .await?;
                 let mut responses = responses.into_inner();
                 let first = responses.message().await?;
                 Ok((first.unwrap_or_default(), responses))
@@ -285,21 +287,21 @@ impl Members {
                 Err(status) => status,
             };
             match status.code() {
-                Code::FailedPrecondition => return Err((Unopened::OtherHistory, false)),
+                Code::FailedPrecondition => return Err((FollowError::OtherHistory, false)),
                 Code::OutOfRange => gone += 1,
                 Code::Unimplemented => unsupported += 1,
-                _ => failed.push(said(member, &status)),
+                _ => failed.push(describe_error(member, &status)),
             }
         }
         let error = match (failed.is_empty(), gone) {
-            (_, 1..) => Unopened::Gone,
-            (true, 0) if unsupported > 0 => Unopened::Unsupported,
-            _ => Unopened::Failed(failed.join("; ")),
+            (_, 1..) => FollowError::Gone,
+            (true, 0) if unsupported > 0 => FollowError::Unsupported,
+            _ => FollowError::Failed(failed.join("; ")),
         };
         Err((error, !failed.is_empty()))
     }
 
-    /// The members that answer, and why the others do not. Followers come first: they have less to do.
+    /// The members that respond, and the errors of the others. Followers come first because they have less load.
     async fn statuses(&self) -> (Vec<(Member, StatusResponse)>, Vec<String>) {
         let members = self.current().await;
         let statuses = join_all(members.iter().map(|member| self.status(member))).await;
@@ -307,7 +309,7 @@ impl Members {
         for (member, status) in members.into_iter().zip(statuses) {
             match status {
                 Ok(status) => found.push((member, status)),
-                Err(status) => failed.push(said(&member, &status)),
+                Err(status) => failed.push(describe_error(&member, &status)),
             }
         }
         found.sort_by_key(|(_, status)| (is_unfit(status), member_id(status) == status.leader));
@@ -315,9 +317,9 @@ impl Members {
     }
 
     async fn status(&self, member: &Member) -> Result<StatusResponse, Status> {
-        let status = self.ask(member, self.limit, async |channel, token| {
+        let status = self.call(member, self.limit, async |channel, token| {
             MaintenanceClient::new(channel)
-                .status(with(token, StatusRequest {}))
+                .status(with_token(token, StatusRequest {}))
                 .await
         });
         Ok(status.await?.into_inner())
@@ -334,15 +336,18 @@ impl Members {
         loop {
             sleep(STALE_CHECK).await;
             if let Err(status) = self.list_voters(member, true).await {
-                return anyhow!("the member is not up to date: {}", said(member, &status));
+                return anyhow!(
+                    "the member is not up to date: {}",
+                    describe_error(member, &status)
+                );
             }
         }
     }
 
-    /// Looks whether a member answers.
+    /// Checks that at least one member responds.
     ///
     /// # Errors
-    /// None does.
+    /// No member responds.
     pub async fn check(&self) -> anyhow::Result<()> {
         let (found, failed) = self.statuses().await;
         ensure!(
@@ -353,17 +358,17 @@ impl Members {
         Ok(())
     }
 
-    /// Opens a snapshot, of a follower if there is one: it has less to do.
+    /// Opens a snapshot stream. Prefers a follower because it has less load.
     ///
     /// # Errors
-    /// No member sends one.
+    /// No member sends a snapshot.
     pub async fn snapshot(&self) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
         let (found, failed) = self.statuses().await;
         self.open_snapshot(found, failed).await
     }
 
-    /// The same with all writes that were acknowledged so far. It avoids the member with the ID `previous`: a verification
-    /// then compares two members.
+    /// Opens a snapshot with all writes acknowledged so far. It avoids the member with the ID `previous`, so that a
+    /// verification compares two members.
     pub(super) async fn current_snapshot(
         &self,
         previous: Option<&str>,
@@ -376,7 +381,7 @@ impl Members {
             )
         });
         if let Some((member, _)) = found.first() {
-            // Without a quorum this fails, and what the member has is the best that there is.
+            // This fails without a quorum. The member's current state is then the best available.
             let _ = self.list_voters(member, true).await;
         }
         self.open_snapshot(found, failed).await
@@ -389,23 +394,23 @@ impl Members {
     ) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
         for (member, status) in found {
             let member = &member;
-            let opened = self.ask(member, SNAPSHOT, async |channel, token| {
-                let request = with(token, SnapshotRequest {});
+            let opened = self.call(member, SNAPSHOT_START_TIMEOUT, async |channel, token| {
+                let request = with_token(token, SnapshotRequest {});
                 MaintenanceClient::new(channel).snapshot(request).await
             });
             match opened.await {
                 Ok(blobs) => return Ok((status, blobs.into_inner())),
-                Err(status) => failed.push(said(member, &status)),
+                Err(status) => failed.push(describe_error(member, &status)),
             }
         }
         bail!("no member sends a snapshot: {}", failed.join("; "))
     }
 }
 
-/// Gives `take` each part of a snapshot, and compares the whole with its SHA-256.
+/// Passes each chunk of a snapshot to `take`, and verifies the SHA-256 at the end.
 ///
 /// # Errors
-/// The member's, and those of `take`.
+/// The download fails, the checksum differs, or `take` fails.
 pub(crate) async fn receive(
     parts: &mut Streaming<SnapshotResponse>,
     mut take: impl FnMut(&SnapshotResponse) -> anyhow::Result<()>,
@@ -414,14 +419,14 @@ pub(crate) async fn receive(
     // The last bytes so far: at the end they are the checksum.
     let mut tail: Vec<u8> = Vec::new();
     loop {
-        let part = timeout(SILENCE, parts.message()).await;
+        let part = timeout(SNAPSHOT_IDLE_TIMEOUT, parts.message()).await;
         let part = part.context("the member stopped sending its snapshot")?;
         let part = match part {
             Ok(Some(part)) => part,
             Ok(None) => break,
             Err(status) => bail!("the snapshot broke off: {}", status.message()),
         };
-        // 32 KiB into the page cache: shorter than handing them to another thread.
+        // Writing 32 KiB to the page cache is faster than passing them to another thread.
         take(&part)?;
         tail.extend_from_slice(&part.blob);
         let before = tail.len().saturating_sub(SUM_BYTES);
@@ -430,7 +435,7 @@ pub(crate) async fn receive(
     }
     ensure!(
         tail == sum.finish().as_ref(),
-        "the snapshot came damaged: its checksum does not fit"
+        "the snapshot is damaged: its checksum does not match"
     );
     Ok(())
 }
@@ -445,8 +450,8 @@ fn is_unfit(status: &StatusResponse) -> bool {
     status.is_learner || status.leader == 0 || backlog > MAX_BACKLOG
 }
 
-fn said(member: &Member, status: &Status) -> String {
-    // What the system says of a connection is at the end.
+fn describe_error(member: &Member, status: &Status) -> String {
+    // The operating system's connection error is the last in the chain.
     let causes = successors(status.source(), |error| (**error).source());
     let cause = causes.last().map(ToString::to_string);
     let reason = match (cause, status.message()) {
@@ -457,7 +462,7 @@ fn said(member: &Member, status: &Status) -> String {
     format!("{}: {reason}", member.endpoint)
 }
 
-fn with<T>(token: Option<Token>, request: T) -> Request<T> {
+fn with_token<T>(token: Option<Token>, request: T) -> Request<T> {
     let mut request = Request::new(request);
     if let Some(token) = token {
         request.metadata_mut().insert("token", token);
@@ -465,7 +470,7 @@ fn with<T>(token: Option<Token>, request: T) -> Request<T> {
     request
 }
 
-/// A connection that is made when it is needed, and again when it breaks.
+/// A channel that connects on first use, and reconnects after a failure.
 fn channel(
     endpoint: &str,
     secure: bool,
@@ -498,7 +503,7 @@ fn channel(
         let (mut plain, tls, uri) = (plain.clone(), Arc::clone(&tls), place.clone());
         async move {
             if uri.scheme_str() == Some("http") {
-                // It needs no CAs, and the machine may have none.
+                // Plain HTTP needs no CA bundle, and the machine may have none.
                 return Ok(MaybeHttpsStream::Http(plain.call(uri).await?));
             }
             let mut config = (*tls.client_config()?).clone();
@@ -511,7 +516,7 @@ fn channel(
             }
         }
     };
-    // The connection is made above, so the library is not to look at the scheme.
+    // The connector above handles TLS, so the library must not act on the scheme.
     let authority = uri.authority().with_context(unusable)?;
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?
         .origin(uri)

@@ -17,22 +17,22 @@ use tracing::{info, warn};
 
 use super::{
     backoff,
-    client::{Following, Members, Unopened},
+    client::{FollowError, Following, Members},
     history::{self, Continued},
     pending::Pending,
     status::Status,
 };
 
-/// The longest pause between two attempts. Members keep their log only for a while.
+/// Maximum delay between two attempts. Members keep their log only for a limited time.
 const MAX_BACKOFF: Duration = Duration::from_secs(8);
 
 /// How far the log is archived.
 #[derive(Clone, Debug)]
 pub(super) struct Archived {
     pub history: History,
-    /// The entry behind which this process has archived all others.
+    /// This process has archived all entries after this index.
     pub start: u64,
-    /// The last of them.
+    /// The last archived entry.
     pub last: Position,
 }
 
@@ -80,7 +80,7 @@ impl Follower {
         self.archived.subscribe()
     }
 
-    /// Follows the cluster for as long as there is one.
+    /// Archives the journal until a permanent error occurs.
     pub async fn follow(&mut self, mut following: Following) -> anyhow::Result<()> {
         loop {
             info!(
@@ -95,8 +95,8 @@ impl Follower {
                 error = members.wait_until_stale(&endpoint) => error,
             };
             drop(following);
-            warn!(endpoint, %error, "the journal broke off");
-            // The cluster may be lost for good: then these entries exist nowhere else.
+            warn!(endpoint, %error, "the journal stream was interrupted");
+            // If the cluster is lost permanently, these entries exist nowhere else.
             self.flush().await;
             following = self.reopen().await?;
         }
@@ -128,7 +128,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Continues at any member that has the next entry, or else behind a gap or in another history.
+    /// Continues at any member that has the next entry. Otherwise continues after a gap, or in another history.
     async fn reopen(&mut self) -> anyhow::Result<Following> {
         for failures in 1.. {
             match self.members.follow(Some(self.pending.last)).await {
@@ -138,7 +138,7 @@ impl Follower {
                 {
                     return Ok(following);
                 }
-                Err(error @ Unopened::Failed(_)) => self.status.fail(
+                Err(error @ FollowError::Failed(_)) => self.status.fail(
                     Reason::ClusterUnreachable,
                     &history::Error::from(error).into(),
                 ),
@@ -193,7 +193,7 @@ impl Follower {
         let mut state = self.status.lock();
         state.log_objects += 1;
         state.complete_at = self.pending.since.unwrap_or_else(Instant::now);
-        // Not the latest time so far: a clock may have been ahead.
+        // Not the maximum so far: a clock may have been ahead.
         if name.until != 0 {
             state.report.recoverable_to = Some(name.until);
         }
@@ -213,7 +213,7 @@ async fn find_history(
         };
         let reason = match &error {
             history::Error::Archive(error) if error.is_transient() => Reason::StoreFailing,
-            history::Error::Members(Unopened::Failed(_) | Unopened::Gone) => {
+            history::Error::Members(FollowError::Failed(_) | FollowError::Gone) => {
                 Reason::ClusterUnreachable
             }
             _ => return Err(error.into()),

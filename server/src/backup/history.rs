@@ -5,7 +5,7 @@ use proto::cairnpb::Position;
 use tracing::info;
 
 use super::{
-    client::{Following, Members, Unopened},
+    client::{FollowError, Following, Members},
     now,
 };
 
@@ -26,7 +26,7 @@ pub(super) enum Error {
     #[error(transparent)]
     Archive(#[from] archive::Error),
     #[error("could not follow the cluster: {0}")]
-    Members(#[from] Unopened),
+    Members(#[from] FollowError),
 }
 
 /// Finds the history whose last entry is in the cluster's log, and opens the journal there.
@@ -47,8 +47,8 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Continu
                     gap_after: None,
                 });
             }
-            Err(Unopened::Gone) => gaps.push((history, Some(last.index))),
-            Err(Unopened::OtherHistory) => {
+            Err(FollowError::Gone) => gaps.push((history, Some(last.index))),
+            Err(FollowError::OtherHistory) => {
                 parent.get_or_insert(Parent {
                     history: history.id,
                     index: last.index,
@@ -71,8 +71,8 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Continu
     })
 }
 
-/// The history of a cluster that has no journal. Only its place in the log shows whether it continues the last base. No
-/// log is archived, so no replay can mix two histories.
+/// Finds the history of a cluster without a journal. Only index and term show whether the cluster continues the last
+/// base. No log is archived, so no replay can mix two histories.
 pub(super) async fn find_for_etcd(
     archive: &Archive,
     cluster_id: &str,
@@ -90,8 +90,8 @@ pub(super) async fn find_for_etcd(
     create(archive, cluster_id.to_owned(), None, None).await
 }
 
-/// The histories that a cluster may continue, the newest first. Another key begins another history: a restore reads a base
-/// and its log with one key.
+/// The histories that a cluster may continue, newest first. A new encryption key begins a new history, because a
+/// restore reads a base and its log with one key.
 async fn candidates(archive: &Archive, cluster_id: &str) -> Result<Vec<History>, archive::Error> {
     let histories = archive.histories().await?.into_iter().rev();
     let own = histories
@@ -99,7 +99,7 @@ async fn candidates(archive: &Archive, cluster_id: &str) -> Result<Vec<History>,
     Ok(own.take(MAX_COMPARED).collect())
 }
 
-/// The entry behind which the log of a history continues.
+/// The entry after which the log of a history continues.
 fn last_position(listing: &Listing) -> Option<Position> {
     let mut manifests = listing.bases.iter().rev().map(|base| &base.manifest);
     let of_base = manifests.find_map(|of| Some((of.index, of.term, of.checksum?)));

@@ -1,5 +1,5 @@
-//! `cairn backup log`: who changed a key, when, and from what to what. Entries are requests, so they are applied again, and
-//! what that did is shown; also what was refused.
+//! `cairn backup log`: shows the changes of a key with user, time, old value and new value. Log entries are requests,
+//! so they are replayed to find their effect. Refused requests are shown too.
 
 use archive::Archive;
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -17,17 +17,17 @@ use serde_json::{Value, json};
 
 use super::{
     moment, print_line,
-    replay::{self, Done},
+    replay::{self, ReplayedEntry},
     scratch::Scratch,
 };
 
-/// Characters of a value that people are shown. JSON has all of it.
-const SHOWN: usize = 80;
+/// Maximum number of characters of a value in text output. JSON output has the whole value.
+const MAX_SHOWN_CHARS: usize = 80;
 
-/// Writes all changes of a key that an archive knows, the oldest first.
+/// Prints all archived changes of a key, oldest first.
 ///
 /// # Errors
-/// What is missing or damaged in the archive.
+/// An object of the archive is missing or damaged.
 pub(super) async fn log(
     archive: &Archive,
     key: &str,
@@ -39,7 +39,7 @@ pub(super) async fn log(
     let stretches = moment::stretches(moment::select(archive, &all, history)?);
     for found in stretches.filter(|found| !found.objects.is_empty()) {
         let key = Bytes::copy_from_slice(key.as_bytes());
-        let show = move |done: &Done<'_>| -> anyhow::Result<()> {
+        let show = move |done: &ReplayedEntry<'_>| -> anyhow::Result<()> {
             for change in changes(done, &key) {
                 let line = if json {
                     change.to_json().to_string()
@@ -55,17 +55,17 @@ pub(super) async fn log(
     Ok(())
 }
 
-/// What befell a key.
+/// One change of a key, or one refused request.
 struct Change {
     /// In milliseconds since 1970; 0 when it is not known.
     time: i64,
     index: u64,
     /// Empty when authentication was off.
     user: String,
-    what: What,
+    what: ChangeKind,
 }
 
-enum What {
+enum ChangeKind {
     Put {
         before: Option<Bytes>,
         after: Bytes,
@@ -74,15 +74,15 @@ enum What {
     Deleted {
         before: Option<Bytes>,
         revision: i64,
-        /// Whether its lease ended.
+        /// Whether the key was deleted because its lease expired or was revoked.
         with_lease: bool,
     },
     Refused(String),
 }
 
-fn changes(done: &Done<'_>, key: &[u8]) -> Vec<Change> {
+fn changes(done: &ReplayedEntry<'_>, key: &[u8]) -> Vec<Change> {
     let request = InternalRaftRequest::decode(done.entry.data.clone().unwrap_or_default());
-    // Only very deep transactions do not decode here. What they changed is shown, without the user.
+    // Only deeply nested transactions fail to decode here. Their changes are shown without the user.
     let request = request.unwrap_or_default();
     let value = |kv: &Bytes| {
         KeyValue::decode(kv.clone())
@@ -93,16 +93,16 @@ fn changes(done: &Done<'_>, key: &[u8]) -> Vec<Change> {
     let all = done.outcome.events.iter();
     let events = all.flat_map(|of| of.events.iter().map(|event| (of.revision, event)));
     let events = events.filter(|(_, event)| event.key == key);
-    let mut found: Vec<What> = events
+    let mut found: Vec<ChangeKind> = events
         .map(|(revision, event)| {
             let before = event.prev.as_ref().map(value);
             match event.kind {
-                EventKind::Put { .. } => What::Put {
+                EventKind::Put { .. } => ChangeKind::Put {
                     before,
                     after: value(&event.kv),
                     revision,
                 },
-                EventKind::Delete => What::Deleted {
+                EventKind::Delete => ChangeKind::Deleted {
                     before,
                     revision,
                     with_lease,
@@ -116,7 +116,7 @@ fn changes(done: &Done<'_>, key: &[u8]) -> Vec<Change> {
         .iter()
         .find_map(|(_, reply)| reply.as_ref().err());
     if let Some(refusal) = refusal.filter(|_| found.is_empty() && concerns(&request, key)) {
-        found.push(What::Refused(refusal.text().to_owned()));
+        found.push(ChangeKind::Refused(refusal.text().to_owned()));
     }
     let user = request.header.unwrap_or_default().username;
     let change = |what| Change {
@@ -162,10 +162,10 @@ fn time(millis: i64) -> Option<String> {
     time.map(|time| format!("{time:.0}"))
 }
 
-/// A value as people read it.
+/// Formats a value for text output.
 fn shown(value: &[u8]) -> String {
     let text: String = String::from_utf8_lossy(value).escape_debug().collect();
-    match text.char_indices().nth(SHOWN) {
+    match text.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => format!("\"{}\"… ({} bytes)", &text[..end], value.len()),
         None => format!("\"{text}\""),
     }
@@ -183,7 +183,7 @@ impl Change {
             None => String::new(),
         };
         match &self.what {
-            What::Put {
+            ChangeKind::Put {
                 before: old,
                 after,
                 revision,
@@ -192,7 +192,7 @@ impl Change {
                 shown(after),
                 before(old)
             ),
-            What::Deleted {
+            ChangeKind::Deleted {
                 before: old,
                 revision,
                 with_lease,
@@ -203,7 +203,9 @@ impl Change {
                     before(old)
                 )
             }
-            What::Refused(why) => format!("{time} index {}: refused{user}: {why}", self.index),
+            ChangeKind::Refused(why) => {
+                format!("{time} index {}: refused{user}: {why}", self.index)
+            }
         }
     }
 
@@ -212,19 +214,19 @@ impl Change {
             |value: &Option<Bytes>| value.as_ref().map(|value| BASE64_STANDARD.encode(value));
         let mut all = json!({ "time": time(self.time), "index": self.index, "user": self.user });
         let more = match &self.what {
-            What::Put {
+            ChangeKind::Put {
                 before,
                 after,
                 revision,
             } => json!({ "change": "put", "revision": revision, "before": encode(before),
                 "after": BASE64_STANDARD.encode(after) }),
-            What::Deleted {
+            ChangeKind::Deleted {
                 before,
                 revision,
                 with_lease,
             } => json!({ "change": "delete", "revision": revision, "before": encode(before),
                 "withLease": with_lease }),
-            What::Refused(why) => json!({ "change": "refused", "reason": why }),
+            ChangeKind::Refused(why) => json!({ "change": "refused", "reason": why }),
         };
         if let (Value::Object(all), Value::Object(more)) = (&mut all, more) {
             all.extend(more);

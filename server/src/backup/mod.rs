@@ -42,10 +42,10 @@ use serde::Serialize;
 use self::scratch::Scratch;
 use crate::{FAILED, failure, files, logging, snapshot::interrupted};
 
-/// How long threads get at the end to remove their temporary files. One may hang in a call that was given up.
+/// How long threads get at exit to remove their temporary files. A thread may hang in a cancelled call.
 const CLEAN_UP: Duration = Duration::from_secs(2);
 
-/// Does what the command line asks for. An error goes to standard error, with what to do.
+/// Runs a `cairn backup` command. Errors go to standard error.
 pub(crate) fn start(backup: &Backup) -> ExitCode {
     // Archives and temporary files hold all keys, and password hashes.
     files::keep_private();
@@ -62,7 +62,7 @@ pub(crate) fn start(backup: &Backup) -> ExitCode {
         let done = runtime.block_on(async {
             tokio::select! {
                 done = run(backup) => done,
-                // The archiver has entries to write first.
+                // The archiver handles signals itself: it must write its pending entries first.
                 signal = interrupted(), if !is_service => signal.and(Err(anyhow!("interrupted; run the command again"))),
             }
         });
@@ -75,7 +75,7 @@ pub(crate) fn start(backup: &Backup) -> ExitCode {
     if error.is::<OutputClosed>() {
         return ExitCode::SUCCESS;
     }
-    let error = failure::told(&error);
+    let error = failure::describe(&error);
     eprintln!("Error: {error}");
     if let Some(path) = &backup.result_file {
         let _ = fs::write(path, error);
@@ -111,7 +111,7 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
         }
         BackupTask::Now(client) => {
             let (members, scratch) = (members(client)?, scratch()?);
-            // Without members nothing is created.
+            // Create no archive unless a member responds.
             members.check().await?;
             let base = base::back_up_now(&open(true).await?, &members, &scratch).await?;
             let text = format!(
@@ -170,7 +170,7 @@ fn now() -> i64 {
     Timestamp::now().as_millisecond()
 }
 
-/// The pause after so many failures in a row: one second, doubled each time up to `longest`.
+/// The delay after consecutive failures: one second, doubled each time up to `longest`.
 fn backoff(failures: u32, longest: Duration) -> Duration {
     Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(longest)
 }

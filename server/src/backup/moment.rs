@@ -1,4 +1,4 @@
-//! Finds the moment that is to be restored: in which history, and from which base on.
+//! Resolves the point in time to restore: its history, its base and its log objects.
 
 use std::time::Duration;
 
@@ -12,17 +12,17 @@ use jiff::Timestamp;
 
 use super::now;
 
-/// A running archiver has written a moment after this time, in milliseconds.
+/// A running archiver archives any moment within this many milliseconds.
 const ARCHIVED_WITHIN_MS: i64 = 12_000;
 /// Maximum number of log objects that are read to find a time. Each jump of a clock and each further archiver adds some.
 const MAX_OBJECTS_AT_TIME: usize = 256;
-/// Clocks of machines differ by less than so many milliseconds, unless one is wrong.
+/// Maximum difference between the clocks of two machines, in milliseconds, unless one is wrong.
 const MAX_SKEW_MS: i64 = 3_600_000;
 
-/// Reads what `--to` says.
+/// Parses the value of `--to`.
 ///
 /// # Errors
-/// It is no moment.
+/// It is not a time, a revision or an index.
 pub(super) fn parse(text: &str) -> anyhow::Result<Target> {
     let bad = || {
         format!(
@@ -44,7 +44,7 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Target> {
     Ok(Target::Time(time.as_millisecond()))
 }
 
-/// What leads to a moment.
+/// The base and the log objects that lead to a moment.
 pub(super) struct Found {
     pub history: HistoryId,
     pub base: Base,
@@ -62,7 +62,7 @@ impl Found {
         }
     }
 
-    /// The same moment from the base before, if the log leads from there to it.
+    /// The same moment from the previous base, if the log between the two is complete.
     pub fn with_earlier_base(&self, all: &[Listing]) -> Option<Self> {
         let listing = all
             .iter()
@@ -76,7 +76,7 @@ impl Found {
     }
 }
 
-/// Lists an archive. For a time of the last seconds it first waits for the archiver.
+/// Lists an archive. If the target time is only seconds ago, waits for the archiver first.
 pub(super) async fn list_for(
     archive: &Archive,
     to: Target,
@@ -95,10 +95,10 @@ pub(super) async fn list_for(
     Ok(all)
 }
 
-/// The history with this ID, or without one the history that was written to last.
+/// The history with this ID. Without an ID, the most recently written one.
 ///
 /// # Errors
-/// There is none, or the key is not its key.
+/// No such history exists, or it has another encryption key.
 pub(super) fn select<'a>(
     archive: &Archive,
     all: &'a [Listing],
@@ -131,7 +131,7 @@ pub(super) fn select<'a>(
 /// Finds a moment in one history of an archive, or in all of them.
 ///
 /// # Errors
-/// None has it, or several have.
+/// No history has the moment, or several have it.
 pub(super) async fn find(
     archive: &Archive,
     all: &[Listing],
@@ -181,7 +181,7 @@ pub(super) async fn find(
     Ok(Found::new(listing, plan))
 }
 
-/// All that can be restored of a history: for each stretch without a gap its first base and the log behind it.
+/// Everything restorable in a history: for each stretch without a gap, its first base and the log after it.
 pub(super) fn stretches(listing: &Listing) -> impl Iterator<Item = Found> {
     let Listing { bases, logs, .. } = listing;
     plan::stretches(bases, logs)

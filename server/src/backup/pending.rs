@@ -1,4 +1,4 @@
-//! Entries between the journal and the archive, and when they become a log object.
+//! Buffers journal entries, and decides when they are written as a log object.
 
 use std::time::Duration;
 
@@ -10,12 +10,13 @@ use proto::{
 };
 use tokio::time::Instant;
 
-/// A log object is written when its first entry has waited for so long. With the upload the archive is then at most
-/// ten seconds behind.
+/// A log object is written when its first entry has waited this long. Including the upload, the archive then lags by at
+/// most ten seconds.
 const WRITE_EVERY: Duration = Duration::from_secs(8);
-/// It waits so much longer for the time of its last entry, which members tell once a second.
+/// Additional wait for the timestamp of the last entry, which members report once a second.
 const WAIT_FOR_TIME: Duration = Duration::from_millis(1500);
-/// Entries that are read during an upload. With a slow store objects grow to this size, which needs fewer round trips.
+/// Maximum bytes of entries that are buffered during an upload. With a slow store, objects grow to this size and need
+/// fewer round trips.
 const MAX_PENDING_BYTES: usize = 2 * MAX_LOG_BYTES;
 /// Maximum number of moments that are kept of an idle cluster. A change of the member and a jump of its clock each add one.
 const MAX_IDLE_MOMENTS: usize = 1024;
@@ -28,7 +29,7 @@ pub(super) struct Pending {
     entries: Vec<Entry>,
     bytes: usize,
     moments: Vec<Moment>,
-    /// When the first of them came.
+    /// When the first entry arrived.
     pub since: Option<Instant>,
 }
 
@@ -51,7 +52,7 @@ impl Pending {
             let position = state::journal::position(&entry);
             if position.index != self.last.index + 1 {
                 bail!(
-                    "entry {} came behind entry {}",
+                    "received entry {} after entry {}",
                     position.index,
                     self.last.index
                 );
@@ -66,7 +67,7 @@ impl Pending {
                 Some(last) if (last.index, last.since) == (moment.index, moment.since) => {
                     *last = moment;
                 }
-                // Another member has noted other moments before this one.
+                // The previous member has already reported later moments.
                 Some(last) if last.index > moment.index => {}
                 _ => self.moments.push(moment),
             }
@@ -81,12 +82,12 @@ impl Pending {
         Ok(())
     }
 
-    /// Whether no more entries are to be read.
+    /// Whether reading must pause until the buffer is written.
     pub fn is_full(&self) -> bool {
         self.bytes >= MAX_PENDING_BYTES
     }
 
-    /// When it is to be written.
+    /// When the buffer must be written.
     pub fn due(&self) -> Option<Instant> {
         let is_timed = |moment: &Moment| moment.index == self.last.index;
         let wait = if self.bytes >= MAX_LOG_BYTES {
@@ -99,10 +100,10 @@ impl Pending {
         self.since.map(|since| since + wait)
     }
 
-    /// Takes out all entries, as a log object.
+    /// Drains all entries into a log object.
     pub fn cut_object(&mut self, sealed: bool) -> (LogName, LogObject) {
         let newest = self.moments.last().copied();
-        // Not those of the first and the last moment: a clock may have jumped in between.
+        // Minimum and maximum, not first and last: a clock may have jumped in between.
         let since = self.moments.iter().map(|moment| moment.since).min();
         let until = self.moments.iter().map(|moment| moment.until).max();
         let name = LogName {

@@ -1,4 +1,4 @@
-//! Reports of work that takes long.
+//! Progress reports for long operations.
 
 use std::{pin::pin, time::Duration};
 
@@ -7,7 +7,7 @@ use tokio::time::timeout;
 /// Time between two reports. Shorter work reports nothing.
 const EVERY: Duration = Duration::from_secs(5);
 
-/// Waits for `work`, and reports what `describe` says meanwhile.
+/// Waits for `work`, and reports the text from `describe` periodically.
 pub(super) async fn during<T>(describe: impl Fn() -> String, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
@@ -20,7 +20,7 @@ pub(super) async fn during<T>(describe: impl Fn() -> String, work: impl Future<O
     }
 }
 
-/// A size for people.
+/// Formats a size in kB or MB.
 pub(super) fn size(bytes: u64) -> String {
     match bytes {
         ..1_000_000 => format!("{} kB", bytes.div_ceil(1000)),

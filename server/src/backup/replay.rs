@@ -1,4 +1,4 @@
-//! Puts the state of a moment together: a base, and the entries behind it, applied as a member applies them.
+//! Rebuilds the state at a moment: imports a base, then applies the later entries as a member does.
 
 use std::{cell::Cell, path::Path, sync::Arc, time::Duration};
 
@@ -34,19 +34,19 @@ const FLUSH_AT_BYTES: u64 = 32 << 20;
 const CACHE_BYTES: usize = 16 << 20;
 /// Log objects that are read ahead.
 const AHEAD: usize = 4;
-/// Entries that are applied in one write, at most. An object has 4 MiB of them.
-const BATCH: usize = 4096;
+/// Maximum number of entries in one write. An object has 4 MiB of entries.
+const MAX_BATCH_ENTRIES: usize = 4096;
 
-/// What an entry did.
-pub(super) struct Done<'a> {
+/// The effect of one replayed entry.
+pub(super) struct ReplayedEntry<'a> {
     pub entry: &'a Entry,
     /// The first time at which it is known to have been applied, in milliseconds since 1970; 0 when it is not known.
     pub time: i64,
     pub outcome: &'a Outcome<<RocksEngine as Engine>::Snapshot>,
 }
 
-/// Sees what each entry does.
-pub(super) type Observer = Box<dyn FnMut(&Done<'_>) -> anyhow::Result<()> + Send>;
+/// A callback for each replayed entry.
+pub(super) type Observer = Box<dyn FnMut(&ReplayedEntry<'_>) -> anyhow::Result<()> + Send>;
 
 /// The state of a moment, in a temporary folder. The fields are dropped in this order: the engine is closed first.
 pub(super) struct Replayed {
@@ -59,10 +59,10 @@ pub(super) struct Replayed {
 #[error(transparent)]
 pub(super) struct DamagedBase(archive::Error);
 
-/// Builds the state of a moment.
+/// Builds the state at a moment.
 ///
 /// # Errors
-/// What is missing or damaged in the archive, too little space, or that this version is too old for the log.
+/// An object is missing or damaged, disk space is too low, or this version is too old for the log.
 pub(super) async fn replay(
     archive: &Archive,
     found: &Found,
@@ -97,7 +97,7 @@ pub(super) async fn replay(
     let engines = Engines::new(workspace.path().join("engine")).with_cache(CACHE_BYTES);
     let opened = spawn_blocking(move || {
         let replay = Replay::open(&base, &file, &engines, observer)?;
-        // The engine has all of it.
+        // The engine now has all the data.
         std::fs::remove_file(&file)?;
         anyhow::Ok(replay)
     });
@@ -120,7 +120,7 @@ pub(super) async fn replay(
             .iter()
             .map(|name| archive.get_log(found.history, name));
         let mut read = stream::iter(read).buffered(AHEAD);
-        // When the channel closes the replay has failed, and has the reason.
+        // A closed channel means that the replay failed. Its task returns the error.
         while let Some(object) = read.next().await
             && objects.send(object).await.is_ok()
         {
@@ -147,7 +147,7 @@ pub(super) async fn replay(
 
 struct Replay {
     machine: Machine<RocksEngine>,
-    /// The last entry that was applied; of that of the base the checksum may not be known.
+    /// The last applied entry. For the last entry of a base, the checksum may be unknown.
     last: Position,
     knows_checksum: bool,
     observer: Option<Observer>,
@@ -161,11 +161,11 @@ impl Replay {
         observer: Option<Observer>,
     ) -> anyhow::Result<Self> {
         let source = Source::open(file)?;
-        source.stands_for(base.name.index)?;
+        source.check_index(base.name.index)?;
         let engine = Arc::new(engines.import(&source)?);
         let options = Options {
             member_id: 0,
-            // Alarms are entries.
+            // No quota: alarms are replayed from their own entries.
             quota_bytes: -1,
             max_learners: usize::MAX,
             min_lease_ttl: base.manifest.min_lease_ttl,
@@ -183,11 +183,11 @@ impl Replay {
         })
     }
 
-    /// Applies the entries of an object that the state lacks, as far as they are wanted.
+    /// Applies the entries of an object that the state lacks, up to `stop`.
     fn apply(&mut self, object: LogObject, stop: Stop) -> anyhow::Result<()> {
         let before = object.before.unwrap_or_default();
         let mut entries = object.entries;
-        // What two archivers wrote may overlap. Then the entry that both have must be the same.
+        // The objects of two archivers may overlap. The entry that both have must then be identical.
         let known = match self.last.index.checked_sub(before.index) {
             None => bail!(
                 "entries {} to {} are missing",
@@ -212,11 +212,11 @@ impl Replay {
         if let Stop::Index(index) = stop {
             entries.retain(|entry| entry.index() <= index);
         }
-        // Which entry brings a revision is only known when it is applied, and what one did when it is applied alone.
+        // Apply one entry at a time to stop at an exact revision, or to show the observer each entry's effect.
         let step = if matches!(stop, Stop::Revision(_)) || self.observer.is_some() {
             1
         } else {
-            BATCH
+            MAX_BATCH_ENTRIES
         };
         let mut entries = entries.into_iter();
         loop {
@@ -236,13 +236,13 @@ impl Replay {
                     .moments
                     .iter()
                     .find(|moment| moment.index >= self.last.index);
-                observer(&Done {
+                observer(&ReplayedEntry {
                     entry,
                     time: moment.map_or(0, |moment| moment.since),
                     outcome: &outcome,
                 })?;
             }
-            self.tidy()?;
+            self.compact_and_flush()?;
         }
     }
 
@@ -258,8 +258,8 @@ impl Replay {
         self.machine.published().view.revision()
     }
 
-    /// What the apply thread of a member does beside entries.
-    fn tidy(&mut self) -> anyhow::Result<()> {
+    /// Compacts and flushes, as the apply thread of a member does between entries.
+    fn compact_and_flush(&mut self) -> anyhow::Result<()> {
         while self.machine.compaction_pending() {
             if self.machine.compaction_step()? == CompactionProgress::Idle {
                 break;
@@ -273,7 +273,7 @@ impl Replay {
     }
 
     fn finish(mut self, stop: Stop) -> anyhow::Result<Machine<RocksEngine>> {
-        self.tidy()?;
+        self.compact_and_flush()?;
         let reached = stop == Stop::End || self.has_reached(stop);
         if !reached {
             let (index, revision) = (self.last.index, self.revision());

@@ -1,4 +1,4 @@
-//! `cairn backup restore`: what comes of the state of a moment.
+//! `cairn backup restore`: writes the state at a moment as a snapshot or a data directory.
 
 use std::{
     fs::{self, File},
@@ -27,8 +27,8 @@ use crate::{
     node::sync_folder,
 };
 
-/// The revision of a restored cluster rises by so much beyond the newest one in the archive: clients may have seen others
-/// that were not archived any more.
+/// A restored cluster starts this far above the newest archived revision. Clients may have seen revisions that were
+/// never archived.
 const UNSEEN_REVISIONS: u64 = 1_000_000_000;
 /// Under an operator: the result of the restore, in the data directory.
 const RESULT_FILE: &str = "cairn-restored.json";
@@ -84,7 +84,7 @@ impl Output {
         }
     }
 
-    /// Checks that nothing is in the way. Returns the earlier result if the operator's pod runs a second time.
+    /// Checks that the output does not exist. Returns the earlier result if the operator's pod runs a second time.
     pub fn check(&self) -> anyhow::Result<Option<Restored>> {
         let folder = self.folder();
         ensure!(
@@ -140,7 +140,7 @@ impl Output {
         }
     }
 
-    /// The folder that it is created in.
+    /// The parent folder of the output.
     pub fn folder(&self) -> &Path {
         match self {
             Self::Snapshot(path) => folder_of(path),
@@ -152,7 +152,7 @@ impl Output {
 /// Restores a moment.
 ///
 /// # Errors
-/// Why it cannot be restored, with what to do. Nothing is left of it then.
+/// The moment cannot be restored. The error says what to do, and no partial output remains.
 pub(super) async fn restore(
     archive: &Archive,
     wanted: &BackupRestore,
@@ -171,7 +171,7 @@ pub(super) async fn restore(
     };
     let history = found.history.to_string();
     let state = replay_from_any_base(archive, &all, found, scratch).await?;
-    // Of all histories: clients may have seen the revisions of an earlier restore.
+    // The maximum over all histories: clients may have seen the revisions of an earlier restore.
     let newest = all.iter().map(Listing::revision).max().unwrap_or_default();
     let created = spawn_blocking(move || {
         let state = state;
@@ -244,7 +244,7 @@ fn create(rows: &impl Rows, output: &Output, mut restored: Restored) -> anyhow::
             target,
             cluster_uid: Some(uid),
         } => {
-            // The bootstrap guard refuses data without an identity, so both get their place by one rename.
+            // The bootstrap guard refuses data without an identity, so one rename puts both in place.
             let workspace = Scratch::new(output.folder().to_owned())?.create_workspace(0)?;
             let draft = Target {
                 data_dir: workspace.path().join("data"),
@@ -277,7 +277,7 @@ fn create(rows: &impl Rows, output: &Output, mut restored: Restored) -> anyhow::
     Ok(restored)
 }
 
-/// Writes a snapshot as etcd's tools read it, with its checksum at the end. The file has its name when it is whole.
+/// Writes a snapshot for etcd's tools, with its checksum at the end. The file gets its name only when it is complete.
 fn write_snapshot(rows: &impl Rows, path: &Path) -> anyhow::Result<()> {
     let folder = folder_of(path);
     let workspace = Scratch::new(folder.to_owned())?.create_workspace(0)?;

@@ -1,4 +1,4 @@
-//! The rows of a replayed state: as a new cluster gets them, and as two states are compared.
+//! Reads the rows of a replayed state, to restore a cluster or to compare two states.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub(super) fn visit_rows(
     Ok(())
 }
 
-/// The row of a lease with its whole time to live. Renewals are in no entry, so the remaining time is not known.
+/// The row of a lease, reset to its full TTL. Renewals are not in the log, so the remaining time is unknown.
 pub(super) fn with_whole_ttl(row: &[u8]) -> Vec<u8> {
     match Lease::decode(row) {
         Ok(lease) => Lease {
@@ -53,11 +53,11 @@ impl Users {
     }
 }
 
-/// A state as a new cluster begins with it: with the whole time for each lease, and without alarms, which were about the
-/// disks and members of the old one.
+/// The initial state of a restored cluster. Leases get their full TTL. Alarms are dropped, because they refer to the
+/// disks and members of the old cluster.
 pub(super) struct Restorable<'a, S> {
     pub state: &'a S,
-    /// In place of those of the state.
+    /// Replaces the users and roles of the state.
     pub users: Option<&'a Users>,
 }
 

@@ -10,7 +10,7 @@ use tracing::{info, warn};
 
 use super::{client::Members, follow::Follower, scratch::Scratch, status::Status, upkeep::Upkeep};
 use crate::{
-    listen::{self, Cover, Options},
+    listen::{self, Options, TlsMode},
     snapshot::interrupted,
 };
 
@@ -20,7 +20,7 @@ const LAST_WRITE: Duration = Duration::from_secs(10);
 /// Runs until SIGINT or SIGTERM.
 ///
 /// # Errors
-/// What no later attempt can change.
+/// Permanent errors only. All others are retried.
 pub(super) async fn run(
     archive: Archive,
     members: Members,
@@ -34,7 +34,7 @@ pub(super) async fn run(
         tokio::spawn(listen::serve(
             bound,
             "metrics",
-            Cover::Plain,
+            TlsMode::Plain,
             status.router(),
             Options::PAGES,
             stop,

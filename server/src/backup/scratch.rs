@@ -31,14 +31,14 @@ impl Workspace {
 }
 
 impl Scratch {
-    /// Also deletes the folders of processes that were killed.
+    /// Also deletes the folders that killed processes left.
     ///
     /// # Errors
-    /// The folder cannot be written to.
+    /// The folder is not writable.
     pub fn new(folder: PathBuf) -> anyhow::Result<Self> {
         for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
             let path = entry.path();
-            // An empty one may be about to be locked.
+            // An empty folder may be new and not locked yet.
             let is_abandoned = entry.file_name().to_string_lossy().starts_with(PREFIX)
                 && fs::read_dir(&path).is_ok_and(|mut names| names.next().is_some())
                 && File::open(&path).is_ok_and(|lock| lock.try_lock().is_ok());
@@ -51,13 +51,13 @@ impl Scratch {
         Ok(scratch)
     }
 
-    /// Creates a file for so many bytes. It has no name, so it goes with the process.
+    /// Creates a file, if `bytes` are free. It has no name, so it disappears with the process.
     pub fn create_file(&self, bytes: u64) -> anyhow::Result<File> {
         self.check_space(bytes)?;
         tempfile::tempfile_in(&self.0).with_context(|| self.unusable())
     }
 
-    /// Creates a folder for so many bytes.
+    /// Creates a folder, if `bytes` are free.
     pub fn create_workspace(&self, bytes: u64) -> anyhow::Result<Workspace> {
         self.check_space(bytes)?;
         let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(&self.0);

@@ -21,7 +21,7 @@ use crate::{
 const MAX_LAG: Duration = Duration::from_secs(60);
 /// How often the free space of an archive's volume is measured.
 const SPACE_EVERY: Duration = Duration::from_secs(30);
-/// A volume is nearly full with less free space than this, and two bases.
+/// A volume is nearly full when its free space is below this plus the size of two bases.
 const MIN_FREE_BYTES: u64 = 256 << 20;
 
 /// The archiver's state. Clones share it.
@@ -62,7 +62,7 @@ impl Status {
 
     /// Logs a failure, and reports it until it is cleared.
     pub fn fail(&self, reason: Reason, error: &anyhow::Error) {
-        let error = failure::told(error);
+        let error = failure::describe(error);
         error!(?reason, error, "the backup has a problem; retrying");
         self.lock().failures.insert(reason, error);
     }
@@ -71,7 +71,7 @@ impl Status {
         self.lock().failures.remove(&reason);
     }
 
-    /// Measures the free space of an archive in a folder, for ever.
+    /// Measures the free space of a folder archive periodically.
     pub async fn watch_space(self, place: Place) {
         while let Place::Folder(path) = place.clone() {
             let free = spawn_blocking(move || free_bytes(&path).ok()).await;

@@ -1,4 +1,4 @@
-//! The archiver's work beside the log: it takes bases, verifies them and deletes old objects. Each round decides by a
+//! The archiver's periodic work: it takes bases, verifies them and deletes old objects. Each round starts from a
 //! listing of the archive, so a restart loses nothing.
 
 use std::{cmp::Reverse, time::Duration};
@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::{
     backoff, base,
-    client::{Members, Unopened},
+    client::{FollowError, Members},
     follow::Archived,
     now,
     scratch::Scratch,
@@ -22,7 +22,7 @@ use super::{
 
 /// The longest time between two rounds. A round notices missing objects, and bases of `cairn backup now`.
 const ROUND_EVERY: Duration = Duration::from_secs(3600);
-/// The longest pause after a failure.
+/// Maximum delay after a failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// How long a verification waits for the log up to its base.
 const LOG_WAIT: Duration = Duration::from_secs(60);
@@ -36,10 +36,10 @@ pub(super) struct Upkeep {
     pub archived: watch::Receiver<Archived>,
 }
 
-/// The archive at one time.
+/// The result of listing the archive.
 struct Survey {
     all: Vec<Listing>,
-    /// The place of the cluster's history in `all`.
+    /// The index of the cluster's history in `all`.
     current: usize,
     /// Whether a base and its log lead to the last archived entry.
     is_complete: bool,
@@ -53,7 +53,7 @@ impl Survey {
 }
 
 impl Upkeep {
-    /// Runs until the follower is gone.
+    /// Runs until the follower stops.
     pub async fn run(self) {
         let mut failures = 0;
         let mut changes = self.archived.clone();
@@ -78,8 +78,8 @@ impl Upkeep {
         }
     }
 
-    /// Returns the time until the next round; `None` after a failure. No part holds up the others: in a full archive only
-    /// deleting works.
+    /// Returns the time until the next round, or `None` after a failure. A failed step does not block the others: in a
+    /// full archive only deleting works.
     async fn run_round(&self) -> Option<Duration> {
         let survey_again = async || self.report(Reason::ListingFailed, self.survey().await);
         let mut survey = survey_again().await?;
@@ -110,7 +110,7 @@ impl Upkeep {
         if self.report(Reason::RetentionFailed, self.delete_expired(&survey).await)? {
             survey = survey_again().await?;
         }
-        // Base after base without a pause would load the cluster for nothing.
+        // Back off otherwise: taking bases in a loop would only load the cluster.
         (!has_failed && survey.is_complete).then(|| self.until_next_base(&survey).min(ROUND_EVERY))
     }
 
@@ -124,7 +124,7 @@ impl Upkeep {
 
     /// Lists the archive, and updates the status.
     async fn survey(&self) -> anyhow::Result<Survey> {
-        // Before the listing, which then has all objects up to here.
+        // Read before listing, so that the listing has all objects up to this position.
         let (archived, listed) = (self.archived.borrow().clone(), now());
         let mut all = self.archive.list_all().await?;
         let found = all
@@ -185,8 +185,8 @@ impl Upkeep {
         if newest.verification.is_some() && newest.verified().is_none() {
             interval = interval.min(ROUND_EVERY);
         }
-        // A base from the future, by a clock that was wrong, must not defer the next one until then. It stays the newest
-        // one while nothing is written, so all bases of its index count.
+        // A wrong clock can date a base in the future. That must not defer the next base until then. Such a base stays
+        // the newest while nothing is written, so all bases with its index count.
         let same = survey
             .listing()
             .bases
@@ -204,11 +204,12 @@ impl Upkeep {
             .last()
             .map(|base| &base.manifest.member_id[..]);
         let mut taken = base::take_with_position(&self.members, &self.scratch, previous).await?;
-        // The cluster may have been replaced by an older state of it during the download.
+        // The cluster may have been restored to an older state during the download.
         let followed = self.members.follow(Some(*last)).await.map(drop);
-        if taken.cluster_id != history.cluster_id || matches!(followed, Err(Unopened::OtherHistory))
+        if taken.cluster_id != history.cluster_id
+            || matches!(followed, Err(FollowError::OtherHistory))
         {
-            return Err(Unopened::OtherHistory.into());
+            return Err(FollowError::OtherHistory.into());
         }
         taken.manifest.scheduled = true;
         let base = taken.upload(&self.archive, history.id).await?;

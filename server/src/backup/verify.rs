@@ -1,5 +1,5 @@
-//! Test restores: an earlier base and the log behind it must lead to the state of a later base. The live cluster cannot
-//! serve for this, since it compacts the revisions that would be compared.
+//! Test restores: an earlier base and the log after it must produce the state of a later base. The live cluster is no
+//! reference, because it compacts the revisions to compare.
 
 use anyhow::ensure;
 use archive::{
@@ -24,7 +24,7 @@ use crate::failure;
 /// Checksums of the parts of a state, each with its name.
 type Checksums = [(&'static str, Vec<u8>); 4];
 
-/// `cairn backup verify`: verifies the newest base of a history, or all of them, then the log behind the newest.
+/// `cairn backup verify`: verifies the newest base of a history, or all of them, then the log after the newest.
 ///
 /// # Errors
 /// A verification failed, or could not be run.
@@ -125,7 +125,7 @@ pub(super) async fn verify_base(
         )))
     };
     let problem = match compared.await {
-        Err(error) if is_damage(&error) => Some(failure::told(&error)),
+        Err(error) if is_damage(&error) => Some(failure::describe(&error)),
         compared => compared?,
     };
     Ok(Verification {

@@ -1,5 +1,5 @@
-//! The apply thread: the only one that writes to the state. One engine write for each batch of
-//! entries; then the new state is published, watchers and callers are told, and raft.
+//! The apply thread, the only writer of the state. Each batch of entries is one engine write. The thread then publishes
+//! the new state and notifies watchers, callers and raft.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -30,44 +30,44 @@ use crate::{
     failure::Failure,
 };
 
-/// Bytes of entries that are gathered into one batch, about.
+/// Approximate maximum bytes of entries in one batch.
 const BATCH_BYTES: usize = 8 << 20;
-/// Unflushed bytes of the engine at which it is flushed: bounds what a restart replays.
+/// The engine is flushed at this many unflushed bytes. That bounds the replay after a restart.
 pub(crate) const FLUSH_AT_BYTES: u64 = 64 << 20;
-/// Bytes of entries applied at which it is flushed, at most.
+/// Maximum bytes of applied entries between two flushes.
 pub(crate) const FLUSH_AT_LOG_BYTES: usize = 32 << 20;
 
-/// Bytes of entries between two looks at how much of the engine is in memory only.
-const ASK_EVERY_BYTES: usize = 256 << 10;
+/// Bytes of entries between two checks of the engine's unflushed size.
+const FLUSH_CHECK_BYTES: usize = 256 << 10;
 
-/// What the apply thread is told.
+/// A message to the apply thread.
 pub(crate) enum ApplyInput {
     /// Committed entries, in order.
     Entries(Vec<Entry>),
-    /// The state of another member, which has come with a snapshot, takes the place of this one's.
+    /// Replace the state with a received snapshot.
     Install(SnapshotMetadata),
-    /// The engine was defragmented; answered when it is accounted for.
+    /// The engine was defragmented. The sender is notified when the database size is updated.
     Defragmented(oneshot::Sender<()>),
-    /// To end.
+    /// Stop the thread.
     Stop,
 }
 
-/// What others do for the apply thread.
+/// Work that the apply thread delegates to a task.
 pub(crate) enum Chore {
-    /// Tell these callers that there is no space, once the alarm is raised.
+    /// Raise the NOSPACE alarm, then fail these requests.
     RaiseNoSpace(Vec<u64>),
     /// Compute the hash of a compaction.
     Hash(mvcc::CompactionHash<Snapshot>),
-    /// End the node: it was removed.
+    /// Stop the node, because the member was removed.
     Removed,
-    /// Tell who waits for it that a compaction's rows are gone.
+    /// Notify waiters that the rows of a compaction are deleted.
     Compacted(i64),
 }
 
 pub(crate) struct ApplyThread {
     pub machine: Machine<RocksEngine>,
     pub shared: Arc<Shared>,
-    /// Where engines are made from snapshots.
+    /// Builds engines from snapshots.
     pub engines: Engines,
     /// Bytes of entries applied at which the engine is flushed.
     pub flush_at: usize,
@@ -75,14 +75,14 @@ pub(crate) struct ApplyThread {
     pub chores: mpsc::UnboundedSender<Chore>,
     /// Entry bytes since the last flush.
     pub log_bytes: usize,
-    /// How many these were when the engine was last asked how much of it is in memory only.
-    pub asked_at: usize,
-    /// When the compaction under way began.
+    /// The value of `log_bytes` at the last check of the engine's unflushed size.
+    pub flush_checked_at: usize,
+    /// When the current compaction began.
     pub compacting: Option<Instant>,
 }
 
 impl ApplyThread {
-    /// Runs until it is told to stop, or the node cannot go on.
+    /// Runs until it is stopped, or a fatal error occurs.
     pub fn run(mut self) {
         if let Err(error) = self.serve() {
             self.shared.end(Ended::Fatal(Failure::from(&error)));
@@ -107,7 +107,7 @@ impl ApplyThread {
                 ApplyInput::Entries(entries) => {
                     let (entries, then) = self.gather(entries);
                     self.apply(&entries)?;
-                    // Compaction goes on under load too, a piece for each batch.
+                    // One compaction step for each batch, so that compaction progresses under load.
                     if self.machine.compaction_pending() {
                         self.compact()?;
                     }
@@ -125,7 +125,7 @@ impl ApplyThread {
         }
     }
 
-    /// Adds the entries that wait, up to a bound; and what came behind them, if it is no entry.
+    /// Adds queued entries to the batch, up to a limit. Also returns the next input if it is of another kind.
     fn gather(&self, mut entries: Vec<Entry>) -> (Vec<Entry>, Option<ApplyInput>) {
         let size = |entries: &[Entry]| -> usize {
             let data = entries.iter().filter_map(|entry| entry.data.as_ref());
@@ -156,19 +156,19 @@ impl ApplyThread {
         shared.counters.committed(self.written_since(written));
         shared.counters.applied(&outcome.counts, took, took > slow);
         if took > slow {
-            tell_slow(entries, took, slow);
+            log_slow_apply(entries, took, slow);
         }
         let data = entries.iter().filter_map(|entry| entry.data.as_ref());
         self.log_bytes += data.map(bytes::Bytes::len).sum::<usize>();
         if !outcome.conf_changes.is_empty() {
-            // Whoever is told of a removal may throw the removed member away. That the change was
-            // committed must then survive a power cut: raft writes its commit index without a sync,
-            // and a member that came back without it would wait for the removed one's vote.
+            // Once a removal is acknowledged, the caller may destroy the removed member. So the commit must survive a
+            // power cut. Raft writes its commit index without a sync, and a member that restarted without it would wait
+            // for the removed member's vote.
             self.flush_all(true)?;
         }
         if outcome.published.cluster_version < version {
-            // An older server may come to run on what is here. It must find a state behind the entry
-            // that once set the higher version, which it could not apply.
+            // An older server may start on this data. Its state must be newer than the entry that set the higher
+            // version, because it could not apply that entry.
             info!("cluster version downgrade detected, flushing the state");
             self.flush_all(true)?;
         }
@@ -178,7 +178,7 @@ impl ApplyThread {
         self.flush()
     }
 
-    /// How long the engine wrote since its clock said so; nobody else writes to it.
+    /// The engine's write time since the reading `before`. Only this thread writes to it.
     fn written_since(&self, before: Duration) -> Duration {
         let now = self.machine.engine().write_time();
         now.saturating_sub(before)
@@ -191,10 +191,11 @@ impl ApplyThread {
         shared.publish(Arc::clone(&outcome.published));
         shared.watches.publish(&outcome.events, revision);
         if outcome.term_began {
-            // Under its lock: who stops leading now takes it behind this, to demote.
+            // Check under the lessor's lock. If leadership is lost now, the raft thread takes the lock afterwards and
+            // demotes.
             let mut lessor = super::lessor(shared);
             if shared.is_leader() && applied.term == shared.raft.term.load(Ordering::Acquire) {
-                // All of earlier terms is applied: from here on this member's clock ends leases.
+                // All entries of earlier terms are applied. From now on leases expire by this member's clock.
                 lessor.promote(shared.now(), shared.settings.election);
             }
         }
@@ -202,7 +203,7 @@ impl ApplyThread {
         shared.set_applied(applied.index);
         for change in &outcome.conf_changes {
             if let Some(member) = &change.member {
-                peers::follow(shared, member);
+                peers::apply_member_change(shared, member);
             }
         }
         let changes = outcome.conf_changes.into_iter().map(|c| c.change).collect();
@@ -210,7 +211,7 @@ impl ApplyThread {
             index: applied.index,
             changes,
         };
-        // Raft is gone only when the node ends.
+        // Fails only during shutdown.
         let _ = shared.to_raft.send(input);
         if !outcome.beyond_quota.is_empty() {
             warn!("the store is beyond its quota; raising the NOSPACE alarm");
@@ -245,7 +246,7 @@ impl ApplyThread {
                 "compact-revision" = revision,
                 "finished scheduled compaction"
             );
-            // Behind its hash, if it has one: chores are done in order.
+            // Chores run in order, so this follows the compaction's hash, if it has one.
             let _ = self.chores.send(Chore::Compacted(revision));
         }
         Ok(())
@@ -254,19 +255,19 @@ impl ApplyThread {
     fn flush(&mut self) -> Result<(), state::Fatal> {
         if self.log_bytes >= self.flush_at || self.is_full() {
             self.log_bytes = 0;
-            self.asked_at = 0;
+            self.flush_checked_at = 0;
             self.flush_all(false)?;
         }
         Ok(())
     }
 
-    /// Whether the engine holds so much in memory that it should be flushed. It adds that up over all
-    /// of its parts, which is too much work for each small batch.
+    /// Whether the engine has enough unflushed data to need a flush. The query sums over all column families, which is
+    /// too expensive for every small batch.
     fn is_full(&mut self) -> bool {
-        if self.log_bytes < self.asked_at + ASK_EVERY_BYTES {
+        if self.log_bytes < self.flush_checked_at + FLUSH_CHECK_BYTES {
             return false;
         }
-        self.asked_at = self.log_bytes;
+        self.flush_checked_at = self.log_bytes;
         self.machine.engine().unflushed_bytes() >= FLUSH_AT_BYTES
     }
 
@@ -274,14 +275,14 @@ impl ApplyThread {
         let began = Instant::now();
         self.machine.engine().flush_all(wait)?;
         if wait {
-            // One that is not waited for goes on beside.
+            // Without `wait` the flush continues in the background, so its duration is unknown.
             self.shared.counters.flushed(began.elapsed());
         }
         Ok(())
     }
 
-    /// By now the log says that this snapshot stands for all before it. A crash within leaves the
-    /// old engine in use, and the next start does this again.
+    /// Installs a snapshot. The WAL already records that it replaces all earlier entries. A crash leaves the old engine
+    /// current, and the next start repeats the installation.
     fn install(&mut self, snapshot: &SnapshotMetadata) -> anyhow::Result<()> {
         let index = snapshot.index.unwrap_or_default();
         let before = self.machine.published();
@@ -296,7 +297,7 @@ impl ApplyThread {
         let file = shared.snapshots.received(index);
         failpoint::APPLY_BEFORE_OPEN_SNAPSHOT.hit();
         let engine = Source::open(&file).and_then(|source| {
-            source.stands_for(index)?;
+            source.check_index(index)?;
             self.engines.import(&source)
         });
         failpoint::APPLY_AFTER_OPEN_SNAPSHOT.hit();
@@ -308,14 +309,14 @@ impl ApplyThread {
         installing.store(0, Ordering::Relaxed);
         info!(index, revision, took = ?began.elapsed(), "applied snapshot");
         self.log_bytes = 0;
-        self.asked_at = 0;
+        self.flush_checked_at = 0;
         self.compacting = None;
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));
         shared.watches.replaced(revision);
         shared.set_applied(index);
         for change in &replaced.members {
-            peers::follow(&shared, change);
+            peers::apply_member_change(&shared, change);
         }
         let _ = shared.to_raft.send(RaftInput::Applied {
             index,
@@ -342,13 +343,12 @@ impl ApplyThread {
     }
 }
 
-/// Says in etcd's words that entries took long: of those applied at once the longest, for most
-/// likely it was that one.
-fn tell_slow(entries: &[Entry], took: Duration, expected: Duration) {
+/// Logs etcd's warning for a slow apply. It names the largest entry of the batch, which is the most likely cause.
+fn log_slow_apply(entries: &[Entry], took: Duration, expected: Duration) {
     let data = entries.iter().filter_map(|entry| entry.data.as_ref());
     let longest = data.max_by_key(|data| data.len()).cloned();
     let request = longest.and_then(|data| InternalRaftRequest::decode(data).ok());
-    // raft's own entries and changes of the members have none.
+    // Raft's own entries and membership changes have no request header.
     let Some(request) = request.filter(|request| request.header.is_some()) else {
         return;
     };

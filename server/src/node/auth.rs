@@ -1,5 +1,5 @@
-//! Who calls, and what they may do: the edge's part of authentication. It refuses early; what goes
-//! through the log is decided again by apply, from the name and the revision in the entry.
+//! Authentication and early permission checks at the client API. Requests that go through the log are checked again in
+//! apply, by the user and the auth revision in the entry.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
@@ -31,42 +31,42 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    backend::{LOOK_EVERY, NodeBackend, unproposed},
+    backend::{NodeBackend, POLL_INTERVAL, trace_failure},
     jwt::Signer,
     shared::{Shared, Snapshot},
 };
 
-/// Letters of a token before the number of its entry.
+/// Number of random letters in a simple token, before the index of its entry.
 const TOKEN_LETTERS: usize = 16;
-/// Longest password that bcrypt takes, in bytes.
+/// Maximum password length for bcrypt, in bytes.
 const MAX_PASSWORD_BYTES: usize = 72;
-/// The costs that bcrypt knows.
+/// The valid bcrypt costs.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=31;
-/// The cost that etcd takes in place of one that bcrypt does not know.
+/// The cost that etcd uses instead of an invalid one.
 const DEFAULT_BCRYPT_COST: u32 = 10;
-/// Bytes of a token's hash by which logs name it, as in etcd.
+/// Bytes of a token's hash that identify it in the log, as in etcd.
 const FINGERPRINT_BYTES: usize = 6;
-/// A client that goes on with one invalid token is logged once in so long.
-const SAME_TOKEN: Duration = Duration::from_secs(60);
+/// The same invalid token is logged at most once in this interval.
+const INVALID_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How passwords are hashed and tokens are made.
+/// Hashes passwords and issues tokens.
 pub(crate) struct Access {
-    /// The cost of a hash: its work is two to the power of it.
+    /// The work of a hash is two to the power of this.
     bcrypt_cost: u32,
-    /// Hashes take a core for a while each; so many are made at a time.
+    /// Limits concurrent hashes, because each occupies a core for some time.
     hashes: Semaphore,
     tokens: Arc<Mutex<Tokens>>,
-    /// Makes and checks tokens in place of the simple ones.
+    /// Issues and verifies JWTs, which replace simple tokens.
     signer: Option<Arc<Signer>>,
     /// The last invalid token that was logged, by its fingerprint.
     logged: Mutex<Option<(String, Instant)>>,
 }
 
 impl Access {
-    /// As the flags say it.
+    /// Builds it from the flags.
     ///
     /// # Errors
-    /// Keys of tokens that are of no use.
+    /// The JWT keys are unusable.
     pub fn of(config: &Config, tokens: Arc<Mutex<Tokens>>) -> anyhow::Result<Self> {
         let mut access = Self::new(config.bcrypt_cost, tokens);
         access.tokens().set_ttl(config.auth_token_ttl);
@@ -82,7 +82,10 @@ impl Access {
             bcrypt_cost
         } else {
             let used = DEFAULT_BCRYPT_COST;
-            warn!(given = bcrypt_cost, used, "bcrypt knows no such cost");
+            warn!(
+                given = bcrypt_cost,
+                used, "invalid --bcrypt-cost; using the default"
+            );
             used
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -95,19 +98,20 @@ impl Access {
         }
     }
 
-    /// Logs that a token is invalid, without what would let a reader of the log use it.
+    /// Logs an invalid token by its fingerprint, so that a reader of the log cannot use it.
     fn log_invalid(&self, token: &str) {
         let fingerprint = fingerprint(token);
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same =
-            |(last, at): &(String, Instant)| *last == fingerprint && at.elapsed() < SAME_TOKEN;
+        let is_same = |(last, at): &(String, Instant)| {
+            *last == fingerprint && at.elapsed() < INVALID_TOKEN_LOG_INTERVAL
+        };
         if !logged.as_ref().is_some_and(is_same) {
             warn!("token-fingerprint" = fingerprint, "invalid auth token");
             *logged = Some((fingerprint, Instant::now()));
         }
     }
 
-    /// What signs tokens, if they are signed.
+    /// The JWT signer, if JWTs are configured.
     pub fn signer(&self) -> Option<&Arc<Signer>> {
         self.signer.as_ref()
     }
@@ -116,17 +120,17 @@ impl Access {
         self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs bcrypt away from the tasks that serve connections.
+    /// Runs bcrypt on a blocking thread.
     async fn hash<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let _room = self.hashes.acquire().await.map_err(|_| Error::Stopped)?;
+        let _permit = self.hashes.acquire().await.map_err(|_| Error::Stopped)?;
         let done = tokio::task::spawn_blocking(work).await;
         done.map_err(|_| Error::Stopped)
     }
 
-    /// The hash of a password, in the form that goes through the log.
+    /// Hashes a password, in the encoding that log entries use.
     async fn hashed(&self, password: String) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Error::PasswordTooLong);
@@ -137,31 +141,31 @@ impl Access {
             warn!(%error, "could not hash a password");
             Error::Stopped
         })?;
-        // The version that Go writes, which is the same hash.
+        // Use the version prefix that Go writes. The hash is the same.
         Ok(STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))
     }
 }
 
-/// The auth store as the edge sees it.
+/// The published auth store.
 fn auth_of(shared: &Shared) -> Arc<Auth> {
     Arc::clone(&shared.published.load().auth)
 }
 
-/// Waits until an entry is applied that may never be: whoever calls may name any. So nothing is
-/// noted for it.
+/// Waits until an entry is applied. The index comes from a client's token and may never be reached, so this polls
+/// instead of registering a waiter.
 async fn wait_for_entry(shared: &Shared, index: u64) {
     while shared.applied.load(Ordering::Acquire) < index {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 impl NodeBackend {
-    /// Whether it counts who makes a call.
+    /// Whether authentication is enabled.
     pub(super) fn is_auth_enabled(&self) -> bool {
         self.shared().auth_enabled.load(Ordering::Relaxed)
     }
 
-    /// Who makes a call, if it counts and the call says so.
+    /// The user of a call. `None` if authentication is disabled or the call has no credentials.
     ///
     /// # Errors
     /// `InvalidAuthToken`.
@@ -190,11 +194,11 @@ impl NodeBackend {
     async fn user_of(&self, token: &str) -> Result<AuthInfo, Error> {
         let shared = self.shared();
         if let Some(signer) = shared.access.signer() {
-            // It says its revision itself: what was changed since asks for a new one.
+            // A JWT carries its auth revision. After a later change the client needs a new token.
             return signer.user_of(token).ok_or(Error::InvalidAuthToken);
         }
         let index = token_index(token).ok_or(Error::InvalidAuthToken)?;
-        // This member may be behind the one that gave the token.
+        // This member may lag behind the one that issued the token.
         let limit = shared.settings.request_timeout();
         let known = timeout(limit, wait_for_entry(shared, index)).await;
         known.map_err(|_| Error::InvalidAuthToken)?;
@@ -205,15 +209,15 @@ impl NodeBackend {
         })
     }
 
-    /// Whether a caller's token says of itself at which revision it was given.
-    fn is_dated(&self, caller: &Caller) -> bool {
+    /// Whether the caller's token carries the auth revision at which it was issued.
+    fn has_token_revision(&self, caller: &Caller) -> bool {
         self.shared().access.signer().is_some() && !caller.is_server() && caller.token().is_some()
     }
 
-    /// Looks whether a caller may do something, in the state that is then read.
+    /// Checks a caller's permission against a state, and returns that state for the read.
     ///
     /// # Errors
-    /// The refusal of `check`, and `InvalidAuthToken`.
+    /// The error of `check`, or `InvalidAuthToken`.
     pub(super) async fn permitted(
         &self,
         caller: &Caller,
@@ -225,8 +229,8 @@ impl NodeBackend {
         let by = self.identify(caller).await?;
         let published = self.shared().published.load_full();
         let mut by = by.unwrap_or_default();
-        if by != AuthInfo::default() && !self.is_dated(caller) {
-            // Who has been recognised is the same in a later state.
+        if by != AuthInfo::default() && !self.has_token_revision(caller) {
+            // An authenticated user stays the same user at a later auth revision.
             by.revision = published.auth.revision();
         }
         check(&published, &by)?;
@@ -249,7 +253,7 @@ impl NodeBackend {
         Ok(ReadPermit(Some(published.auth.revision())))
     }
 
-    /// Looks whether a caller may watch a range, and returns by whose rights.
+    /// Checks that a caller may watch a range. Returns the user whose permissions apply.
     pub(super) async fn permit_watcher(
         &self,
         caller: &Caller,
@@ -276,7 +280,7 @@ impl NodeBackend {
         }
     }
 
-    pub(super) async fn known_user(&self, caller: &Caller) -> Result<(), Error> {
+    pub(super) async fn require_known_user(&self, caller: &Caller) -> Result<(), Error> {
         if !self.is_auth_enabled() {
             return Ok(());
         }
@@ -289,8 +293,8 @@ impl NodeBackend {
         self.permitted(caller, check).await.map(|_| ())
     }
 
-    /// Looks whether a caller may do something with each key of a lease; root may with any.
-    /// Returns the permit that it rests on.
+    /// Checks a caller's permission for each key of the leases. Root needs none. The returned permit has the auth
+    /// revision of the check.
     pub(super) async fn permit_lease(
         &self,
         caller: &Caller,
@@ -300,14 +304,14 @@ impl NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(ReadPermit(None));
         }
-        self.known_user(caller).await?;
+        self.require_known_user(caller).await?;
         let check = |published: &Published<Snapshot>, by: &AuthInfo| {
             let auth = &published.auth;
             if auth.check_admin(by).is_ok() {
                 return Ok(());
             }
             for lease in leases {
-                let keys = self.told(published.view.lease_keys(*lease))?;
+                let keys = self.map_store_error(published.view.lease_keys(*lease))?;
                 keys.iter().try_for_each(|key| check_key(auth, by, key))?;
             }
             Ok(())
@@ -316,7 +320,7 @@ impl NodeBackend {
         Ok(ReadPermit(Some(published.auth.revision())))
     }
 
-    /// Puts a caller's request into the log and waits until it is applied.
+    /// Proposes a caller's request and waits until it is applied.
     pub(super) fn propose_for(
         &self,
         caller: &Caller,
@@ -324,13 +328,13 @@ impl NodeBackend {
     ) -> impl Future<Output = Result<Reply, Error>> + Send {
         let request = Box::new(request);
         async move {
-            self.admit_more(&request).map_err(unproposed)?;
+            self.admit_more(&request).map_err(trace_failure)?;
             let by = self.identify(caller).await?;
             self.propose_by(by.unwrap_or_default(), request).await
         }
     }
 
-    /// Carries out what is about users and roles.
+    /// Executes a request of the Auth service.
     pub(super) async fn change_auth(
         &self,
         caller: &Caller,
@@ -385,7 +389,7 @@ impl NodeBackend {
         Ok(r)
     }
 
-    /// Checks a password and has all members know a new token, unless tokens speak for themselves.
+    /// Checks a password and issues a token. A simple token is replicated to all members. A JWT is self-contained.
     async fn authenticate(&self, r: AuthenticateRequest) -> Result<AuthReply, Error> {
         self.wait_linearizable().await?;
         loop {
@@ -410,7 +414,7 @@ impl NodeBackend {
         }
     }
 
-    /// The reply with a signed token, if that is how tokens are made.
+    /// Adds a JWT to the reply, if JWTs are configured.
     fn signed(&self, user: &str, mut reply: AuthReply) -> Result<AuthReply, Error> {
         if let (Some(signer), AuthReply::Authenticated(response, revision)) =
             (self.shared().access.signer(), &mut reply)
@@ -422,7 +426,7 @@ impl NodeBackend {
         Ok(reply)
     }
 
-    /// The auth store's revision at which the password was right.
+    /// Checks a password. Returns the auth revision at which it was correct.
     async fn check_password(&self, r: &AuthenticateRequest) -> Result<u64, Error> {
         let access = &self.shared().access;
         let auth = auth_of(self.shared());
@@ -435,13 +439,13 @@ impl NodeBackend {
         let own = found.as_ref().map(|(hash, _)| hash.clone());
         let own = own.ok().filter(|hash| !hash.is_empty());
         let has_password = own.is_some();
-        // A password is checked also where there is none, or the time would tell who is a user.
+        // Check against a decoy if the user has no password. Otherwise the timing would reveal which users exist.
         let hash = own.or_else(|| auth.decoy_of(&r.name));
         let (password, cost) = (r.password.clone(), access.bcrypt_cost);
         let checked = access.hash(move || match hash {
             Some(hash) => is_password(&hash, &password),
             None => {
-                // Nobody has a password. Hashing one takes as long as checking it.
+                // No user has a password. Hashing one takes as long as checking it.
                 drop(bcrypt::hash(password, cost));
                 false
             }
@@ -461,13 +465,13 @@ impl NodeBackend {
     }
 }
 
-/// Whether a password is the one that was hashed. A damaged or empty hash is of none.
+/// Whether a password matches a hash. A damaged or empty hash matches none.
 fn is_password(hash: &Bytes, password: &str) -> bool {
     let hash = std::str::from_utf8(hash).unwrap_or_default();
     bcrypt::verify(password, hash).unwrap_or(false)
 }
 
-/// The name that logs have for a token: the one that etcd gives it, too.
+/// Identifies a token in the log, the same way as etcd.
 fn fingerprint(token: &str) -> String {
     let hash = Sha256::digest(token);
     let bytes = hash.iter().take(FINGERPRINT_BYTES);
@@ -484,7 +488,7 @@ fn token_letters() -> String {
 fn auth_reply(reply: Reply) -> Result<AuthReply, Error> {
     match reply {
         Reply::Auth(reply) => Ok(reply),
-        // Request IDs are unique, so this reply is another's: nothing true can be said.
+        // Request IDs are unique, so a reply of another kind belongs to another request. The outcome is unknown.
         _ => Err(Error::Stopped),
     }
 }
@@ -500,7 +504,7 @@ mod tests {
         let check = |hash: &'static str, password: &str, right: bool| {
             assert_eq!(is_password(&hash.into(), password), right, "{hash}");
         };
-        // Of golang.org/x/crypto/bcrypt, as etcd uses it.
+        // Hashes from golang.org/x/crypto/bcrypt, which etcd uses.
         let secret = "$2a$04$.Pcf/Xfr0FnVCotX7IdJxuo3ImZhhu5WY0g8wxtd/YH3SsgJ2J71.";
         check(secret, "secret", true);
         check(secret, "secret2", false);

@@ -1,4 +1,4 @@
-//! What clients ask of a node.
+//! Implements the client API's `Backend` for a node.
 
 use std::{
     sync::{
@@ -45,12 +45,12 @@ use super::{
     shared::{MAX_APPLY_GAP, MAX_PRIORITY_GAP, PROPOSAL_BYTES, PROPOSAL_UNIT, Shared, Snapshot},
     snapshots, tasks, telemetry, watches,
 };
-use crate::room::ANSWERS;
+use crate::room::RESPONSES;
 
-/// How often the end of a lease, a new leader, or what a token rests on is looked for.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Polling interval for a lease revocation, a new leader, or the entry of a token.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The backend of the client edge.
+/// The backend of the client API.
 #[derive(Clone)]
 pub(crate) struct NodeBackend {
     shared: Arc<Shared>,
@@ -61,7 +61,7 @@ macro_rules! expect {
     ($reply:expr, $kind:ident) => {
         match $reply {
             Reply::$kind(response) => Ok(response),
-            // Request IDs are unique, so this reply is another's: nothing true can be said.
+            // Request IDs are unique, so a reply of another kind belongs to another request. The outcome is unknown.
             _ => Err(Error::Stopped),
         }
     };
@@ -80,7 +80,7 @@ impl NodeBackend {
         self.shared.published.load_full()
     }
 
-    /// Puts a request into the log that asks for nobody's rights; see [`Self::propose_by`].
+    /// Proposes a request without a user. See [`Self::propose_by`].
     pub fn propose(
         &self,
         request: InternalRaftRequest,
@@ -88,22 +88,22 @@ impl NodeBackend {
         self.propose_by(AuthInfo::default(), Box::new(request))
     }
 
-    /// Puts a user's request into the log and waits until it is applied.
+    /// Proposes a user's request and waits until it is applied.
     ///
-    /// The request has room for one of each kind, well over a kilobyte: in a box it is not copied from
-    /// future to future on its way here.
+    /// The request has a field for each kind, and is well over a kilobyte. The box avoids copying it from future to
+    /// future.
     pub async fn propose_by(
         &self,
         by: AuthInfo,
         mut request: Box<InternalRaftRequest>,
     ) -> Result<Reply, Error> {
         let shared = &self.shared;
-        let id = self.number(by, &mut request).map_err(unproposed)?;
+        let id = self.set_header(by, &mut request).map_err(trace_failure)?;
         validate::admit(&request)?;
         let asked = state::request_type(&request);
         let length = request.encoded_len();
         if length > shared.settings.max_request_bytes {
-            return Err(unproposed(Error::RequestTooLarge));
+            return Err(trace_failure(Error::RequestTooLarge));
         }
         let answered = self.answer_bytes(&request);
         let _counted = shared.meter.hold(length);
@@ -113,18 +113,18 @@ impl NodeBackend {
         let taken = Arc::new(AtomicBool::new(false));
         let shown = Arc::clone(&taken);
         let outcome = timeout(limit, async move {
-            // Who asks for much in answer waits for others who do.
+            // The expected size of the response counts too, so requests with large responses wait for each other.
             let bytes = length.saturating_add(answered).min(PROPOSAL_BYTES - 1);
             let units = bytes / PROPOSAL_UNIT + 1;
             let waiting = shared.wait_for(id).counted();
-            let room = Arc::clone(&shared.proposal_room).acquire_many_owned(units as u32);
-            let room = Arc::new(room.await.map_err(|_| Error::Stopped)?);
+            let permit = Arc::clone(&shared.proposal_budget).acquire_many_owned(units as u32);
+            let permit = Arc::new(permit.await.map_err(|_| Error::Stopped)?);
             let data = request.encode_to_vec().into();
             drop(request);
             let input = RaftInput::Propose(Proposal {
                 data,
                 deadline,
-                _room: Arc::clone(&room),
+                _permit: Arc::clone(&permit),
                 taken: shown,
             });
             spans::event("Send raft proposal");
@@ -139,12 +139,14 @@ impl NodeBackend {
         shared.counters.requested(asked, took, through);
         match outcome {
             Ok(outcome) => outcome,
-            Err(_) if taken.load(Ordering::Acquire) => Err(unproposed(shared.timeout_since(began))),
-            Err(_) => Err(unproposed(Error::NotProposed)),
+            Err(_) if taken.load(Ordering::Acquire) => {
+                Err(trace_failure(shared.timeout_since(began)))
+            }
+            Err(_) => Err(trace_failure(Error::NotProposed)),
         }
     }
 
-    /// Refuses a request while too much waits to be applied. As in etcd nobody looks before who asks.
+    /// Refuses a request while too many entries are unapplied. As in etcd, this comes before authentication.
     pub(super) fn admit_more(&self, request: &InternalRaftRequest) -> Result<(), Error> {
         let shared = &self.shared;
         let committed = shared.raft.committed.load(Ordering::Acquire);
@@ -161,8 +163,12 @@ impl NodeBackend {
         }
     }
 
-    /// Gives a request its ID and says whose it is, unless too much waits to be applied.
-    pub fn number(&self, by: AuthInfo, request: &mut InternalRaftRequest) -> Result<u64, Error> {
+    /// Sets the ID and the user of a request, unless too many entries are unapplied.
+    pub fn set_header(
+        &self,
+        by: AuthInfo,
+        request: &mut InternalRaftRequest,
+    ) -> Result<u64, Error> {
         self.admit_more(request)?;
         let id = self.shared.next_id();
         request.header = Some(RequestHeader {
@@ -173,7 +179,7 @@ impl NodeBackend {
         Ok(id)
     }
 
-    /// As in etcd what would go beyond the quota is not proposed; it raises the alarm.
+    /// Refuses a request that would exceed the quota, and raises the NOSPACE alarm, as in etcd.
     async fn admit_size(&self, cost: i64) -> Result<(), Error> {
         let Some(quota) = state::cost::quota(self.shared.settings.quota_bytes) else {
             return Ok(());
@@ -193,7 +199,7 @@ impl NodeBackend {
         Err(Error::NoSpace)
     }
 
-    /// Waits until all that was committed when the call began is applied.
+    /// Waits until all entries are applied that were committed when the call began.
     pub(super) async fn wait_linearizable(&self) -> Result<(), Error> {
         let shared = &self.shared;
         let committed = || shared.raft.committed.load(Ordering::Acquire);
@@ -223,14 +229,14 @@ impl NodeBackend {
         }
     }
 
-    /// Reads a state away from the tasks that serve connections.
-    async fn read_aside<T: Send + 'static>(
+    /// Reads a state on a blocking thread.
+    async fn read_blocking<T: Send + 'static>(
         &self,
         published: Arc<Published<Snapshot>>,
         read: impl FnOnce(&Published<Snapshot>) -> Result<T, mvcc::Error> + Send + 'static,
     ) -> Result<T, Error> {
         let read = tokio::task::spawn_blocking(move || read(&published)).await;
-        self.told(read.map_err(|_| Error::Stopped)?)
+        self.map_store_error(read.map_err(|_| Error::Stopped)?)
     }
 
     /// The hash of this member's keys at a revision; 0 is the current one.
@@ -240,7 +246,7 @@ impl NodeBackend {
             let view = &published.view;
             view.hash_kv(revision).map(|hash| (hash, view.revision()))
         };
-        let (hash, current) = self.read_aside(self.published(), hash).await?;
+        let (hash, current) = self.read_blocking(self.published(), hash).await?;
         self.shared.counters.hashed(began.elapsed());
         Ok(MemberHash {
             current,
@@ -250,8 +256,8 @@ impl NodeBackend {
         })
     }
 
-    /// Parts a client's error from what ends the node.
-    pub(super) fn told<T>(&self, result: Result<T, mvcc::Error>) -> Result<T, Error> {
+    /// Converts a store error to a client error. Any other store error is fatal for the node.
+    pub(super) fn map_store_error<T>(&self, result: Result<T, mvcc::Error>) -> Result<T, Error> {
         result.map_err(|error| {
             Error::of_store(&error).unwrap_or_else(|| {
                 self.shared.fatal(error);
@@ -260,7 +266,7 @@ impl NodeBackend {
         })
     }
 
-    /// Waits until a lease that has ended is revoked, or this member leads no more.
+    /// Waits until an expired lease is revoked, or this member loses leadership.
     async fn wait_revoked(&self, id: i64) -> Error {
         let limit = self.shared.settings.request_timeout();
         let revoked = async {
@@ -274,14 +280,14 @@ impl NodeBackend {
                         return Error::NoLeader;
                     }
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         timeout(limit, revoked).await.unwrap_or(Error::Timeout)
     }
 
-    /// Waits, on the member that decides about leases, until it knows those that others know: a
-    /// follower may have applied a grant, and its client ask for more, before this member has.
+    /// On the primary lessor, waits until all committed entries are applied. A follower may apply a grant before this
+    /// member does, and its client may already use the lease.
     pub async fn wait_granted(&self) -> Result<(), Error> {
         if !super::lessor(&self.shared).is_primary() {
             return Err(Error::NotLeader);
@@ -295,22 +301,23 @@ impl NodeBackend {
         waited.map_err(|_| Error::Timeout)
     }
 
-    /// Makes sure that this member still leads. While its process or its disk stood still, another
-    /// one may have begun to, by whose clock leases end now.
+    /// Checks that this member is still the leader. While its process or disk was stalled, another member may have been
+    /// elected. Leases then expire by that member's clock.
     ///
     /// # Errors
-    /// `NotLeader` when another one does; `NotPrimary` when nobody says so in time.
-    pub async fn still_leads(&self) -> Result<(), Error> {
-        match self.shared.is_leader() {
-            true if self.shared.is_active() => Ok(()),
-            true => self.confirm_lead().await,
-            false => Err(Error::NotLeader),
+    /// `NotLeader` if this member is not the leader. `NotPrimary` if no quorum confirms it in time.
+    pub async fn check_still_leader(&self) -> Result<(), Error> {
+        if !self.shared.is_leader() {
+            Err(Error::NotLeader)
+        } else if self.shared.is_active() {
+            Ok(())
+        } else {
+            self.confirm_leadership().await
         }
     }
 
-    /// Has most members say that this one leads, and waits until it has applied all that any leader
-    /// before had committed by now.
-    async fn confirm_lead(&self) -> Result<(), Error> {
+    /// Confirms leadership with a quorum, and waits until all entries committed so far, by any leader, are applied.
+    async fn confirm_leadership(&self) -> Result<(), Error> {
         let shared = &self.shared;
         let asked = timeout(shared.settings.election, self.wait_linearizable()).await;
         match asked {
@@ -320,27 +327,27 @@ impl NodeBackend {
         }
     }
 
-    /// Before a lease is called gone that this member does not know: another one may have granted it
-    /// that leads already, while this one has not heard of its end as leader.
-    async fn know_lease(&self, id: i64) -> Result<(), Error> {
+    /// Confirms leadership before an unknown lease is reported as not found. A new leader may have granted the lease
+    /// while this member still considers itself the leader.
+    async fn confirm_unknown_lease(&self, id: i64) -> Result<(), Error> {
         if super::lessor(&self.shared).contains(id) {
             return Ok(());
         }
-        self.confirm_lead().await
+        self.confirm_leadership().await
     }
 
-    /// Renews a lease here, if this member decides about leases.
+    /// Renews a lease locally, if this member is the primary lessor.
     pub async fn renew_here(&self, id: i64) -> Result<i64, Error> {
-        self.still_leads().await?;
+        self.check_still_leader().await?;
         let known = super::lessor(&self.shared).contains(id);
-        // A lease that is known lives on, however much waits to be applied.
+        // A known lease is renewed without waiting for the apply backlog.
         if !(known && self.shared.settings.fast_lease_keep_alive) {
             self.wait_granted().await?;
-            self.know_lease(id).await?;
+            self.confirm_unknown_lease(id).await?;
         }
-        // Or the next leader would let it end too soon.
-        let told = super::lessor(&self.shared).must_forget_checkpoint(id);
-        if told {
+        // Clear the checkpoint, or the next leader would expire the lease too early.
+        let must_clear = super::lessor(&self.shared).must_forget_checkpoint(id);
+        if must_clear {
             tasks::checkpoint(&self.shared, vec![(id, 0)]).await?;
         }
         let renewed = {
@@ -365,26 +372,26 @@ impl NodeBackend {
         self.recheck_permit(permit)
     }
 
-    /// Renews a lease here, for who may write its keys.
+    /// Renews a lease locally, if the caller may write its keys.
     async fn renew_for(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
-        // Before anything is waited for that comes to a leader only.
-        self.still_leads().await?;
+        // Check first: the wait below can only succeed on the leader.
+        self.check_still_leader().await?;
         if self.is_auth_enabled() {
-            // Its keys are known when what was committed is applied.
+            // The keys of the lease are known once all committed entries are applied.
             self.wait_granted().await?;
         }
         self.may_renew(caller, id).await?;
         self.renew_here(id).await
     }
 
-    /// What is left of a lease, if this member decides about leases.
+    /// The remaining TTL of a lease, if this member is the primary lessor.
     pub async fn time_to_live_here(
         &self,
         r: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
-        self.still_leads().await?;
+        self.check_still_leader().await?;
         self.wait_granted().await?;
-        self.know_lease(r.id).await?;
+        self.confirm_unknown_lease(r.id).await?;
         let left = {
             let lessor = super::lessor(&self.shared);
             if !lessor.is_primary() {
@@ -394,7 +401,7 @@ impl NodeBackend {
         };
         let left = left.ok_or(Error::LeaseNotFound)?;
         let keys = if r.keys {
-            self.told(self.published().view.lease_keys(r.id))?
+            self.map_store_error(self.published().view.lease_keys(r.id))?
         } else {
             Vec::new()
         };
@@ -407,15 +414,14 @@ impl NodeBackend {
         })
     }
 
-    /// How to reach the leader, when it is another member: it decides about leases.
-    fn leader_elsewhere(&self) -> Option<(peer::Client, Vec<String>)> {
+    /// The client and the peer URLs for the leader, if it is another member. The leader manages leases.
+    fn remote_leader(&self) -> Option<(peer::Client, Vec<String>)> {
         let transport = self.shared.transport()?;
         let urls = self.shared.leader_urls()?;
         Some((transport.client().clone(), urls))
     }
 
-    /// Asks for what the leader alone can answer, again and again until there is one, as long as a request
-    /// may take.
+    /// Runs a request that only the leader can answer. Retries while there is no leader, up to the request timeout.
     async fn ask_leader<T, F>(&self, ask: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -427,7 +433,7 @@ impl NodeBackend {
                 if !is_leaderless(&answer) {
                     return answer;
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         });
         let asked = asked.await;
@@ -438,8 +444,8 @@ impl NodeBackend {
     }
 }
 
-/// Has the span of what is proposed say why that never came to be applied.
-pub(super) fn unproposed(error: Error) -> Error {
+/// Records in the span why a proposal was not applied.
+pub(super) fn trace_failure(error: Error) -> Error {
     spans::failed(&error);
     error
 }
@@ -460,7 +466,7 @@ fn is_leaderless<T>(answer: &Result<T, Error>) -> bool {
     )
 }
 
-/// Writes the engine's files anew, and accounts for the space that this gave back.
+/// Rewrites the engine's files, and subtracts the reclaimed space from the database size.
 async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
     let engine = shared.engine.load_full();
     let counters = &shared.counters;
@@ -547,11 +553,11 @@ impl Backend for NodeBackend {
         !stops || shared.counters.defragmenting.load(Ordering::Relaxed) == 0
     }
 
-    fn asks_who(&self) -> bool {
+    fn needs_credentials(&self) -> bool {
         self.is_auth_enabled()
     }
 
-    fn read_slowly(&self) {
+    fn count_slow_read(&self) {
         self.shared.counters.applied_slowly();
     }
 
@@ -578,7 +584,7 @@ impl Backend for NodeBackend {
     }
 
     async fn require_user(&self, caller: &Caller) -> Result<(), Error> {
-        self.known_user(caller).await
+        self.require_known_user(caller).await
     }
 
     async fn require_root(&self, caller: &Caller) -> Result<(), Error> {
@@ -611,14 +617,15 @@ impl Backend for NodeBackend {
     }
 
     async fn read(&self, r: RangeRequest) -> Result<RangeResponse, Error> {
-        // What is read counts when it is sent; until then others wait, if there are any.
-        let _held = if ANSWERS.is_full() {
-            Some(ANSWERS.take(self.shared.settings.max_request_bytes).await)
+        // The response is counted only when it is sent. If the budget is full, reserve an estimate until then, so that
+        // others wait.
+        let _held = if RESPONSES.is_full() {
+            Some(RESPONSES.take(self.shared.settings.max_request_bytes).await)
         } else {
             None
         };
         let began = self.shared.now();
-        let read = self.read_aside(self.published(), move |published| published.view.range(&r));
+        let read = self.read_blocking(self.published(), move |published| published.view.range(&r));
         let answer = read.await;
         let took = self.shared.now().saturating_sub(began);
         self.shared.counters.ranged(took, answer.is_ok());
@@ -704,11 +711,11 @@ impl Backend for NodeBackend {
     ) -> Result<LeaseGrantResponse, Error> {
         self.admit_size(state::cost::LEASE).await?;
         while r.id == 0 {
-            // As in etcd: a request ID without its sign, which is unlike any other.
+            // As in etcd, use a request ID without its sign bit. It is unique.
             r.id = (self.shared.next_id() & i64::MAX as u64) as i64;
         }
         let part = parts::lease_grant(&r);
-        self.known_user(caller).await?;
+        self.require_known_user(caller).await?;
         let request = InternalRaftRequest {
             lease_grant: Some(r),
             ..InternalRaftRequest::default()
@@ -723,7 +730,7 @@ impl Backend for NodeBackend {
         r: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Error> {
         let part = parts::lease_revoke(&r);
-        self.known_user(caller).await?;
+        self.require_known_user(caller).await?;
         let request = InternalRaftRequest {
             lease_revoke: Some(r),
             ..InternalRaftRequest::default()
@@ -735,7 +742,7 @@ impl Backend for NodeBackend {
     async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
         let _part = parts::lease_renew(id);
         self.ask_leader(|| async move {
-            match self.leader_elsewhere() {
+            match self.remote_leader() {
                 Some((client, urls)) => {
                     self.may_renew(caller, id).await?;
                     client.renew_lease(&urls, id).await
@@ -751,21 +758,21 @@ impl Backend for NodeBackend {
         caller: &Caller,
         r: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
-        self.known_user(caller).await?;
+        self.require_known_user(caller).await?;
         let permit = if r.keys {
             self.permit_lease(caller, &[r.id], may_read).await?
         } else {
             ReadPermit(None)
         };
         let asked = self.ask_leader(|| async move {
-            match self.leader_elsewhere() {
+            match self.remote_leader() {
                 Some((client, urls)) => client.lease_time_to_live(&urls, r).await,
                 None => self.time_to_live_here(r).await,
             }
         });
         let mut response = asked.await?;
         self.recheck_permit(permit)?;
-        // Another member's header is completed with this one's.
+        // Drop the leader's header, so that the response gets this member's.
         response.header = None;
         Ok(response)
     }
@@ -801,7 +808,7 @@ impl Backend for NodeBackend {
         if linearizable {
             self.wait_linearizable().await?;
         }
-        self.known_user(caller).await?;
+        self.require_known_user(caller).await?;
         Ok(self.published().members.to_proto())
     }
 
@@ -868,12 +875,12 @@ impl Backend for NodeBackend {
                 revision: published.view.revision(),
                 ..ResponseHeader::default()
             };
-            state::hash(&published.view.snapshot().in_passing()).map(|hash| HashResponse {
+            state::hash(&published.view.snapshot().without_cache_fill()).map(|hash| HashResponse {
                 header: Some(header),
                 hash,
             })
         };
-        let response = self.read_aside(self.published(), read).await?;
+        let response = self.read_blocking(self.published(), read).await?;
         self.shared.counters.hashed_all(began.elapsed());
         Ok(response)
     }
@@ -915,8 +922,8 @@ impl Backend for NodeBackend {
     }
 
     async fn defragment(&self) -> Result<(), Error> {
-        // Whoever asked may hang up before it is done. It goes on then, as in etcd, and the space that
-        // it gives back has to be accounted for.
+        // The client may disconnect early. As in etcd the defragmentation continues, and the reclaimed space must still
+        // be accounted for.
         let done = tokio::spawn(defragment(self.shared.clone())).await;
         done.map_err(|_| Error::Stopped)?
     }
@@ -945,7 +952,7 @@ impl Backend for NodeBackend {
         shared.to_raft.send(input).map_err(|_| Error::Stopped)?;
         let moved = async {
             while shared.leader() != target {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         let limit = shared.settings.request_timeout();

@@ -1,5 +1,5 @@
-//! From a data directory to a node that can start: a new one is founded, an old one is continued,
-//! and one that belongs to somebody else is refused unchanged.
+//! Opens a data directory for a node. A new directory is bootstrapped and an existing one is recovered. One that
+//! belongs to another member is refused unchanged.
 
 use std::{
     io::ErrorKind,
@@ -19,7 +19,7 @@ use tracing::{info, warn};
 use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 
 use super::{
-    forced::{self, Left},
+    forced::{self, LocalState},
     founding::Founding,
     snapshots,
 };
@@ -30,72 +30,72 @@ use crate::{
     files,
 };
 
-/// Below the data directory, as etcd has it.
+/// Folder names below the data directory. `member` and `wal` are etcd's.
 const MEMBER: &str = "member";
 const LOG: &str = "wal";
 const ENGINE: &str = "engine";
-/// Where an etcd keeps its database, and a member what comes from others.
+/// The folder for etcd's database and for received snapshots.
 const SNAPSHOTS: &str = "snap";
 /// etcd's database.
 const DATABASE: &str = "db";
-/// The end of the name of what is kept and not used any more.
-const ASIDE: &str = "superseded";
-/// What to do about data that cannot be completed.
+/// Suffix of data that is kept but no longer used.
+const SUPERSEDED: &str = "superseded";
+/// Advice for data with missing parts.
 const REPLACE: &str = "Put the data back as it was, or remove this member from the cluster, \
                        delete its data directory and add it again";
-/// The term of the entries that found a cluster.
+/// The term of the bootstrap entries.
 const FOUNDING_TERM: u64 = 1;
 
 /// A node's parts before it runs.
 pub(crate) struct Parts {
     pub metadata: Metadata,
-    /// Members to talk with from the start; the log brings what has changed since.
+    /// The initial peers. Later changes come from the log.
     pub members: Vec<Member>,
     pub wal: Wal<OsVfs>,
     pub engine: Arc<RocksEngine>,
     pub engines: Engines,
-    /// Where snapshots of other members are kept.
+    /// The folder for received snapshots.
     pub snapshot_folder: PathBuf,
     pub machine: Machine<RocksEngine>,
     pub boot: Boot,
-    /// The entry by which the last of the others leaves a cluster that was forced to be new; 0 for any other.
+    /// With `--force-new-cluster`, the index of the entry that removes the last other member. Otherwise 0.
     pub alone_from: u64,
-    pub remains: Remains,
+    pub leftovers: Leftovers,
 }
 
-/// What the start has taken over and needs no more. It stays as long as something can refuse the start: an
-/// etcd that left it could not go on without it.
-pub(crate) struct Remains {
+/// Files that the start has imported and no longer needs. They stay as long as the start can still fail, because the
+/// etcd that left them could not restart without them.
+pub(crate) struct Leftovers {
     /// etcd's database.
     database: Option<PathBuf>,
-    /// Where the databases are that came from other members.
+    /// The folder for received snapshots.
     snapshots: PathBuf,
     /// The last entry in the state.
     applied: u64,
 }
 
-impl Remains {
-    /// Puts etcd's database aside, so that no etcd goes back to it, and removes those that came from other
-    /// members and are in the state.
+impl Leftovers {
+    /// Renames etcd's database, so that no etcd starts on the stale state. Deletes received snapshots that are
+    /// installed.
     ///
     /// # Errors
-    /// The disk's.
+    /// The disk fails.
     pub fn clear(&self) -> anyhow::Result<()> {
         if let Some(database) = &self.database {
-            put_aside(database)?;
+            rename_superseded(database)?;
         }
-        // The engine's lock is held: nobody else writes there.
+        // The engine's lock is held, so no other process writes there.
         snapshots::remove_parts(&self.snapshots)
             .and_then(|()| snapshots::sweep(&self.snapshots, self.applied))
             .with_context(|| format!("could not clean {}", self.snapshots.display()))
     }
 }
 
-/// Where the parts of a data directory are.
+/// The paths in a data directory.
 pub(crate) struct Places {
-    /// Of this member, below the data directory.
+    /// The `member` folder.
     pub folder: PathBuf,
-    /// The log.
+    /// The WAL folder.
     pub log: PathBuf,
 }
 
@@ -107,33 +107,33 @@ impl Places {
         }
     }
 
-    /// What is this member's, besides the log if that lies elsewhere.
+    /// The `member` folder. It holds everything except a WAL in `--wal-dir`.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Where the engines are.
+    /// The member's engines.
     pub fn engines(&self) -> Engines {
         Engines::new(self.engine())
     }
 
-    /// The folder that they lie in.
+    /// The folder of the engines.
     pub fn engine(&self) -> PathBuf {
         self.folder.join(ENGINE)
     }
 
-    /// Where an etcd keeps its database, and a member what comes from others.
+    /// The folder for etcd's database and for received snapshots.
     pub fn snapshots(&self) -> PathBuf {
         self.folder.join(SNAPSHOTS)
     }
 
-    /// Where an etcd's database is, if it left one.
+    /// The path of etcd's database, if etcd left one.
     pub fn database(&self) -> PathBuf {
         self.snapshots().join(DATABASE)
     }
 }
 
-/// Opens or makes what is in the data directory.
+/// Opens or creates the contents of the data directory.
 pub(crate) async fn open(
     config: &Config,
     min_lease_ttl: i64,
@@ -149,10 +149,10 @@ pub(crate) async fn open(
     for folder in [&config.data_dir, folder, &places.snapshots()] {
         files::warn_of_access(folder);
     }
-    // Before the log is opened, which changes it.
+    // Check first, because opening the WAL changes it.
     engine::check(&places.engine()).context("could not open the engine")?;
     let mut founding = None;
-    // Fails if an etcd runs on this directory: it locks its database, and its log as well.
+    // Fails if an etcd runs on this directory: it locks its database and its WAL.
     let mut left = left_by_etcd(&places)?;
     if !has_log(&vfs, log)? {
         let new = Founding::find(config, client).await?;
@@ -163,7 +163,7 @@ pub(crate) async fn open(
         failpoint::BOOT_AFTER_CREATE_LOG.hit();
         founding = Some(new);
     }
-    // The newest record of a snapshot is where the log begins, if there is the state for it.
+    // Open the WAL at its newest snapshot record. That is the start, if the state for it exists.
     let (mut wal, mut recovered) = open_log(config, &vfs, log, u64::MAX)?;
     if let Some(repair) = &recovered.repair {
         warn!(segment = %repair.segment.display(), copy = %repair.copy.display(),
@@ -197,11 +197,12 @@ pub(crate) async fn open(
     let applied = machine.published().applied.index;
     let opened = (wal, recovered);
     let end_of_etcd = left.as_ref().map(|left| left.applied.index);
-    let (mut wal, mut recovered) = continued(config, &vfs, &places, &machine, end_of_etcd, opened)?;
+    let (mut wal, mut recovered) =
+        align_log_with_state(config, &vfs, &places, &machine, end_of_etcd, opened)?;
     let mut alone_from = 0;
-    // A cluster that is founded just now has lost nothing.
+    // A cluster that was bootstrapped in this start has nothing to recover from.
     if config.force_new_cluster && founding.is_none() {
-        let left = Left {
+        let left = LocalState {
             own: Member {
                 id: metadata.node_id,
                 peer_urls: config.advertise_peer.clone(),
@@ -210,7 +211,7 @@ pub(crate) async fn open(
             removed: machine.published().members.is_removed(metadata.node_id),
             conf_state: &machine.conf_state(),
             applied,
-            hard_state: in_the_term_of_the_log(
+            hard_state: raise_to_log_term(
                 recovered.hard_state,
                 wal.reader().term(wal.last_index()).unwrap_or_default(),
             ),
@@ -233,12 +234,15 @@ pub(crate) async fn open(
     let members = match (published.members.is_empty(), founding) {
         (false, _) => published.members.iter().cloned().collect(),
         (true, Some(founding)) => founding.members,
-        // Nothing is applied yet of a log that others wrote, and only they know their IDs. Should
-        // none of them answer they still find this member, by its URLs.
+        // No entry of the joined cluster's log is applied yet, so only its members know their IDs. If none responds,
+        // they still reach this member by its URLs.
         (true, None) if config.join => match Founding::join(config, client).await {
             Ok(founding) => founding.members,
             Err(error) => {
-                warn!(error = failure::told(&error), "going on by the log alone");
+                warn!(
+                    error = failure::describe(&error),
+                    "could not get the member list from peers; continuing with the local log"
+                );
                 Vec::new()
             }
         },
@@ -254,7 +258,7 @@ pub(crate) async fn open(
         machine,
         boot,
         alone_from,
-        remains: Remains {
+        leftovers: Leftovers {
             database: Some(places.database()).filter(|database| database.exists()),
             snapshots: places.snapshots(),
             applied,
@@ -262,9 +266,9 @@ pub(crate) async fn open(
     })
 }
 
-/// The log, which was opened for the newest state that it knows, as one that continues the state of
-/// `machine`. `end_of_etcd` is the last entry in the database that an etcd left.
-fn continued(
+/// Makes the WAL continue the state of `machine`, and reopens it if needed. It was opened at its newest snapshot
+/// record. `end_of_etcd` is the last entry in the database that etcd left.
+fn align_log_with_state(
     config: &Config,
     vfs: &Arc<OsVfs>,
     places: &Places,
@@ -274,7 +278,7 @@ fn continued(
 ) -> anyhow::Result<(Wal<OsVfs>, wal::Recovered)> {
     let (log, applied) = (&places.log, machine.published().applied.index);
     if applied < recovered.start.mark.index {
-        // A snapshot that never came to be the state; the log may reach further back.
+        // That snapshot was never installed. The WAL may reach further back.
         drop(wal);
         (wal, recovered) = open_log(config, vfs, log, applied).with_context(|| {
             Damaged(format!(
@@ -285,7 +289,7 @@ fn continued(
         })?;
     }
     if applied > wal.last_index() && end_of_etcd == Some(applied) {
-        begin_behind(&mut wal, places, machine, recovered.hard_state)?;
+        restart_log_after_state(&mut wal, places, machine, recovered.hard_state)?;
         drop(wal);
         (wal, recovered) = open_log(config, vfs, log, applied)?;
     }
@@ -302,11 +306,12 @@ fn continued(
     Ok((wal, recovered))
 }
 
-/// Has the log begin anew behind a state that an etcd left ahead of it, as behind a snapshot of another
-/// member. etcd applies committed entries while it writes them to its log, so a crash can leave them in its
-/// database alone; it has acknowledged neither them nor any behind them to others. etcd, too, can go on from
-/// such a log, and should the start be refused it may have to.
-fn begin_behind(
+/// Restarts the WAL after a state that etcd left ahead of it, as after a received snapshot.
+///
+/// etcd applies committed entries while it writes them to its WAL, so a crash can leave them only in its database. It
+/// has acknowledged neither those entries nor later ones to its peers. etcd can also start on the restarted WAL, which
+/// it may have to if this start fails.
+fn restart_log_after_state(
     wal: &mut Wal<OsVfs>,
     places: &Places,
     machine: &Machine<RocksEngine>,
@@ -317,15 +322,15 @@ fn begin_behind(
     warn!(
         applied = index,
         "last-index" = wal.last_index(),
-        "etcd ended before its log had all that it had applied; the log begins anew behind that"
+        "etcd stopped before its log had all applied entries; restarting the log after the applied index"
     );
     let mark = SnapshotMark { index, term };
-    // The file before the record: etcd looks for a file for each record, not the other way round.
+    // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
     export::write_snap(&published, &places.snapshots())?;
     sync_folder(&places.snapshots())?;
-    let hard_state = in_the_term_of_the_log(hard_state, term);
+    let hard_state = raise_to_log_term(hard_state, term);
     wal.restart_at(mark, machine.conf_state(), &hard_state)
-        .context("could not begin the log anew")
+        .context("could not restart the log after the applied index")
 }
 
 /// The state in the database that an etcd left.
@@ -346,23 +351,23 @@ fn left_by_etcd(places: &Places) -> anyhow::Result<Option<LeftByEtcd>> {
     if !file.exists() {
         return Ok(None);
     }
-    match database::left(&file)? {
-        database::Left::State(applied) => Ok(Some(LeftByEtcd {
+    match database::inspect_etcd(&file)? {
+        database::EtcdDatabase::State(applied) => Ok(Some(LeftByEtcd {
             file,
             applied,
             is_of_other_log: false,
         })),
-        database::Left::Nothing(why) => {
+        database::EtcdDatabase::Nothing(why) => {
             warn!(file = %file.display(), why, "ignoring a database of etcd that holds no state");
             Ok(None)
         }
-        // Everything that the etcd acknowledged is in the log, and the start checks that the log continues the engine.
-        database::Left::Damaged(error) if places.engines().exists() => {
-            warn!(file = %file.display(), error = failure::told(&error),
+        // Everything that etcd acknowledged is in the WAL, and the start checks that the WAL continues the engine.
+        database::EtcdDatabase::Damaged(error) if places.engines().exists() => {
+            warn!(file = %file.display(), error = failure::describe(&error),
                 "ignoring a damaged database of etcd; this member has a state of its own");
             Ok(None)
         }
-        database::Left::Damaged(error) => {
+        database::EtcdDatabase::Damaged(error) => {
             Err(error).with_context(|| format!("could not read etcd's database {}", file.display()))
         }
     }
@@ -385,7 +390,7 @@ fn is_of_other_log(
     Ok((differs && applied.term > 0) || (usual != places.log && has_log(vfs, &usual)?))
 }
 
-/// Whose an engine is, in the words that lie beside it.
+/// The owner of an engine, as stored in its owner file.
 pub(crate) fn owner(metadata: &Metadata) -> String {
     format!(
         "member {:x} of cluster {:x}",
@@ -393,8 +398,8 @@ pub(crate) fn owner(metadata: &Metadata) -> String {
     )
 }
 
-/// The engine with the newest state that lies here: its own, or one made of the database that an
-/// etcd left, or of one that came with the snapshot that the log begins behind.
+/// Opens or builds the engine with the newest local state. The candidates are the member's own engine, the database
+/// that etcd left, and the received snapshot at which the WAL begins.
 fn newest_state(
     places: &Places,
     owner: &str,
@@ -421,7 +426,7 @@ fn newest_state(
     let left_applied = left.map_or(0, |left| left.applied.index);
     let folder = places.snapshots();
     let received = snapshots::received(&folder)
-        .with_context(|| format!("could not look into {}", folder.display()))?
+        .with_context(|| format!("could not list {}", folder.display()))?
         .into_iter()
         .find(|(index, _)| *index == log.start.mark.index);
     match (own, received, left) {
@@ -437,7 +442,7 @@ fn newest_state(
         }
         (mut own, _, Some(left)) if left_applied > own_applied || own.is_none() => {
             if own.take().is_some() {
-                put_aside(&places.engine())?;
+                rename_superseded(&places.engine())?;
                 engine::claim(&places.engine(), owner)?;
             }
             info!(index = left_applied, file = %left.file.display(), "taking over a database of etcd");
@@ -448,22 +453,22 @@ fn newest_state(
     }
 }
 
-/// Renames what is not used any more, durably, to a name that is free, and keeps it.
-fn put_aside(path: &Path) -> anyhow::Result<()> {
-    let mut aside = path.with_extension(ASIDE);
+/// Durably renames unused data to a free name, and keeps it.
+fn rename_superseded(path: &Path) -> anyhow::Result<()> {
+    let mut aside = path.with_extension(SUPERSEDED);
     for number in 2.. {
         if !aside.exists() {
             break;
         }
-        aside = path.with_extension(format!("{number}.{ASIDE}"));
+        aside = path.with_extension(format!("{number}.{SUPERSEDED}"));
     }
     let folder = path.parent().unwrap_or(path);
     failpoint::TAKEOVER_BEFORE_ASIDE.hit();
     std::fs::rename(path, &aside)
         .inspect(|()| failpoint::TAKEOVER_BEFORE_DIR_SYNC.hit())
         .and_then(|()| sync_folder(folder))
-        .with_context(|| format!("could not put {} aside", path.display()))?;
-    info!(to = %aside.display(), "put older data aside");
+        .with_context(|| format!("could not rename the superseded {}", path.display()))?;
+    info!(to = %aside.display(), "renamed superseded data");
     Ok(())
 }
 
@@ -475,12 +480,12 @@ fn boot(
 ) -> anyhow::Result<Boot> {
     let (first_index, last_index) = (wal.first_index(), wal.last_index());
     let reader = wal.reader();
-    // Raft looks at the term of the entry before the first one, too.
+    // Raft also needs the term of the entry before the first one.
     let known = first_index.saturating_sub(1).max(1);
     let terms = consensus::term_runs(known, last_index, |index| reader.term(index));
     let last_term = reader.term(last_index).unwrap_or_default();
     Ok(Boot {
-        hard_state: in_the_term_of_the_log(recovered.hard_state, last_term),
+        hard_state: raise_to_log_term(recovered.hard_state, last_term),
         conf_state: machine.conf_state(),
         applied,
         entries: recovered.entries,
@@ -491,15 +496,16 @@ fn boot(
     })
 }
 
-/// The state to begin with. Entries and the state that belongs to them are one write, of which a
-/// power cut can keep the entries alone: they may be of a later term than the state before them.
-/// Nobody was told of a vote in that term, since that needs the write to be durable; so none is
-/// taken back by beginning the term without one.
-fn in_the_term_of_the_log(mut state: HardState, last_term: u64) -> HardState {
+/// Raises the term of the hard state to that of the last entry.
+///
+/// Entries and their hard state are one write, and a power cut can keep only the entries. They may then have a later
+/// term than the stored state. A vote is sent only after that write is durable, so no vote was sent in that term. It is
+/// safe to begin the term without one.
+fn raise_to_log_term(mut state: HardState, last_term: u64) -> HardState {
     if state.term.unwrap_or_default() < last_term {
         warn!(
             term = last_term,
-            "the log ends before the state that belongs to its last entries; going on in their term"
+            "the log lacks the hard state of its last entries; continuing in their term"
         );
         state.term = Some(last_term);
         state.vote = Some(0);
@@ -507,10 +513,10 @@ fn in_the_term_of_the_log(mut state: HardState, last_term: u64) -> HardState {
     state
 }
 
-/// Whether the data directory holds a member's data: a log.
+/// Whether the data directory holds a member's data, that is, a WAL.
 ///
 /// # Errors
-/// A folder that cannot be read, which must not pass for an empty one.
+/// The folder is unreadable. It must not be mistaken for an empty one.
 pub(crate) fn has_data(config: &Config) -> anyhow::Result<bool> {
     has_log(&OsVfs::new(), &log_folder(config))
 }
@@ -592,15 +598,16 @@ fn open_log(
         .with_context(|| format!("could not open the log {}", log.display()))
 }
 
-/// Whether the member has yet to begin, as the same one. A crash between making the log and its
-/// first append leaves an empty log. One within the founding leaves a log without a state, which
-/// every later append brings; it may hold some of the founding entries, since a power cut can tear
-/// them off the rest.
+/// Whether the member's bootstrap must be done, or repeated with the same ID.
+///
+/// A crash between creating the WAL and its first append leaves it empty. A crash during the bootstrap leaves a WAL
+/// without a hard state, which every later append would have written. After a power cut it may hold some of the
+/// bootstrap entries.
 fn is_unfounded(config: &Config, wal: &Wal<OsVfs>, recovered: &wal::Recovered) -> bool {
     recovered.hard_state == HardState::default() && (!config.join || wal.last_index() == 0)
 }
 
-/// Begins such a log: with the founding entries, or with nothing when it joins.
+/// Writes the bootstrap entries to such a WAL. A joining member writes none.
 fn found(
     config: &Config,
     log: &Path,
@@ -628,8 +635,7 @@ fn found(
     Ok(())
 }
 
-/// The entries that every log of a founding member begins with. They are equal on all members and
-/// so count as committed.
+/// The first entries of a new cluster's log. They are identical on all members, so they count as committed.
 fn founding_entries(members: &[Member]) -> (Vec<Entry>, HardState) {
     let changes = members::found(members);
     let count = changes.len() as u64;
@@ -647,12 +653,12 @@ fn founding_entries(members: &[Member]) -> (Vec<Entry>, HardState) {
     (entries.collect(), hard_state)
 }
 
-/// Makes the names in a directory durable.
+/// Syncs a directory, which makes its entries durable.
 pub(crate) fn sync_folder(folder: &Path) -> std::io::Result<()> {
     OsVfs::new().sync_dir(folder)
 }
 
-/// Makes a directory that only its owner may look into, as etcd does, durably.
+/// Durably creates a directory that only its owner can access, as etcd does.
 pub(crate) fn make_private(folder: &Path) -> anyhow::Result<()> {
     OsVfs::new()
         .create_dir(folder)
@@ -688,14 +694,13 @@ mod tests {
             vote: Some(vote),
             commit: Some(5),
         };
-        assert_eq!(in_the_term_of_the_log(state(2, 7), 3), state(3, 0));
+        assert_eq!(raise_to_log_term(state(2, 7), 3), state(3, 0));
         for last_term in [0, 1, 2] {
-            assert_eq!(in_the_term_of_the_log(state(2, 7), last_term), state(2, 7));
+            assert_eq!(raise_to_log_term(state(2, 7), last_term), state(2, 7));
         }
     }
 
-    /// The founding entries and the state behind them are one write, of which a power cut keeps a
-    /// part.
+    /// The bootstrap entries and their hard state are one write. A power cut can keep a part of it.
     #[test]
     fn a_founding_that_a_power_cut_tore_is_done_again() {
         let folder = tempfile::tempdir().unwrap();

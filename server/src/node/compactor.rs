@@ -1,6 +1,5 @@
-//! Compaction by itself, as `--auto-compaction-mode` and `--auto-compaction-retention` ask for it,
-//! by etcd's rules: every member notes revisions, the leader compacts. When that is due is pure
-//! ([`Schedule`]); time is what the caller says it is.
+//! Auto-compaction, by `--auto-compaction-mode` and `--auto-compaction-retention`. As in etcd, every member samples
+//! revisions and the leader compacts. [`Schedule`] decides when. It is pure: the caller passes the time.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -12,50 +11,50 @@ use tracing::{info, warn};
 
 use super::{backend::NodeBackend, shared::Shared};
 
-/// Of a longer period the history is compacted once an hour.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(3600);
-/// A revision is noted so many times in an interval; what failed is tried again as often.
+/// With a longer retention period, compaction still runs once an hour.
+const MAX_INTERVAL: Duration = Duration::from_secs(3600);
+/// Revision samples in each interval. A failed compaction is retried equally often.
 const NOTES: u32 = 10;
-/// However short a period is, nobody looks more often.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
-/// How often it is looked whether there are more revisions than are to be kept.
+/// Minimum time between two samples, however short the period is.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+/// Check interval in revision mode.
 const REVISION_PAUSE: Duration = Duration::from_secs(300);
 
-/// When the history is compacted, and where.
+/// Decides when to compact, and at which revision.
 #[derive(Debug)]
 pub(crate) enum Schedule {
     Periodic(Periodic),
-    /// So many revisions are kept.
+    /// Keeps the last `kept` revisions.
     Revisions {
         kept: i64,
         last: i64,
     },
 }
 
-/// Keeps what was current in the last period.
+/// Keeps the history of the last period.
 #[derive(Debug)]
 pub(crate) struct Periodic {
     period: Duration,
-    /// The revisions that were noted in the last period, oldest first.
+    /// The revisions sampled in the last period, oldest first.
     noted: VecDeque<i64>,
-    /// Where the history was compacted last.
+    /// The revision of the last compaction.
     last: i64,
-    /// When it was, or when this began.
+    /// The time of the last compaction, or of the start.
     since: Duration,
-    /// What must have gone by since: a whole period at first, an interval later.
+    /// Delay after `since`: a whole period at first, then one interval.
     wait: Duration,
 }
 
 impl Periodic {
     fn interval(&self) -> Duration {
-        self.period.min(LONGEST_INTERVAL)
+        self.period.min(MAX_INTERVAL)
     }
 
     fn pause(&self) -> Duration {
-        (self.interval() / NOTES).max(SHORTEST_PAUSE)
+        (self.interval() / NOTES).max(MIN_PAUSE)
     }
 
-    /// How many notes a period has, its beginning and its end included.
+    /// The number of samples in a period, including both ends.
     fn notes(&self) -> usize {
         let notes = self.period.as_nanos() / self.pause().as_nanos();
         usize::try_from(notes).map_or(usize::MAX, |notes| notes.saturating_add(1))
@@ -79,7 +78,7 @@ impl Periodic {
 }
 
 impl Schedule {
-    /// What begins now.
+    /// A schedule that starts at `now`.
     pub fn new(policy: AutoCompaction, now: Duration) -> Self {
         match policy {
             AutoCompaction::Periodic(period) => Self::Periodic(Periodic {
@@ -93,7 +92,7 @@ impl Schedule {
         }
     }
 
-    /// Time until the next look.
+    /// Time until the next check.
     pub fn pause(&self) -> Duration {
         match self {
             Self::Periodic(periodic) => periodic.pause(),
@@ -101,14 +100,14 @@ impl Schedule {
         }
     }
 
-    /// Notes the current revision, before each pause.
+    /// Samples the current revision. Call it before each pause.
     pub fn note(&mut self, revision: i64) {
         if let Self::Periodic(periodic) = self {
             periodic.note(revision);
         }
     }
 
-    /// Behind each pause: where to compact now, if this member leads.
+    /// The revision to compact at, if a compaction is due. The leader calls it after each pause.
     pub fn due(&mut self, now: Duration, revision: i64) -> Option<i64> {
         match self {
             Self::Periodic(periodic) => periodic.due(now),
@@ -119,7 +118,7 @@ impl Schedule {
         }
     }
 
-    /// It is compacted there; without this call it is due again behind the next pause.
+    /// Records a successful compaction. Without this call, it is due again after the next pause.
     pub fn done(&mut self, at: i64, now: Duration) {
         match self {
             Self::Periodic(periodic) => {
@@ -159,7 +158,7 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: AutoCompaction) {
             physical: false,
         };
         match backend.compact(&Caller::server(), request).await {
-            // Somebody else may have compacted further.
+            // A client may have compacted further already.
             Ok(_) | Err(Error::Compacted) => {
                 info!(revision = at, "completed auto {mode} compaction");
                 schedule.done(at, shared.now());
@@ -177,8 +176,8 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// Runs for some time on a clock of its own, with a new revision each second (in the beginning it
-    /// is 1), and returns when and where it was compacted. `works` says by the time whether it can be.
+    /// Simulates `time` with one new revision each second, starting at 1. Returns the time and revision of each
+    /// compaction. `works` says whether compaction is possible at a given time.
     fn compactions(
         policy: AutoCompaction,
         time: Duration,
@@ -205,7 +204,7 @@ mod tests {
     #[test]
     fn a_short_period_is_kept_each_time_it_is_over() {
         let found = compactions(AutoCompaction::Periodic(10 * MINUTE), HOUR, |_| true);
-        // Noted a minute apart; the oldest of 11 notes is a period and a pause old.
+        // Samples are a minute apart. The oldest of 11 is a period and a pause old.
         assert_eq!(found[..3], [(600, 1), (1200, 541), (1800, 1141)]);
         let found = compactions(AutoCompaction::Periodic(5 * SECOND), 20 * SECOND, |_| true);
         assert_eq!(found[..3], [(5, 1), (10, 5), (15, 10)]);
@@ -274,6 +273,6 @@ mod tests {
     #[test]
     fn no_period_is_too_short_to_be_slept() {
         let schedule = Schedule::new(AutoCompaction::Periodic(Duration::from_nanos(1)), SECOND);
-        assert_eq!(schedule.pause(), SHORTEST_PAUSE);
+        assert_eq!(schedule.pause(), MIN_PAUSE);
     }
 }

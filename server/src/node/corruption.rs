@@ -1,8 +1,8 @@
-//! Members compare the hashes of their keys, as etcd's do: one that starts with the others', the
-//! leader all of them now and then, and those that each member keeps of a compaction. Who differs
-//! is told to all by the CORRUPT alarm, and nothing is written until somebody clears it.
+//! Corruption checks: members compare hashes of their keys, as in etcd. A starting member compares itself with its
+//! peers. The leader periodically compares all keys, and the stored hashes of compactions. A mismatch raises the
+//! CORRUPT alarm, which blocks writes until a user disarms it.
 //!
-//! What follows from the hashes is in `judge.rs`.
+//! `judge.rs` evaluates the hashes.
 
 mod judge;
 
@@ -25,30 +25,30 @@ use tracing::{error, info, warn};
 use self::judge::{Compacted, Finding, Initial, Own, Peer};
 use super::{backend::NodeBackend, shared::Shared};
 
-/// What is compared, and how often.
+/// The intervals of the periodic checks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Checks {
-    /// Time between two comparisons of all keys by the leader; none when zero.
+    /// Interval of the leader's check of all keys. Zero disables it.
     pub keys_every: Duration,
-    /// Time between two comparisons of the hashes of compactions; none without.
+    /// Interval of the compaction hash check. `None` disables it.
     pub compactions_every: Option<Duration>,
 }
 
-/// Who compares, before a node runs.
+/// The local member for the initial check, before the node runs.
 pub(crate) struct Local<'a> {
     pub member_id: u64,
     pub cluster_id: u64,
     pub members: &'a Members,
     pub client: &'a Client,
-    /// How long each other member may take.
+    /// Timeout for each peer.
     pub limit: Duration,
 }
 
 impl Local<'_> {
-    /// Compares this member's keys with the others' before it serves anybody.
+    /// Compares this member's keys with those of its peers, before it serves requests.
     ///
     /// # Errors
-    /// In etcd's words, when another member has the same history with other contents.
+    /// A peer has the same history with different contents. The message is etcd's.
     pub async fn check<S: Read + Send + 'static>(&self, view: View<S>) -> anyhow::Result<()> {
         let member = format!("{:x}", self.member_id);
         info!("local-member-id" = member, timeout = ?self.limit, "starting initial corruption check");
@@ -58,7 +58,7 @@ impl Local<'_> {
             Err(error) => bail!("{member} failed to fetch hash ({error})"),
         };
         let others = others(self.members, self.member_id);
-        let peers = ask(
+        let peers = fetch_hashes(
             self.client,
             self.cluster_id,
             others,
@@ -72,7 +72,7 @@ impl Local<'_> {
             if outcome == Initial::Differs {
                 differ += 1;
             }
-            tell_initial(&member, &hash, peer, outcome);
+            log_initial(&member, &hash, peer, outcome);
         }
         ensure!(
             differ == 0,
@@ -90,7 +90,7 @@ impl Local<'_> {
     }
 }
 
-fn tell_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: Initial) {
+fn log_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: Initial) {
     let text = match outcome {
         Initial::Equal | Initial::Silent => return,
         Initial::Differs => "found different hash values from remote peer",
@@ -120,8 +120,8 @@ fn others(members: &Members, own: u64) -> Vec<Member> {
     others.cloned().collect()
 }
 
-/// Asks all of them at once, and returns their answers in their order.
-async fn ask(
+/// Requests the hash from all members concurrently. The results are sorted by member ID.
+async fn fetch_hashes(
     client: &Client,
     cluster_id: u64,
     members: Vec<Member>,
@@ -149,7 +149,7 @@ async fn ask(
     peers
 }
 
-/// Starts the comparisons that the leader makes.
+/// Starts the leader's periodic checks.
 pub(crate) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, checks: Checks) {
     if !checks.keys_every.is_zero() {
         tasks.spawn(compare_keys(Arc::clone(shared), checks.keys_every));
@@ -181,16 +181,15 @@ async fn compare_keys(shared: Arc<Shared>, every: Duration) {
 async fn check_keys(shared: &Arc<Shared>) -> Result<(), Error> {
     let backend = NodeBackend::new(Arc::clone(shared));
     let before = Own::of(backend.hash_at(0).await?);
-    let peers = ask_others(shared, before.hash.revision).await;
-    // What others have that this leader has not is its own loss only when it is none of the
-    // requests on their way.
+    let peers = fetch_peer_hashes(shared, before.hash.revision).await;
+    // A peer may be ahead because of requests in flight. Catch up first, so that only real differences remain.
     backend.linearizable().await?;
     let after = Own::of(backend.hash_at(0).await?);
     let findings = judge::keys(shared.settings.member_id, &before, &after, &peers);
     for finding in &findings {
-        tell(finding);
+        log_finding(finding);
     }
-    // As in etcd: the first one. Others may differ only because this one does.
+    // As in etcd, only the first finding raises an alarm. The others may be its consequence.
     if let Some(finding) = findings.first() {
         raise(shared, finding.member());
     }
@@ -202,7 +201,7 @@ async fn check_keys(shared: &Arc<Shared>) -> Result<(), Error> {
     Ok(())
 }
 
-fn tell(finding: &Finding) {
+fn log_finding(finding: &Finding) {
     match *finding {
         Finding::OwnChanged { before, after, .. } => warn!(
             "revision-1" = before.revision,
@@ -247,8 +246,7 @@ async fn compare_compactions(shared: Arc<Shared>, every: Duration) {
     }
 }
 
-/// Looks for the newest compaction behind `checked` of which all members keep a hash. Returns its
-/// revision when they agree.
+/// Finds the newest compaction after `checked` for which all members have a hash. Returns its revision if they agree.
 async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
     let leader = shared.settings.member_id;
     let mut kept = shared.published.load().view.compaction_hashes();
@@ -260,14 +258,14 @@ async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
         "starting compact hash check"
     );
     let mut agreed = checked;
-    let mut looked = 0;
+    let mut examined = 0;
     for own in kept.into_iter().rev() {
-        looked += 1;
-        let peers = ask_others(shared, own.revision).await;
+        examined += 1;
+        let peers = fetch_peer_hashes(shared, own.revision).await;
         if peers.is_empty() {
             continue;
         }
-        tell_skipped(leader, &own, &peers);
+        log_skipped(leader, &own, &peers);
         match judge::compaction(leader, &own, &peers) {
             Compacted::Agreed => {
                 info!(
@@ -290,19 +288,19 @@ async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
                 for id in &alarms {
                     raise(shared, *id);
                 }
-                tell_differing(leader, &own, &alarms, &groups);
+                log_differing(leader, &own, &alarms, &groups);
                 break;
             }
         }
     }
     info!(
-        "number-of-hashes-checked" = looked.min(count),
+        "number-of-hashes-checked" = examined.min(count),
         "finished compaction hash check"
     );
     agreed
 }
 
-fn tell_skipped(leader: u64, own: &KeyValueHash, peers: &[Peer]) {
+fn log_skipped(leader: u64, own: &KeyValueHash, peers: &[Peer]) {
     for peer in peers {
         let reason = match &peer.answer {
             Err(_) => "no response".to_owned(),
@@ -322,7 +320,7 @@ fn tell_skipped(leader: u64, own: &KeyValueHash, peers: &[Peer]) {
     }
 }
 
-fn tell_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u32, Vec<u64>)]) {
+fn log_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u32, Vec<u64>)]) {
     let of_cluster = alarms == [judge::WHOLE_CLUSTER];
     if of_cluster {
         error!(
@@ -349,18 +347,17 @@ fn tell_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u3
     }
 }
 
-async fn ask_others(shared: &Shared, revision: i64) -> Vec<Peer> {
+async fn fetch_peer_hashes(shared: &Shared, revision: i64) -> Vec<Peer> {
     let settings = &shared.settings;
     let Some(transport) = shared.transport() else {
         return Vec::new();
     };
     let others = others(&shared.published.load().members, settings.member_id);
     let (cluster, limit) = (settings.cluster_id, settings.request_timeout());
-    ask(transport.client(), cluster, others, revision, limit).await
+    fetch_hashes(transport.client(), cluster, others, revision, limit).await
 }
 
-/// Raises the alarm of a member through the log, and does not wait: what cannot be raised now is
-/// found again by the next comparison.
+/// Proposes a member's CORRUPT alarm without waiting. If that fails, the next check finds the mismatch again.
 fn raise(shared: &Arc<Shared>, member_id: u64) {
     let shared = Arc::clone(shared);
     tokio::spawn(async move {

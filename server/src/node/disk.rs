@@ -1,9 +1,9 @@
-//! Meets a filling disk early: below a low-water mark the member raises NOSPACE through the log, so
-//! that no member takes what this one could not keep; when space is back it takes the alarm back.
+//! Handles low disk space early. Below a low-water mark the member raises the NOSPACE alarm, so that the cluster
+//! accepts no writes that this member could not store. It disarms the alarm when space is free again.
 //!
-//! A file that holds nothing, the ballast, is what a disk that fills up nevertheless leaves for the
-//! next start. Two files tell what happened, over restarts: the ballast, and a marker that the alarm
-//! is this rule's and not the quota's, which only a user takes back.
+//! Two files persist across restarts. The ballast is an empty file that reserves space for the next start, in case the
+//! disk fills up anyway. The marker records that low space raised the alarm, not the quota. Only a user disarms a quota
+//! alarm.
 
 use std::{
     collections::BTreeMap,
@@ -28,20 +28,20 @@ use wal::{OsVfs, Vfs};
 use super::{apply, backend::NodeBackend, bootstrap, shared::Shared};
 use crate::database::Engines;
 
-/// How often the disk is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// After so long the alarm of a member that nobody hears is taken back.
-const SILENT: Duration = Duration::from_secs(10);
+/// How often free space is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The alarm of an unreachable member is disarmed after this time.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Names below `member`.
 const BALLAST: &str = "ballast";
 const MARKER: &str = "low-water";
-/// The least that must be free, and the least ballast: the engine's small files need room as well.
+/// Lower bounds of the low-water mark and the ballast. The engine's small files need space too.
 const MIN_LOW_BYTES: u64 = 16 << 20;
 const MIN_BALLAST_BYTES: u64 = 8 << 20;
-/// Zeros are written in pieces of this many bytes, where the file system reserves no space.
+/// Size of each write of zeros, on file systems without `fallocate`.
 const CHUNK: usize = 1 << 20;
 
-/// What is looked at, and when something is done.
+/// The disks to check, and the thresholds.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
     /// Folders on the disks that are written to.
@@ -49,7 +49,7 @@ pub(crate) struct Policy {
     /// The member's folder.
     member: PathBuf,
     engines: Engines,
-    /// Below so many free bytes writes are refused: two segments of the log and two flushes.
+    /// The low-water mark: two WAL segments and two flushes. With less free space, writes are refused.
     low_bytes: u64,
     ballast_bytes: u64,
 }
@@ -68,7 +68,7 @@ impl Policy {
         }
     }
 
-    /// From so many free bytes on writes are taken again.
+    /// Writes are accepted again with this much free space.
     fn enough_bytes(&self) -> u64 {
         self.low_bytes + self.low_bytes / 2
     }
@@ -81,33 +81,33 @@ impl Policy {
         self.member.join(MARKER)
     }
 
-    /// Gives the ballast back when the disk is nearly full, so that a start has room to open what
-    /// is there, and then to compact it. Never anything else goes.
+    /// Deletes the ballast if the disk is nearly full, so that the member has space to start and then to compact. It
+    /// never deletes anything else.
     ///
     /// # Errors
-    /// The disk's.
+    /// The disk fails.
     pub fn release_ballast(&self) -> io::Result<()> {
         if !self.ballast().exists() {
             return Ok(());
         }
-        match self.look() {
+        match self.fullest_disk() {
             Ok((folder, free)) if free < self.low_bytes => {
                 warn!(
                     folder = %folder.display(),
                     "free-bytes" = free,
-                    "the disk is nearly full; giving back the ballast"
+                    "the disk is nearly full; deleting the ballast file"
                 );
                 fs::remove_file(self.ballast())
             }
             Ok(_) => Ok(()),
-            // The start itself says what is wrong with a folder.
+            // The start reports a missing folder itself.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// The fullest of the disks: its folder and what is free.
-    fn look(&self) -> io::Result<(&Path, u64)> {
+    /// The folder on the fullest disk, and its free bytes.
+    fn fullest_disk(&self) -> io::Result<(&Path, u64)> {
         let mut least: Option<(&Path, u64)> = None;
         for folder in &self.folders {
             let free = free_bytes(folder)?;
@@ -118,17 +118,17 @@ impl Policy {
         least.ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Reserves the ballast, when there is room for it.
-    fn take_ballast(&self, free: u64) -> io::Result<()> {
+    /// Reserves the ballast, if there is enough space.
+    fn reserve_ballast(&self, free: u64) -> io::Result<()> {
         let path = self.ballast();
         let there = fs::metadata(&path).map_or(0, |found| found.len());
-        // A power cut leaves a part of it.
+        // Compare the length, because a power cut can leave a partial file.
         if free < self.enough_bytes() + self.ballast_bytes || there == self.ballast_bytes {
             return Ok(());
         }
         let reserved = reserve(&path, self.ballast_bytes);
         if reserved.is_err() {
-            // Half of it would pass for all of it.
+            // A partial file could be mistaken for a complete one.
             fs::remove_file(&path)?;
         }
         reserved
@@ -156,29 +156,29 @@ fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// What a look finds.
+/// The inputs of one check.
 #[derive(Clone, Copy, Debug)]
 struct Found {
     free: u64,
     /// This member's alarm is raised.
     raised: bool,
-    /// It was raised by this rule.
+    /// The marker exists: low space raised the alarm.
     marked: bool,
-    /// The store is beyond its quota, too.
+    /// The store also exceeds its quota.
     beyond_quota: bool,
-    /// The look before had the alarm taken back.
+    /// The previous check disarmed the alarm.
     cleared: bool,
 }
 
-/// What is done about it.
+/// The action after a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Nothing,
-    /// Mark, then raise the alarm.
+    /// Create the marker, then raise the alarm.
     Raise,
-    /// Take the alarm back. Also when there is none: it may be on its way through the log, as after a restart.
+    /// Disarm the alarm, even if none is active. Its entry may not be applied yet, for example after a restart.
     Clear,
-    /// Remove the mark: the alarm was taken back, or the quota keeps it.
+    /// Remove the marker: the alarm was disarmed, or the quota keeps it active.
     Unmark,
 }
 
@@ -200,50 +200,51 @@ fn decide(policy: &Policy, found: Found) -> Step {
     }
 }
 
-/// Looks at the disk by the clock.
+/// Checks the free space periodically.
 pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
-    let mut looks = interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let policy = Arc::new(policy);
     let own = shared.settings.member_id;
     let mut silent = BTreeMap::new();
     let mut cleared = false;
     loop {
-        looks.tick().await;
+        ticks.tick().await;
         if shared.engine.load().background_errors() > 0 {
-            // A flush or compaction failed beside; nothing that is written from now on would last.
+            // A background flush or compaction failed. No further write would become durable.
             shared.fatal(format!(
                 "the engine in {} could not write to its disk; its LOG file there says why",
                 policy.member.display()
             ));
             return;
         }
-        let (looker, node) = (Arc::clone(&policy), Arc::clone(&shared));
-        // A disk that hangs must hang nothing else.
-        let looked = tokio::task::spawn_blocking(move || look(&looker, &node, cleared)).await;
+        let (task_policy, node) = (Arc::clone(&policy), Arc::clone(&shared));
+        // A hung disk must not block other tasks.
+        let result =
+            tokio::task::spawn_blocking(move || check_disk(&task_policy, &node, cleared)).await;
         cleared = false;
-        match looked {
+        match result {
             Ok(Ok(Step::Raise)) => _ = propose(&shared, AlarmAction::Activate, own).await,
             Ok(Ok(Step::Clear)) => {
                 cleared = propose(&shared, AlarmAction::Deactivate, own).await;
             }
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => warn!(%error, "could not look how full the disk is"),
-            Err(error) => warn!(%error, "could not look how full the disk is"),
+            Ok(Err(error)) => warn!(%error, "could not read the free space of the disk"),
+            Err(error) => warn!(%error, "could not read the free space of the disk"),
         }
-        if let Some(member) = gone(&shared, &mut silent) {
-            info!(member = %format_args!("{member:x}"), "taking back the NOSPACE alarm of a member that is gone");
+        if let Some(member) = find_stale_alarm(&shared, &mut silent) {
+            info!(member = %format_args!("{member:x}"), "disarming the NOSPACE alarm of a removed or unreachable member");
             propose(&shared, AlarmAction::Deactivate, member).await;
         }
     }
 }
 
-/// At the leader: a member whose alarm holds everybody up while nobody writes to its disk, since it was
-/// removed or has not been heard for a while. One that comes back to a full disk raises the alarm again.
+/// On the leader, finds a member whose NOSPACE alarm blocks the cluster although the member is removed or unreachable.
+/// If it returns with a full disk, it raises the alarm again.
 ///
-/// Whether it was the disk's or the quota's only that member knows. So none is taken back while the store
-/// is beyond its quota. `silent` says since when members with an alarm are not heard.
-fn gone(shared: &Shared, silent: &mut BTreeMap<u64, Instant>) -> Option<u64> {
+/// Only that member knows whether its disk or the quota caused the alarm. So no alarm is disarmed while the store
+/// exceeds its quota. `silent` records since when members with an alarm are unreachable.
+fn find_stale_alarm(shared: &Shared, silent: &mut BTreeMap<u64, Instant>) -> Option<u64> {
     let published = shared.published.load();
     if !shared.is_leader() || published.view.size() >= quota(shared) {
         silent.clear();
@@ -251,7 +252,7 @@ fn gone(shared: &Shared, silent: &mut BTreeMap<u64, Instant>) -> Option<u64> {
     }
     let raised = published.alarms.of(AlarmType::Nospace).into_iter();
     let raised: Vec<u64> = raised.map(|alarm| alarm.member_id).collect();
-    // Alarms that somebody raised by hand for nobody stay, as in etcd.
+    // Alarms that a user raised for an unknown member ID stay, as in etcd.
     let is_other = |id| id != shared.settings.member_id && published.members.get(id).is_some();
     let is_heard = |id| {
         let transport = shared.transport();
@@ -264,30 +265,30 @@ fn gone(shared: &Shared, silent: &mut BTreeMap<u64, Instant>) -> Option<u64> {
     silent.retain(|id, _| is_silent(id));
     let removed = raised.iter().find(|id| published.members.is_removed(**id));
     let mut lost = silent.iter();
-    let lost = lost.find(|(_, since)| since.elapsed() >= SILENT);
+    let lost = lost.find(|(_, since)| since.elapsed() >= UNREACHABLE_TIMEOUT);
     removed.or(lost.map(|(id, _)| id)).copied()
 }
 
-/// Bytes of the store from which on it takes no more.
+/// The quota of the store, in bytes.
 fn quota(shared: &Shared) -> i64 {
     state::cost::quota(shared.settings.quota_bytes).unwrap_or(i64::MAX)
 }
 
-fn look(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Step> {
+fn check_disk(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Step> {
     let published = shared.published.load();
-    // Before the disk: what goes meanwhile then counts as free twice until the next look, and never as
-    // taken.
-    let came = shared.snapshots.passing_bytes(published.applied.index)?;
+    // Measure before the free space. Files deleted in between then count as free twice until the next check, but never
+    // as used.
+    let came = shared.snapshots.pending_bytes(published.applied.index)?;
     let passing = came + policy.engines.spare_bytes()?;
     let engine = shared.engine.load().disk_bytes();
-    // What a snapshot takes now is free when it is installed.
+    // The space of a pending snapshot is free again after its installation.
     let free_then = free_bytes(&policy.member)? + passing;
-    shared.snapshots.note_room(free_then, engine, &published);
-    let (folder, free) = policy.look()?;
+    shared.snapshots.record_space(free_then, engine, &published);
+    let (folder, free) = policy.fullest_disk()?;
     let disk = |folder: &Path| fs::metadata(folder).map(|found| found.dev());
     let is_there = passing > 0 && disk(folder)? == disk(&policy.member)?;
     if is_there && free + passing >= policy.low_bytes {
-        // What a snapshot takes until it is installed is no reason to refuse everybody's writes.
+        // The temporary space of a snapshot is no reason to refuse writes in the whole cluster.
         return Ok(Step::Nothing);
     }
     let raised = published.alarms.of(AlarmType::Nospace);
@@ -306,25 +307,23 @@ fn look(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Step> {
                 folder = %folder.display(),
                 "free-bytes" = free,
                 "low-water-bytes" = policy.low_bytes,
-                "the disk is nearly full: the cluster takes no writes but deletes and compactions. \
-                 Free space on this disk or enlarge it; writes are taken again by themselves when \
-                 {} bytes are free",
+                "the disk is nearly full: the cluster accepts only deletes and compactions. Free space on this \
+                 disk or enlarge it; writes resume automatically when {} bytes are free",
                 policy.enough_bytes()
             );
-            // On a disk that has no room for a name the alarm is left to the user after a restart.
+            // If the disk is too full for the marker, a user must disarm the alarm after a restart.
             if let Err(error) = File::create(policy.marker()) {
-                warn!(%error, "could not note that the alarm is the disk's");
+                warn!(%error, "could not create the low-water marker; after a restart, run 'etcdctl alarm disarm' once space is free");
             }
         }
-        Step::Clear => info!("free-bytes" = free, "there is room on the disk again"),
+        Step::Clear => info!("free-bytes" = free, "the disk has enough free space again"),
         Step::Unmark => fs::remove_file(policy.marker())?,
-        Step::Nothing => policy.take_ballast(free)?,
+        Step::Nothing => policy.reserve_ballast(free)?,
     }
     Ok(step)
 }
 
-/// Changes a member's alarm through the log, and says whether that is done. Without a quorum the next look
-/// tries again.
+/// Proposes a change of a member's alarm, and returns whether it succeeded. Without a quorum, the next check retries.
 async fn propose(shared: &Arc<Shared>, action: AlarmAction, member_id: u64) -> bool {
     let request = InternalRaftRequest {
         alarm: Some(AlarmRequest {
@@ -337,7 +336,7 @@ async fn propose(shared: &Arc<Shared>, action: AlarmAction, member_id: u64) -> b
     let backend = NodeBackend::new(Arc::clone(shared));
     let changed = backend.propose(request).await;
     if let Err(error) = &changed {
-        warn!(%error, "could not change the NOSPACE alarm; trying again");
+        warn!(%error, "could not change the NOSPACE alarm; retrying");
     }
     changed.is_ok()
 }
@@ -359,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_this_rule_raised_is_taken_back() {
+    fn only_a_low_space_alarm_is_disarmed() {
         let policy = policy(Path::new("member"));
         for (free, raised, marked, beyond_quota, expected) in [
             (99, false, false, false, Step::Raise),
@@ -396,24 +395,24 @@ mod tests {
     }
 
     #[test]
-    fn ballast_is_taken_where_there_is_room_and_given_back() {
+    fn ballast_is_reserved_if_it_fits_and_released_on_low_space() {
         let folder = tempfile::tempdir().unwrap();
         let mut policy = policy(folder.path());
         policy.release_ballast().unwrap();
-        policy.take_ballast(149).unwrap();
+        policy.reserve_ballast(149).unwrap();
         assert!(!policy.ballast().exists());
         for _ in 0..2 {
-            policy.take_ballast(u64::MAX).unwrap();
+            policy.reserve_ballast(u64::MAX).unwrap();
             let length = fs::metadata(policy.ballast()).unwrap().len();
             assert_eq!(length, policy.ballast_bytes);
         }
-        // There is room, so it stays.
+        // There is enough space, so it stays.
         policy.release_ballast().unwrap();
         assert!(policy.ballast().exists());
         policy.low_bytes = u64::MAX;
         policy.release_ballast().unwrap();
         assert!(!policy.ballast().exists());
-        let (found, free) = policy.look().unwrap();
+        let (found, free) = policy.fullest_disk().unwrap();
         assert!(found == folder.path() && free > 0);
     }
 }

@@ -1,6 +1,5 @@
-//! The job of taking a cluster down to the release before, by etcd's rules: it is looked at, begun and
-//! called off for clients; the leader calls it off when all members are of the release to go to. What
-//! follows for the cluster's version is `state::version::decide`'s.
+//! Cluster downgrade to the previous release, by etcd's rules. Clients validate, enable and cancel the job. The leader
+//! ends it when all members run the target release. `state::version::decide` derives the cluster version.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +16,7 @@ use tracing::{info, warn};
 use super::{backend::NodeBackend, peers, shared::Shared};
 
 impl NodeBackend {
-    /// Does what a client asks for, and returns the cluster's version.
+    /// Executes a downgrade request, and returns the cluster version.
     pub(super) async fn change_downgrade(&self, r: &DowngradeRequest) -> Result<Version, Error> {
         match r.action() {
             DowngradeAction::Validate => {
@@ -33,7 +32,7 @@ impl NodeBackend {
                 self.set_downgrade(Some(target)).await?;
             }
             DowngradeAction::Cancel => {
-                // As in etcd nobody is told that there was none.
+                // As in etcd, the client gets no error if no downgrade was in progress.
                 if let Err(error) = self.cancel_downgrade().await {
                     warn!(%error, "failed to cancel downgrade");
                 }
@@ -51,7 +50,7 @@ impl NodeBackend {
         Arc::clone(&self.shared().published.load().downgrade)
     }
 
-    /// Where the cluster may go, if it is where the client wants it to.
+    /// Parses and validates the requested target version.
     async fn downgrade_target(&self, text: &str) -> Result<Version, Error> {
         let target = Version::of_release(text).ok_or(Error::WrongDowngradeVersionFormat)?;
         self.cluster_version()?;
@@ -86,7 +85,7 @@ impl NodeBackend {
     }
 }
 
-/// Calls the job off when it is done, looking every `period`.
+/// Checks every `period` whether the downgrade is complete, and then ends the job.
 pub(crate) async fn run(shared: Arc<Shared>, period: Duration) {
     loop {
         tokio::time::sleep(period).await;

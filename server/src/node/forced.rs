@@ -1,4 +1,4 @@
-//! A cluster of one, made of what is left of a larger one: `--force-new-cluster`, as etcd does it.
+//! `--force-new-cluster`: turns a surviving member into a cluster of one, as etcd does.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use state::{Member, members};
 use tracing::{info, warn};
 use wal::{OsVfs, Reader, Wal};
 
-/// Entries are looked through in pieces of this many bytes.
+/// Bytes of entries that are read at once.
 const PIECE: usize = 8 << 20;
 
-/// What the log and the state say before anything is forced.
-pub(crate) struct Left<'a> {
-    /// This member, with the peer URLs that it has if the others never heard of it.
+/// The member's state and WAL before the new cluster is forced.
+pub(crate) struct LocalState<'a> {
+    /// This member. Its peer URLs are used if the membership does not include it.
     pub own: Member,
     /// Whether this member was removed from its cluster.
     pub removed: bool,
@@ -22,30 +22,30 @@ pub(crate) struct Left<'a> {
     pub conf_state: &'a ConfState,
     /// The last entry in the state.
     pub applied: u64,
-    /// Term and commit index as the log has them.
+    /// Term and commit index from the WAL.
     pub hard_state: HardState,
-    /// Whether all of the log counts, as an operator's record wants it. What others acknowledged
-    /// last is often in here and not yet known to be committed; etcd's flag throws it away.
+    /// Whether uncommitted entries are kept, as the operator's record requires. The last acknowledged writes are often
+    /// in the WAL but not yet known to be committed. etcd's flag discards them.
     pub keeps_all: bool,
 }
 
-/// A member that cannot be a cluster of its own. Its log is as it was.
+/// The member cannot form a cluster by itself. Its WAL is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[error("--force-new-cluster: {0}")]
 pub(crate) struct Unfit(&'static str);
 
-/// Makes this member the only one: what is not known to be committed is thrown away, unless
-/// [`Left::keeps_all`], and the other members are removed by entries that count as committed. Both is
-/// one durable write, of which a crash leaves at most a part that nothing takes for committed: the
-/// same flag does it again.
+/// Makes this member the only one. Entries not known to be committed are discarded, unless [`Left::keeps_all`] is set.
+/// Entries that count as committed then remove the other members.
 ///
-/// Returns whether the log was changed, which then has to be opened anew.
+/// Both steps are one durable write. A crash can leave a part of it, which does not count as committed. Starting with
+/// the same flag repeats the write.
+///
+/// Returns whether the WAL changed. The caller must then reopen it.
 ///
 /// # Errors
-/// [`Unfit`] for a member without a vote, one that was removed, and one that has received nothing
-/// yet. Otherwise the log could not be read or written.
-pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &Left<'_>) -> anyhow::Result<bool> {
-    // The commit index is written without a sync of its own; what is applied was committed.
+/// [`Unfit`] for a learner, a removed member, or a member without data. Otherwise the WAL could not be read or written.
+pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &LocalState<'_>) -> anyhow::Result<bool> {
+    // The commit index is written without its own sync. Every applied entry was committed.
     let known = left.hard_state.commit().max(left.applied);
     let commit = if left.keeps_all {
         wal.last_index()
@@ -73,7 +73,7 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &Left<'_>) -> anyhow::Re
         return Err(Unfit(why).into());
     }
     let mut changes = Vec::new();
-    // This one first: there must be a voter at each step.
+    // Add this member first: there must be a voter at each step.
     if !members.all.contains(&own) {
         changes.push(members::add(0, &left.own));
     }
@@ -94,9 +94,8 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &Left<'_>) -> anyhow::Re
         if wal.last_index() == known {
             return Ok(false);
         }
-        // An entry that does nothing takes the place of those that are thrown away. Or it brings the
-        // commit index of those that are kept: a crash may have left the removals without theirs, and
-        // others who no longer run would have to agree to them.
+        // An empty entry overwrites the discarded entries, or carries the commit index for the kept ones. A crash may
+        // have left the removals uncommitted, and committing them would need the votes of members that no longer run.
         entries.push(Entry {
             r#type: Some(EntryType::EntryNormal as i32),
             term: Some(term),
@@ -134,13 +133,16 @@ fn others_text(all: &BTreeSet<u64>, own: u64) -> String {
 struct Members {
     all: BTreeSet<u64>,
     learners: BTreeSet<u64>,
-    /// Whom entries behind the state remove.
+    /// Members that are removed by unapplied entries.
     removed: BTreeSet<u64>,
 }
 
-/// Who the members are when all is applied up to `commit`: those of the state, and the changes
-/// behind it.
-fn members_at(reader: &Reader<OsVfs>, left: &Left<'_>, commit: u64) -> anyhow::Result<Members> {
+/// The membership at index `commit`: that of the state, plus the later changes.
+fn members_at(
+    reader: &Reader<OsVfs>,
+    left: &LocalState<'_>,
+    commit: u64,
+) -> anyhow::Result<Members> {
     let state = left.conf_state;
     let learners: BTreeSet<u64> = state.learners.iter().copied().collect();
     let mut members = Members {
@@ -224,7 +226,7 @@ mod tests {
         }
     }
 
-    /// A log of three founders, with a fourth one that is added by an entry that may not count.
+    /// A WAL with three initial members, and an uncommitted entry that adds a fourth.
     fn log(folder: &std::path::Path) -> (Arc<OsVfs>, Wal<OsVfs>) {
         let vfs = Arc::new(OsVfs::new());
         let metadata = Metadata {
@@ -247,8 +249,8 @@ mod tests {
         (vfs, wal)
     }
 
-    fn left(conf_state: &ConfState, applied: u64) -> Left<'_> {
-        Left {
+    fn left(conf_state: &ConfState, applied: u64) -> LocalState<'_> {
+        LocalState {
             own: member(OWN),
             removed: false,
             conf_state,
@@ -281,7 +283,7 @@ mod tests {
         assert_eq!(recovered.hard_state.commit(), 5);
         assert_eq!(ids(&wal, 5), [OWN]);
         // The second time there is nothing to do.
-        let again = Left {
+        let again = LocalState {
             hard_state: recovered.hard_state,
             ..left(&nothing, 0)
         };
@@ -293,18 +295,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (_, mut wal) = log(&folder.path().join("wal"));
         let nothing = ConfState::default();
-        let left = Left {
+        let left = LocalState {
             keeps_all: true,
             ..left(&nothing, 0)
         };
         assert!(restart_alone(&mut wal, &left).unwrap());
-        // The fourth entry, which nobody knows to be committed, and three removals.
+        // The fourth entry, which is not known to be committed, and three removals.
         assert_eq!(wal.last_index(), 7);
         assert_eq!(ids(&wal, 4), [1, 2, 3, 4]);
         assert_eq!(ids(&wal, 7), [OWN]);
     }
 
-    /// The write that forces may be torn between its entries and its state.
+    /// A power cut may tear the write between its entries and its hard state.
     #[test]
     fn removals_without_their_commit_index_are_committed_the_second_time() {
         let folder = tempfile::tempdir().unwrap();
@@ -315,7 +317,7 @@ mod tests {
         let removals: Vec<Entry> = removals.collect();
         wal.append(&removals, None, true).unwrap();
         let nothing = ConfState::default();
-        let torn = Left {
+        let torn = LocalState {
             keeps_all: true,
             ..left(&nothing, 0)
         };
@@ -326,7 +328,7 @@ mod tests {
         assert_eq!(ids(&wal, 8), [OWN]);
     }
 
-    /// The state may know more than the log's commit index, which is not synced for itself.
+    /// The applied index may be ahead of the WAL's commit index, which has no sync of its own.
     #[test]
     fn what_is_applied_counts_as_committed() {
         let folder = tempfile::tempdir().unwrap();
@@ -356,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_be_a_cluster_is_refused_unchanged() {
+    fn an_unfit_member_is_refused_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let (_, mut wal) = log(&folder.path().join("wal"));
         let learner = ConfState {
@@ -364,19 +366,19 @@ mod tests {
             learners: vec![OWN],
             ..ConfState::default()
         };
-        let mut check = |left: Left<'_>, expected: &str| {
+        let mut check = |left: LocalState<'_>, expected: &str| {
             let error = restart_alone(&mut wal, &left).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
             assert_eq!(wal.last_index(), 4);
         };
         check(left(&learner, 3), "is a learner");
         let nothing = ConfState::default();
-        let empty = Left {
+        let empty = LocalState {
             hard_state: HardState::default(),
             ..left(&nothing, 0)
         };
         check(empty, "has received nothing");
-        let removed = Left {
+        let removed = LocalState {
             removed: true,
             ..left(&learner, 3)
         };
@@ -385,7 +387,7 @@ mod tests {
         let entry = change(4, 2, &members::remove(7, OWN));
         wal.append(&[entry], None, true).unwrap();
         let nothing = ConfState::default();
-        let all = Left {
+        let all = LocalState {
             keeps_all: true,
             ..left(&nothing, 0)
         };

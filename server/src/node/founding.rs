@@ -1,4 +1,4 @@
-//! Whom a member without data begins with: those that found a cluster, or those that are there.
+//! Finds the initial membership of a member without data, for a new cluster or an existing one.
 
 use std::{
     collections::BTreeSet,
@@ -14,23 +14,23 @@ use wal::Metadata;
 
 use crate::discover;
 
-/// How long a member that joins goes on asking whether it was added.
-const ADDED_LATE: Duration = Duration::from_secs(3);
-const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// How long another founding member has to say whether it knows this one; etcd's.
-const KNOWN: Duration = Duration::from_secs(1);
+/// How long a joining member retries until the cluster lists it.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Timeout for asking a peer whether this member was already bootstrapped, as in etcd.
+const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The members that found a cluster, and the IDs that follow from them.
+/// The initial members, and the IDs derived from them.
 pub(super) struct Founding {
-    /// Who was there at the beginning, or is there when this one joins.
+    /// The members of the new cluster, or the current members when joining.
     pub members: Vec<Member>,
-    /// This one's.
+    /// This member's ID.
     pub member_id: u64,
-    /// Their cluster's.
+    /// The cluster ID.
     pub cluster_id: u64,
 }
 
-/// Nobody of the cluster that a member is to join answers.
+/// No member of the cluster to join responds.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "could not ask the existing cluster for its members; does --initial-cluster name one that \
@@ -39,17 +39,17 @@ pub(super) struct Founding {
 pub(crate) struct NoAnswer;
 
 impl Founding {
-    /// Finds out whom this member begins with.
+    /// Finds the initial membership.
     ///
     /// # Errors
-    /// Why it cannot, mostly in etcd's words.
+    /// The member cannot bootstrap or join. Most messages are etcd's.
     pub async fn find(config: &Config, client: &peer::Client) -> anyhow::Result<Self> {
         let mut config = config.clone();
         if let Some(Discovery::Srv(srv)) = config.discovery.clone()
             && config.initial_cluster.is_empty()
         {
-            // There is a log, so nobody looked: the member died before its first entry.
-            discover::records(&mut config, &srv).await?;
+            // Discovery was skipped because a WAL exists. The member crashed before its first entry.
+            discover::discover_by_srv(&mut config, &srv).await?;
         }
         discover::check_founding(&config).await?;
         if !config.join {
@@ -62,7 +62,7 @@ impl Founding {
             (true, _) => Self::join(&config, client).await,
             (false, Some(Discovery::Registry(registry))) => {
                 let own = Self::of(&config).member_id;
-                discover::registry(&mut config, &registry, own).await?;
+                discover::discover_by_registry(&mut config, &registry, own).await?;
                 let founding = Self::of(&config);
                 ensure!(
                     founding.member_id == own,
@@ -104,11 +104,15 @@ impl Founding {
         }
     }
 
-    /// Refuses to found a cluster that has had this member: whoever lost its data would vote again, and
-    /// not know what it has acknowledged. As in etcd the first of the others that answers is believed.
+    /// Refuses to bootstrap if the cluster already had this member. A member that lost its data would vote again
+    /// without knowing what it acknowledged. As in etcd, the first peer that responds decides.
     async fn refuse_known(&self, config: &Config, client: &peer::Client) -> anyhow::Result<()> {
         for url in others(config) {
-            let asked = timeout(KNOWN, client.members(slice::from_ref(&url))).await;
+            let asked = timeout(
+                BOOTSTRAP_CHECK_TIMEOUT,
+                client.members(slice::from_ref(&url)),
+            )
+            .await;
             let Ok(Ok((_, members))) = asked else {
                 continue;
             };
@@ -126,8 +130,7 @@ impl Founding {
         Ok(())
     }
 
-    /// Learns who this member is from those who are there: it was added under an ID that only
-    /// they know.
+    /// Gets this member's ID from the existing members. It was added under an ID that only they know.
     pub async fn join(config: &Config, client: &peer::Client) -> anyhow::Result<Self> {
         let urls = others(config);
         let listed = config.initial_cluster.get(&config.name);
@@ -147,18 +150,18 @@ impl Founding {
                     members,
                 });
             }
-            // Whoever answers may be behind the one that answered for the addition.
+            // The responding member may not have applied the addition yet.
             ensure!(
-                began.elapsed() < ADDED_LATE,
+                began.elapsed() < JOIN_TIMEOUT,
                 "the existing cluster has no member with the peer URLs {}; add it first, with \
                  'etcdctl member add'",
                 listed.join(",")
             );
-            sleep(ASK_AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// What the log says of its owner.
+    /// The WAL metadata: member ID and cluster ID.
     pub fn metadata(&self) -> Metadata {
         Metadata {
             node_id: self.member_id,
@@ -174,8 +177,8 @@ fn others(config: &Config) -> Vec<String> {
     others.flat_map(|(_, urls)| urls.iter().cloned()).collect()
 }
 
-/// The ID of the member with these peer URLs, or with others that lead to the same places: it may have
-/// been added by its address and be listed by its name.
+/// The ID of the member with these peer URLs, or with URLs that resolve to the same addresses. It may have been added
+/// by IP address and be listed by name.
 async fn find_member(members: &[Member], urls: &[String]) -> Option<u64> {
     let is_listed = |member: &&Member| {
         let theirs: BTreeSet<&String> = member.peer_urls.iter().collect();
@@ -184,17 +187,21 @@ async fn find_member(members: &[Member], urls: &[String]) -> Option<u64> {
     if let Some(own) = members.iter().find(is_listed) {
         return Some(own.id);
     }
-    let places = discover::places(urls.iter()).await?;
+    let places = discover::resolve_urls(urls.iter()).await?;
     for member in members {
-        if discover::places(member.peer_urls.iter()).await.as_ref() == Some(&places) {
+        if discover::resolve_urls(member.peer_urls.iter())
+            .await
+            .as_ref()
+            == Some(&places)
+        {
             return Some(member.id);
         }
     }
     None
 }
 
-/// Refuses a cluster of a later release, whose entries this server may not know: it would end at one
-/// of them, and at each start again. As in etcd one that has no version yet is no reason to wait.
+/// Refuses a cluster of a newer release. This server could fail on one of its entries, and again at every restart. As
+/// in etcd, a cluster without a version yet is accepted.
 async fn may_join(client: &peer::Client, urls: &[String]) -> anyhow::Result<()> {
     let cluster = client.cluster_version(urls).await;
     let Some(newer) = cluster.filter(|cluster| *cluster > version::SERVER.release()) else {

@@ -1,5 +1,5 @@
-//! The journal: applied entries on their way out of the cluster, read from the log, with the time. Readers are served
-//! by any member. The log is never kept for their sake: one that comes too late is told where the log begins.
+//! The journal: streams applied entries from the WAL to clients, with timestamps. Any member serves readers. The WAL is
+//! never retained for them. A reader that is too late gets the first available index.
 
 use std::{
     collections::VecDeque,
@@ -26,26 +26,26 @@ use tokio::{
 
 use super::{backend::NodeBackend, shared::Shared};
 
-/// How often it is noted which entry is the last one, and told to readers when there is nothing else.
+/// How often the applied index is recorded with the time. Idle readers get a response equally often.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
-/// Notes that are kept, at most: 18 hours of them on a cluster that writes all the time.
+/// Maximum number of stored moments: 18 hours on a cluster that writes continuously.
 const MAX_MOMENTS: usize = 1 << 16;
 /// Bytes of entries in one response, unless a single entry is longer.
 const PIECE_BYTES: usize = 1 << 20;
-/// Responses that wait for a reader.
-const WAITING: usize = 1;
-/// Readers at once.
+/// Maximum number of queued responses for each reader.
+const MAX_QUEUED_RESPONSES: usize = 1;
+/// Maximum number of concurrent readers.
 const MAX_READERS: usize = 8;
-/// Between two looks for an entry that is applied and does not lie in the log yet.
-const AGAIN: Duration = Duration::from_millis(20);
+/// Retry delay for an entry that is applied but not yet in the WAL.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A reader that has all entries gets the next ones after this time, together. One read of the log and one message for
-/// each batch would slow the member down.
+/// A reader that has caught up gets the next entries together, after this delay. One WAL read and one message for each
+/// batch would slow the member down.
 const GATHER: Duration = Duration::from_millis(50);
 
 type Responses = mpsc::Receiver<Result<FollowResponse, Unfollowed>>;
 
-/// What a member keeps for readers of its journal.
+/// A member's state for journal readers.
 pub(crate) struct Journal {
     moments: Mutex<VecDeque<Moment>>,
     readers: Arc<Semaphore>,
@@ -61,10 +61,10 @@ impl Default for Journal {
 }
 
 impl Journal {
-    /// Notes that the entry at `index` is the last one now, in milliseconds since 1970.
+    /// Records that `index` is the last entry at `now`, in milliseconds since 1970.
     fn note(&self, index: u64, revision: i64, now: i64) {
         let mut moments = self.moments.lock();
-        // A span must not cover a jump of the clock: a restore would take all times in it for this entry.
+        // A span must not cover a clock jump: a restore would map all times in it to this entry.
         let continues = |last: &&mut Moment| {
             last.index == index && last.until.abs_diff(now) <= MAX_STEP_MS.unsigned_abs()
         };
@@ -83,7 +83,7 @@ impl Journal {
         });
     }
 
-    /// The moments from the last one that is not behind `from`, up to the entry `to`.
+    /// The moments from the last one at or before `from`, up to the entry `to`.
     fn moments(&self, from: u64, to: u64) -> Vec<Moment> {
         let moments = self.moments.lock();
         let first = moments.partition_point(|moment| moment.index <= from);
@@ -93,14 +93,14 @@ impl Journal {
     }
 }
 
-/// Notes index and clock together, each second. Entries have no time of their own, and the time at which a reader gets
-/// them is wrong after a pause.
+/// Records the applied index with the time, every second. Entries have no timestamp, and the time at which a reader
+/// receives them is wrong after a pause.
 pub(crate) async fn note(shared: Arc<Shared>) {
     let mut ticks = interval(NOTE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        // Before the clock is read: a restore to a time must not bring an entry from after it.
+        // Read the state before the clock: a restore to a time must not include a later entry.
         let published = shared.published.load();
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = now.map_or(0, |now| now.as_millis() as i64);
@@ -110,10 +110,10 @@ pub(crate) async fn note(shared: Arc<Shared>) {
     }
 }
 
-/// Streams the entries behind `after`, or behind the last one that is applied now.
+/// Streams the entries after `after`, or after the currently applied entry.
 ///
 /// # Errors
-/// Why this member cannot.
+/// This member cannot serve that position, or has too many readers.
 pub(crate) async fn follow(
     shared: &Arc<Shared>,
     after: Option<Position>,
@@ -122,18 +122,18 @@ pub(crate) async fn follow(
     let turn = readers.try_acquire_owned();
     let turn = turn.map_err(|_| Unfollowed::Busy(MAX_READERS))?;
     let after = match after {
-        Some(after) => continued(shared, after).await?,
+        Some(after) => check_position(shared, after).await?,
         None => {
             let applied = shared.applied.load(Ordering::Acquire);
             let entry = entry_at(shared, applied).await?;
             position(&entry.ok_or(Unfollowed::Empty)?)
         }
     };
-    let (responses, receiver) = mpsc::channel(WAITING);
+    let (responses, receiver) = mpsc::channel(MAX_QUEUED_RESPONSES);
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
         if let Err(ended) = serve(&shared, after, &responses, turn).await {
-            // A reader that is gone needs no reason.
+            // Fails only if the reader has disconnected.
             let _ = responses.send(Err(ended)).await;
         }
     });
@@ -141,10 +141,10 @@ pub(crate) async fn follow(
 }
 
 /// Checks that the log has the reader's last entry.
-async fn continued(shared: &Arc<Shared>, after: Position) -> Result<Position, Unfollowed> {
+async fn check_position(shared: &Arc<Shared>, after: Position) -> Result<Position, Unfollowed> {
     let is_applied = || shared.applied.load(Ordering::Acquire) >= after.index;
     if !is_applied() {
-        // This member may lag. What the cluster has committed it has applied after this.
+        // This member may lag. After a linearizable read it has applied all committed entries.
         let backend = NodeBackend::new(Arc::clone(shared));
         let caught_up = backend.linearizable().await;
         caught_up.map_err(Unfollowed::Failed)?;
@@ -165,7 +165,7 @@ async fn entry_at(shared: &Arc<Shared>, index: u64) -> Result<Option<Entry>, Unf
     Ok(entries.into_iter().next())
 }
 
-/// Applied entries from `from` on and below `to`, as the journal shows them; none when the log no longer has the first.
+/// Reads applied entries in `from..to`, as the journal shows them. Returns none if the WAL no longer has the first.
 async fn read(shared: &Arc<Shared>, from: u64, to: u64) -> Result<Vec<Entry>, Unfollowed> {
     loop {
         let log = shared.log.clone();
@@ -175,8 +175,8 @@ async fn read(shared: &Arc<Shared>, from: u64, to: u64) -> Result<Vec<Entry>, Un
         });
         match read.await {
             Ok(Ok(entries)) => return Ok(entries),
-            // A follower applies what it has not written yet.
-            Ok(Err(wal::Error::Unavailable { .. })) => sleep(AGAIN).await,
+            // A follower can apply entries before it has written them.
+            Ok(Err(wal::Error::Unavailable { .. })) => sleep(RETRY_DELAY).await,
             Ok(Err(error)) => {
                 shared.fatal(error);
                 return Err(Unfollowed::Failed(state::Error::Stopped));
@@ -201,8 +201,8 @@ async fn serve(
         server_version: version::SERVER.to_string(),
     });
     let mut last = after.index;
-    // The last moment that was told, which may have grown since.
-    let mut told = after.index;
+    // The index of the last moment sent. That moment may have been extended since.
+    let mut last_moment = after.index;
     loop {
         if opened.is_none() {
             tokio::select! {
@@ -221,8 +221,8 @@ async fn serve(
             None if applied > last => return Err(Unfollowed::Gone(shared.log.first_index())),
             None => {}
         }
-        let moments = shared.journal.moments(told, last);
-        told = moments.last().map_or(told, |moment| moment.index);
+        let moments = shared.journal.moments(last_moment, last);
+        last_moment = moments.last().map_or(last_moment, |moment| moment.index);
         let response = FollowResponse {
             opened: opened.take(),
             entries,

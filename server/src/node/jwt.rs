@@ -1,6 +1,5 @@
-//! Signed tokens: they say who they are for and at which revision of the auth store they were
-//! given, so no member has to remember them. They are etcd's, byte for byte in what is signed, and
-//! each takes the other's.
+//! JWT auth tokens. A token carries its user and auth revision, so members need not store it. The signed bytes are
+//! identical to etcd's, and each server accepts the other's tokens.
 
 use std::{path::Path, sync::Arc, time::Duration, time::UNIX_EPOCH};
 
@@ -29,19 +28,19 @@ use x509_cert::{
 
 use crate::failure;
 
-/// How often the files are looked at.
+/// How often the key files are checked for changes.
 const POLL: Duration = Duration::from_secs(1);
-/// The longest file of a key, in bytes.
+/// Maximum size of a key file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The shortest RSA key that is secure.
 const MIN_RSA_BYTES: usize = 2048 / 8;
 
-/// Signs and checks tokens, always with the keys that are in the files.
+/// Signs and verifies tokens, and reloads the key files.
 pub(crate) struct Signer {
     options: config::Jwt,
     method: Method,
     keys: ArcSwap<Keys>,
-    /// Of the files that were looked at last, whether or not they could be used.
+    /// The digest of the files at the last check, whether or not they were usable.
     seen: Mutex<[u8; 32]>,
 }
 
@@ -64,7 +63,7 @@ enum Keys {
     Secret(Box<hmac::Key>),
     Pair {
         check: ParsedPublicKey,
-        /// Without it tokens come from elsewhere.
+        /// Without it, the server only verifies tokens from an external issuer.
         sign: Option<Private>,
     },
 }
@@ -75,7 +74,7 @@ enum Private {
     Ed(Ed25519KeyPair),
 }
 
-/// The files of the keys, read.
+/// The contents of the key files.
 struct Files {
     public: Option<Vec<u8>>,
     private: Option<Vec<u8>>,
@@ -85,7 +84,7 @@ impl Signer {
     /// Reads the keys.
     ///
     /// # Errors
-    /// A file that cannot be read, holds no key of the method, or keys that are no pair.
+    /// A file is unreadable or has no key for the method, or the two keys do not match.
     pub fn load(options: &config::Jwt) -> anyhow::Result<Self> {
         let method = Method::named(&options.method)
             .with_context(|| format!("there is no sign-method {}", options.method))?;
@@ -99,8 +98,7 @@ impl Signer {
         })
     }
 
-    /// Follows the files for ever. Tokens of a key that was replaced are not good any more, so
-    /// clients log in again.
+    /// Reloads the key files when they change. Tokens of a replaced key become invalid, so clients log in again.
     pub async fn follow(self: Arc<Self>) {
         loop {
             tokio::time::sleep(POLL).await;
@@ -110,19 +108,18 @@ impl Signer {
         }
     }
 
-    /// Takes keys into use that are new. Those that cannot be used, as halves of a new pair, leave
-    /// the old ones in use.
+    /// Loads changed keys. If they are unusable, for example half of a new pair, the old keys stay in use.
     fn refresh(&self) {
         let refused = |error: &anyhow::Error| {
             warn!(
-                error = failure::told(error),
-                "could not use the new keys of tokens; the old ones stay in use"
+                error = failure::describe(error),
+                "could not use the new JWT keys; the old ones stay in use"
             );
         };
         let files = match Files::read(&self.options) {
             Ok(files) => files,
             Err(error) => {
-                // Told once.
+                // Log it only once.
                 if std::mem::take(&mut *self.seen.lock()) != [0; 32] {
                     refused(&error);
                 }
@@ -136,14 +133,14 @@ impl Signer {
         match self.method.keys(&files) {
             Ok(keys) => {
                 self.keys.store(Arc::new(keys));
-                info!(method = self.options.method, "reloaded the keys of tokens");
+                info!(method = self.options.method, "reloaded the JWT keys");
             }
             Err(error) => refused(&error),
         }
     }
 
-    /// A token for a user, given at a revision of the auth store and at a time since the epoch;
-    /// `None` without a key that signs.
+    /// Issues a token for a user at an auth revision. `now` is the time since the epoch. Returns `None` without a
+    /// private key.
     pub fn sign(&self, user: &str, revision: u64, now: Duration) -> Option<String> {
         let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.options.method);
         let claims = serde_json::json!({
@@ -158,7 +155,7 @@ impl Signer {
         Some(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// Who a token is for; `None` when it is not good, or not any more.
+    /// The user of a token. `None` if the token is invalid or expired.
     pub fn user_of(&self, token: &str) -> Option<AuthInfo> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         match self.read(token, now) {
@@ -177,7 +174,7 @@ impl Signer {
         let object = |part: &str| -> anyhow::Result<Map<String, Value>> {
             Ok(serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part)?)?)
         };
-        // The method is the flag's and never the token's word.
+        // The flag decides the method, never the token.
         let method = object(header)?;
         let method = method.get("alg").and_then(Value::as_str);
         ensure!(
@@ -188,27 +185,26 @@ impl Signer {
         let keys = self.keys.load();
         ensure!(
             keys.is_signature(signed.as_bytes(), &signature),
-            "its signature is not of this key"
+            "its signature does not match the key"
         );
         let claims = object(claims)?;
         let now = now.as_secs_f64();
         if let Some(end) = time(&claims, "exp")? {
-            ensure!(now < end, "its time is over");
+            ensure!(now < end, "it has expired");
         }
         if let Some(begin) = time(&claims, "nbf")? {
-            ensure!(now >= begin, "its time has not begun");
+            ensure!(now >= begin, "it is not valid yet");
         }
         let username = claims.get("username").and_then(Value::as_str);
         let revision = claims.get("revision").and_then(Value::as_f64);
         Ok(AuthInfo {
             username: username.context("it names no user")?.to_owned(),
-            revision: revision.context("it says no revision")? as u64,
+            revision: revision.context("it has no revision")? as u64,
         })
     }
 }
 
-/// A moment of which a token speaks, in whole seconds since the epoch. Zero says nothing, as in
-/// etcd's library.
+/// A time claim, in whole seconds since the epoch. Zero means unset, as in etcd's library.
 fn time(claims: &Map<String, Value>, name: &str) -> anyhow::Result<Option<f64>> {
     let Some(value) = claims.get(name) else {
         return Ok(None);
@@ -249,7 +245,7 @@ impl Method {
         })
     }
 
-    /// The keys of this method that files hold.
+    /// Parses the keys for this method.
     fn keys(self, files: &Files) -> anyhow::Result<Keys> {
         let check = match self {
             Self::Secret(algorithm) => {
@@ -271,11 +267,11 @@ impl Method {
         let check = ParsedPublicKey::new(check, bytes)
             .map_err(|_| anyhow::anyhow!("pub-key is no key for this sign-method"))?;
         let keys = Keys::Pair { check, sign };
-        // A pair that is none would give tokens that nobody takes.
+        // Mismatched keys would issue tokens that no member accepts.
         if let Some(signature) = keys.sign(b"pair") {
             ensure!(
                 keys.is_signature(b"pair", &signature),
-                "pub-key and priv-key are no pair"
+                "pub-key and priv-key do not match"
             );
         }
         Ok(keys)
@@ -300,7 +296,7 @@ impl Method {
                 let key = key.or_else(|_| EcdsaKeyPair::from_pkcs8(sign, der));
                 Ok(Private::Ec(key.map_err(wrong)?))
             }
-            // Those that other programs make hold no public key.
+            // Key files from other programs contain no public key.
             Self::Ed => {
                 let key = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der);
                 Ok(Private::Ed(key.map_err(wrong)?))
@@ -310,7 +306,7 @@ impl Method {
     }
 }
 
-/// The public key of a file in PEM form: the key alone, or a certificate of it.
+/// Parses a PEM file with a public key or a certificate.
 fn public_bytes(file: &[u8]) -> anyhow::Result<Vec<u8>> {
     let block = pem::parse(file).context("it is not in PEM form")?;
     if block.tag() != "CERTIFICATE" {
@@ -333,7 +329,7 @@ impl Private {
 }
 
 impl Keys {
-    /// `None` without a key that signs.
+    /// `None` without a private key.
     fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         let random = SystemRandom::new();
         let key = match self {
@@ -426,7 +422,7 @@ mod tests {
             ann
         );
         let late = signer.read(&token, NOW + Duration::from_secs(60));
-        assert!(late.unwrap_err().to_string().contains("over"));
+        assert!(late.unwrap_err().to_string().contains("expired"));
         // What etcd signs.
         let claims = token.split('.').nth(1).unwrap();
         let claims = URL_SAFE_NO_PAD.decode(claims).unwrap();
@@ -488,7 +484,7 @@ mod tests {
         }
     }
 
-    /// Whatever whoever has the key signs, and whatever comes in a token's place.
+    /// Covers arbitrary signed contents, and arbitrary text in place of a token.
     #[test]
     fn arbitrary_tokens_are_refused_or_read() {
         use rand::{Rng, SeedableRng, rngs::StdRng};

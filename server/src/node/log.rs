@@ -1,4 +1,4 @@
-//! The log thread: writes what raft appends, in order, with one sync for all that has gathered.
+//! The log thread: writes raft's appends to the WAL in order, with one sync for each batch.
 
 use std::{
     sync::Arc,
@@ -17,10 +17,10 @@ use super::{
     shared::Shared,
 };
 
-/// Writes that are gathered into one sync, at most.
-const GATHER: usize = 256;
+/// Maximum number of appends in one sync.
+const MAX_BATCH_APPENDS: usize = 256;
 
-/// A sync that takes longer is told of in the log, as in etcd: the disk is too slow.
+/// A slower sync is logged as a warning, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// Writes one append, durably if raft asks for it.
@@ -49,7 +49,7 @@ pub(crate) fn write(
     let write = began.elapsed();
     let bytes = wal.appended_bytes() - before;
     let sync = if append.must_sync {
-        // Nothing more, but durably, with all before it.
+        // An empty append syncs all earlier ones.
         wal.append(&[], None, true)?;
         Some(began.elapsed() - write)
     } else {
@@ -65,7 +65,7 @@ pub(crate) fn write(
     Ok(())
 }
 
-/// Runs until raft is gone. An error of the disk ends the node: what was promised may be lost.
+/// Runs until the raft thread stops. A disk error is fatal, because acknowledged data may be lost.
 pub(crate) fn run(
     wal: &Mutex<Wal<OsVfs>>,
     shared: &Arc<Shared>,
@@ -74,7 +74,7 @@ pub(crate) fn run(
 ) {
     while let Ok(first) = appends.recv() {
         let mut gathered = vec![first];
-        while gathered.len() < GATHER {
+        while gathered.len() < MAX_BATCH_APPENDS {
             match appends.try_recv() {
                 Ok(append) => gathered.push(append),
                 Err(_) => break,
@@ -91,7 +91,7 @@ pub(crate) fn run(
             }
         }
         let number = gathered[last].number;
-        // Raft must know first: an answer to one of these may come back at once.
+        // Notify raft first: a response to these messages may arrive at once.
         if shared.to_raft.send(RaftInput::Persisted(number)).is_err() {
             return;
         }
@@ -103,8 +103,8 @@ pub(crate) fn run(
     }
 }
 
-/// The entries that raft asks for. None when the log ends before them: it was cut since, for those of a new
-/// leader, and what this member had is wanted no more.
+/// Reads the entries that raft requests. Returns none if a new leader has truncated the log since, because they are no
+/// longer needed.
 fn fetch<V: Vfs>(reader: &Reader<V>, request: &FetchRequest) -> Result<Vec<Entry>, wal::Error> {
     let max_bytes = usize::try_from(request.max_bytes).unwrap_or(usize::MAX);
     match reader.read(request.lo, request.hi, max_bytes) {
@@ -113,7 +113,7 @@ fn fetch<V: Vfs>(reader: &Reader<V>, request: &FetchRequest) -> Result<Vec<Entry
     }
 }
 
-/// Reads entries that have left memory, for followers that are far behind.
+/// Reads entries that are no longer in memory, for followers that are far behind.
 pub(crate) fn serve_fetches(
     reader: &Reader<OsVfs>,
     shared: &Shared,

@@ -1,4 +1,4 @@
-//! Changes of the members: what is checked before one goes into the log, by etcd's rules.
+//! Membership changes, and the checks before they are proposed, by etcd's rules.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -19,7 +19,7 @@ use tracing::warn;
 
 use super::{peers, raft::RaftInput, shared::Shared};
 
-/// A learner may be promoted when it has so much of the leader's log, in hundredths.
+/// A learner can be promoted when it has this percentage of the leader's log.
 const READY_PERCENT: u64 = 90;
 
 type Changed = Result<Arc<Members>, Error>;
@@ -63,14 +63,14 @@ pub(crate) async fn update(
     Ok(configure(shared, change).await?.to_proto())
 }
 
-/// Makes a learner a voter, if it has nearly all of the log. Another member that leads is shown
-/// the caller's token.
+/// Promotes a learner that has nearly all of the log. A follower forwards the request to the leader, with the caller's
+/// token.
 pub(crate) async fn promote(
     shared: &Shared,
     id: u64,
     token: Option<&str>,
 ) -> Result<Vec<MemberProto>, Error> {
-    // Who is in the cluster is for the leader to say: this member may be behind.
+    // The leader validates the member, because this member's view may be stale.
     if !shared.is_leader() {
         return peers::promote_at_leader(shared, id, token).await;
     }
@@ -120,11 +120,11 @@ async fn is_ready(shared: &Shared, id: u64) -> Result<bool, Error> {
     })
 }
 
-/// Whether a change keeps a quorum of members that run, by etcd's `--strict-reconfig-check`. To be asked
-/// right before the change is proposed: it may have waited for another one, after which it would be too many.
+/// Checks that a change keeps a quorum of running members, as etcd's `--strict-reconfig-check` does. Call it right
+/// before proposing: the change may have waited for another one that made it unsafe.
 ///
 /// # Errors
-/// Why not.
+/// The change would break the quorum.
 pub(crate) fn admit(shared: &Shared, change: &ConfChange) -> Result<(), Error> {
     let Ok(change) = members::decode(change) else {
         return Err(Error::MemberBadUrls);
@@ -135,12 +135,12 @@ pub(crate) fn admit(shared: &Shared, change: &ConfChange) -> Result<(), Error> {
     let (started, heard) = {
         let members = &shared.published.load().members;
         match &change {
-            // The quorum of a learner's cluster too, as in etcd.
+            // As in etcd, the active quorum is checked for a learner too.
             MemberChange::Add(member) => (
                 member.is_learner || members.may_add_voter(),
                 peers::addition_keeps_quorum(shared),
             ),
-            // As in etcd also of one that nobody knows.
+            // As in etcd, an unknown member is checked too.
             MemberChange::Remove(id) => (
                 members.get(*id).is_some_and(|member| member.is_learner)
                     || members.may_remove_voter(*id),
@@ -159,7 +159,7 @@ pub(crate) fn admit(shared: &Shared, change: &ConfChange) -> Result<(), Error> {
     Err(refusal)
 }
 
-/// Logs in etcd's words that a change would cost the quorum.
+/// Logs etcd's warning that a change would break the quorum.
 fn log_rejected(shared: &Shared, change: &MemberChange, refusal: Error) {
     let (verb, id, peers) = match change {
         MemberChange::Add(member) => ("add", member.id, "majority"),
@@ -181,7 +181,7 @@ fn log_rejected(shared: &Shared, change: &MemberChange, refusal: Error) {
     );
 }
 
-/// Puts a change into the log and waits until it is applied.
+/// Proposes a change and waits until it is applied.
 async fn configure(shared: &Shared, change: ConfChange) -> Changed {
     if change.node_id == Some(0) {
         return Err(Error::MemberNotFound);

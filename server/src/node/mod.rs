@@ -1,11 +1,12 @@
-//! A node: the raft, log and apply threads, the tasks beside them, its peers, and the backend of
-//! the client edge.
+//! A node: the raft, log and apply threads, their background tasks, the peers, and the backend of the client API.
 //!
-//! `bootstrap.rs` brings a data directory to life, `raft.rs`, `log.rs` and `apply.rs` are the
-//! threads, `shared.rs` is what they share, `tasks.rs` is what happens by the clock, `backend.rs`
-//! answers clients, `peers.rs` other members. `snapshots.rs` is the state as a whole, `truncate.rs`
-//! keeps the log short, `corruption.rs` compares members, `disk.rs` meets a disk that fills up,
-//! `compactor.rs` compacts by itself, `downgrade.rs` goes back a release.
+//! - `bootstrap.rs` opens a data directory.
+//! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state.
+//! - `tasks.rs` has the periodic tasks.
+//! - `backend.rs` serves clients, and `peers.rs` serves other members.
+//! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
+//! - `corruption.rs` compares hashes between members, and `disk.rs` handles low disk space.
+//! - `compactor.rs` is auto-compaction, and `downgrade.rs` is the cluster downgrade.
 
 mod apply;
 mod auth;
@@ -50,7 +51,7 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use self::{
     apply::{ApplyInput, ApplyThread},
-    raft::{Held, Outbox, RaftInput, RaftThread},
+    raft::{Outbox, Pending, RaftInput, RaftThread},
     shared::{Parts, Settings, Shared},
 };
 
@@ -63,7 +64,7 @@ pub(crate) use self::{
     forced::Unfit,
     founding::NoAnswer,
     shared::{Ended, Snapshot},
-    snapshots::{Saved, Unsaved, received},
+    snapshots::{SaveError, Saved, received},
     telemetry::{Text, process_metrics},
 };
 
@@ -75,20 +76,19 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Opens the data directory and starts all threads and tasks; other members are called as
-    /// `secured` says. A member that is `guarded` ends
-    /// if the cluster has removed it.
+    /// Opens the data directory and starts all threads and tasks. `secured` has the TLS settings for calls to peers. A
+    /// `guarded` member refuses to start if the cluster has removed it.
     ///
     /// # Errors
-    /// Why it cannot start, with what to do; nothing is changed then.
+    /// The node cannot start. The error says what to do, and nothing is changed.
     pub async fn start(config: &Config, guarded: bool, secured: &Secured) -> anyhow::Result<Self> {
         let election = config.heartbeat * u32::try_from(config.election_ticks)?;
-        let local = addresses::local(config);
+        let local = addresses::local_address(config);
         let client = peer::Client::new(secured.peer(), config.raft_write_timeout, local);
         let had_data = has_data(config)?;
         let disk = disk::Policy::of(config);
         disk.release_ballast()
-            .context("could not give back the ballast in the data directory")?;
+            .context("could not delete the ballast file in the data directory")?;
         let parts = bootstrap::open(config, min_lease_ttl(election), &client).await?;
         let members = &parts.machine.published().members;
         if guarded && members.is_removed(parts.metadata.node_id) {
@@ -169,7 +169,7 @@ impl Node {
             to_log,
             to_fetch,
             outbox: Arc::clone(&outbox),
-            held: Held::default(),
+            pending: Pending::default(),
         };
         let apply = ApplyThread {
             machine: parts.machine,
@@ -179,14 +179,14 @@ impl Node {
             inputs: apply_inputs,
             chores,
             log_bytes: 0,
-            asked_at: 0,
+            flush_checked_at: 0,
             compacting: None,
         };
         let for_truncation = Arc::clone(&wal);
         let for_log = Arc::clone(&shared);
         let for_fetches = Arc::clone(&shared);
-        // Nothing refuses the start any more, and the state goes on from here.
-        parts.remains.clear()?;
+        // The start can no longer be refused, and the state changes from here on.
+        parts.leftovers.clear()?;
         let threads = vec![
             spawn(&shared, "raft", move || raft.run())?,
             spawn(&shared, "log", move || {
@@ -231,12 +231,12 @@ impl Node {
         })
     }
 
-    /// What the client edge asks.
+    /// The backend for the client API.
     pub fn backend(&self) -> NodeBackend {
         NodeBackend::new(Arc::clone(&self.shared))
     }
 
-    /// The ID of the cluster that the data belong to.
+    /// The ID of the cluster that the data belongs to.
     pub fn cluster_id(&self) -> u64 {
         self.shared.settings.cluster_id
     }
@@ -246,8 +246,8 @@ impl Node {
         self.shared.settings.member_id
     }
 
-    /// What says how raft stands, with the names of raft's own JSON. What only its thread knows, votes
-    /// and progress, is left out.
+    /// Returns a function that reports raft's status, with the names of raft's own JSON. Votes and progress are
+    /// omitted, because only the raft thread has them.
     pub fn raft_status(&self) -> impl Fn() -> serde_json::Value + Send + Sync + use<> {
         let shared = Arc::clone(&self.shared);
         move || {
@@ -267,15 +267,15 @@ impl Node {
         }
     }
 
-    /// What the peer port serves.
+    /// The router of the peer port.
     pub fn peer_router(&self) -> axum::Router {
         let transport = self.shared.transport().map(Arc::clone);
         transport.map_or_else(axum::Router::new, peer::router)
     }
 
-    /// Hands the lead to another member, if this one leads and there is one to take it.
-    pub async fn hand_over(&self) {
-        peers::hand_over(&self.shared).await;
+    /// Transfers leadership, if this member is the leader and another voter is reachable.
+    pub async fn transfer_leadership(&self) {
+        peers::transfer_leadership(&self.shared).await;
     }
 
     /// Waits until the member is known in the cluster and may serve clients.
@@ -283,7 +283,7 @@ impl Node {
         tasks::publish_attributes(&self.shared).await;
     }
 
-    /// Waits until the node is to end, and says why.
+    /// Waits until the node must stop, and returns the reason.
     pub async fn ended(&self) -> Ended {
         let mut ended = self.shared.ended.subscribe();
         loop {
@@ -296,8 +296,7 @@ impl Node {
         }
     }
 
-    /// Stops everything. What was acknowledged is durable at any time, so nothing is waited for
-    /// but the threads themselves.
+    /// Stops all threads and tasks. Acknowledged writes are always durable, so it only waits for the threads to exit.
     pub async fn stop(mut self) {
         self.shared
             .stopping
@@ -319,19 +318,19 @@ impl Node {
     }
 }
 
-/// The shortest lease, as etcd's: three election timeouts by two, in whole seconds.
+/// The minimum lease TTL, as in etcd: 1.5 election timeouts, rounded up to whole seconds.
 fn min_lease_ttl(election: Duration) -> i64 {
     let millis = i64::try_from((election * 3 / 2).as_millis()).unwrap_or(i64::MAX);
     millis / 1000 + i64::from(millis % 1000 != 0)
 }
 
-/// Different for each start, so that members started together do not stand for election together.
+/// Differs for each start, so that members that start together do not campaign at the same time.
 fn process_seed() -> u64 {
     let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     time.unwrap_or_default().as_nanos() as u64 ^ u64::from(std::process::id())
 }
 
-/// Starts a thread whose panic ends the node: it held state that nothing else can vouch for.
+/// Starts a thread whose panic is fatal, because its state may be inconsistent afterwards.
 fn spawn(
     shared: &Arc<Shared>,
     name: &'static str,
@@ -348,7 +347,7 @@ fn spawn(
         .with_context(|| format!("could not start the {name} thread"))
 }
 
-/// The leases, locked.
+/// Locks the lessor.
 fn lessor(shared: &Shared) -> MutexGuard<'_, Lessor> {
     shared.lessor.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,5 +1,4 @@
-//! The spans of what clients ask of a node, by etcd's names and attributes: what there is within
-//! the span of a gRPC call.
+//! The child spans of a gRPC call, with etcd's names and attributes.
 
 use proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
@@ -73,9 +72,9 @@ pub(super) fn lease_renew(id: i64) -> Part {
     part("lease_renew", || [attribute("id", id)])
 }
 
-/// From its creation until it is cancelled, or its stream ends.
+/// Lasts from the watcher's creation until it is cancelled or its stream ends.
 pub(super) fn watch(r: &WatchCreateRequest) -> Part {
-    // As etcd has them: without a key it is the smallest one, and one zero byte is no end.
+    // As in etcd, an empty key becomes the smallest key, and a range end of one zero byte becomes empty.
     let key: &[u8] = if r.key.is_empty() { b"\0" } else { &r.key };
     let end: &[u8] = if r.range_end[..] == *b"\0" {
         b""
@@ -100,7 +99,7 @@ fn first_compared(compares: &[Compare]) -> String {
     key.map(|compare| text(&compare.key)).unwrap_or_default()
 }
 
-/// The same, of operations; those of inner transactions do not count.
+/// The first non-empty key of the operations. Nested transactions are skipped.
 fn first_key(operations: &[RequestOp]) -> String {
     let keys = operations.iter().filter_map(|op| match &op.request {
         Some(Request::RequestPut(r)) => Some(&r.key),

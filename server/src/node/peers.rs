@@ -1,4 +1,4 @@
-//! Other members: what they ask of this one, and what this one asks of them.
+//! Handles requests from peers, and sends requests to them.
 
 use std::{
     sync::Arc,
@@ -7,8 +7,8 @@ use std::{
 
 use api::Caller;
 use peer::{
-    Answer, Client, Config, Handler, MemberHash, OutgoingSnapshot, SnapshotBody, SnapshotForm,
-    Transport,
+    Client, Config, Handler, HandlerFuture, MemberHash, OutgoingSnapshot, SnapshotBody,
+    SnapshotForm, Transport,
 };
 use prost::Message as _;
 use proto::{
@@ -27,12 +27,12 @@ use super::{
     snapshots,
 };
 
-/// How long a connection that was lost before must have lasted to count, as etcd's health interval.
+/// A connection that was lost before counts as stable after this time. It is etcd's health interval.
 const SETTLED: Duration = Duration::from_secs(5);
-/// How often a new leader is looked for.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Polling interval during a leadership transfer.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Makes the transport and begins to talk with the members that are known.
+/// Creates the transport and connects to the known members.
 pub(crate) fn start(shared: &Arc<Shared>, client: Client, members: &[Member]) -> Arc<Transport> {
     let settings = &shared.settings;
     let config = Config {
@@ -55,8 +55,8 @@ pub(crate) fn start(shared: &Arc<Shared>, client: Client, members: &[Member]) ->
     transport
 }
 
-/// Follows an applied change of the members.
-pub(crate) fn follow(shared: &Shared, change: &MemberChange) {
+/// Updates the transport after a membership change is applied.
+pub(crate) fn apply_member_change(shared: &Shared, change: &MemberChange) {
     let Some(transport) = shared.transport() else {
         return;
     };
@@ -69,7 +69,7 @@ pub(crate) fn follow(shared: &Shared, change: &MemberChange) {
             let traffic = traffic.find(|traffic| traffic.id == *id);
             transport.remove_peer(*id);
             shared.counters.removed_peer(*id, traffic);
-            // Its sending breaks off without a word to raft, and the log would be kept for it.
+            // A snapshot to it is aborted without a report to raft, and the WAL would be retained for it.
             shared.snapshots.forget(*id);
         }
         MemberChange::Promote(_) => {}
@@ -92,15 +92,18 @@ pub(crate) async fn versions(shared: &Shared) -> Vec<Option<Version>> {
     versions
 }
 
-/// Since when a voter can be heard.
+/// Since when a peer is connected.
 fn connected(shared: &Shared, id: u64) -> Option<Instant> {
     shared
         .transport()
         .and_then(|transport| transport.active_since(id))
 }
 
-/// How many voters are heard well `enough`, this member among them; and how many there are.
-fn heard_voters(shared: &Shared, enough: impl Fn(&Member, Instant) -> bool) -> (usize, usize) {
+/// Counts the voters whose connection satisfies `enough`, including this member. Also returns the number of all voters.
+fn count_connected_voters(
+    shared: &Shared,
+    enough: impl Fn(&Member, Instant) -> bool,
+) -> (usize, usize) {
     let published = shared.published.load();
     let own = shared.settings.member_id;
     let heard = |member: &Member| {
@@ -115,38 +118,39 @@ fn heard_voters(shared: &Shared, enough: impl Fn(&Member, Instant) -> bool) -> (
     (count, published.members.voters().count())
 }
 
-/// The same of connections that can be relied on. etcd waits for [`SETTLED`] in any case, so that right after
-/// a start the members cannot be changed. Here that is for connections that come and go: one that was never
-/// lost counts at once, when its member has told the cluster its name. Until then that member may have little
-/// of the log.
+/// Counts the voters with a stable connection, and all voters.
+///
+/// etcd always waits for [`SETTLED`], so it refuses membership changes right after a start. Cairn waits only for
+/// flapping connections. A connection that was never lost counts as soon as its member has published its name. Before
+/// that, the member may have little of the log.
 fn settled_voters(shared: &Shared) -> (usize, usize) {
     let traffic = shared.transport().map(|transport| transport.traffic());
     let traffic = traffic.unwrap_or_default();
     let was_lost = |id| traffic.iter().any(|link| link.id == id && link.lost > 0);
-    heard_voters(shared, |member, since| {
+    count_connected_voters(shared, |member, since| {
         since.elapsed() >= SETTLED || (member.is_started() && !was_lost(member.id))
     })
 }
 
-/// Whether this member has heard the leader ever since `began` or, when it leads itself, enough others
-/// for a quorum.
+/// Whether this member has been connected to the leader since `began`. On the leader, whether it has been connected to
+/// a quorum.
 pub(crate) fn connected_since(shared: &Shared, began: Instant) -> bool {
     let (leader, before) = (shared.leader(), |since| since < began);
     if leader != shared.settings.member_id {
         return connected(shared, leader).is_some_and(before);
     }
-    let (heard, voters) = heard_voters(shared, |_, since| before(since));
+    let (heard, voters) = count_connected_voters(shared, |_, since| before(since));
     heard > voters / 2
 }
 
-/// Whether the voters that can be heard would still make a quorum with one more that cannot; a
-/// member alone may always grow.
+/// Whether the connected voters would still be a quorum after adding an unreachable one. A single member can always
+/// grow.
 pub(crate) fn addition_keeps_quorum(shared: &Shared) -> bool {
     let (settled, voters) = settled_voters(shared);
     voters == 1 || settled > voters.div_ceil(2)
 }
 
-/// Whether the voters that can be heard still make a quorum without a member.
+/// Whether the connected voters are still a quorum without the member `id`.
 pub(crate) fn removal_keeps_quorum(shared: &Shared, id: u64) -> bool {
     let own = shared.settings.member_id;
     let voter = {
@@ -154,7 +158,7 @@ pub(crate) fn removal_keeps_quorum(shared: &Shared, id: u64) -> bool {
         let member = published.members.get(id);
         member.is_some_and(|member| !member.is_learner)
     };
-    // A member that cannot be heard is not part of the quorum now.
+    // An unreachable member is not part of the active quorum.
     if !voter || (id != own && connected(shared, id).is_none()) {
         return true;
     }
@@ -162,7 +166,7 @@ pub(crate) fn removal_keeps_quorum(shared: &Shared, id: u64) -> bool {
     settled.saturating_sub(1) > voters.saturating_sub(1) / 2
 }
 
-/// Has the leader promote a learner.
+/// Asks the leader to promote a learner.
 pub(crate) async fn promote_at_leader(
     shared: &Shared,
     id: u64,
@@ -175,9 +179,9 @@ pub(crate) async fn promote_at_leader(
     Ok(members.iter().map(Member::to_proto).collect())
 }
 
-/// Hands the lead to the voter that can be heard for longest, so that the others need no election
-/// timeout to find that this one is gone.
-pub(crate) async fn hand_over(shared: &Shared) {
+/// Transfers leadership to the voter with the oldest connection. The others then need no election timeout to notice
+/// that this member has stopped.
+pub(crate) async fn transfer_leadership(shared: &Shared) {
     if !shared.is_leader() {
         return;
     }
@@ -188,7 +192,7 @@ pub(crate) async fn hand_over(shared: &Shared) {
         heard.min().map(|(_, id)| id)
     };
     let Some(successor) = successor else {
-        info!("skipped leadership transfer: there is no other voter that can be heard");
+        info!("skipped leadership transfer: no other voter is reachable");
         return;
     };
     if shared.to_raft.send(RaftInput::Transfer(successor)).is_err() {
@@ -196,16 +200,16 @@ pub(crate) async fn hand_over(shared: &Shared) {
     }
     let moved = async {
         while shared.is_leader() {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     match timeout(shared.settings.election, moved).await {
         Ok(()) => info!(to = %format_args!("{successor:x}"), "leadership transferred"),
-        Err(_) => warn!("leadership transfer took too long; leaving anyway"),
+        Err(_) => warn!("leadership transfer took too long; shutting down anyway"),
     }
 }
 
-/// Answers other members.
+/// Handles requests from peers.
 struct NodeHandler {
     shared: Arc<Shared>,
 }
@@ -215,14 +219,14 @@ impl NodeHandler {
         NodeBackend::new(Arc::clone(&self.shared))
     }
 
-    /// Raft is gone only when the node ends; then nothing need be told.
-    fn tell(&self, input: RaftInput) {
+    /// Sends an input to the raft thread. That fails only during shutdown, when it no longer matters.
+    fn send_to_raft(&self, input: RaftInput) {
         let _ = self.shared.to_raft.send(input);
     }
 }
 
 impl Handler for NodeHandler {
-    fn step(&self, message: Message) -> Answer<'_, ()> {
+    fn step(&self, message: Message) -> HandlerFuture<'_, ()> {
         Box::pin(async move {
             if self.is_removed(message.from.unwrap_or_default()) {
                 return;
@@ -234,28 +238,28 @@ impl Handler for NodeHandler {
             }
             let length = message.encoded_len();
             let units = (length / PROPOSAL_UNIT + 1).min(STEP_BYTES / PROPOSAL_UNIT);
-            let room = Arc::clone(&self.shared.step_room);
-            if let Ok(room) = room.acquire_many_owned(units as u32).await {
-                self.tell(RaftInput::Step(Box::new(message), room));
+            let permit = Arc::clone(&self.shared.step_budget);
+            if let Ok(permit) = permit.acquire_many_owned(units as u32).await {
+                self.send_to_raft(RaftInput::Step(Box::new(message), permit));
             }
         })
     }
 
     fn report_unreachable(&self, id: u64) {
-        self.tell(RaftInput::Unreachable(id));
+        self.send_to_raft(RaftInput::Unreachable(id));
     }
 
     fn report_snapshot(&self, id: u64, ok: bool) {
         self.shared.snapshots.answered(id, ok);
         self.shared.counters.snapshots.send_ended(id, ok);
-        self.tell(RaftInput::Snapshot(id, ok));
+        self.send_to_raft(RaftInput::Snapshot(id, ok));
     }
 
     fn open_snapshot(
         &self,
         message: Message,
         best: SnapshotForm,
-    ) -> Answer<'_, Result<OutgoingSnapshot, String>> {
+    ) -> HandlerFuture<'_, Result<OutgoingSnapshot, String>> {
         Box::pin(snapshots::open(&self.shared, message, best))
     }
 
@@ -264,7 +268,7 @@ impl Handler for NodeHandler {
         message: Message,
         form: SnapshotForm,
         body: SnapshotBody,
-    ) -> Answer<'_, Result<(), String>> {
+    ) -> HandlerFuture<'_, Result<(), String>> {
         Box::pin(snapshots::receive(&self.shared, message, form, body))
     }
 
@@ -274,7 +278,7 @@ impl Handler for NodeHandler {
 
     fn is_removed(&self, id: u64) -> bool {
         let published = self.shared.published.load();
-        // Those that a forced start gives up may run, and lead: their log is another one by now.
+        // Members that a forced start removes may still run, and even lead. Their log has diverged.
         published.applied.index < self.shared.alone_from || published.members.is_removed(id)
     }
 
@@ -283,7 +287,11 @@ impl Handler for NodeHandler {
         published.members.iter().cloned().collect()
     }
 
-    fn promote(&self, id: u64, token: Option<String>) -> Answer<'_, Result<Vec<Member>, Error>> {
+    fn promote(
+        &self,
+        id: u64,
+        token: Option<String>,
+    ) -> HandlerFuture<'_, Result<Vec<Member>, Error>> {
         Box::pin(async move {
             let caller = token.map_or_else(Caller::default, |token| Caller::with_token(&token));
             self.backend().root(&caller).await?;
@@ -295,18 +303,18 @@ impl Handler for NodeHandler {
         })
     }
 
-    fn renew_lease(&self, id: i64) -> Answer<'_, Result<i64, Error>> {
+    fn renew_lease(&self, id: i64) -> HandlerFuture<'_, Result<i64, Error>> {
         Box::pin(async move { self.backend().renew_here(id).await })
     }
 
     fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
-    ) -> Answer<'_, Result<LeaseTimeToLiveResponse, Error>> {
+    ) -> HandlerFuture<'_, Result<LeaseTimeToLiveResponse, Error>> {
         Box::pin(async move { self.backend().time_to_live_here(request).await })
     }
 
-    fn hash_kv(&self, revision: i64) -> Answer<'_, Result<MemberHash, Error>> {
+    fn hash_kv(&self, revision: i64) -> HandlerFuture<'_, Result<MemberHash, Error>> {
         Box::pin(async move {
             let hash = self.backend().hash_at(revision).await;
             hash.inspect_err(|error| {

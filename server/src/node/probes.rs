@@ -1,4 +1,4 @@
-//! How far it is to other members, and whether their clocks agree: every few seconds, as etcd does.
+//! Probes the peers every few seconds for round-trip time and clock drift, as etcd does.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,12 +9,12 @@ use super::shared::Shared;
 
 /// Time between two probes of a member. etcd closes connections that are idle for five seconds.
 const INTERVAL: Duration = Duration::from_secs(4);
-/// Clocks that are apart by more are told of.
-const DRIFT: Duration = Duration::from_secs(1);
-/// How often that is repeated, in probes.
-const TELL_EVERY: u64 = 8;
+/// A larger clock drift is logged.
+const MAX_DRIFT: Duration = Duration::from_secs(1);
+/// The warning is repeated once in this many probes.
+const WARN_EVERY: u64 = 8;
 
-/// Probes all other members again and again.
+/// Probes all peers periodically.
 pub(crate) async fn run(shared: Arc<Shared>) {
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -34,18 +34,18 @@ pub(crate) async fn run(shared: Arc<Shared>) {
                 Arc::clone(&shared),
                 id,
                 urls,
-                count % TELL_EVERY == 0,
+                count % WARN_EVERY == 0,
             ));
         }
         count += 1;
     }
 }
 
-async fn probe(shared: Arc<Shared>, id: u64, urls: Vec<String>, tell: bool) {
+async fn probe(shared: Arc<Shared>, id: u64, urls: Vec<String>, should_warn: bool) {
     let Some(transport) = shared.transport() else {
         return;
     };
-    // One that does not answer is told of by its streams.
+    // The peer's streams already report that it is unreachable.
     let Some(answer) = transport.client().probe(&urls).await else {
         return;
     };
@@ -57,7 +57,7 @@ async fn probe(shared: Arc<Shared>, id: u64, urls: Vec<String>, tell: bool) {
         return;
     };
     let apart = now.duration_since(theirs).unsigned_abs();
-    if tell && apart > DRIFT + answer.took {
+    if should_warn && apart > MAX_DRIFT + answer.took {
         warn!("remote-peer-id" = %format_args!("{id:x}"), "clock-drift" = ?apart, rtt = ?answer.took,
             "prober found high clock drift");
     }

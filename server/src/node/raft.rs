@@ -1,5 +1,5 @@
-//! The raft thread: the only one that touches the driver. Everything that waits is gathered into
-//! one round, and each round's outputs go to the log, the peers and the apply thread.
+//! The raft thread, the only user of the driver. Each round takes all queued inputs, and sends the outputs to the WAL,
+//! the peers and the apply thread.
 
 mod rounds;
 mod still;
@@ -24,71 +24,69 @@ use tracing::{debug, info, warn};
 use wal::{OsVfs, Wal};
 
 use self::{
-    rounds::{ASK_AGAIN, Reader, Rounds},
-    still::Still,
+    rounds::{RETRY_TIMEOUT, Reader, Rounds},
+    still::StallDetector,
 };
 use super::{apply::ApplyInput, log, membership, shared::Shared};
 
-/// Inputs taken in one round, so that ticks and outputs are never far.
+/// Maximum number of inputs in one round, so that ticks and outputs are not delayed.
 const INPUTS_PER_ROUND: usize = 4096;
-/// A heartbeat that comes after more ticks than these was late, as in etcd.
+/// A heartbeat is late after more than this many ticks, as in etcd.
 const LATE_TICKS: u32 = 2;
-/// A leader that has applied nothing for so many election timeouts, with its apply thread standing still, lets
-/// another member lead.
-const STILL_ELECTIONS: u32 = 5;
+/// A leader transfers leadership when its apply thread has been stalled for this many election timeouts.
+const STALL_ELECTIONS: u32 = 5;
 
-/// A request on its way to the log.
+/// A request that waits to be proposed.
 pub(crate) struct Proposal {
     pub data: Bytes,
-    /// Nobody waits any longer than this.
+    /// The caller's deadline.
     pub deadline: Instant,
-    /// The room that it takes up until raft has it, also when whoever asked has gone.
-    pub _room: Arc<OwnedSemaphorePermit>,
-    /// Whether raft has it. Whoever asked holds this, too, until there is an answer or they give up.
+    /// Its share of the proposal budget. It is held until raft takes the proposal, even if the caller is gone.
+    pub _permit: Arc<OwnedSemaphorePermit>,
+    /// Whether raft has taken it. The caller holds a reference until it gets a reply or gives up.
     pub taken: Arc<AtomicBool>,
 }
 
 impl Proposal {
-    /// Whether somebody waits for it. What nobody waits for must not come to pass later: whoever gave it
-    /// up may have done otherwise since, by way of another member.
+    /// Whether the caller still waits. An abandoned proposal must not be committed later: its client may have written
+    /// something else since, through another member.
     fn is_awaited(&self, now: Instant) -> bool {
         Arc::strong_count(&self.taken) > 1 && self.deadline > now
     }
 }
 
-/// A request that this member has decided on by its own clock, as leader.
+/// A request that the leader makes based on its own clock, such as a lease expiry.
 pub(crate) struct Decision {
     pub id: u64,
-    /// The term in which it led.
+    /// The term in which this member was the leader.
     pub term: u64,
     pub data: Bytes,
 }
 
-/// What the raft thread is told.
+/// A message to the raft thread.
 pub(crate) enum RaftInput {
-    /// A request to be put into the log; given up when nobody waits any more.
+    /// A request to propose. It is dropped if its caller stops waiting.
     Propose(Proposal),
-    /// A request that raft takes now or never; whoever waits for it is told.
+    /// A request that raft takes now or never. Its caller gets an error if raft does not.
     Decide(Decision),
-    /// A change of the members.
+    /// A membership change.
     ConfChange {
         change: ConfChange,
         deadline: Instant,
     },
     /// Asks for the index that a linearizable read waits for.
     Read(Reader),
-    /// A message from another member, with the room that it takes up until it is stepped.
+    /// A message from a peer. It holds its share of the budget until it is stepped.
     Step(Box<Message>, OwnedSemaphorePermit),
     /// A message to a member could not be sent.
     Unreachable(u64),
-    /// A snapshot was received by a member, or was not.
+    /// Whether a member has received its snapshot.
     Snapshot(u64, bool),
-    /// A snapshot of another member, whose database is durable; answered when raft has it durably
-    /// or has no use for it.
+    /// A received snapshot whose data is durable. The sender is notified when raft has persisted or ignored it.
     Received(Box<Message>, Taken),
-    /// The log begins at this entry from now on.
+    /// The WAL now begins at this entry.
     Compacted(u64),
-    /// A write of the log is durable.
+    /// A WAL write is durable.
     Persisted(u64),
     /// Entries up to `index` are applied; conf changes among them in order, `None` for a refused
     /// one.
@@ -96,17 +94,17 @@ pub(crate) enum RaftInput {
         index: u64,
         changes: Vec<Option<ConfChange>>,
     },
-    /// The answer to a fetch.
+    /// The result of a fetch.
     Fetched(FetchRequest, Vec<Entry>),
-    /// Hand the lead to another member.
+    /// Transfer leadership to this member.
     Transfer(u64),
     /// Asks for raft's state.
     Status(oneshot::Sender<Status>),
-    /// To end.
+    /// Stop the thread.
     Stop,
 }
 
-/// Tells whether a snapshot was taken, or why not.
+/// Reports whether raft accepted a snapshot, or why not.
 pub(crate) type Taken = oneshot::Sender<Result<(), String>>;
 
 /// Sends messages to other members; never blocks.
@@ -120,35 +118,36 @@ pub(crate) struct RaftThread {
     pub to_log: Sender<Append>,
     pub to_fetch: Sender<FetchRequest>,
     pub outbox: Outbox,
-    pub held: Held,
+    pub pending: Pending,
 }
 
-/// What waits for raft to take it.
+/// Pending work of the raft thread.
 #[derive(Default)]
-pub(crate) struct Held {
+pub(crate) struct Pending {
     proposals: VecDeque<Proposal>,
     decisions: Vec<Decision>,
     changes: VecDeque<(ConfChange, Instant)>,
     readers: Vec<Reader>,
     rounds: Rounds,
-    /// Writes of the log that are under way, with when they began.
+    /// WAL writes in progress, with their start times.
     appends: VecDeque<(u64, Instant)>,
-    /// The apply thread, while entries wait for it.
-    still: Still,
-    /// Who waits for a snapshot to be taken: since this round, or until a write is durable.
+    /// Detects a stalled apply thread while entries wait for it.
+    still: StallDetector,
+    /// The waiter for a received snapshot, and the number of the WAL write that persists it. There is no number until
+    /// raft produces that write.
     received: Option<(Option<u64>, Taken)>,
-    /// Since when the clock of a leader goes on that stood still, until others confirm that it leads.
+    /// When a stalled leader resumed ticking. Cleared once a quorum confirms its leadership.
     resumed: Option<Instant>,
     stop: bool,
 }
 
 impl RaftThread {
-    /// Runs until it is told to stop, or the node cannot go on.
+    /// Runs until it is stopped, or a fatal error occurs.
     pub fn run(mut self) {
         let tick = self.shared.settings.tick;
         let mut next_tick = Instant::now() + tick;
         let mut last_tick = Instant::now();
-        while !self.held.stop {
+        while !self.pending.stop {
             let wait = next_tick.saturating_duration_since(Instant::now());
             match self.inputs.recv_timeout(wait) {
                 Ok(input) => self.take(input),
@@ -169,33 +168,33 @@ impl RaftThread {
             }
             self.decide();
             self.propose();
-            self.ask();
+            self.request_read_index();
             self.poll();
         }
     }
 
     fn take(&mut self, input: RaftInput) {
         match input {
-            RaftInput::Propose(proposal) => self.held.proposals.push_back(proposal),
-            RaftInput::Decide(decision) => self.held.decisions.push(decision),
+            RaftInput::Propose(proposal) => self.pending.proposals.push_back(proposal),
+            RaftInput::Decide(decision) => self.pending.decisions.push(decision),
             RaftInput::ConfChange { change, deadline } => {
-                self.held.changes.push_back((change, deadline));
+                self.pending.changes.push_back((change, deadline));
             }
-            RaftInput::Read(reader) => self.held.readers.push(reader),
-            RaftInput::Step(message, room) => {
+            RaftInput::Read(reader) => self.pending.readers.push(reader),
+            RaftInput::Step(message, permit) => {
                 let stepped = self.driver.step(*message);
-                drop(room);
-                self.settle("take a message", stepped);
+                drop(permit);
+                self.handle_result("take a message", stepped);
             }
             RaftInput::Unreachable(id) => self.driver.report_unreachable(id),
             RaftInput::Snapshot(id, ok) => self.driver.report_snapshot(id, ok),
             RaftInput::Received(message, taken) => {
-                // An earlier one that nobody told of is overtaken.
-                self.held.received = match self.driver.step(*message) {
+                // This replaces an earlier snapshot that is still unacknowledged.
+                self.pending.received = match self.driver.step(*message) {
                     Ok(()) => Some((None, taken)),
                     Err(error) => {
                         let _ = taken.send(Err(error.to_string()));
-                        self.settle("take a snapshot", Err(error));
+                        self.handle_result("take a snapshot", Err(error));
                         None
                     }
                 };
@@ -205,25 +204,25 @@ impl RaftThread {
             RaftInput::Applied { index, changes } => {
                 for change in changes.into_iter().flatten() {
                     let applied = self.driver.apply_conf_change(&change).map(|_| ());
-                    self.settle("change the members", applied);
+                    self.handle_result("change the members", applied);
                     self.note_reads();
                 }
                 self.driver.applied(index);
             }
             RaftInput::Fetched(request, entries) => {
                 let fetched = self.driver.fetched(request, entries);
-                self.settle("take entries from the log", fetched);
+                self.handle_result("take entries from the log", fetched);
             }
             RaftInput::Transfer(to) => self.driver.transfer_leader(to),
             RaftInput::Status(asker) => {
                 let _ = asker.send(self.driver.status());
             }
-            RaftInput::Stop => self.held.stop = true,
+            RaftInput::Stop => self.pending.stop = true,
         }
     }
 
-    /// An error that only costs a message is logged; any other ends the node.
-    fn settle(&self, action: &str, result: Result<(), consensus::Error>) {
+    /// Logs an error that only loses a message. Any other error is fatal.
+    fn handle_result(&self, action: &str, result: Result<(), consensus::Error>) {
         match result {
             Ok(()) => {}
             Err(error) if error.is_fatal() => self.shared.fatal(error),
@@ -231,8 +230,8 @@ impl RaftThread {
         }
     }
 
-    /// Counts and tells in etcd's words that a leader's heartbeats went out too late: its process or
-    /// this thread did not run.
+    /// Counts late heartbeats of a leader, and logs etcd's warning. They mean that the process or this thread did not
+    /// run.
     fn note_late(&self, since: Duration, tick: Duration) {
         let expected = LATE_TICKS * tick;
         let followers = self.shared.published.load().members.len().saturating_sub(1);
@@ -251,98 +250,110 @@ impl RaftThread {
     }
 
     fn tick(&mut self, tick: Duration) {
-        let oldest = self.held.appends.front().map(|(_, began)| began.elapsed());
+        let oldest = self
+            .pending
+            .appends
+            .front()
+            .map(|(_, began)| began.elapsed());
         let age = oldest.unwrap_or_default().as_nanos() / tick.as_nanos().max(1);
         self.driver.tick(usize::try_from(age).unwrap_or(usize::MAX));
         self.note_ticked();
-        self.leave_hung_disk();
+        self.transfer_if_disk_hangs();
         let leader = self.shared.leader();
-        let (overdue, late) = self.held.rounds.overdue(leader, Instant::now());
-        self.ask_again(overdue);
+        let (overdue, late) = self.pending.rounds.overdue(leader, Instant::now());
+        self.retry_read_index(overdue);
         if late > 0 {
-            warn!(reads = late, "retry-timeout" = ?ASK_AGAIN,
+            warn!(reads = late, "retry-timeout" = ?RETRY_TIMEOUT,
                 "waiting for ReadIndex response took too long, retrying");
         }
     }
 
-    fn ask_again(&mut self, rounds: Vec<u64>) {
+    fn retry_read_index(&mut self, rounds: Vec<u64>) {
         for number in rounds {
-            // Removed members answer nobody; their readers time out.
+            // This fails on a removed member. Its readers time out.
             let _ = self.driver.read_index(number);
         }
     }
 
-    /// A leader commits with a log disk that is well while the disk of its data hangs, and answers nothing.
-    fn leave_hung_disk(&mut self) {
+    /// Transfers leadership if the data disk hangs. With a healthy WAL disk, the leader would keep committing but
+    /// answer no request.
+    fn transfer_if_disk_hangs(&mut self) {
         if !self.shared.is_leader() || !self.driver.is_applying() {
-            return self.held.still.reset();
+            return self.pending.still.reset();
         }
-        let still = self.held.still.look() * self.shared.settings.tick;
-        if still < STILL_ELECTIONS * self.shared.settings.election {
+        let still = self.pending.still.sample() * self.shared.settings.tick;
+        if still < STALL_ELECTIONS * self.shared.settings.election {
             return;
         }
-        self.held.still.reset();
+        self.pending.still.reset();
         let status = self.driver.status();
         let others = status.peers.iter();
         let others = others.filter(|peer| peer.id != status.id && !peer.is_learner);
         let active = others.filter(|peer| peer.recent_active);
         if let Some(next) = active.max_by_key(|peer| peer.matched) {
             warn!(to = %format_args!("{:x}", next.id), ?still,
-                "nothing is applied here: the disk of the data seems to hang; another member is to lead");
+                "no entries are being applied: the data disk seems to hang; transferring leadership");
             self.driver.transfer_leader(next.id);
         }
     }
 
-    /// Notes that the clock goes on. If it had stood still at a leader, another one may lead by now,
-    /// whose word waits in a socket yet: then that is noted when others have said who leads.
+    /// Records a tick. A leader that was stalled may have been replaced, and the new leader's message may still wait in
+    /// a socket. In that case the tick is recorded only after the leadership is confirmed.
     fn note_ticked(&mut self) {
         if self.driver.is_stalled() {
             return;
         }
         let shared = &self.shared;
         if shared.is_leader() && !shared.is_active() && !self.driver.reads_alone() {
-            self.held.resumed.get_or_insert_with(Instant::now);
+            self.pending.resumed.get_or_insert_with(Instant::now);
         }
-        if self.held.resumed.is_none() {
+        if self.pending.resumed.is_none() {
             shared.set_ticked();
         }
     }
 
-    /// Takes the answer to a question that was asked at `asked` for a word on who leads.
+    /// Treats the response to a ReadIndex request, sent at `asked`, as a confirmation of leadership.
     fn note_confirmed(&mut self, asked: Instant) {
-        if self.held.resumed.take_if(|since| *since <= asked).is_some() {
+        if self
+            .pending
+            .resumed
+            .take_if(|since| *since <= asked)
+            .is_some()
+        {
             self.shared.set_ticked();
         }
     }
 
-    /// Hands raft what this member decided as leader. Nothing of it waits, or it could reach the next
-    /// leader, who may have renewed since what this one took for ended.
+    /// Proposes the leader's clock-based requests. They are never queued, or they could reach the next leader, which
+    /// may have renewed a lease that this one considered expired.
     fn decide(&mut self) {
-        let decisions = std::mem::take(&mut self.held.decisions);
+        let decisions = std::mem::take(&mut self.pending.decisions);
         for of_term in decisions.chunk_by(|one, next| one.term == next.term) {
             let entries = of_term.iter().map(|one| one.data.clone()).collect();
             if let Err(error) = self.driver.propose_as_leader(of_term[0].term, entries) {
-                debug!(%error, "what was decided by the clock is dropped");
+                debug!(%error, "dropped lease expiries or checkpoints that raft did not accept");
                 let refused = of_term.iter().map(|one| (one.id, Err(Error::NotLeader)));
                 self.shared.answer(refused.collect());
             }
         }
     }
 
-    /// Hands raft all that waits, as one message. What it does not take now waits on.
+    /// Proposes all pending requests as one message. If raft refuses them, they stay queued.
     fn propose(&mut self) {
         let now = Instant::now();
-        let (held, shared) = (&mut self.held, &self.shared);
-        held.proposals.retain(|proposal| proposal.is_awaited(now));
-        held.changes.retain(|(change, deadline)| {
+        let (pending, shared) = (&mut self.pending, &self.shared);
+        pending
+            .proposals
+            .retain(|proposal| proposal.is_awaited(now));
+        pending.changes.retain(|(change, deadline)| {
             *deadline > now && shared.is_awaited(change.id.unwrap_or_default())
         });
-        if !self.held.proposals.is_empty() {
-            let entries = self.held.proposals.iter();
+        if !self.pending.proposals.is_empty() {
+            let entries = self.pending.proposals.iter();
             let entries = entries.map(|proposal| proposal.data.clone());
             match self.driver.propose(entries.collect()) {
                 Ok(()) => {
-                    for proposal in self.held.proposals.drain(..) {
+                    for proposal in self.pending.proposals.drain(..) {
                         proposal.taken.store(true, Ordering::Release);
                     }
                 }
@@ -350,15 +361,15 @@ impl RaftThread {
                 Err(error) => debug!(%error, "proposals wait"),
             }
         }
-        while let Some((change, _)) = self.held.changes.front() {
+        while let Some((change, _)) = self.pending.changes.front() {
             if let Err(refusal) = membership::admit(&self.shared, change) {
                 let id = change.id.unwrap_or_default();
                 self.shared.answer(vec![(id, Err(refusal))]);
-                self.held.changes.pop_front();
+                self.pending.changes.pop_front();
                 continue;
             }
             match self.driver.propose_conf_change(change) {
-                Ok(()) => self.held.changes.pop_front(),
+                Ok(()) => self.pending.changes.pop_front(),
                 Err(error) if error.is_fatal() => return self.shared.fatal(error),
                 Err(error) => {
                     debug!(%error, "a membership change waits");
@@ -368,18 +379,20 @@ impl RaftThread {
         }
     }
 
-    /// Sends one question for all readers that came since the last.
-    fn ask(&mut self) {
-        if self.held.readers.is_empty() {
+    /// Sends one ReadIndex request for all readers that arrived since the last one.
+    fn request_read_index(&mut self) {
+        if self.pending.readers.is_empty() {
             return;
         }
-        let readers = std::mem::take(&mut self.held.readers);
+        let readers = std::mem::take(&mut self.pending.readers);
         let ctx = self.shared.next_id();
         if let Err(error) = self.driver.read_index(ctx) {
             debug!(%error, "reads go unanswered");
         }
         let leader = self.shared.leader();
-        self.held.rounds.begin(ctx, readers, leader, Instant::now());
+        self.pending
+            .rounds
+            .begin(ctx, readers, leader, Instant::now());
     }
 
     fn poll(&mut self) {
@@ -387,28 +400,29 @@ impl RaftThread {
             self.handle(output);
             failpoint::RAFT_BEFORE_ADVANCE.hit();
         }
-        // Raft had no use for it, if it is not on its way to the log.
-        self.tell_received(|durable_at| durable_at.is_none());
+        // A snapshot without a WAL write was ignored by raft.
+        self.acknowledge_snapshot(|durable_at| durable_at.is_none());
     }
 
     fn handle(&mut self, output: Output) {
         if let Some(soft) = output.soft {
             let led = self.shared.is_leader();
             self.shared.set_soft(soft);
-            self.held.resumed = None;
+            self.pending.resumed = None;
             if soft.leader != 0 {
-                let lost = self.held.rounds.led_by(soft.leader, Instant::now());
-                self.ask_again(lost);
+                let lost = self.pending.rounds.led_by(soft.leader, Instant::now());
+                self.retry_read_index(lost);
             }
             info!(leader = %format_args!("{:x}", soft.leader), term = soft.term,
                 role = ?soft.role, "raft state changed");
             if led {
-                // Nothing may end by the clock of a member that does not lead, and in a new term it begins to
-                // count when all of the earlier ones is applied.
+                // Only the leader's clock expires leases. In a new term, the lessor is promoted again once all entries
+                // of earlier terms are applied.
                 super::lessor(&self.shared).demote();
             }
         }
-        // Before the messages that tell others: who then asks this member waits for what they saw.
+        // Store it before sending messages. A client that saw the commit on a peer and then reads here must wait for
+        // it.
         let committed = &self.shared.raft.committed;
         committed.store(self.driver.commit(), Ordering::Release);
         self.note_reads();
@@ -420,7 +434,7 @@ impl RaftThread {
         }
         if let Some(append) = output.append {
             if append.snapshot.is_some()
-                && let Some((durable_at, _)) = &mut self.held.received
+                && let Some((durable_at, _)) = &mut self.pending.received
             {
                 *durable_at = Some(append.number);
             }
@@ -435,7 +449,7 @@ impl RaftThread {
             self.send_to_apply(ApplyInput::Entries(output.apply));
         }
         for read in output.reads {
-            if let Some((began, readers)) = self.held.rounds.answered(read.ctx) {
+            if let Some((began, readers)) = self.pending.rounds.answered(read.ctx) {
                 self.note_confirmed(began);
                 for reader in readers {
                     let _ = reader.send(read.index);
@@ -445,7 +459,7 @@ impl RaftThread {
         if let Some(request) = output.fetch
             && self.to_fetch.send(request).is_err()
         {
-            self.held.stop = true;
+            self.pending.stop = true;
         }
         for peer in output.needs_snapshot {
             let published = self.shared.published.load_full();
@@ -454,7 +468,7 @@ impl RaftThread {
                 if offered.is_err() {
                     self.shared.snapshots.ended(peer);
                 }
-                self.settle("offer a snapshot", offered);
+                self.handle_result("offer a snapshot", offered);
             }
         }
     }
@@ -466,16 +480,16 @@ impl RaftThread {
 
     fn send_to_apply(&mut self, input: ApplyInput) {
         if self.shared.to_apply.send(input).is_err() {
-            self.held.stop = true;
+            self.pending.stop = true;
         }
     }
 
-    /// Writes the log: here when nobody else has to wait for it, otherwise on the log thread.
+    /// Writes to the WAL. A single member writes in this thread, and all others use the log thread.
     fn append(&mut self, append: Append) {
-        let alone = append.then_send.is_empty() && self.held.appends.is_empty();
+        let alone = append.then_send.is_empty() && self.pending.appends.is_empty();
         if alone && self.is_only_voter() {
             let number = append.number;
-            // Two wake-ups fewer: nothing else could be done meanwhile.
+            // This saves two wake-ups, and nothing else could run meanwhile.
             match log::write(&self.wal, &self.shared, &append) {
                 Ok(()) => self.persisted(number),
                 Err(error) => self.shared.fatal(error),
@@ -483,9 +497,9 @@ impl RaftThread {
             return;
         }
         let entry = (append.number, Instant::now());
-        self.held.appends.push_back(entry);
+        self.pending.appends.push_back(entry);
         if self.to_log.send(append).is_err() {
-            self.held.stop = true;
+            self.pending.stop = true;
         }
     }
 
@@ -500,20 +514,20 @@ impl RaftThread {
 
     fn persisted(&mut self, number: u64) {
         while self
-            .held
+            .pending
             .appends
             .front()
             .is_some_and(|(oldest, _)| *oldest <= number)
         {
-            self.held.appends.pop_front();
+            self.pending.appends.pop_front();
         }
         self.driver.persisted(number);
-        self.tell_received(|durable_at| durable_at.is_some_and(|at| at <= number));
+        self.acknowledge_snapshot(|durable_at| durable_at.is_some_and(|at| at <= number));
     }
 
-    /// Tells who waits for a snapshot, if its time has come.
-    fn tell_received(&mut self, is_time: impl FnOnce(Option<u64>) -> bool) {
-        let waits = self.held.received.take_if(|(at, _)| is_time(*at));
+    /// Acknowledges the received snapshot if `is_time` accepts the number of its WAL write.
+    fn acknowledge_snapshot(&mut self, is_time: impl FnOnce(Option<u64>) -> bool) {
+        let waits = self.pending.received.take_if(|(at, _)| is_time(*at));
         if let Some((_, taken)) = waits {
             let _ = taken.send(Ok(()));
         }

@@ -1,9 +1,8 @@
-//! Reads whose answers may be long: how many there are at once, and when they have to wait.
+//! Concurrency limits and backpressure for reads with possibly large responses.
 //!
-//! How long an answer will be nobody knows before it is read. So most reads are answered at once, and
-//! one begins anew, in its turn, when there is no room for what it brought (`room.rs`), or when it
-//! brings more than [`LONG_ANSWER`] bytes while others do. So memory holds that room, a bounded number
-//! of short answers that are being made, and very few long ones.
+//! The size of a response is unknown before the read. So most reads run at once. A read is repeated in its turn if the
+//! memory budget (`room.rs`) is full, or if it exceeds [`LARGE_RESPONSE_BYTES`] bytes while other large reads run. Memory is
+//! thus bounded by the budget, a limited number of small responses in progress, and very few large ones.
 
 use std::sync::{Arc, LazyLock};
 
@@ -20,46 +19,50 @@ use state::{AuthInfo, Error, Published};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{backend::NodeBackend, shared::Snapshot};
-use crate::room::{Held, LONG_ANSWER, LONG_ANSWERS, room_of};
+use crate::room::{LARGE_RESPONSE_BYTES, LARGE_RESPONSES, Reservation, budget_for};
 
-/// A list of more keys is read away from the tasks that serve connections.
+/// A range with a higher limit is read on a blocking thread.
 const SMALL_RANGE: i64 = 16;
-/// Reads at once, away from the tasks that serve connections: for each core some that wait for the disk.
+/// Limits concurrent reads on blocking threads. Each core gets several, because they wait for the disk.
 static READS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(8 * cores()));
-/// Long ones at once.
+/// Limits concurrent large reads.
 static LONG_READS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(cores().max(2)));
-/// What a key takes in the answer to a write, about.
-const ANSWERED_KEY: u64 = 256;
+/// Estimated bytes for each key in the response to a write.
+const RESPONSE_BYTES_PER_KEY: u64 = 256;
 
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// A kind of request that only reads.
+/// A read-only request.
 pub(super) trait Reads: Send + Sized + 'static {
-    type Answer: Answer;
+    type ReadResponse: ReadResponse;
 
-    /// Whether it is read in place.
+    /// Whether it is read on the connection's task.
     fn is_small(&self) -> bool;
 
-    /// Whether a state permits it.
+    /// Checks the user's permission in a state.
     fn may_read(&self, state: &Published<Snapshot>, by: &AuthInfo) -> Result<(), Error>;
 
-    /// Reads a state; more than about so many bytes are `TooLong`.
-    fn read(&self, state: &Published<Snapshot>, most: usize) -> Result<Self::Answer, mvcc::Error>;
+    /// Reads a state. Fails with `TooLong` above roughly `max_bytes`.
+    fn read(
+        &self,
+        state: &Published<Snapshot>,
+        max_bytes: usize,
+    ) -> Result<Self::ReadResponse, mvcc::Error>;
 }
 
-/// What a read brings.
-pub(super) trait Answer: Send + 'static {
+/// The response to a read.
+pub(super) trait ReadResponse: Send + 'static {
     /// How many bytes of keys and values it has.
     fn length(&self) -> usize;
 
-    /// Keeps something until the answer is encoded for its connection, if it can.
+    /// Holds `kept` until the response is encoded for its connection, if the type supports that.
     fn keep(self, kept: impl Send + 'static) -> Self;
 }
 
 impl Reads for RangeRequest {
-    type Answer = framed::RangeResponse;
+    type ReadResponse = framed::RangeResponse;
 
     fn is_small(&self) -> bool {
         self.range_end.is_empty() || self.count_only || (1..=SMALL_RANGE).contains(&self.limit)
@@ -69,12 +72,16 @@ impl Reads for RangeRequest {
         state.auth.check_read(by, &self.key, &self.range_end)
     }
 
-    fn read(&self, state: &Published<Snapshot>, most: usize) -> Result<Self::Answer, mvcc::Error> {
-        state.view.range_framed(self, most)
+    fn read(
+        &self,
+        state: &Published<Snapshot>,
+        max_bytes: usize,
+    ) -> Result<Self::ReadResponse, mvcc::Error> {
+        state.view.range_framed(self, max_bytes)
     }
 }
 
-impl Answer for framed::RangeResponse {
+impl ReadResponse for framed::RangeResponse {
     fn length(&self) -> usize {
         self.kvs.byte_len()
     }
@@ -86,8 +93,8 @@ impl Answer for framed::RangeResponse {
 }
 
 impl Reads for TxnRequest {
-    /// With how many ranges were read.
-    type Answer = (TxnResponse, u64);
+    /// The response, and the number of ranges read.
+    type ReadResponse = (TxnResponse, u64);
 
     fn is_small(&self) -> bool {
         false
@@ -98,14 +105,18 @@ impl Reads for TxnRequest {
         state.auth.check_txn(by, self, &|_| Vec::new())
     }
 
-    fn read(&self, state: &Published<Snapshot>, most: usize) -> Result<Self::Answer, mvcc::Error> {
-        let response = state.view.txn(self, most)?;
+    fn read(
+        &self,
+        state: &Published<Snapshot>,
+        max_bytes: usize,
+    ) -> Result<Self::ReadResponse, mvcc::Error> {
+        let response = state.view.txn(self, max_bytes)?;
         let ranges = state::ranges_of(self, &response);
         Ok((response, ranges))
     }
 }
 
-impl Answer for (TxnResponse, u64) {
+impl ReadResponse for (TxnResponse, u64) {
     fn length(&self) -> usize {
         self.0.encoded_len()
     }
@@ -116,21 +127,21 @@ impl Answer for (TxnResponse, u64) {
 }
 
 impl NodeBackend {
-    /// Answers a caller from the very state that permits it.
+    /// Checks the caller's permission and reads, both on the same state.
     pub(super) async fn read_for<R: Reads>(
         &self,
         caller: &Caller,
         r: R,
-    ) -> Result<R::Answer, Error> {
+    ) -> Result<R::ReadResponse, Error> {
         let may_read = |state: &Published<Snapshot>, by: &AuthInfo| r.may_read(state, by);
         let state = self.permitted(caller, may_read).await?;
         if !r.is_small() {
             return self.read_in_turn(caller, r, state).await;
         }
-        match r.read(&state, LONG_ANSWER) {
-            Ok(answer) if has_room(&answer) => Ok(answer),
+        match r.read(&state, LARGE_RESPONSE_BYTES) {
+            Ok(answer) if fits_budget(&answer) => Ok(answer),
             Ok(_) | Err(mvcc::Error::TooLong) => self.read_in_turn(caller, r, state).await,
-            Err(error) => self.told(Err(error)),
+            Err(error) => self.map_store_error(Err(error)),
         }
     }
 
@@ -139,33 +150,33 @@ impl NodeBackend {
         caller: &Caller,
         mut r: R,
         mut state: Arc<Published<Snapshot>>,
-    ) -> Result<R::Answer, Error> {
+    ) -> Result<R::ReadResponse, Error> {
         let mut turn = Turn::at_once();
         loop {
             let answer;
-            (r, turn, answer) = aside(r, turn, state).await?;
+            (r, turn, answer) = read_on_thread(r, turn, state).await?;
             let length = match answer {
-                Ok(answer) if turn.has_room(&answer) => return Ok(turn.keep(answer)),
+                Ok(answer) if turn.fits_budget(&answer) => return Ok(turn.keep(answer)),
                 Ok(answer) => answer.length(),
-                Err(mvcc::Error::TooLong) => LONG_ANSWER,
-                Err(error) => return self.told(Err(error)),
+                Err(mvcc::Error::TooLong) => LARGE_RESPONSE_BYTES,
+                Err(error) => return self.map_store_error(Err(error)),
             };
             drop(turn);
             turn = Turn::wait(length).await?;
-            // Nobody holds a state while it waits.
+            // Load the state again: a read must not hold one while it waits.
             let may_read = |state: &Published<Snapshot>, by: &AuthInfo| r.may_read(state, by);
             state = self.permitted(caller, may_read).await?;
         }
     }
 
-    /// Bytes that the answer to a write will have, about: as many as it has keys.
+    /// Estimates the size of the response to a write from its number of keys.
     pub(super) fn answer_bytes(&self, r: &InternalRaftRequest) -> usize {
         let keys = match (&r.txn, &r.delete_range) {
             (Some(txn), _) => self.keys_of(txn),
             (_, Some(delete)) => self.deleted_keys(delete),
             _ => 0,
         };
-        usize::try_from(keys * ANSWERED_KEY).unwrap_or(usize::MAX)
+        usize::try_from(keys * RESPONSE_BYTES_PER_KEY).unwrap_or(usize::MAX)
     }
 
     fn keys_of(&self, r: &TxnRequest) -> u64 {
@@ -193,45 +204,47 @@ impl NodeBackend {
     }
 }
 
-/// What a read has of what is shared out.
+/// The permits that a read holds.
 struct Turn {
-    /// For an answer of any length.
+    /// Allows a response of any size.
     long: Option<SemaphorePermit<'static>>,
-    /// Room for the answer.
-    held: Option<Held>,
+    /// Memory reserved for the response.
+    held: Option<Reservation>,
 }
 
 impl Turn {
-    /// A turn that nobody waits for. Who can have one for a long answer need not begin anew when its
-    /// answer turns out to be one.
+    /// A turn without waiting. It takes a permit for a large read if one is free, which avoids a second read if the
+    /// response turns out large.
     fn at_once() -> Self {
         let long = LONG_READS.try_acquire().ok();
         Self {
-            long: long.filter(|_| !LONG_ANSWERS.is_full()),
+            long: long.filter(|_| !LARGE_RESPONSES.is_full()),
             held: None,
         }
     }
 
-    /// Waits for a turn that is good for an answer of such a length.
+    /// Waits for the permits that a response of `length` bytes needs.
     async fn wait(length: usize) -> Result<Self, Error> {
         let long = match length {
-            ..LONG_ANSWER => None,
+            ..LARGE_RESPONSE_BYTES => None,
             _ => Some(LONG_READS.acquire().await.map_err(|_| Error::Stopped)?),
         };
-        let held = match room_of(length) {
-            Some(room) => Some(room.take(length).await),
+        let held = match budget_for(length) {
+            Some(budget) => Some(budget.take(length).await),
             None => None,
         };
         Ok(Self { long, held })
     }
 
-    fn has_room(&self, answer: &impl Answer) -> bool {
-        self.held.is_some() || has_room(answer)
+    fn fits_budget(&self, answer: &impl ReadResponse) -> bool {
+        self.held.is_some() || fits_budget(answer)
     }
 
-    /// Lets the next one follow when the answer is encoded for its connection, which then counts it.
-    fn keep<A: Answer>(mut self, answer: A) -> A {
-        self.long = self.long.filter(|_| answer.length() >= LONG_ANSWER);
+    /// Holds the permits until the response is encoded. From then on its connection counts it.
+    fn keep<A: ReadResponse>(mut self, answer: A) -> A {
+        self.long = self
+            .long
+            .filter(|_| answer.length() >= LARGE_RESPONSE_BYTES);
         match self {
             Self {
                 long: None,
@@ -242,23 +255,26 @@ impl Turn {
     }
 }
 
-/// Whether nobody has to wait for the room that an answer takes.
-fn has_room(answer: &impl Answer) -> bool {
-    room_of(answer.length()).is_none_or(|room| !room.is_full())
+/// Whether the memory budget accepts a response without waiting.
+fn fits_budget(answer: &impl ReadResponse) -> bool {
+    budget_for(answer.length()).is_none_or(|budget| !budget.is_full())
 }
 
-/// Reads a state away from the tasks that serve connections. A read whose caller has gone goes on, and
-/// has its turn until it ends.
-async fn aside<R: Reads>(
+/// Reads a state on a blocking thread. If the caller disconnects, the read continues and keeps its permits until it
+/// ends.
+async fn read_on_thread<R: Reads>(
     r: R,
     turn: Turn,
     state: Arc<Published<Snapshot>>,
-) -> Result<(R, Turn, Result<R::Answer, mvcc::Error>), Error> {
+) -> Result<(R, Turn, Result<R::ReadResponse, mvcc::Error>), Error> {
     let one = READS.acquire().await.map_err(|_| Error::Stopped)?;
     let read = tokio::task::spawn_blocking(move || {
         let _one = one;
-        let most = turn.long.as_ref().map_or(LONG_ANSWER, |_| usize::MAX);
-        let answer = r.read(&state, most);
+        let max_bytes = turn
+            .long
+            .as_ref()
+            .map_or(LARGE_RESPONSE_BYTES, |_| usize::MAX);
+        let answer = r.read(&state, max_bytes);
         (r, turn, answer)
     });
     read.await.map_err(|_| Error::Stopped)

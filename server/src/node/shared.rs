@@ -1,4 +1,4 @@
-//! What the threads of a node and its clients' tasks share.
+//! The state that a node's threads and request tasks share.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,20 +29,19 @@ use super::{
 };
 use crate::{failure::Failure, memory::Shares};
 
-/// The state of the keys that readers hold.
+/// The engine snapshot that readers hold.
 pub(crate) type Snapshot = <RocksEngine as Engine>::Snapshot;
-/// Bytes of proposals that may be on their way; then callers wait.
+/// Maximum bytes of proposals in flight. Further callers wait.
 pub(crate) const PROPOSAL_BYTES: usize = 64 << 20;
-/// The unit in which they are counted.
+/// Bytes for each semaphore permit.
 pub(crate) const PROPOSAL_UNIT: usize = 1 << 10;
-/// Bytes of messages from other members that may wait for raft; then their streams wait.
+/// Maximum bytes of peer messages queued for raft. Beyond that, peer streams are not read.
 pub(crate) const STEP_BYTES: usize = 64 << 20;
-/// A member that leads has heard of it if another one does, unless its own raft stood still for more
-/// ticks than these, as in etcd.
+/// As in etcd, a leader trusts its own leadership unless raft has been stalled for more than this many ticks.
 const ACTIVE_TICKS: u32 = 3;
-/// Beyond so many entries that are committed and not applied new requests are refused, as in etcd.
+/// New requests are refused while more committed entries than this are unapplied, as in etcd.
 pub(crate) const MAX_APPLY_GAP: u64 = 5000;
-/// The same of revocations of leases, which make room, where the gate `PriorityRequest` is open.
+/// The limit for lease revocations, which free resources, with the feature gate `PriorityRequest`.
 pub(crate) const MAX_PRIORITY_GAP: u64 = 2 * MAX_APPLY_GAP;
 
 type Waiter = oneshot::Sender<Result<Reply, Error>>;
@@ -62,64 +61,63 @@ pub(crate) struct Settings {
     pub max_concurrent_streams: u32,
     pub quota_bytes: i64,
     pub strict_reconfig: bool,
-    /// etcd's gates of these names.
+    /// etcd's feature gates of the same names.
     pub fast_lease_keep_alive: bool,
     pub priority_request: bool,
     pub stop_service_on_defrag: bool,
-    /// From when on the log tells what was slow.
+    /// The thresholds for logging slow requests.
     pub slow: api::Slow,
-    /// As etcd's metric shows them: name, stage, whether it is open.
+    /// For etcd's metric: name, stage, and whether it is enabled.
     pub feature_gates: Vec<(&'static str, &'static str, bool)>,
-    /// After so long a stream of another member that brings nothing is left.
+    /// A peer stream is closed after this time without data.
     pub peer_read_timeout: Duration,
 }
 
 impl Settings {
-    /// How long a request may take: time for the disk and for two elections, as in etcd.
+    /// The request timeout: time for the disk and for two elections, as in etcd.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election
     }
 }
 
-/// Who leads, as last heard from raft. Every field stands alone; readers need no consistent set.
+/// The last known raft state. The fields are independent, and readers need no consistent set.
 #[derive(Debug)]
 pub(crate) struct RaftState {
     pub leader: AtomicU64,
     pub term: AtomicU64,
     role: AtomicU8,
-    /// The last entry that is known to be committed, noted before others are told.
+    /// The commit index. It is stored before peers learn of it.
     pub committed: AtomicU64,
-    /// Whether linearizable reads wait for that one and ask nobody: see
-    /// [`consensus::Driver::reads_alone`]. Taken back before anything leaves this member by which
-    /// another one could lead.
+    /// Whether linearizable reads skip ReadIndex and only wait for `committed`. See [`consensus::Driver::reads_alone`].
+    /// It is cleared before this member sends anything that could let another member become leader.
     pub reads_alone: AtomicBool,
     /// When the leader was lost, in milliseconds since the origin; 0 while there is one.
     leader_lost_ms: AtomicU64,
     /// When the last leader was elected, likewise.
     leader_elected_ms: AtomicU64,
     pub leader_changes: AtomicU64,
-    /// When raft's clock last went on, likewise.
+    /// When raft last ticked, likewise.
     ticked_ms: AtomicU64,
 }
 
-/// One node.
+/// The shared state of one node.
 pub(crate) struct Shared {
     pub settings: Settings,
-    /// The engine in use; a snapshot that is installed brings its own.
+    /// The current engine. Installing a snapshot replaces it.
     pub engine: ArcSwap<RocksEngine>,
-    /// What is on its way to and from other members.
+    /// Snapshots in transfer to and from peers.
     pub snapshots: Snapshots,
     pub published: ArcSwap<Published<Snapshot>>,
-    /// What the log holds, beside the threads that write it.
+    /// Reads the WAL concurrently with its writers.
     pub log: Reader<OsVfs>,
-    /// When which entry was the last one.
+    /// The times at which entries were applied.
     pub journal: Journal,
     pub raft: RaftState,
     pub applied: AtomicU64,
-    /// Until this entry is applied other members are not listened to: it removes them.
+    /// After `--force-new-cluster`, peers are ignored until this entry, which removes them, is applied.
     pub alone_from: u64,
     pub lessor: Arc<StdMutex<Lessor>>,
-    /// Whether it counts who makes a call, as of what is published.
+    /// Whether authentication is enabled in the published state.
     pub auth_enabled: AtomicBool,
     pub access: Access,
     /// For metrics.
@@ -129,12 +127,12 @@ pub(crate) struct Shared {
     pub meter: Arc<api::Meter>,
     pub to_raft: Sender<RaftInput>,
     pub to_apply: Sender<ApplyInput>,
-    pub proposal_room: Arc<Semaphore>,
-    pub step_room: Arc<Semaphore>,
+    pub proposal_budget: Arc<Semaphore>,
+    pub step_budget: Arc<Semaphore>,
     transport: OnceLock<Arc<Transport>>,
-    /// The revision up to which compacted rows are gone, with their hash known.
+    /// The revision up to which compacted rows are deleted and their hash is stored.
     pub compacted: watch::Sender<i64>,
-    /// Set when the node is to end, with why.
+    /// The reason, once the node must stop.
     pub ended: watch::Sender<Option<Ended>>,
     pub stopping: AtomicBool,
     request_ids: Mutex<RequestIds>,
@@ -143,22 +141,22 @@ pub(crate) struct Shared {
     origin: Instant,
 }
 
-/// Why a node ends.
+/// Why a node stops.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// It was asked to.
+    /// Shutdown was requested.
     Asked,
     /// It was removed from the cluster.
     Removed,
-    /// It cannot go on.
+    /// A fatal error occurred.
     Fatal(Failure),
 }
 
-/// What [`Shared::new`] is made of.
+/// The arguments of [`Shared::new`].
 pub(crate) struct Parts {
     pub settings: Settings,
     pub engine: Arc<RocksEngine>,
-    /// Where snapshots of other members are kept.
+    /// The folder for received snapshots.
     pub snapshot_folder: PathBuf,
     pub published: Arc<Published<Snapshot>>,
     pub log: Reader<OsVfs>,
@@ -167,9 +165,9 @@ pub(crate) struct Parts {
     pub lessor: Arc<StdMutex<Lessor>>,
     pub access: Access,
     pub tls: Vec<Arc<Tls>>,
-    /// Whether the time of each call is taken.
+    /// Whether the duration of each call is measured.
     pub extensive_metrics: bool,
-    /// What clients may hold of this process' memory.
+    /// The memory budget for clients.
     pub shares: Shares,
     pub to_raft: Sender<RaftInput>,
     pub to_apply: Sender<ApplyInput>,
@@ -216,8 +214,8 @@ impl Shared {
                 parts.extensive_metrics,
                 parts.shares.requests,
             )),
-            proposal_room: Arc::new(Semaphore::new(PROPOSAL_BYTES / PROPOSAL_UNIT)),
-            step_room: Arc::new(Semaphore::new(STEP_BYTES / PROPOSAL_UNIT)),
+            proposal_budget: Arc::new(Semaphore::new(PROPOSAL_BYTES / PROPOSAL_UNIT)),
+            step_budget: Arc::new(Semaphore::new(STEP_BYTES / PROPOSAL_UNIT)),
             transport: OnceLock::new(),
             ended: watch::Sender::new(None),
             stopping: AtomicBool::new(false),
@@ -227,8 +225,8 @@ impl Shared {
         }
     }
 
-    /// Shows readers another state. Who makes a call counts from before it can be read, and until
-    /// nothing of it can be read any more.
+    /// Publishes a new state. `auth_enabled` is set before a state with authentication becomes visible, and cleared
+    /// only after that state is replaced.
     pub fn publish(&self, published: Arc<Published<Snapshot>>) {
         let enabled = published.auth.is_enabled();
         let revision = published.auth.revision();
@@ -244,18 +242,18 @@ impl Shared {
         }
     }
 
-    /// Joins the node and its transport, once, before any thread runs.
+    /// Sets the transport, once, before any thread runs.
     pub fn set_transport(&self, transport: Arc<Transport>) {
-        // A second one cannot be: there is one caller.
+        // Cannot fail: there is only one caller.
         let _ = self.transport.set(transport);
     }
 
-    /// How other members are reached; `None` only while the node is being made.
+    /// The peer transport. `None` only while the node starts.
     pub fn transport(&self) -> Option<&Arc<Transport>> {
         self.transport.get()
     }
 
-    /// The peer URLs of another member that leads; `None` when none does or this one does.
+    /// The leader's peer URLs. `None` if there is no leader, or this member is the leader.
     pub fn leader_urls(&self) -> Option<Vec<String>> {
         let leader = self.leader();
         if leader == self.settings.member_id {
@@ -268,7 +266,7 @@ impl Shared {
             .map(|member| member.peer_urls.clone())
     }
 
-    /// Time since the node's origin: what leases count by.
+    /// Time since the node started. Leases use this clock.
     pub fn now(&self) -> Duration {
         self.origin.elapsed()
     }
@@ -278,18 +276,18 @@ impl Shared {
         (self.now().as_millis() as u64).max(1)
     }
 
-    /// An ID for a request, unlike any other in the cluster.
+    /// A request ID that is unique in the cluster.
     pub fn next_id(&self) -> u64 {
         self.request_ids.lock().next_id()
     }
 
-    /// Ends the node: nothing true can be said any more.
+    /// Stops the node after an error that makes its responses unreliable.
     pub fn fatal(&self, why: impl Into<Box<dyn StdError + Send + Sync>>) {
         let why: Box<dyn StdError + Send + Sync> = why.into();
         self.end(Ended::Fatal(Failure::of(&*why)));
     }
 
-    /// Ends the node; the first reason counts.
+    /// Stops the node. The first reason wins.
     pub fn end(&self, why: Ended) {
         self.ended.send_if_modified(|ended| {
             let first = ended.is_none();
@@ -300,7 +298,7 @@ impl Shared {
         });
     }
 
-    /// Registers who waits for the reply of a request.
+    /// Registers a waiter for the reply of a request.
     pub fn wait_for(&self, id: u64) -> Waiting<'_> {
         let (waiter, reply) = oneshot::channel();
         self.waiters.lock().insert(id, waiter);
@@ -312,7 +310,7 @@ impl Shared {
         }
     }
 
-    /// Whether anyone waits for the reply of a request.
+    /// Whether a request still has a waiter.
     pub fn is_awaited(&self, id: u64) -> bool {
         self.waiters.lock().contains_key(&id)
     }
@@ -322,24 +320,24 @@ impl Shared {
         self.waiters.lock().len()
     }
 
-    /// Answers those who wait.
+    /// Sends replies to their waiters.
     pub fn answer(&self, replies: Vec<(u64, Result<Reply, Error>)>) {
-        let mut told = Vec::with_capacity(replies.len());
+        let mut answered = Vec::with_capacity(replies.len());
         {
             let mut waiters = self.waiters.lock();
             for (id, reply) in replies {
                 if let Some(waiter) = waiters.remove(&id) {
-                    told.push((waiter, reply));
+                    answered.push((waiter, reply));
                 }
             }
         }
-        for (waiter, reply) in told {
+        for (waiter, reply) in answered {
             // A caller that has given up needs no answer.
             let _ = waiter.send(reply);
         }
     }
 
-    /// Notes that everything up to an entry is applied and published, and wakes who waits for it.
+    /// Records that all entries up to `index` are applied and published, and wakes their waiters.
     pub fn set_applied(&self, index: u64) {
         self.applied.store(index, Ordering::Release);
         let reached = {
@@ -362,7 +360,7 @@ impl Shared {
         }
         let reached = {
             let mut waiters = self.applied_waiters.lock();
-            // Looked at again under the lock: set_applied stores before it takes it.
+            // Check again under the lock: set_applied stores the index before it locks.
             if self.applied.load(Ordering::Acquire) >= index {
                 return;
             }
@@ -375,7 +373,7 @@ impl Shared {
         let _ = reached.await;
     }
 
-    /// Takes what raft says of itself.
+    /// Stores raft's soft state.
     pub fn set_soft(&self, soft: SoftState) {
         let raft = &self.raft;
         raft.term.store(soft.term, Ordering::Release);
@@ -394,23 +392,22 @@ impl Shared {
         }
     }
 
-    /// Who leads; 0 when nobody does.
+    /// The leader's ID, or 0 if there is none.
     pub fn leader(&self) -> u64 {
         self.raft.leader.load(Ordering::Acquire)
     }
 
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub fn is_leader(&self) -> bool {
         self.raft.role.load(Ordering::Acquire) == Role::Leader as u8
     }
 
-    /// Notes that raft's clock goes on.
+    /// Records a raft tick.
     pub fn set_ticked(&self) {
         self.raft.ticked_ms.store(self.now_ms(), Ordering::Release);
     }
 
-    /// Whether raft's clock has gone on until now. It stands still with the process, and while the
-    /// disk does not write.
+    /// Whether raft has ticked recently. Ticks stop while the process is paused or WAL writes hang.
     pub fn is_active(&self) -> bool {
         let ticked = Duration::from_millis(self.raft.ticked_ms.load(Ordering::Acquire));
         self.now().saturating_sub(ticked) <= ACTIVE_TICKS * self.settings.tick
@@ -423,7 +420,7 @@ impl Shared {
         (lost != 0).then(|| since(lost))
     }
 
-    /// What a caller is told whose request began at `began` and did not end in time.
+    /// The error for a request that started at `began` and timed out.
     pub fn timeout_since(&self, began: Duration) -> Error {
         let elected = Duration::from_millis(self.raft.leader_elected_ms.load(Ordering::Acquire));
         let lost = elected.saturating_sub(2 * self.settings.election);
@@ -438,29 +435,28 @@ impl Shared {
     }
 }
 
-/// Who waits for the reply of a request. One that is dropped before waits no more: its time is over,
-/// or its client has gone.
+/// A waiter for the reply of a request. Dropping it, after a timeout or a disconnect, unregisters it.
 pub(crate) struct Waiting<'a> {
     shared: &'a Shared,
     id: u64,
-    /// Until it came.
+    /// `None` once the reply has arrived.
     reply: Option<oneshot::Receiver<Result<Reply, Error>>>,
-    /// Whether it is a failed proposal when it is given up.
+    /// Whether dropping it early counts as a failed proposal.
     counted: bool,
 }
 
 impl Waiting<'_> {
-    /// Counts it as a failed proposal when it is given up: etcd does so for requests, and not for
-    /// changes of members.
+    /// Counts a failed proposal if the waiter is dropped early. etcd does that for requests, but not for membership
+    /// changes.
     pub fn counted(mut self) -> Self {
         self.counted = true;
         self
     }
 
-    /// The reply.
+    /// Waits for the reply.
     ///
     /// # Errors
-    /// The request's; [`Error::Stopped`] when this member ends.
+    /// The request failed. [`Error::Stopped`] if this member stops.
     pub async fn reply(mut self) -> Result<Reply, Error> {
         let Some(reply) = &mut self.reply else {
             return Err(Error::Stopped);

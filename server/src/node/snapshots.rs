@@ -1,6 +1,5 @@
-//! The state as a whole: as a database file of etcd's for clients and for members that are behind, as the engine's own
-//! files for those members that take them, and what comes from other members until it has taken the place of this one's
-//! state.
+//! Sends and receives snapshots. Clients and lagging members get a database file in etcd's format. Members that support
+//! it get the engine's own files instead. A received snapshot is stored until it is installed.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -17,7 +16,7 @@ use api::backend::SnapshotRoom;
 use aws_lc_rs::digest;
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
-use peer::{OutgoingSnapshot, STANDSTILL, SnapshotBody, SnapshotForm, snapshot_index};
+use peer::{OutgoingSnapshot, STALL_TIMEOUT, SnapshotBody, SnapshotForm, snapshot_index};
 use proto::raftpb::{self, Message};
 use record::room::{self, Transfer};
 use state::Published;
@@ -41,28 +40,28 @@ use super::{
 };
 use crate::{database, engine_files, failure};
 
-/// Snapshots that are sent to members at once: each reads all of the state.
+/// Maximum number of concurrent snapshots to members. Each reads the whole state.
 const MAX_SENDS: usize = 2;
-/// Database files that are made for clients at once; who asks for another one waits.
+/// Maximum number of concurrent snapshots to clients. Further requests wait.
 const MAX_FOR_CLIENTS: usize = 2;
-/// Entries behind a snapshot are kept for so long after its end: its receiver has to install it
-/// before it asks for them. An offer that raft does not take up is held as long.
+/// The entries after a snapshot are kept this long after the transfer, because the receiver installs it before it
+/// requests them. An offer that raft does not use is held equally long.
 const KEPT_AFTER: Duration = Duration::from_secs(30);
-/// Bytes of a database file that go out together.
+/// Size of each chunk of a snapshot.
 const PIECE_BYTES: usize = 256 << 10;
-/// Pieces that wait for whoever reads them.
+/// Maximum number of queued chunks.
 const WAITING_PIECES: usize = 4;
-/// After so long a member is sent the next snapshot that did not take the last one, as when it has no room;
-/// after twice that if it does not take the next one either, and so on up to `LATEST`.
-const AGAIN: Duration = Duration::from_millis(500);
-const LATEST: Duration = Duration::from_secs(16);
-/// Bytes that come between two looks at the disk.
-const LOOK_EVERY: u64 = 16 << 20;
-/// The end of the name of a database that came from another member, as in etcd.
+/// Backoff after a member refuses a snapshot, for example for lack of disk space. It doubles with each refusal, up to
+/// [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(16);
+/// Bytes received between two checks of the free space.
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
+/// Suffix of a received database, as in etcd.
 const RECEIVED: &str = ".snap.db";
-/// The end of the name of a folder with the engine files of another member.
+/// Suffix of a folder with received engine files.
 const RECEIVED_FILES: &str = ".snap.engine";
-/// The end of its name while it comes.
+/// Extension of a snapshot while it is being received.
 const PART: &str = "part";
 /// Prefixes of temporary files of etcd: received snapshots and defragmentations. etcd removes them when it starts.
 const UNFINISHED: [&str; 2] = ["tmp", "db.tmp"];
@@ -70,13 +69,13 @@ const UNFINISHED: [&str; 2] = ["tmp", "db.tmp"];
 /// A snapshot for one member.
 struct Send {
     index: u64,
-    /// What is sent; nothing once it is over, or has files of its own.
+    /// The state to send. `None` after the transfer, or when a checkpoint is sent instead.
     state: Option<Arc<Published<Snapshot>>>,
     is_over: bool,
     /// When it was offered, then when it was opened or ended.
     at: Instant,
     opened: bool,
-    /// When the next one may be offered, as long as this one and those right before it were not taken.
+    /// The backoff before the next offer. It grows with each consecutive refusal.
     pause: Duration,
 }
 
@@ -90,7 +89,7 @@ impl Send {
     }
 }
 
-/// What is on its way to and from other members.
+/// Snapshots in transfer to and from peers.
 pub(crate) struct Snapshots {
     folder: PathBuf,
     sends: Mutex<HashMap<u64, Send>>,
@@ -102,7 +101,7 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Keeps what comes in `folder`.
+    /// Stores received snapshots in `folder`.
     pub fn new(folder: PathBuf) -> Self {
         Self {
             folder,
@@ -114,7 +113,7 @@ impl Snapshots {
         }
     }
 
-    /// Notes whether a member sends and takes engine files.
+    /// Records whether a member supports engine files.
     pub fn note_form(&self, member: u64, has_files: bool) {
         let mut without = self.without_files.lock();
         if has_files {
@@ -124,10 +123,11 @@ impl Snapshots {
         };
     }
 
-    /// Notes how much space is free for a snapshot, beside an engine of `engine` bytes with the state `published`.
-    pub fn note_room(&self, free: u64, engine: u64, published: &Published<Snapshot>) {
+    /// Records the free space and the space that a snapshot needs. `engine` is the size of the engine that holds
+    /// `published`.
+    pub fn record_space(&self, free: u64, engine: u64, published: &Published<Snapshot>) {
         let members = &published.members;
-        // Before a member has answered it counts as one of this version.
+        // A member counts as the same version until it has answered a probe.
         let older = self.without_files.lock();
         let transfer = if members.iter().any(|member| older.contains(&member.id)) {
             Transfer::Database
@@ -136,26 +136,26 @@ impl Snapshots {
         };
         let database = u64::try_from(published.view.size()).unwrap_or_default();
         let needed = match members.len() {
-            // Nobody sends it one.
+            // A single member receives no snapshots.
             0 | 1 => 0,
             _ => room::to_receive(database, engine, transfer),
         };
         *self.room.lock() = Some(SnapshotRoom { free, needed });
     }
 
-    /// Space for a snapshot, as last noted.
+    /// The free and the needed space, as last recorded.
     pub fn room(&self) -> Option<SnapshotRoom> {
         *self.room.lock()
     }
 
-    /// Waits until one more file may be made for a client; it may as long as the answer is kept.
+    /// Waits for a permit to send a snapshot to a client. Hold it for the whole transfer.
     pub async fn turn_of_client(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.for_clients).acquire_owned().await.ok()
     }
 
-    /// What a member that is behind is to be sent; `None` when it has to wait.
+    /// The snapshot for a lagging member. `None` if the member has to wait.
     pub fn offer(&self, to: u64, published: Arc<Published<Snapshot>>) -> Option<raftpb::Snapshot> {
-        // Its own membership must be in it, or it would be dropped there.
+        // The snapshot must list the receiver as a member, or the receiver would drop it.
         published.members.get(to)?;
         let mut sends = self.sends.lock();
         sends.retain(|_, send| !send.is_past());
@@ -192,7 +192,7 @@ impl Snapshots {
         send.state.clone()
     }
 
-    /// `to` gets files with the state at entry `index` instead of the state that was held for it.
+    /// Releases the state held for `to`, which gets engine files at entry `index` instead.
     fn replaced_by_files(&self, to: u64, index: u64) {
         if let Some(send) = self.sends.lock().get_mut(&to) {
             send.index = index;
@@ -200,7 +200,7 @@ impl Snapshots {
         }
     }
 
-    /// Sending to `to` is over, whichever way.
+    /// Ends the transfer to `to`, successful or not.
     pub fn ended(&self, to: u64) {
         if let Some(send) = self.sends.lock().get_mut(&to) {
             send.at = Instant::now();
@@ -209,27 +209,26 @@ impl Snapshots {
         }
     }
 
-    /// Notes whether `to` has taken what was sent: making a snapshot costs too much to do it for who takes
-    /// none, over and over.
+    /// Records whether `to` accepted the snapshot. Snapshots are expensive, so a refusal increases the backoff.
     pub fn answered(&self, to: u64, taken: bool) {
         if let Some(send) = self.sends.lock().get_mut(&to) {
             send.pause = if taken {
                 Duration::ZERO
             } else {
-                (2 * send.pause).clamp(AGAIN, LATEST)
+                (2 * send.pause).clamp(MIN_BACKOFF, MAX_BACKOFF)
             };
         }
         self.ended(to);
     }
 
-    /// Nobody sends to `to` any more: it was removed.
+    /// Forgets the removed member `to`.
     pub fn forget(&self, to: u64) {
         self.without_files.lock().remove(&to);
         self.sends.lock().remove(&to);
     }
 
-    /// The log begins at `first` now: who is sent an older snapshot will need another one behind it,
-    /// so nothing is kept for it any more.
+    /// Drops the transfers that the WAL no longer continues, now that it begins at `first`. Their receivers need
+    /// another snapshot anyway.
     pub fn outlived(&self, first: u64) {
         self.sends.lock().retain(|to, send| {
             let needed = send.index + 1 >= first;
@@ -248,7 +247,7 @@ impl Snapshots {
         sends.values().map(|send| send.index + 1).min()
     }
 
-    /// The state that came with the snapshot of `index`.
+    /// The path of the received snapshot at `index`.
     pub fn received(&self, index: u64) -> PathBuf {
         let files = received_path(&self.folder, index, SnapshotForm::EngineFiles);
         if files.exists() {
@@ -258,13 +257,13 @@ impl Snapshots {
         }
     }
 
-    /// Removes what came and is in the state, or is older.
+    /// Deletes received snapshots up to the index `applied`.
     pub fn sweep(&self, applied: u64) -> io::Result<()> {
         sweep(&self.folder, applied)
     }
 
-    /// Bytes of what comes, and of what came and is behind entry `applied`: it goes when it is installed.
-    pub fn passing_bytes(&self, applied: u64) -> io::Result<u64> {
+    /// Disk usage of snapshots that are being received or are newer than `applied`. Installing them frees that space.
+    pub fn pending_bytes(&self, applied: u64) -> io::Result<u64> {
         let came = received(&self.folder)?.into_iter();
         let came = came.filter(|(index, _)| *index > applied);
         let all = parts(&self.folder)?.into_iter();
@@ -273,7 +272,7 @@ impl Snapshots {
     }
 }
 
-/// Length of a file, or of those in a folder that no engine uses as well. One that is not there any more takes nothing.
+/// The size of a file, or of the files in a folder that no engine shares by a hard link. A missing path has size 0.
 fn bytes_of(path: &Path) -> u64 {
     match fs::read_dir(path) {
         Ok(files) => {
@@ -294,7 +293,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes what came from other members to `folder` and is in the state up to entry `applied`, or is older.
+/// Deletes the received snapshots in `folder` up to the index `applied`.
 pub(crate) fn sweep(folder: &Path, applied: u64) -> io::Result<()> {
     for (index, path) in received(folder)? {
         if index <= applied {
@@ -313,7 +312,7 @@ fn received_path(folder: &Path, index: u64, form: SnapshotForm) -> PathBuf {
     folder.join(format!("{index:016x}{end}"))
 }
 
-/// The states that came from other members, by their index: databases, and folders with engine files.
+/// Lists received snapshots with their index: databases, and folders with engine files.
 pub(crate) fn received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for path in paths(folder)? {
@@ -329,12 +328,12 @@ pub(crate) fn received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(found)
 }
 
-/// Removes what had come of databases when a process before this one ended.
+/// Deletes the partial snapshots that an earlier process left.
 pub(crate) fn remove_parts(folder: &Path) -> io::Result<()> {
     parts(folder)?.iter().try_for_each(|part| remove(part))
 }
 
-/// What has come of databases that are not whole.
+/// Lists partial snapshots.
 fn parts(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let is_part = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();
@@ -348,7 +347,7 @@ fn parts(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// All that lies in a folder; nothing when there is none.
+/// Lists a folder. A missing folder is empty.
 fn paths(folder: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(folder) {
         Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),
@@ -357,15 +356,14 @@ fn paths(folder: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// A database file that is being made from a state.
+/// A database file that is being streamed from a state.
 pub(crate) struct Made {
     pub bytes: u64,
     pub pieces: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-/// Makes the database file of a state on a thread of its own. Its length is known when this
-/// returns; it holds the state, and the `turn` of who asked, until the last piece is taken, the
-/// receiver dropped, or no piece taken for a while.
+/// Streams the database file of a state from a blocking thread. Its length is known when this returns. The thread holds
+/// the state and the permit `turn` until the last chunk is read, the receiver is dropped, or the receiver stalls.
 pub(crate) async fn make(
     shared: &Arc<Shared>,
     published: Arc<Published<Snapshot>>,
@@ -377,7 +375,7 @@ pub(crate) async fn make(
     tokio::task::spawn_blocking(move || {
         let _turn = turn;
         let began = Instant::now();
-        let rows = published.view.snapshot().in_passing();
+        let rows = published.view.snapshot().without_cache_fill();
         let layout = match database::plan(&rows) {
             Ok(layout) => layout,
             Err(error) => {
@@ -399,7 +397,7 @@ pub(crate) async fn make(
     })
 }
 
-/// Notes how making a snapshot ended.
+/// Logs and counts the result of streaming a snapshot.
 fn finish(
     shared: &Shared,
     pieces: &mpsc::Sender<io::Result<Bytes>>,
@@ -412,15 +410,15 @@ fn finish(
             shared.counters.snapshots.made(took);
             info!(?took, "made a snapshot");
         }
-        // Its reader is told, or is gone. One that stands still finds that the end is missing.
+        // The reader gets the error, unless it is gone. A stalled reader notices that the end is missing.
         Err(error) => {
-            info!(%error, "gave up a snapshot");
+            info!(%error, "aborted a snapshot");
             let _ = pieces.try_send(Err(error));
         }
     }
 }
 
-/// Collects what is written into pieces.
+/// Buffers writes into chunks.
 struct Pieces {
     piece: BytesMut,
     pieces: mpsc::Sender<io::Result<Bytes>>,
@@ -447,18 +445,18 @@ impl Write for Pieces {
     fn flush(&mut self) -> io::Result<()> {
         let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(PIECE_BYTES));
         failpoint::SNAP_BEFORE_SEND_PIECE.hit();
-        let sending = self.pieces.send_timeout(Ok(piece.freeze()), STANDSTILL);
+        let sending = self.pieces.send_timeout(Ok(piece.freeze()), STALL_TIMEOUT);
         Handle::current().block_on(sending).map_err(|error| {
             let kind = match error {
                 SendTimeoutError::Timeout(_) => ErrorKind::TimedOut,
                 SendTimeoutError::Closed(_) => ErrorKind::BrokenPipe,
             };
-            io::Error::new(kind, "nobody reads the snapshot")
+            io::Error::new(kind, "the receiver stopped reading the snapshot")
         })
     }
 }
 
-/// Opens the state that a snapshot message stands for, in the best form that its receiver takes.
+/// Opens the state of a snapshot message, in the best format that the receiver supports.
 pub(crate) async fn open(
     shared: &Arc<Shared>,
     message: Message,
@@ -477,7 +475,7 @@ pub(crate) async fn open(
             }
             // A disk without hard links, for example.
             Err(error) => warn!(
-                error = failure::told(&error),
+                error = failure::describe(&error),
                 "could not send the engine's files; sending a database instead"
             ),
         }
@@ -491,8 +489,8 @@ pub(crate) async fn open(
     })
 }
 
-/// Makes a checkpoint of the engine, and sends its files on a thread of its own. By then the engine may have applied
-/// entries behind the message, so the message becomes that of the state in the files.
+/// Creates a checkpoint of the engine, and sends its files from a blocking thread. The engine may have applied newer
+/// entries by then, so the message is updated to the checkpoint's state.
 async fn open_files(shared: &Arc<Shared>, message: &Message) -> anyhow::Result<OutgoingSnapshot> {
     let to = message.to.unwrap_or_default();
     let (index, term) = (snapshot_index(message), message.term.unwrap_or_default());
@@ -506,8 +504,8 @@ async fn open_files(shared: &Arc<Shared>, message: &Message) -> anyhow::Result<O
             let state = engine_files::published(&checkpoint)?;
             let applied = state.applied;
             ensure!(applied.index >= index, "the engine lacks entries");
-            // The receiver would have entries of a term that it has not heard of.
-            ensure!(applied.term <= term, "another member leads by now");
+            // The receiver would get entries of a term that it does not know.
+            ensure!(applied.term <= term, "the leader has changed");
             ensure!(state.members.get(to).is_some(), "the member was removed");
             Ok((checkpoint, state::raft_snapshot(&state)))
         };
@@ -538,8 +536,8 @@ async fn open_files(shared: &Arc<Shared>, message: &Message) -> anyhow::Result<O
     })
 }
 
-/// Takes a snapshot of another member: its state is durable, whole, and can be installed before raft hears
-/// of it. From then on the log has nothing else to go on from.
+/// Receives a snapshot from a peer. The data is durable, complete and verified before raft gets the message, because
+/// afterwards the WAL depends on it.
 pub(crate) async fn receive(
     shared: &Shared,
     message: Message,
@@ -550,7 +548,7 @@ pub(crate) async fn receive(
     let counters = &shared.counters.snapshots;
     let mut counted = counters.receive(message.from.unwrap_or_default());
     let Ok(_only) = snapshots.receiving.try_acquire() else {
-        return Err("another snapshot is on its way here".to_owned());
+        return Err("another snapshot is being received".to_owned());
     };
     let index = snapshot_index(&message);
     if index == 0 {
@@ -559,7 +557,7 @@ pub(crate) async fn receive(
     let began = Instant::now();
     let saved = save(&snapshots.folder, index, form, body).await;
     let Saved { bytes, sync } = saved.map_err(|error| {
-        if let Unsaved::NotSynced(_) = error {
+        if let SaveError::NotSynced(_) = error {
             shared.fatal(error.to_string());
         }
         error.to_string()
@@ -569,45 +567,45 @@ pub(crate) async fn receive(
     info!(index, bytes, ?form, ?took, "saved a received snapshot");
     let (done, taken) = oneshot::channel();
     let input = RaftInput::Received(Box::new(message), done);
-    let ended = || "this member ends".to_owned();
+    let ended = || "this member is shutting down".to_owned();
     shared.to_raft.send(input).map_err(|_| ended())?;
     taken.await.map_err(|_| ended())??;
-    counted.well = true;
+    counted.success = true;
     Ok(())
 }
 
-/// A state that came, durable.
+/// A received snapshot that is durable.
 pub(crate) struct Saved {
     pub bytes: u64,
     /// How long its sync took.
     pub sync: Duration,
 }
 
-/// Why a state was not saved.
+/// Why a snapshot was not saved.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unsaved {
-    /// It is at fault, or its way here, or there is no room for it. Nothing is left of it.
+pub(crate) enum SaveError {
+    /// The snapshot is invalid, the transfer failed, or disk space is too low. No partial file remains.
     #[error("could not save the snapshot: {0:#}")]
     Refused(anyhow::Error),
-    /// The disk has lost something that was written, and nobody knows what else: the process must end.
+    /// The disk lost a write, and may have lost others. The process must exit.
     #[error("could not sync a received snapshot: {0}")]
     NotSynced(io::Error),
 }
 
-impl From<io::Error> for Unsaved {
+impl From<io::Error> for SaveError {
     fn from(error: io::Error) -> Self {
         Self::Refused(error.into())
     }
 }
 
-impl From<anyhow::Error> for Unsaved {
+impl From<anyhow::Error> for SaveError {
     fn from(error: anyhow::Error) -> Self {
         Self::Refused(error)
     }
 }
 
-impl Unsaved {
-    /// What an error of a sync means; a full disk has lost nothing.
+impl SaveError {
+    /// Classifies a sync error. A full disk has lost no data.
     pub fn of_sync(error: io::Error) -> Self {
         match error.kind() {
             ErrorKind::StorageFull => error.into(),
@@ -621,15 +619,17 @@ async fn save(
     index: u64,
     form: SnapshotForm,
     mut body: SnapshotBody,
-) -> Result<Saved, Unsaved> {
+) -> Result<Saved, SaveError> {
     let (pieces, receiver) = mpsc::channel::<Bytes>(WAITING_PIECES);
     let folder = folder.to_owned();
     let saved = tokio::task::spawn_blocking(move || {
         let path = received_path(&folder, index, form);
         let part = part_of(&path);
         let mut source = Incoming::new(receiver);
-        let mut save = || -> Result<Saved, Unsaved> {
-            OsVfs::new().create_dir(&folder).map_err(Unsaved::of_sync)?;
+        let mut save = || -> Result<Saved, SaveError> {
+            OsVfs::new()
+                .create_dir(&folder)
+                .map_err(SaveError::of_sync)?;
             let saved = match form {
                 SnapshotForm::Database => save_database(&folder, &part, index, &mut source),
                 SnapshotForm::EngineFiles => save_files(&folder, &part, index, &mut source),
@@ -639,7 +639,7 @@ async fn save(
         };
         let saved = save();
         if saved.is_err() && part.exists() {
-            // On a disk that it filled there is room again.
+            // This frees the space again if the snapshot filled the disk.
             remove(&part)?;
         }
         saved
@@ -648,7 +648,7 @@ async fn save(
         while let Some(piece) = body.next().await {
             let piece = piece?;
             if !piece.is_empty() && pieces.send(piece).await.is_err() {
-                // The disk's error is the better one.
+                // The writer has failed, and its error is more useful.
                 return Ok(());
             }
         }
@@ -662,7 +662,7 @@ async fn save(
     saved
 }
 
-/// The name of `path` until all of it is durable.
+/// The temporary name of `path` until it is durable.
 fn part_of(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
@@ -670,7 +670,7 @@ fn part_of(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// The body of a snapshot as a file to read. Its end is an empty piece: without it the body broke off.
+/// Adapts the body of a snapshot to `Read`. An empty chunk marks the end. Without it, the body was truncated.
 struct Incoming {
     pieces: mpsc::Receiver<Bytes>,
     piece: Bytes,
@@ -701,15 +701,15 @@ impl Read for Incoming {
     }
 }
 
-/// Writes a database to `part`, and finds that it ends with entry `index`.
+/// Writes a database to `part`, and checks that it ends with entry `index`.
 fn save_database(
     folder: &Path,
     part: &Path,
     index: u64,
     source: &mut Incoming,
-) -> Result<Saved, Unsaved> {
+) -> Result<Saved, SaveError> {
     let mut file = File::create(part)?;
-    let (mut bytes, mut looked) = (0, 0);
+    let (mut bytes, mut checked_at) = (0, 0);
     let mut sum = digest::Context::new(&digest::SHA256);
     let mut chunk = vec![0; PIECE_BYTES];
     loop {
@@ -720,77 +720,77 @@ fn save_database(
         bytes += n as u64;
         sum.update(&chunk[..n]);
         file.write_all(&chunk[..n])?;
-        if bytes >= looked + LOOK_EVERY {
-            looked = bytes;
-            has_room(folder, bytes)?;
+        if bytes >= checked_at + SPACE_CHECK_BYTES {
+            checked_at = bytes;
+            check_space(folder, bytes)?;
         }
     }
-    // The file may lie here for a while, and bbolt has no checksums of rows.
+    // The file may wait here for some time, and bbolt has no row checksums.
     file.write_all(sum.finish().as_ref())?;
     failpoint::SNAP_BEFORE_BODY_SYNC.hit();
     let began = Instant::now();
-    file.sync_all().map_err(Unsaved::of_sync)?;
+    file.sync_all().map_err(SaveError::of_sync)?;
     let sync = began.elapsed();
-    has_room(folder, bytes)?;
+    check_space(folder, bytes)?;
     database::check_sent(part, index)?;
     Ok(Saved { bytes, sync })
 }
 
-/// Writes the files of another member's engine to the folder `part`, and finds that they end with entry `index`.
+/// Writes a peer's engine files to the folder `part`, and checks that they end with entry `index`.
 fn save_files(
     folder: &Path,
     part: &Path,
     index: u64,
     source: &mut Incoming,
-) -> Result<Saved, Unsaved> {
+) -> Result<Saved, SaveError> {
     if part.exists() {
         remove(part)?;
     }
     fs::create_dir(part)?;
-    let saved = engine_files::receive(source, part, |left| has_room_for_files(folder, left))?;
+    let saved = engine_files::receive(source, part, |left| check_space_for_files(folder, left))?;
     let found = engine_files::check(part)?.applied.index;
     if found != index {
-        let problem = format!("its files end with entry {found}, and are said to end with {index}");
+        let problem = format!("its files end with entry {found}, but should end with {index}");
         return Err(anyhow::anyhow!(problem).into());
     }
     Ok(saved)
 }
 
-/// Gives what came its name, durably.
-fn put_in_place(folder: &Path, part: &Path, path: &Path) -> Result<(), Unsaved> {
+/// Durably renames a received snapshot to its final name.
+fn put_in_place(folder: &Path, part: &Path, path: &Path) -> Result<(), SaveError> {
     failpoint::SNAP_BEFORE_RENAME.hit();
     if path.is_dir() {
-        // It came before, and raft did not take it.
+        // The same snapshot was received before, and raft did not accept it.
         remove(path)?;
     }
     fs::rename(part, path)?;
     failpoint::SNAP_DB_RENAME_BEFORE_DIR_SYNC.hit();
     let synced = failpoint::SNAP_DB_DIR_SYNC_ERROR.fail();
     let synced = synced.and_then(|()| sync_folder(folder));
-    synced.map_err(Unsaved::of_sync)?;
+    synced.map_err(SaveError::of_sync)?;
     failpoint::SNAP_AFTER_DIR_SYNC.hit();
     Ok(())
 }
 
-/// Refuses files of which so many bytes are still to come if they do not fit.
-fn has_room_for_files(folder: &Path, left: u64) -> anyhow::Result<()> {
+/// Checks that the remaining `left` bytes of engine files fit on the disk.
+fn check_space_for_files(folder: &Path, left: u64) -> anyhow::Result<()> {
     let (free, needed) = (free_bytes(folder)?, room::for_files(left));
     ensure!(
         free >= needed,
-        "there is no room for its files: {free} bytes are free, and {needed} are needed. Free space on this disk or enlarge \
-         it; the snapshot comes again"
+        "not enough disk space for its files: {free} bytes are free, and {needed} are needed. Free space on this \
+         disk or enlarge it; the leader will send the snapshot again"
     );
     Ok(())
 }
 
-/// Refuses a database of which so many bytes have come if an engine made of them does not fit beside them, and
-/// beside the engine in use, which serves its readers until then.
-fn has_room(folder: &Path, bytes: u64) -> anyhow::Result<()> {
+/// Checks that an engine built from a database of `bytes` fits on the disk. The database and the current engine, which
+/// serves reads until then, stay there meanwhile.
+fn check_space(folder: &Path, bytes: u64) -> anyhow::Result<()> {
     let (free, needed) = (free_bytes(folder)?, room::to_install(bytes));
     ensure!(
         free >= needed,
-        "there is no room to install it: {free} bytes are free beside {bytes} that came, and \
-         {needed} are needed. Free space on this disk or enlarge it; the snapshot comes again"
+        "not enough disk space to install it: {free} bytes are free after receiving {bytes}, and {needed} are \
+         needed. Free space on this disk or enlarge it; the leader will send the snapshot again"
     );
     Ok(())
 }
@@ -828,7 +828,7 @@ mod tests {
         assert_eq!(found, [(0x1f, whole), (0x21, files)]);
         assert_eq!(
             Snapshots::new(folder.path().into())
-                .passing_bytes(0x1f)
+                .pending_bytes(0x1f)
                 .unwrap(),
             4
         );

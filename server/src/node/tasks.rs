@@ -1,4 +1,4 @@
-//! What happens by the clock, and what the apply thread leaves to others.
+//! Periodic tasks, and the work that the apply thread delegates.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -28,44 +28,44 @@ use super::{
     raft::{Decision, RaftInput},
     shared::{Ended, Shared},
 };
-use crate::room::ANSWERS;
+use crate::room::RESPONSES;
 
-/// How often leases that have ended are looked for.
+/// How often the leader scans for expired leases.
 const LEASE_SCAN: Duration = Duration::from_millis(500);
-/// A scan that comes later than this found the process or the machine asleep.
+/// A longer gap between two scans means that the process or the machine was paused.
 const PAUSE: Duration = Duration::from_secs(2);
 /// How often the leader compares the cluster's version with its members'.
 const VERSION_CHECK: Duration = Duration::from_secs(4);
-/// How soon it does so first: a new cluster's version should not be long in coming.
+/// Delay of the first check, so that a new cluster gets its version quickly.
 const FIRST_VERSION_CHECK: Duration = Duration::from_millis(100);
-/// How long a removed member stays.
-const PARTING: Duration = Duration::from_secs(1);
-/// Time between two attempts to tell the cluster of this member.
+/// How long a removed member keeps running.
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Delay between two attempts to publish this member's attributes.
 const PUBLISH_RETRY: Duration = Duration::from_millis(100);
 
-/// How often it is looked whether streams of watches hold too much.
+/// How often watch streams are checked against their memory budget.
 const WATCHES_CHECK: Duration = Duration::from_secs(5);
 
-/// Starts all tasks. They end with the set. Streams of watches tell how far they are by clocks of their
-/// own, once in so long as `progress` says.
+/// Starts all tasks. Dropping the set stops them. `progress` is the interval of progress notifications, for which each
+/// watch stream has its own timer.
 pub(crate) fn spawn(
     shared: &Arc<Shared>,
     progress: Duration,
     chores: mpsc::UnboundedReceiver<Chore>,
 ) -> JoinSet<()> {
-    shared.watches.tell_progress_every(progress);
+    shared.watches.set_progress_interval(progress);
     let mut tasks = JoinSet::new();
     tasks.spawn(expire_leases(Arc::clone(shared)));
     tasks.spawn(decide_versions(Arc::clone(shared)));
     tasks.spawn(probes::run(Arc::clone(shared)));
     tasks.spawn(do_chores(Arc::clone(shared), chores));
     tasks.spawn(catch_up(Arc::clone(shared)));
-    tasks.spawn(leave_unread(Arc::clone(shared)));
+    tasks.spawn(disconnect_slow_watchers(Arc::clone(shared)));
     tasks.spawn(journal::note(Arc::clone(shared)));
     tasks
 }
 
-/// Proposes the end of leases that have ended by this leader's clock.
+/// Proposes the revocation of leases that have expired by this leader's clock.
 async fn expire_leases(shared: Arc<Shared>) {
     let mut ticks = interval(LEASE_SCAN);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -80,9 +80,12 @@ async fn expire_leases(shared: Arc<Shared>) {
                 continue;
             }
             if pause > PAUSE {
-                // Nobody could renew a lease while this process stood still.
-                warn!(?pause, "the process stood still; leases live on by as much");
-                lessor.forgive(pause - LEASE_SCAN);
+                // No client could renew a lease while this process was paused.
+                warn!(
+                    ?pause,
+                    "the process was paused; extending all leases by the pause"
+                );
+                lessor.extend_by_pause(pause - LEASE_SCAN);
             }
             (
                 term_of_leases(&shared),
@@ -95,23 +98,24 @@ async fn expire_leases(shared: Arc<Shared>) {
     }
 }
 
-/// The term in which this member decides about leases, asked with the lessor locked. Who stops leading
-/// notes the new term before it takes that lock, and never leads in the old one again: then what was
-/// decided is dropped by either.
+/// The term in which this member is the primary lessor. Call it with the lessor locked.
+///
+/// A leader that steps down stores the new term before it takes that lock, and never leads in the old term again. So
+/// raft drops the decision whichever of the two terms is read here.
 fn term_of_leases(shared: &Shared) -> u64 {
     shared.raft.term.load(Ordering::Acquire)
 }
 
-/// Has leases revoked that have ended by the clock of the leader of `term`, if that still counts.
+/// Revokes leases that expired by the clock of the leader of `term`, if this member still is that leader.
 async fn revoke(shared: Arc<Shared>, term: u64, mut ended: Vec<i64>) {
     let backend = NodeBackend::new(Arc::clone(&shared));
     let asked = async {
-        backend.still_leads().await?;
-        // Somebody may have revoked a lease meanwhile, and granted another one under its ID.
+        backend.check_still_leader().await?;
+        // A client may have revoked a lease meanwhile, and granted another one with the same ID.
         backend.wait_granted().await
     };
     if let Err(error) = asked.await {
-        warn!(%error, "leases are not revoked: another member may decide about them");
+        warn!(%error, "expired leases are not revoked: another member may be the leader");
         return;
     }
     {
@@ -140,20 +144,20 @@ async fn revoke(shared: Arc<Shared>, term: u64, mut ended: Vec<i64>) {
     }
 }
 
-/// Puts into the log what this member decided by its clock as the leader of `term`, and waits until it is
-/// applied. It is never forwarded: the next leader decides by its own clock.
+/// Proposes a request that is based on this member's clock as the leader of `term`, and waits until it is applied. It
+/// is never forwarded, because the next leader uses its own clock.
 ///
 /// # Errors
-/// The request's; `NotLeader` when raft did not take it in that term.
+/// The request failed. `NotLeader` if raft did not accept it in that term.
 async fn decide(
     shared: &Arc<Shared>,
     term: u64,
     mut request: InternalRaftRequest,
 ) -> Result<Reply, Error> {
-    // As root: a lease ends whoever its keys belong to.
+    // Act as root: a lease expires regardless of the permissions on its keys.
     let backend = NodeBackend::new(Arc::clone(shared));
     let by = backend.identify(&api::Caller::server()).await?;
-    let id = backend.number(by.unwrap_or_default(), &mut request)?;
+    let id = backend.set_header(by.unwrap_or_default(), &mut request)?;
     let (asked, began) = (state::request_type(&request), shared.now());
     let waiting = shared.wait_for(id);
     let data = request.encode_to_vec().into();
@@ -166,7 +170,7 @@ async fn decide(
     reply.unwrap_or(Err(Error::Timeout))
 }
 
-/// Tells all members, through the log, what is left of leases.
+/// Replicates the remaining TTL of leases through the log, periodically.
 pub(crate) async fn checkpoint_leases(shared: Arc<Shared>) {
     let mut ticks = interval(LEASE_SCAN);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -181,12 +185,12 @@ pub(crate) async fn checkpoint_leases(shared: Arc<Shared>) {
             continue;
         }
         if let Err(error) = decide(&shared, term, to_checkpoint(due)).await {
-            warn!(%error, "could not tell what is left of leases");
+            warn!(%error, "could not checkpoint leases");
         }
     }
 }
 
-/// Tells what is left of leases, in seconds; 0 has it forgotten.
+/// Replicates the remaining TTL of leases, in seconds. 0 clears the checkpoint.
 pub(crate) async fn checkpoint(shared: &Arc<Shared>, left: Vec<(i64, i64)>) -> Result<(), Error> {
     let backend = NodeBackend::new(Arc::clone(shared));
     backend.propose(to_checkpoint(left)).await.map(|_| ())
@@ -203,7 +207,7 @@ fn to_checkpoint(left: Vec<(i64, i64)>) -> InternalRaftRequest {
     }
 }
 
-/// Raises the cluster's version to what all members can do, or takes it down when it is told to.
+/// Raises the cluster version to the highest that all members support, or lowers it during a downgrade.
 async fn decide_versions(shared: Arc<Shared>) {
     let mut wait = FIRST_VERSION_CHECK;
     loop {
@@ -223,7 +227,7 @@ async fn decide_versions(shared: Arc<Shared>) {
             )
         };
         let Some(decided) = decided else {
-            // A member that does not answer; a new cluster's should not be long in coming.
+            // A member may not have responded. Retry soon, so that a new cluster gets its version quickly.
             if current.is_none() {
                 wait = FIRST_VERSION_CHECK;
             }
@@ -253,8 +257,8 @@ async fn do_chores(shared: Arc<Shared>, mut chores: mpsc::UnboundedReceiver<Chor
             Chore::Removed => {
                 let shared = Arc::clone(&shared);
                 tokio::spawn(async move {
-                    // The others should hear that the removal is committed before this member goes.
-                    tokio::time::sleep(PARTING).await;
+                    // Give the peers time to learn that the removal is committed.
+                    tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
                     shared.end(Ended::Removed);
                 });
             }
@@ -263,7 +267,7 @@ async fn do_chores(shared: Arc<Shared>, mut chores: mpsc::UnboundedReceiver<Chor
             }
             Chore::Hash(hash) => {
                 let shared = Arc::clone(&shared);
-                // Nobody waits for a hash; one that fails ends the node like any failed read.
+                // No request waits for the result. A failure is fatal, like any failed read.
                 let computed = tokio::task::spawn_blocking(move || match hash.compute() {
                     Ok(hash) => info!(
                         hash = hash.hash,
@@ -279,7 +283,7 @@ async fn do_chores(shared: Arc<Shared>, mut chores: mpsc::UnboundedReceiver<Chor
     }
 }
 
-/// Raises the alarm through the log, then tells the callers whose requests went beyond.
+/// Raises the NOSPACE alarm through the log, then fails the requests that exceeded the quota.
 pub(crate) async fn raise_no_space(shared: &Arc<Shared>, callers: Vec<u64>) {
     let request = InternalRaftRequest {
         alarm: Some(AlarmRequest {
@@ -293,8 +297,8 @@ pub(crate) async fn raise_no_space(shared: &Arc<Shared>, callers: Vec<u64>) {
     if let Err(error) = backend.propose(request).await {
         warn!(%error, "could not raise the NOSPACE alarm");
     }
-    let told = callers.into_iter().map(|id| (id, Err(Error::NoSpace)));
-    shared.answer(told.collect());
+    let replies = callers.into_iter().map(|id| (id, Err(Error::NoSpace)));
+    shared.answer(replies.collect());
 }
 
 /// Reads history for watchers that are behind.
@@ -313,23 +317,23 @@ async fn catch_up(shared: Arc<Shared>) {
     }
 }
 
-/// Ends connections that are not read while watches hold too much.
-async fn leave_unread(shared: Arc<Shared>) {
+/// Disconnects slow clients while watch streams exceed their memory budget.
+async fn disconnect_slow_watchers(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(WATCHES_CHECK).await;
         if shared.watches.is_full() {
-            ANSWERS.leave_idle().await;
+            RESPONSES.disconnect_slow_clients().await;
         }
     }
 }
 
-/// Tells the cluster this member's name and client URLs, until it knows.
+/// Publishes this member's name and client URLs to the cluster. Retries until it succeeds.
 pub(crate) async fn publish_attributes(shared: &Arc<Shared>) {
     let settings = &shared.settings;
     if let Some(pause) = failpoint::BEFORE_PUBLISHING.pause() {
         tokio::time::sleep(pause).await;
     }
-    let mut told = None;
+    let mut last_error = None;
     loop {
         let request = InternalRaftRequest {
             cluster_member_attr_set: Some(ClusterMemberAttrSetRequest {
@@ -344,11 +348,11 @@ pub(crate) async fn publish_attributes(shared: &Arc<Shared>) {
         let backend = NodeBackend::new(Arc::clone(shared));
         match backend.propose(request).await {
             Ok(_) => break,
-            // Said once: a member that receives a long snapshot hears the same for minutes.
-            Err(error) if told == Some(error) => {}
+            // Log it once: a member that receives a large snapshot gets the same error for minutes.
+            Err(error) if last_error == Some(error) => {}
             Err(error) => {
-                warn!(%error, "could not publish this member; trying again");
-                told = Some(error);
+                warn!(%error, "could not publish this member; retrying");
+                last_error = Some(error);
             }
         }
         tokio::time::sleep(PUBLISH_RETRY).await;

@@ -1,8 +1,8 @@
-//! A node's counters, and its metrics in Prometheus' text form under etcd's names. What is counted
-//! is counted where it happens, by atomics; the rest is read from the state when someone asks.
+//! A node's metrics, in the Prometheus text format and with etcd's names. Events are counted in atomics where they
+//! happen. All other values are read from the state at each scrape.
 //!
-//! `text.rs` is the form, `process.rs` what every process shows, `snapshots.rs` snapshots and probes, `tls.rs` the certificates in use. Which of etcd's metrics are not
-//! here, and why, stands in `e2e/tests/metrics.rs`.
+//! `text.rs` has the format, `process.rs` the process metrics, `snapshots.rs` snapshots and probes, and `tls.rs` the
+//! certificates in use. `e2e/tests/metrics.rs` lists the etcd metrics that are missing, with reasons.
 
 mod process;
 mod snapshots;
@@ -24,10 +24,10 @@ use self::text::Histogram;
 pub(crate) use self::text::Text;
 use super::shared::{Shared, Snapshot};
 
-/// A read that needs no place in the log, in etcd's words, as [`state::request_type`] has them of others.
+/// etcd's label for a read-only transaction. [`state::request_type`] has the labels of proposed requests.
 pub(crate) const READONLY_TXN: &str = "ReadonlyTxn";
 
-/// What requests ask for whose time is taken, the frequent ones first.
+/// The request types whose duration is measured, the frequent ones first.
 const REQUESTS: [&str; 30] = [
     "Put",
     state::RANGE,
@@ -61,14 +61,14 @@ const REQUESTS: [&str; 30] = [
     "AuthRoleList",
 ];
 
-/// Time by success.
+/// Durations of successful and of failed requests.
 #[derive(Debug)]
 struct Outcomes<const N: usize> {
-    well: Histogram<N>,
-    ill: Histogram<N>,
+    succeeded: Histogram<N>,
+    failed: Histogram<N>,
 }
 
-/// What is counted as it happens.
+/// Counters and histograms of events.
 #[derive(Debug)]
 pub(crate) struct Counters {
     fsync: Histogram<14>,
@@ -76,7 +76,7 @@ pub(crate) struct Counters {
     log_bytes: AtomicU64,
     commit: Histogram<14>,
     flush: Histogram<14>,
-    /// By what was asked for, and whether it went well.
+    /// By request type and success.
     applies: Mutex<BTreeMap<(&'static str, bool), Histogram<20>>>,
     pub late_heartbeats: AtomicU64,
     defragment: Histogram<13>,
@@ -106,8 +106,8 @@ pub(crate) struct Counters {
     compacted_at: AtomicI64,
     pub compacted_rows: AtomicU64,
     pub snapshots: snapshots::Snapshots,
-    /// What went to and came from members that were removed since the start. As in etcd their series
-    /// stay, so that sums over them do not fall.
+    /// The traffic of members that were removed since the start. As in etcd their series stay, so that sums do not
+    /// decrease.
     removed_peers: Mutex<Vec<peer::Traffic>>,
 }
 
@@ -127,12 +127,12 @@ impl Default for Counters {
             hash: Histogram::new(0.01, 2.0),
             hash_all: Histogram::new(0.01, 2.0),
             requests: std::array::from_fn(|_| Outcomes {
-                well: Histogram::seconds(),
-                ill: Histogram::seconds(),
+                succeeded: Histogram::seconds(),
+                failed: Histogram::seconds(),
             }),
             range: Outcomes {
-                well: Histogram::new(0.0001, 2.0),
-                ill: Histogram::new(0.0001, 2.0),
+                succeeded: Histogram::new(0.0001, 2.0),
+                failed: Histogram::new(0.0001, 2.0),
             },
             failed_proposals: zero(),
             slow_reads: zero(),
@@ -161,7 +161,7 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// A member was removed, and nothing more goes to it or comes from it.
+    /// Keeps the final traffic of a removed member.
     pub fn removed_peer(&self, id: u64, traffic: Option<peer::Traffic>) {
         self.snapshots.removed_peer(id);
         if let Some(traffic) = traffic {
@@ -173,7 +173,7 @@ impl Counters {
         }
     }
 
-    /// A write of the log: its length, how long the write took, and how long its sync.
+    /// Records a WAL write: its size, its duration, and the duration of its sync.
     pub fn logged(&self, bytes: u64, write: Duration, sync: Option<Duration>) {
         self.log_bytes.fetch_add(bytes, Relaxed);
         self.log_write.observe_seconds(write);
@@ -182,60 +182,58 @@ impl Counters {
         }
     }
 
-    /// A batch that was written to the engine: the nearest to a commit of etcd's.
+    /// Records an engine write, the closest equivalent of etcd's backend commit.
     pub fn committed(&self, time: Duration) {
         self.commit.observe_seconds(time);
     }
 
-    /// A flush of the engine that was waited for, which makes its state durable: a commit too, and
-    /// the part of it that is about the disk.
+    /// Records a synchronous engine flush. It counts as a backend commit, and as the disk part of one.
     pub fn flushed(&self, time: Duration) {
         self.commit.observe_seconds(time);
         self.flush.observe_seconds(time);
     }
 
-    /// A defragmentation that ended.
+    /// Records a finished defragmentation.
     pub fn defragmented(&self, time: Duration) {
         self.defragment.observe_seconds(time);
     }
 
-    /// A hash of the whole state.
+    /// Records a hash of the whole state.
     pub fn hashed_all(&self, time: Duration) {
         self.hash_all.observe_seconds(time);
     }
 
-    /// A HashKV.
+    /// Records a HashKV.
     pub fn hashed(&self, time: Duration) {
         self.hash.observe_seconds(time);
     }
 
-    /// A request, by what it asks for: whether it came through, not what it was told.
-    pub fn requested(&self, asked: &str, time: Duration, well: bool) {
+    /// Records a request by its type. `success` means that it was executed, whatever its response was.
+    pub fn requested(&self, asked: &str, time: Duration, success: bool) {
         let mut known = REQUESTS.iter().zip(&self.requests);
         if let Some((_, of)) = known.find(|(known, _)| **known == asked) {
-            if well { &of.well } else { &of.ill }.observe_seconds(time);
+            if success { &of.succeeded } else { &of.failed }.observe_seconds(time);
         }
     }
 
-    /// A range that was read.
-    pub fn ranged(&self, time: Duration, well: bool) {
+    /// Records a range read.
+    pub fn ranged(&self, time: Duration, success: bool) {
         self.ranges.fetch_add(1, Relaxed);
         let of = &self.range;
-        if well { &of.well } else { &of.ill }.observe_seconds(time);
+        if success { &of.succeeded } else { &of.failed }.observe_seconds(time);
     }
 
-    /// A batch, or a read, that took long.
+    /// Counts a slow batch or a slow read.
     pub fn applied_slowly(&self) {
         self.slow_applies.fetch_add(1, Relaxed);
     }
 
-    /// A learner that was not made a voter.
+    /// Counts a failed learner promotion.
     pub fn promotion_failed(&self, why: Error) {
         *self.failed_promotions.lock().entry(why.text()).or_default() += 1;
     }
 
-    /// A batch that was applied in so much time, and whether that was long. Each of its requests
-    /// took as long as the batch did, which one write made of them.
+    /// Records an applied batch. The batch is one write, so each of its requests gets the batch's duration.
     pub fn applied(&self, counts: &state::Counts, took: Duration, slow: bool) {
         if !counts.requests.is_empty() {
             let mut applies = self.applies.lock();
@@ -266,7 +264,7 @@ impl Counters {
         }
     }
 
-    /// A read-only transaction of so many ranges.
+    /// Records a read-only transaction and its ranges.
     pub fn read_txn(&self, ranges: u64) {
         self.ranges.fetch_add(ranges, Relaxed);
         if ranges > 1 {
@@ -274,7 +272,7 @@ impl Counters {
         }
     }
 
-    /// A piece of a compaction; `total` when it was the last.
+    /// Records a compaction step. The last step has the `total` duration.
     pub fn compacted(&self, pause: Duration, total: Option<Duration>) {
         self.compaction_pause.observe_millis(pause);
         if let Some(total) = total {
@@ -305,7 +303,7 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     text.0
 }
 
-/// What every process shows.
+/// The standard process metrics.
 pub(crate) fn process_metrics() -> String {
     let mut text = Text::default();
     process::write(&mut text);
@@ -611,15 +609,15 @@ fn disk(shared: &Shared, text: &mut Text) {
 }
 
 fn times(counters: &Counters, text: &mut Text) {
-    let by = |outcomes: &Outcomes<14>| [outcomes.well.count(), outcomes.ill.count()];
+    let by = |outcomes: &Outcomes<14>| [outcomes.succeeded.count(), outcomes.failed.count()];
     let name = "etcd_server_request_duration_seconds";
     let help = "Response latency distribution in seconds for each type.";
     text.family(name, "histogram", help);
     for (word, outcomes) in REQUESTS.iter().zip(&counters.requests) {
-        let [well, ill] = by(outcomes);
+        let [succeeded, failed] = by(outcomes);
         for (success, count, of) in [
-            ("true", well, &outcomes.well),
-            ("false", ill, &outcomes.ill),
+            ("true", succeeded, &outcomes.succeeded),
+            ("false", failed, &outcomes.failed),
         ] {
             if count > 0 {
                 let labels = format!("success=\"{success}\",type=\"{word}\"");
@@ -633,8 +631,8 @@ fn times(counters: &Counters, text: &mut Text) {
         let help = "The latency distributions of v2 apply called by backend: here, of the batch \
                     that a request was applied in.";
         text.family(name, "histogram", help);
-        for ((op, well), times) in applies.iter() {
-            let labels = format!("op=\"{op}\",success=\"{well}\",version=\"v3\"");
+        for ((op, success), times) in applies.iter() {
+            let labels = format!("op=\"{op}\",success=\"{success}\",version=\"v3\"");
             text.histogram_values(name, &labels, times);
         }
     }
@@ -643,8 +641,8 @@ fn times(counters: &Counters, text: &mut Text) {
     let help = "The latency distributions of txn.Range";
     text.family(name, "histogram", help);
     for (success, of) in [
-        ("true", &counters.range.well),
-        ("false", &counters.range.ill),
+        ("true", &counters.range.succeeded),
+        ("false", &counters.range.failed),
     ] {
         if of.count() > 0 {
             text.histogram_values(name, &format!("success=\"{success}\""), of);
@@ -652,7 +650,7 @@ fn times(counters: &Counters, text: &mut Text) {
     }
 }
 
-/// Metrics whose labels say more than their value.
+/// Info metrics, whose content is in their labels.
 fn names(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
     let id = format!("{:x}", shared.settings.member_id);
     let mut name = |name: &str, help: &str, labels: String| {
@@ -769,7 +767,7 @@ fn network(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
     );
 }
 
-/// What etcd has no name for.
+/// Metrics that etcd does not have.
 fn own(shared: &Shared, text: &mut Text) {
     let leases = super::lessor(shared).len() as f64;
     text.gauge("cairn_leases", "Leases that are granted.", leases);

@@ -1,4 +1,4 @@
-//! Keeps the log short: what the engine holds durably and no member is likely to ask for is dropped.
+//! Truncates the WAL. It drops entries that are durable in the engine and that no member is likely to request.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -15,66 +15,68 @@ use super::{
 };
 use crate::failure::Failure;
 
-/// How often the log's length is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The log is never longer than this for the sake of members that lag, nor than one part in
-/// `PART_OF_DISK` of the room that it has. They are sent another snapshot then.
-const MOST_BYTES: u64 = 4 << 30;
+/// How often the size of the WAL is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum size of the WAL that is retained for lagging members. It is also limited to the available disk space divided
+/// by `PART_OF_DISK`. Members that lag further get a snapshot.
+const MAX_RETAINED_BYTES: u64 = 4 << 30;
 const PART_OF_DISK: u64 = 4;
 
-/// How much of the log is kept.
+/// How much of the WAL is retained.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
-    /// Where it lies.
+    /// The WAL folder.
     pub folder: PathBuf,
-    /// Length of a segment in bytes; the log is cut off by whole segments, and so many bytes of it
-    /// are kept for members that lag a little.
+    /// Size of a segment in bytes. The WAL is truncated by whole segments. This many bytes are retained for members
+    /// that lag slightly.
     pub segment_bytes: u64,
     /// Entries kept for members that lag, as `--snapshot-catchup-entries` says.
     pub catch_up_entries: u64,
 }
 
-/// Looks at the log by the clock. An error of the disk ends the node.
+/// Truncates the WAL periodically. A disk error is fatal.
 pub(crate) async fn run(shared: Arc<Shared>, wal: Arc<Mutex<Wal<OsVfs>>>, policy: Policy) {
-    let mut looks = interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
+        ticks.tick().await;
         let (node, wal, policy) = (Arc::clone(&shared), Arc::clone(&wal), policy.clone());
-        let looked = tokio::task::spawn_blocking(move || truncate(&node, &wal, &policy));
-        match looked.await {
+        let result = tokio::task::spawn_blocking(move || truncate(&node, &wal, &policy));
+        match result.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => shared.end(Ended::Fatal(Failure::from(&error))),
-            Err(_) => shared.fatal("the look at the log panicked"),
+            Err(_) => shared.fatal("the log truncation task panicked"),
         }
     }
 }
 
-/// The first entry that is kept, of those that the engine holds durably up to `applied`: the oldest of
-/// the `wanted` ones, as far as the log may be as long as from the entry `within` on.
+/// The first entry to keep: the oldest `wanted` one, but none before the size limit `within`. It is never after
+/// `applied`, the engine's durable index.
 fn first_kept(applied: u64, wanted: &[u64], within: u64) -> u64 {
     let wanted = wanted.iter().copied().min().unwrap_or(u64::MAX);
     wanted.max(within).min(applied)
 }
 
-/// Drops what is no longer needed. In this order, so that a crash at any point leaves a log that
-/// continues the engine: the engine holds entry i durably; the log says, durably, that a snapshot
-/// stands for the entries up to i and that they are committed; segments below go, oldest first.
+/// Drops the segments that are no longer needed. The order ensures that after any crash the WAL continues the engine:
+/// 1. The engine holds entry i durably.
+/// 2. The WAL durably records a snapshot at i, and that the entries up to i are committed.
+/// 3. Older segments are deleted, oldest first.
 ///
 /// # Errors
-/// The disk's, which end the node.
+/// The disk fails, which is fatal.
 fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> anyhow::Result<()> {
     let retained = wal.lock().retained_bytes();
     if retained < 2 * policy.segment_bytes {
         return Ok(());
     }
-    // Not under the log's lock: a disk that hangs is slow to say it.
-    let free = free_bytes(&policy.folder).context("could not look how full the log's disk is")?;
-    let most = MOST_BYTES.min(free.saturating_add(retained) / PART_OF_DISK);
+    // Not under the WAL's lock, because this call blocks on a hung disk.
+    let free =
+        free_bytes(&policy.folder).context("could not read the free space of the log's disk")?;
+    let max_bytes = MAX_RETAINED_BYTES.min(free.saturating_add(retained) / PART_OF_DISK);
     let (first, last, wanted, within) = {
         let wal = wal.lock();
         let wanted = wal.index_within(policy.segment_bytes);
-        let within = wal.index_within(most.max(policy.segment_bytes));
+        let within = wal.index_within(max_bytes.max(policy.segment_bytes));
         (wal.first_index(), wal.last_index(), wanted, within)
     };
     let engine = shared.engine.load_full();
@@ -96,13 +98,13 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
         term: applied.term,
     };
     let mut wal = wal.lock();
-    // Meanwhile a snapshot may have taken the place of the log, and of this state too, soon. And no
-    // record is written for nothing, every second.
+    // A snapshot may have replaced the WAL meanwhile, and will soon replace this state. Also avoid writing a record
+    // every second when no segment can be deleted.
     if wal.first_index() > applied.index || !wal.is_releasable(keep) {
         return Ok(());
     }
     wal.save_snapshot_mark(mark, persisted.conf_state)
-        .context("could not note in the log what the engine holds")?;
+        .context("could not write a snapshot record to the log")?;
     let released = wal.release(keep).context("could not shorten the log")?;
     let first = wal.first_index();
     drop(wal);
@@ -115,7 +117,7 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
         "snapshot-index" = applied.index,
         "compacted Raft logs"
     );
-    // Raft is gone only when the node ends.
+    // Fails only during shutdown.
     let _ = shared.to_raft.send(RaftInput::Compacted(first));
     shared
         .snapshots
@@ -131,7 +133,7 @@ mod tests {
     fn members_that_lag_keep_the_log_up_to_a_bound() {
         assert_eq!(first_kept(100, &[90, 40], 0), 40);
         assert_eq!(first_kept(100, &[90, 40], 70), 70);
-        // What the engine does not hold is needed, however long it is.
+        // Entries that are not durable in the engine are kept, whatever their size.
         assert_eq!(first_kept(100, &[90, 40], 120), 100);
         assert_eq!(first_kept(30, &[90, 40], 0), 30);
     }

@@ -1,4 +1,4 @@
-//! The watch hub with its lock, and the tasks that wait for its streams.
+//! The locked watch hub, and the handles of watch streams.
 
 use std::{
     collections::HashMap,
@@ -18,24 +18,24 @@ use tokio::{
     sync::Notify,
     time::{Instant, Interval, MissedTickBehavior, interval_at},
 };
-use watch::{Gauges, History, Hub, StreamId, Told};
+use watch::{Gauges, History, Hub, PublishOutcome, StreamId};
 
 use super::{parts, shared::Shared};
-use crate::room::{ANSWERS, Held, room_of};
+use crate::room::{RESPONSES, Reservation, budget_for};
 
 /// Bytes of responses that a stream takes from the hub at once.
 const TAKE_BYTES: usize = 256 << 10;
 /// Bytes of history that are read while the hub is locked.
 const CATCH_UP_BYTES: usize = 256 << 10;
-/// A stream tells its watchers how far they are once in so long, when nothing else is said.
-const PROGRESS: Duration = Duration::from_secs(600);
-/// The shortest such time, whatever is said; as in etcd.
-const SHORTEST_PROGRESS: Duration = Duration::from_millis(100);
-/// Each stream adds up to one part in so many of its own, as in etcd: those of clients that came back
-/// together do not all tell it together.
+/// The default interval of progress notifications.
+const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
+/// The minimum interval, as in etcd.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// Each stream adds a jitter of up to the interval divided by this, as in etcd. Clients that reconnected together then
+/// get their notifications at different times.
 const PROGRESS_SPREAD: u32 = 10;
 
-/// The hub, and who waits for what.
+/// The hub, and the wakers of its streams.
 pub(crate) struct Watches {
     hub: Mutex<Locked>,
     /// Wakes the task that reads history for watchers that are behind.
@@ -45,7 +45,7 @@ pub(crate) struct Watches {
 struct Locked {
     hub: Hub,
     streams: HashMap<StreamId, Arc<Notify>>,
-    /// How often a stream tells its watchers how far they are.
+    /// The interval of progress notifications.
     progress: Duration,
 }
 
@@ -60,7 +60,7 @@ impl Locked {
 }
 
 impl Watches {
-    /// Watches whose streams hold `bytes` of events together.
+    /// Creates a hub whose streams queue at most `bytes` of events in total.
     pub fn new(revision: i64, fragment_bytes: usize, bytes: usize) -> Self {
         let mut hub = Hub::new(revision, fragment_bytes);
         hub.limit_total(bytes);
@@ -69,23 +69,23 @@ impl Watches {
             hub: Mutex::new(Locked {
                 hub,
                 streams: HashMap::new(),
-                progress: PROGRESS,
+                progress: DEFAULT_PROGRESS_INTERVAL,
             }),
             behind: Notify::new(),
         }
     }
 
-    /// Tells watchers of a batch.
+    /// Sends the events of a batch to the watchers.
     pub fn publish(&self, events: &[RevisionEvents], revision: i64) {
         let mut locked = self.hub.lock();
-        let Told { wake, behind } = locked.hub.publish(events, revision);
+        let PublishOutcome { wake, behind } = locked.hub.publish(events, revision);
         locked.wake(wake);
         if behind {
             self.behind.notify_one();
         }
     }
 
-    /// Has all streams look whether their watchers may go on: users or roles have changed.
+    /// Wakes all streams to check their watchers' permissions, after a change of users or roles.
     pub fn auth_changed(&self) {
         let locked = self.hub.lock();
         locked
@@ -94,17 +94,16 @@ impl Watches {
             .for_each(|notify| notify.notify_one());
     }
 
-    /// Has watchers read what they missed when another state took the place of this one.
+    /// Makes watchers read the events that they missed, after a snapshot replaced the state.
     pub fn replaced(&self, revision: i64) {
         let mut locked = self.hub.lock();
         locked.hub.replaced(revision);
         self.kick_if_behind(&locked);
     }
 
-    /// Streams that are opened from now on tell watchers that asked for it how far they are once in so
-    /// long.
-    pub fn tell_progress_every(&self, period: Duration) {
-        self.hub.lock().progress = period.max(SHORTEST_PROGRESS);
+    /// Sets the interval of progress notifications for new streams.
+    pub fn set_progress_interval(&self, period: Duration) {
+        self.hub.lock().progress = period.max(MIN_PROGRESS_INTERVAL);
     }
 
     /// Waits until a watcher is behind.
@@ -112,7 +111,7 @@ impl Watches {
         self.behind.notified().await;
     }
 
-    /// Reads history for those who are behind, until nobody is who could take more.
+    /// Reads history for unsynced watchers, until each has caught up or its stream is full.
     pub fn catch_up(&self, history: impl Fn() -> Box<dyn History>) -> Result<(), mvcc::Error> {
         loop {
             let view = history();
@@ -125,7 +124,7 @@ impl Watches {
         }
     }
 
-    /// Whether clients read so little that others have to read history for them.
+    /// Whether slow clients have filled the event budget, so that other watchers must read history.
     pub fn is_full(&self) -> bool {
         self.hub.lock().hub.is_full()
     }
@@ -141,7 +140,7 @@ impl Watches {
     }
 }
 
-/// By whose rights a watcher reads which keys.
+/// The user of a watcher, and the keys that it reads.
 struct Right {
     user: Arc<str>,
     key: Bytes,
@@ -153,13 +152,13 @@ pub(crate) struct Handle {
     shared: Arc<Shared>,
     stream: StreamId,
     notify: Arc<Notify>,
-    /// When it tells its watchers how far they are.
+    /// The timer for progress notifications.
     progress: Interval,
-    /// The spans of its watchers, by their IDs; of calls that are sampled alone.
+    /// The spans of the watchers, by ID. Only sampled calls have any.
     parts: HashMap<i64, Part>,
-    /// The rights of its watchers, by their IDs; of those that need any.
+    /// The permissions that the watchers need, by ID. Watchers without a user are not listed.
     rights: HashMap<i64, Right>,
-    /// The auth store by which all of them were last permitted.
+    /// The state of the auth store (enabled, revision) at the last check of all watchers.
     permitted_at: Option<(bool, u64)>,
 }
 
@@ -185,16 +184,16 @@ impl Handle {
         }
     }
 
-    /// Ends watchers whose users may no longer read their keys, and takes their events out of what is about
-    /// to be sent. What was written after the change is published after it, so none of that is sent.
+    /// Cancels watchers whose users may no longer read their keys, and removes their events from `taken`. Writes after
+    /// the permission change are published after it, so none of them is sent.
     ///
-    /// Costs something only after a change of users or roles.
+    /// It does real work only after a change of users or roles.
     fn revoke(&mut self, taken: &mut Vec<WatchResponse>) {
         if self.rights.is_empty() {
             return;
         }
         for response in taken.iter().filter(|response| response.canceled) {
-            // It may have come after another one of its ID.
+            // A new watcher may already use the same ID.
             let locked = self.shared.watches.hub.lock();
             if !locked.hub.has_watcher(self.stream, response.watch_id) {
                 self.rights.remove(&response.watch_id);
@@ -235,37 +234,36 @@ impl Handle {
         done
     }
 
-    /// Whether watchers are to be told how far they are; true once each time.
+    /// Whether progress notifications are due. True once in each interval.
     fn is_progress_due(&mut self) -> bool {
         let mut unwaited = Context::from_waker(Waker::noop());
         self.progress.poll_tick(&mut unwaited).is_ready()
     }
 
-    /// Tells watchers that asked for it how far they are.
-    fn tell_progress(&self) {
-        self.with_hub(|hub| hub.tell_progress(self.stream));
+    /// Sends progress notifications to the watchers that requested them.
+    fn notify_progress(&self) {
+        self.with_hub(|hub| hub.notify_progress(self.stream));
     }
 
-    /// Waits until there is room for the copy of what waits that the client is sent; `None` when there
-    /// is plenty.
-    async fn room(&self) -> Option<Held> {
-        if !ANSWERS.is_full() {
+    /// Waits for memory budget for the encoded copy of the queued responses. `None` if no reservation is needed.
+    async fn reserve_budget(&self) -> Option<Reservation> {
+        if !RESPONSES.is_full() {
             return None;
         }
         let bytes = {
             let locked = self.shared.watches.hub.lock();
             locked.hub.next_bytes(self.stream, TAKE_BYTES)
         };
-        room_of(bytes)?;
-        Some(ANSWERS.take(bytes).await)
+        budget_for(bytes)?;
+        Some(RESPONSES.take(bytes).await)
     }
 
-    /// Takes what waits; `None` when the stream is cut off.
+    /// Takes the queued responses. `None` if the stream was closed.
     fn take(&mut self) -> Option<Vec<WatchResponse>> {
         let watches = &self.shared.watches;
         let mut locked = watches.hub.lock();
         let taken = locked.hub.take(self.stream, TAKE_BYTES)?;
-        // A stream that was full may have room for its watchers again.
+        // A stream that was full may accept events again.
         watches.kick_if_behind(&locked);
         Some(taken)
     }
@@ -274,7 +272,7 @@ impl Handle {
 impl api::backend::WatchHandle for Handle {
     fn create(&mut self, r: WatchCreateRequest, by: Watching) {
         let created = self.with_hub(|hub| hub.create(self.stream, &r));
-        // As in etcd one that was refused has no span.
+        // As in etcd, a refused watcher has no span.
         let Some(id) = created else { return };
         if let Watching(Some(user)) = by {
             let right = Right {
@@ -283,7 +281,7 @@ impl api::backend::WatchHandle for Handle {
                 range_end: r.range_end.clone(),
             };
             self.rights.insert(id, right);
-            // Users may have changed since it was permitted.
+            // Users or roles may have changed since the permission check.
             self.permitted_at = None;
         }
         let part = parts::watch(&r);
@@ -308,15 +306,15 @@ impl api::backend::WatchHandle for Handle {
 
     async fn next(&mut self) -> Option<Vec<WatchResponse>> {
         loop {
-            // Also while there is always something to take: some watchers may have nothing of it.
+            // Check on a busy stream too, because some of its watchers may have no events.
             if self.is_progress_due() {
-                self.tell_progress();
+                self.notify_progress();
             }
-            // Before anything is taken, which would be lost if the caller gave up.
-            let room = self.room().await;
+            // Wait before taking responses. They would be lost if the caller cancelled this future.
+            let reservation = self.reserve_budget().await;
             let mut taken = self.take()?;
             self.revoke(&mut taken);
-            if let (Some(held), Some(last)) = (room, taken.last_mut()) {
+            if let (Some(held), Some(last)) = (reservation, taken.last_mut()) {
                 last.events = std::mem::take(&mut last.events).keeping(held);
             }
             if !taken.is_empty() {
@@ -324,7 +322,7 @@ impl api::backend::WatchHandle for Handle {
             }
             tokio::select! {
                 () = self.notify.notified() => {}
-                _ = self.progress.tick() => self.tell_progress(),
+                _ = self.progress.tick() => self.notify_progress(),
             }
         }
     }

@@ -1,10 +1,10 @@
-//! The allocator of the process: jemalloc, with samples of what is allocated where somebody may ask for
-//! heap profiles. What RocksDB allocates goes past it.
+//! The allocator of the process: jemalloc, with sampling when heap profiles are enabled. RocksDB's allocations bypass
+//! it.
 //!
-//! Without samples an allocation, and a free, looks at one variable more. jemalloc can take some itself,
-//! and costs more when it only could: server/README.md says how much.
+//! Without sampling, each allocation and each free reads one additional variable. jemalloc's own profiler costs more
+//! even when it is off. server/README.md has the numbers.
 //!
-//! A sampled block begins at a page, so only what does is looked up when it is freed.
+//! A sampled block is page-aligned, so only page-aligned blocks are looked up when they are freed.
 
 use std::{
     alloc::{GlobalAlloc, Layout},
@@ -20,32 +20,32 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 use tikv_jemallocator::Jemalloc;
 
-/// Bytes between two samples, about, as in Go.
+/// Average bytes between two samples, as in Go.
 pub(super) const RATE: usize = 512 << 10;
-/// Where samples begin.
+/// The alignment of sampled blocks.
 const PAGE: usize = 4096;
-/// Calls of a stack that are kept, the innermost ones.
-const DEPTH: usize = 64;
-/// Stacks that are told apart; all others count as one without calls.
+/// Maximum number of frames of a stack. The innermost ones are kept.
+const MAX_DEPTH: usize = 64;
+/// Maximum number of distinct stacks. All further ones are counted under an empty stack.
 const MAX_STACKS: usize = 20_000;
 
 static IS_ON: AtomicBool = AtomicBool::new(false);
-/// A lock of the standard library, which is one word: `parking_lot` allocates while it holds what any
-/// thread needs to wait.
+/// Uses the standard library's mutex, which is one word. `parking_lot` allocates while it holds a lock that every
+/// waiting thread needs.
 static SAMPLES: Mutex<Samples> = Mutex::new(Samples {
     stacks: FxHashMap::with_hasher(FxBuildHasher),
     blocks: FxHashMap::with_hasher(FxBuildHasher),
 });
 
 thread_local! {
-    /// Bytes that this thread allocates before its next sample; 0 when that was not drawn yet.
+    /// Bytes that this thread allocates before its next sample. 0 if not drawn yet.
     static LEFT: Cell<usize> = const { Cell::new(0) };
-    /// Whether this thread works on samples: what it allocates meanwhile is none, nor what it frees.
+    /// Whether this thread is working on samples. Its allocations and frees are not sampled meanwhile.
     static IS_BUSY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Begins to take samples. What was allocated before is in no profile.
-pub(crate) fn begin() {
+/// Starts sampling. Earlier allocations appear in no profile.
+pub(crate) fn start_sampling() {
     IS_ON.store(true, Relaxed);
 }
 
@@ -71,18 +71,18 @@ impl Sum {
 pub(super) struct Sums {
     /// Since the start.
     pub allocated: Sum,
-    /// Of them.
+    /// The part of them that was freed.
     pub freed: Sum,
 }
 
 struct Samples {
     stacks: FxHashMap<Stack, Sums>,
-    /// Those that are in use, by address, with the bytes that were asked for.
+    /// The live samples by address, with their requested size.
     blocks: FxHashMap<usize, (Stack, usize)>,
 }
 
-/// Does what is for the samples, and takes and frees memory too.
-fn apart<T>(work: impl FnOnce() -> T) -> T {
+/// Runs `work`, which may allocate and free, with sampling disabled on this thread.
+fn without_sampling<T>(work: impl FnOnce() -> T) -> T {
     IS_BUSY.set(true);
     let done = work();
     IS_BUSY.set(false);
@@ -91,7 +91,7 @@ fn apart<T>(work: impl FnOnce() -> T) -> T {
 
 /// Works on the samples.
 fn with_samples<T>(work: impl FnOnce(&mut Samples) -> T) -> T {
-    apart(|| work(&mut SAMPLES.lock().unwrap_or_else(PoisonError::into_inner)))
+    without_sampling(|| work(&mut SAMPLES.lock().unwrap_or_else(PoisonError::into_inner)))
 }
 
 /// All samples since the start.
@@ -104,7 +104,7 @@ pub(super) fn samples() -> Vec<(Stack, Sums)> {
     })
 }
 
-/// Whether an allocation of so many bytes is a sample.
+/// Whether an allocation of `bytes` is sampled.
 fn is_due(bytes: usize) -> bool {
     if IS_BUSY.get() {
         return false;
@@ -118,7 +118,7 @@ fn is_due(bytes: usize) -> bool {
     is_due
 }
 
-/// Bytes to the next sample, at least one: each byte is as likely as any other to be met.
+/// Draws the bytes until the next sample, at least one. Every byte is equally likely to be sampled.
 fn distance() -> usize {
     static DRAWN: AtomicU64 = AtomicU64::new(0);
     let mut random = StdRng::seed_from_u64(DRAWN.fetch_add(1, Relaxed));
@@ -126,9 +126,9 @@ fn distance() -> usize {
     (-(1.0 - part).ln() * RATE as f64) as usize + 1
 }
 
-/// The layout of a sample that is asked for as `layout`.
+/// The layout of a sampled block for the requested `layout`.
 fn at_page(layout: Layout) -> Layout {
-    // It cannot be too long: then the caller's would not be there either, but for the last page.
+    // This fails only within a page of the maximum size, which cannot be allocated anyway.
     layout.align_to(PAGE).unwrap_or(layout)
 }
 
@@ -137,9 +137,8 @@ fn at_page(layout: Layout) -> Layout {
 fn sample(layout: Layout, allocate: impl FnOnce(Layout) -> *mut u8) -> *mut u8 {
     let block = allocate(at_page(layout));
     if !block.is_null() {
-        // Not while the samples are locked: who looks for calls may wait for the loader's lock, whose
-        // holder may allocate.
-        let stack = apart(stack);
+        // Not while the samples are locked: unwinding may wait for the loader's lock, whose holder may allocate.
+        let stack = without_sampling(stack);
         with_samples(|samples| samples.add(stack, block.addr(), layout.size()));
     }
     block
@@ -165,21 +164,21 @@ impl Samples {
     }
 }
 
-/// The calls that led here.
+/// Captures the current stack.
 #[allow(unsafe_code)]
 fn stack() -> Stack {
-    let mut addresses = Vec::with_capacity(DEPTH);
-    // SAFETY: what has to be kept apart are calls of a library of Windows'.
+    let mut addresses = Vec::with_capacity(MAX_DEPTH);
+    // SAFETY: the synchronization is only needed for a library on Windows.
     unsafe {
         backtrace::trace_unsynchronized(|frame| {
             addresses.push(frame.ip().addr());
-            addresses.len() < DEPTH
+            addresses.len() < MAX_DEPTH
         });
     }
     addresses.into()
 }
 
-/// Whether a block may be a sample. No sample is freed by who works on samples.
+/// Whether a block may be a sample. A thread that works on samples never frees one.
 fn may_be_sample(block: *mut u8) -> bool {
     block.addr().is_multiple_of(PAGE) && !IS_BUSY.get()
 }
@@ -203,12 +202,12 @@ pub(crate) fn disable_page_retention() {
     }
 }
 
-/// jemalloc gives freed memory back and keeps its arenas apart; glibc's allocator does neither well
-/// under many threads.
+/// jemalloc returns freed memory to the system and keeps its arenas separate. With many threads, glibc's allocator does
+/// both poorly.
 pub(crate) struct Allocator;
 
-// SAFETY: jemalloc does all of it, by itself or for `Sampling`, which frees also what jemalloc alone
-// allocated before samples were taken.
+// SAFETY: every call goes to jemalloc, directly or through `Sampling`. That also frees blocks that were allocated
+// before sampling began.
 #[allow(unsafe_code)]
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
@@ -248,11 +247,11 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// jemalloc, with samples. Its functions stay calls of their own: within those above they would have
-/// each allocation save registers that only they need.
+/// jemalloc with sampling. Its functions are never inlined: in the functions above, they would make every allocation
+/// save registers that only they need.
 struct Sampling;
 
-// SAFETY: jemalloc does all of it. A sample is allocated with a larger alignment, and freed with that.
+// SAFETY: every call goes to jemalloc. A sample is allocated with a larger alignment, and freed with the same one.
 #[allow(unsafe_code)]
 unsafe impl GlobalAlloc for Sampling {
     #[cold]
@@ -292,8 +291,8 @@ unsafe impl GlobalAlloc for Sampling {
         if !becomes && !was {
             return unsafe { Jemalloc.realloc(block, layout, size) };
         }
-        // SAFETY: the caller promises that there is such a layout, and that the block is one of `layout`;
-        // the new one is another.
+        // SAFETY: the caller guarantees that the new layout is valid and that the block has `layout`. The new block
+        // does not overlap it.
         unsafe {
             let new = Layout::from_size_align_unchecked(size, layout.align());
             let moved = if becomes {
@@ -314,7 +313,7 @@ unsafe impl GlobalAlloc for Sampling {
 mod tests {
     use super::*;
 
-    /// What is sampled of stacks that go through a function: allocated, freed.
+    /// The allocated and the freed samples of all stacks that contain `function`.
     fn sums_of(function: &str) -> (Sum, Sum) {
         let is_its = |address: &usize| {
             let mut found = false;
@@ -344,7 +343,7 @@ mod tests {
 
     #[test]
     fn blocks_are_in_use_until_they_are_freed() {
-        begin();
+        start_sampling();
         let blocks = take_blocks_for_the_test();
         let (allocated, freed) = sums_of("take_blocks_for_the_test");
         // One for each half megabyte is 195.
@@ -357,7 +356,7 @@ mod tests {
 
     #[test]
     fn blocks_keep_what_is_in_them() {
-        begin();
+        start_sampling();
         let mut blocks = vec![Vec::new(); 64];
         for round in 0..20_000_u32 {
             for block in &mut blocks {

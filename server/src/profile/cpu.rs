@@ -9,22 +9,22 @@ use pprof::{ProfilerGuardBuilder, Report};
 
 use super::format::{Builder, Unit};
 
-/// Looks in each second of CPU time, as in Go.
+/// Samples in each second of CPU time, as in Go.
 const FREQUENCY: i32 = 100;
-/// How long a profile takes when nobody says.
-const SECONDS: u64 = 30;
-/// How long it may take.
+/// The default duration of a profile.
+const DEFAULT_SECONDS: u64 = 30;
+/// The maximum duration.
 const MAX_SECONDS: u64 = 600;
 /// Unwinding within these could wait for a lock that the thread holds already.
 const NOT_IN: &[&str] = &["libc", "libgcc", "pthread", "vdso"];
 
-/// Takes a profile for so many seconds.
+/// Takes a CPU profile for `seconds`.
 ///
 /// # Errors
-/// When another one is being taken.
+/// Another profile is in progress.
 pub(super) async fn take(seconds: Option<&str>) -> anyhow::Result<Vec<u8>> {
     let seconds = seconds.and_then(|seconds| seconds.parse().ok());
-    let seconds = seconds.unwrap_or(SECONDS).clamp(1, MAX_SECONDS);
+    let seconds = seconds.unwrap_or(DEFAULT_SECONDS).clamp(1, MAX_SECONDS);
     let length = Duration::from_secs(seconds);
     // Dropped with this future when the client goes away.
     let (client, gone) = mpsc::channel::<()>();
@@ -50,7 +50,7 @@ fn profile(report: &Report, began: SystemTime, length: Duration) -> anyhow::Resu
     const CPU: Unit = ("cpu", "nanoseconds");
     let period = 1_000_000_000 / i64::from(FREQUENCY);
     let mut builder = Builder::new(&[("samples", "count"), CPU], CPU, period, began);
-    builder.lasted(length);
+    builder.set_duration(length);
     for (frames, count) in &report.data {
         let symbols = frames.frames.iter().flatten();
         let stack = symbols.map(|symbol| builder.location(&[symbol])).collect();

@@ -1,4 +1,4 @@
-//! The format of the pprof tools, `profile.proto`, as far as it is filled, and what fills it.
+//! The used subset of pprof's `profile.proto`, and a builder for it.
 
 use std::{
     collections::HashMap,
@@ -96,10 +96,10 @@ mod messages {
 
 use messages::{Function, Label, Line, Location, Profile, Sample, ValueType};
 
-/// What is counted, and in what.
+/// The type and the unit of a value.
 pub(super) type Unit = (&'static str, &'static str);
 
-/// Makes a profile: each text, function and place once.
+/// Builds a profile, and deduplicates strings, functions and locations.
 pub(super) struct Builder {
     profile: Profile,
     texts: HashMap<String, i64>,
@@ -116,7 +116,7 @@ impl Builder {
             functions: HashMap::new(),
             locations: HashMap::new(),
         };
-        // The first text is empty by the format's rule.
+        // The format requires an empty first string.
         builder.text("");
         builder.profile.sample_type = types.iter().map(|of| builder.value_type(*of)).collect();
         builder.profile.period_type = Some(builder.value_type(period_type));
@@ -126,23 +126,22 @@ impl Builder {
         builder
     }
 
-    /// How long samples were taken.
-    pub fn lasted(&mut self, length: Duration) {
+    /// Sets the duration of the profile.
+    pub fn set_duration(&mut self, length: Duration) {
         self.profile.duration_nanos = i64::try_from(length.as_nanos()).unwrap_or_default();
     }
 
-    /// Which type of values tools show when nobody says.
-    pub fn shows_first(&mut self, name: &str) {
+    /// Sets the sample type that tools show by default.
+    pub fn set_default_type(&mut self, name: &str) {
         self.profile.default_sample_type = self.text(name);
     }
 
-    /// Tools leave out functions whose whole name this regular expression matches, and all that
-    /// they call.
-    pub fn hides(&mut self, functions: &str) {
+    /// Makes tools drop the functions whose whole name matches this regular expression, and their callees.
+    pub fn hide_functions(&mut self, functions: &str) {
         self.profile.drop_frames = self.text(functions);
     }
 
-    /// Adds a sample: the places of its stack, the leaf first, and one value of each type.
+    /// Adds a sample: the locations of its stack, leaf first, and one value of each type.
     pub fn sample(&mut self, stack: Vec<u64>, value: Vec<i64>, label: Option<(&str, &str)>) {
         let label = label.map(|(key, text)| Label {
             key: self.text(key),
@@ -155,7 +154,7 @@ impl Builder {
         });
     }
 
-    /// A place: its function, and those that it was inlined into behind.
+    /// Adds a location: its function, followed by the functions that it was inlined into.
     pub fn location(&mut self, symbols: &[&Symbol]) -> u64 {
         let line = |symbol: &&Symbol| (self.function(symbol), symbol.lineno());
         let place: Vec<(u64, u32)> = symbols.iter().map(line).collect();
@@ -175,10 +174,10 @@ impl Builder {
         id
     }
 
-    /// The profile, compressed as the tools want it.
+    /// Encodes the profile with gzip, as the tools expect.
     ///
     /// # Errors
-    /// None that is known: it is written to memory.
+    /// None in practice: it writes to memory.
     pub fn finish(self) -> anyhow::Result<Vec<u8>> {
         let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
         compressed.write_all(&self.profile.encode_to_vec())?;

@@ -1,4 +1,4 @@
-//! What the process has allocated, and where, as Go's heap profiles are.
+//! Heap profiles in the format of Go's.
 
 use std::{collections::HashMap, ptr, time::SystemTime};
 
@@ -9,10 +9,10 @@ use super::{
     format::{Builder, Unit},
 };
 
-/// What allocates for others: who looks for memory wants to know whom it was for.
+/// Allocation functions. They are hidden, so that a profile shows their callers.
 const ALLOCATORS: &str = ".*__rust_(alloc|alloc_zeroed|realloc)|<?alloc::(alloc|raw_vec)::.*";
 
-/// What a profile shows first. The samples are the same.
+/// The default view of a profile. The samples are the same.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
     /// What is in use.
@@ -38,10 +38,10 @@ impl Kind {
     }
 }
 
-/// Takes a profile.
+/// Takes a heap profile.
 ///
 /// # Errors
-/// None that is known.
+/// None in practice.
 pub(super) async fn take(kind: Kind) -> anyhow::Result<Vec<u8>> {
     tokio::task::spawn_blocking(move || profile(kind)).await?
 }
@@ -55,8 +55,8 @@ fn profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
     ];
     let period = ("space", "bytes");
     let mut builder = Builder::new(&TYPES, period, RATE as i64, SystemTime::now());
-    builder.shows_first(kind.shown_first());
-    builder.hides(ALLOCATORS);
+    builder.set_default_type(kind.shown_first());
+    builder.hide_functions(ALLOCATORS);
     let mut known = HashMap::new();
     for (stack, sums) in samples() {
         let locations = stack.iter().map(|&address| {
@@ -76,7 +76,7 @@ fn profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
     builder.finish()
 }
 
-/// The number and the bytes of all blocks that such samples stand for.
+/// Estimates the count and the bytes of all blocks from their samples.
 fn scaled(of: Sum) -> [i64; 2] {
     if of.count == 0 {
         return [0, 0];
@@ -87,10 +87,10 @@ fn scaled(of: Sum) -> [i64; 2] {
     [count, bytes].map(|of| (of * scale) as i64)
 }
 
-/// The functions that are at a place, the innermost of those that were inlined there first.
+/// The functions at an address, the innermost inlined one first.
 fn symbols(address: usize) -> Vec<Symbol> {
     let mut symbols = Vec::new();
-    // A return address is behind its call, and may be another function's.
+    // A return address points after its call, and may belong to another function.
     let call = ptr::without_provenance_mut(address.saturating_sub(1));
     backtrace::resolve(call, |symbol| symbols.push(Symbol::from(symbol)));
     if symbols.is_empty() {

@@ -1,5 +1,5 @@
-//! Profiles of the process in the form of Go's `pprof` tools, below `/debug/pprof`, where etcd has
-//! them: of the CPU and of the heap. Profiles of what only Go's runtime has are not there.
+//! CPU and heap profiles for Go's `pprof` tools, below `/debug/pprof` as in etcd. Profiles specific to the Go runtime
+//! are not available.
 
 mod allocator;
 mod cpu;
@@ -17,7 +17,7 @@ use axum::{
 
 use crate::failure;
 
-pub(crate) use allocator::{Allocator, begin, disable_page_retention};
+pub(crate) use allocator::{Allocator, disable_page_retention, start_sampling};
 
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 
@@ -65,7 +65,10 @@ async fn cpu_profile(query: RawQuery) -> Response {
     match cpu::take(parameter(&query, "seconds")).await {
         Ok(profile) => file("profile", profile),
         Err(error) => {
-            let text = format!("Could not enable CPU profiling: {}", failure::told(&error));
+            let text = format!(
+                "Could not enable CPU profiling: {}",
+                failure::describe(&error)
+            );
             failed(StatusCode::INTERNAL_SERVER_ERROR, text)
         }
     }
@@ -82,7 +85,10 @@ async fn heap_profile(kind: heap::Kind, query: RawQuery) -> Response {
     match heap::take(kind).await {
         Ok(profile) => file(kind.name(), profile),
         Err(error) => {
-            let text = format!("Could not take a heap profile: {}", failure::told(&error));
+            let text = format!(
+                "Could not take a heap profile: {}",
+                failure::describe(&error)
+            );
             failed(StatusCode::INTERNAL_SERVER_ERROR, text)
         }
     }

@@ -1,5 +1,5 @@
-//! `cairn snapshot`: saves, inspects, checks and restores snapshot files, with the words and exit codes of
-//! etcdctl and etcdutl.
+//! `cairn snapshot`: saves, inspects, verifies and restores snapshot files, with the messages and exit codes of etcdctl
+//! and etcdutl.
 
 mod restore;
 mod save;
@@ -48,7 +48,7 @@ impl<E: Into<anyhow::Error>> From<E> for Refused {
     }
 }
 
-/// Does what the command line asks for.
+/// Runs a `cairn snapshot` command.
 pub(crate) fn start(snapshot: Snapshot) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -56,14 +56,14 @@ pub(crate) fn start(snapshot: Snapshot) -> ExitCode {
         .context("could not start the runtime");
     let done = runtime.map_err(Refused::from).and_then(|runtime| {
         let done = runtime.block_on(run(snapshot));
-        // A thread may hang in a call that was given up.
+        // A thread may hang in a cancelled call.
         runtime.shutdown_background();
         done
     });
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(Refused { code, why }) => {
-            eprintln!("Error: {}", failure::told(&why));
+            eprintln!("Error: {}", failure::describe(&why));
             ExitCode::from(code)
         }
     }

@@ -17,7 +17,7 @@ use tokio::{select, task::spawn_blocking};
 use super::{BAD_ARGUMENTS, Refused, SIGNALED, interrupted};
 use crate::discover;
 
-/// Makes the data directory of a member from `file`.
+/// Creates the data directory of a member from `file`.
 pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), Refused> {
     let SnapshotRestore {
         member,
@@ -58,7 +58,7 @@ pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), 
         made = &mut made => made??,
         interrupt = interrupted() => {
             interrupt?;
-            // What was written so far is removed there.
+            // The restore thread removes its partial output.
             stop.store(true, Ordering::Relaxed);
             return match made.await? {
                 Ok(_) => Ok(()),
@@ -76,16 +76,16 @@ pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), 
     Ok(())
 }
 
-/// The new cluster, checked as by a server that founds one.
+/// The members of the new cluster, validated as in a server's bootstrap.
 async fn founding(member: &Config) -> anyhow::Result<Founding> {
     const ADVICE: &str =
         "give --name and --initial-advertise-peer-urls as --initial-cluster has them";
     let with_advice = |error: config::Error| anyhow!("{error}: {ADVICE}");
     let own = member.listed().map_err(with_advice)?;
     if let Err(error) = member.check_founding() {
-        // URLs that lead to the same place are the same, as in etcd.
-        let listed = discover::places(own.iter()).await;
-        let advertised = discover::places(member.advertise_peer.iter()).await;
+        // As in etcd, URLs that resolve to the same address are equal.
+        let listed = discover::resolve_urls(own.iter()).await;
+        let advertised = discover::resolve_urls(member.advertise_peer.iter()).await;
         ensure!(listed.is_some() && listed == advertised, with_advice(error));
     }
     let members = member.initial_cluster.iter();
@@ -100,7 +100,7 @@ async fn founding(member: &Config) -> anyhow::Result<Founding> {
     })
 }
 
-/// Opens a snapshot and checks it, by its checksum unless that is to be skipped.
+/// Opens a snapshot and verifies its checksum. With `skip_hash_check`, checks its pages instead.
 fn open(path: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
     let snapshot = Snapshot::open(path)?;
     if skip_hash_check {

@@ -20,9 +20,9 @@ use crate::{
     node::{free_bytes, sync_folder},
 };
 
-/// The end of the name of a file that is not whole.
+/// Suffix of an incomplete file.
 const PART: &str = ".part";
-/// Mode of the file: there are hashes of passwords in it.
+/// The file is private because it contains password hashes.
 const FILE_MODE: u32 = 0o600;
 
 /// Saves a snapshot of the member that `client` names as `file`.
@@ -45,7 +45,9 @@ pub(super) async fn save(
             None => fetch(client, file).await,
             Some(limit) => timeout(limit, fetch(client, file))
                 .await
-                .unwrap_or_else(|_| bail!("the snapshot was not there within --command-timeout")),
+                .unwrap_or_else(|_| {
+                    bail!("the snapshot was not received within --command-timeout")
+                }),
         }
     };
     let version = select! {
@@ -62,7 +64,7 @@ pub(super) async fn save(
     Ok(())
 }
 
-/// A file in the making. Dropped before it has its name it is removed.
+/// A partial file. Dropping it before the rename deletes it.
 struct Part {
     path: PathBuf,
     file: File,
@@ -87,12 +89,12 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // After the rename there is none.
+        // Fails harmlessly after the rename.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Returns the version of the member's storage.
+/// Downloads the snapshot to `path`. Returns the member's storage version.
 async fn fetch(client: &Client, path: &Path) -> anyhow::Result<String> {
     ensure!(
         !path.is_dir(),
@@ -106,7 +108,7 @@ async fn fetch(client: &Client, path: &Path) -> anyhow::Result<String> {
     receive(&mut parts, |received| {
         if version.is_none() {
             version = Some(received.version.clone());
-            has_room(path, received.remaining_bytes)?;
+            check_space(path, received.remaining_bytes)?;
         }
         part.file
             .write_all(&received.blob)
@@ -121,8 +123,8 @@ async fn fetch(client: &Client, path: &Path) -> anyhow::Result<String> {
     Ok(version.unwrap_or_default())
 }
 
-/// Refuses a disk that is too small before it is filled.
-fn has_room(path: &Path, bytes: u64) -> anyhow::Result<()> {
+/// Checks the free space before the download fills the disk.
+fn check_space(path: &Path, bytes: u64) -> anyhow::Result<()> {
     let free = free_bytes(folder_of(path))?;
     ensure!(
         free >= bytes,

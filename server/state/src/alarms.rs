@@ -6,13 +6,13 @@ use bytes::Bytes;
 use prost::Message;
 use proto::etcdserverpb::{AlarmMember, AlarmType};
 
-/// The alarms that are raised. As in etcd a type that nobody knows yet is kept like any other.
+/// The raised alarms. As in etcd, an unknown type is kept like any other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms {
     raised: BTreeSet<(i32, u64)>,
 }
 
-/// An alarm's name as etcd tells it: the number of one that nobody knows yet.
+/// An alarm's name as etcd reports it. For an unknown type, that is its number.
 pub fn alarm_name(alarm: i32) -> String {
     let known = AlarmType::try_from(alarm);
     known.map_or_else(|_| alarm.to_string(), |of| of.as_str_name().to_owned())
@@ -62,7 +62,7 @@ impl Alarms {
         self.raised.contains(&(alarm as i32, member_id))
     }
 
-    /// Whether an alarm of a type is raised by anyone.
+    /// Whether any member has raised an alarm of a type.
     pub fn is_raised(&self, alarm: AlarmType) -> bool {
         self.raised.iter().any(|of| of.0 == alarm as i32)
     }

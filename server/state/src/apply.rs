@@ -55,8 +55,8 @@ pub(crate) struct Batch<'a, E: Engine> {
     pub removed_self: bool,
 }
 
-/// A request is answered, refused with a client's error, or the process ends.
-type Answer = Result<Result<Reply, Error>, Fatal>;
+/// A request yields a reply or an error for the client, or is fatal to the process.
+type ApplyResult = Result<Result<Reply, Error>, Fatal>;
 
 impl<E: Engine> Batch<'_, E> {
     /// Applies a normal entry.
@@ -80,7 +80,7 @@ impl<E: Engine> Batch<'_, E> {
         let well = matches!(answer, Ok(_) | Err(Error::Compacted));
         self.counts.applied(op, well && !beyond_quota);
         if answer.is_ok() && beyond_quota {
-            // As in etcd the request is done, and its caller told that it was the last one.
+            // As in etcd, the request is applied, but its caller gets `NoSpace`.
             let known = self.next.alarms.is_raised(AlarmType::Nospace);
             if known {
                 self.replies.push((id, Err(Error::NoSpace)))
@@ -93,7 +93,7 @@ impl<E: Engine> Batch<'_, E> {
         Ok(())
     }
 
-    /// Why a request is not carried out, by alarms and permission.
+    /// Why alarms or permissions reject a request, if they do.
     fn refusal(
         &self,
         header: RequestHeader,
@@ -159,7 +159,7 @@ impl<E: Engine> Batch<'_, E> {
         cost > 0 && self.writer.size().saturating_add(cost) >= quota
     }
 
-    fn dispatch(&mut self, r: InternalRaftRequest, id: u64, index: u64) -> Answer {
+    fn dispatch(&mut self, r: InternalRaftRequest, id: u64, index: u64) -> ApplyResult {
         if let Some(r) = r.cluster_version_set {
             return self.set_cluster_version(&r.ver, index);
         }
@@ -219,7 +219,7 @@ impl<E: Engine> Batch<'_, E> {
         self.auth(&r, index)
     }
 
-    fn auth(&mut self, r: &InternalRaftRequest, index: u64) -> Answer {
+    fn auth(&mut self, r: &InternalRaftRequest, index: u64) -> ApplyResult {
         if auth::has_clear_password(r) {
             let reason = "a password that is not hashed, as no etcd since 3.5 writes it".to_owned();
             return Err(Fatal::Entry { index, reason });
@@ -227,7 +227,7 @@ impl<E: Engine> Batch<'_, E> {
         if !auth::is_auth(r) {
             return Err(Fatal::Unsupported {
                 index,
-                request: "such request, which a newer etcd may have written",
+                request: "this request, which a newer etcd may have written",
             });
         }
         let header = header(self.writer.revision());
@@ -251,7 +251,7 @@ impl<E: Engine> Batch<'_, E> {
         Ok(Ok(Reply::Auth(done.reply)))
     }
 
-    fn grant(&mut self, r: LeaseGrantRequest) -> Answer {
+    fn grant(&mut self, r: LeaseGrantRequest) -> ApplyResult {
         let ttl = match self.lessor.grant(r.id, r.ttl, self.now) {
             Ok(ttl) => ttl,
             Err(refusal) => return Ok(Err(refusal)),
@@ -273,7 +273,7 @@ impl<E: Engine> Batch<'_, E> {
         }
     }
 
-    fn revoke(&mut self, id: i64) -> Answer {
+    fn revoke(&mut self, id: i64) -> ApplyResult {
         if let Err(refusal) = self.lessor.revoke(id) {
             return Ok(Err(refusal));
         }
@@ -287,7 +287,7 @@ impl<E: Engine> Batch<'_, E> {
         })))
     }
 
-    fn checkpoint(&mut self, r: LeaseCheckpointRequest) -> Answer {
+    fn checkpoint(&mut self, r: LeaseCheckpointRequest) -> ApplyResult {
         let version = self.next.cluster_version;
         let kept = version.is_some_and(|version| version >= STORAGE_VERSION_SINCE);
         for checkpoint in r.checkpoints {
@@ -303,7 +303,7 @@ impl<E: Engine> Batch<'_, E> {
         Ok(Ok(Reply::Done))
     }
 
-    fn alarm(&mut self, r: AlarmRequest) -> Answer {
+    fn alarm(&mut self, r: AlarmRequest) -> ApplyResult {
         let mut response = AlarmResponse {
             header: header(self.writer.revision()),
             alarms: Vec::new(),
@@ -317,7 +317,7 @@ impl<E: Engine> Batch<'_, E> {
                 self.put_row(Family::Alarm, &key, Bytes::new())?;
                 response.alarms.push(alarm);
             }
-            // An action that nobody knows ends the etcd that is asked.
+            // An unknown action does nothing here. It crashes the etcd that receives it.
             Ok(AlarmAction::Activate) | Err(_) => {}
             Ok(AlarmAction::Deactivate) => {
                 let cleared = Arc::make_mut(&mut self.next.alarms).clear(r.member_id, of);
@@ -330,7 +330,7 @@ impl<E: Engine> Batch<'_, E> {
         Ok(Ok(Reply::Alarm(response)))
     }
 
-    fn set_cluster_version(&mut self, version: &str, index: u64) -> Answer {
+    fn set_cluster_version(&mut self, version: &str, index: u64) -> ApplyResult {
         let version: Version = version
             .parse()
             .map_err(|reason| Fatal::Entry { index, reason })?;
@@ -354,7 +354,7 @@ impl<E: Engine> Batch<'_, E> {
         Ok(Ok(Reply::Done))
     }
 
-    fn set_member_attributes(&mut self, r: ClusterMemberAttrSetRequest, index: u64) -> Answer {
+    fn set_member_attributes(&mut self, r: ClusterMemberAttrSetRequest, index: u64) -> ApplyResult {
         let attributes = r.member_attributes.unwrap_or_default();
         let members = Arc::make_mut(&mut self.next.members);
         let member = members
@@ -367,7 +367,7 @@ impl<E: Engine> Batch<'_, E> {
         Ok(Ok(Reply::Done))
     }
 
-    fn set_downgrade(&mut self, r: DowngradeInfoSetRequest) -> Answer {
+    fn set_downgrade(&mut self, r: DowngradeInfoSetRequest) -> ApplyResult {
         let downgrade = Downgrade {
             enabled: r.enabled,
             target_version: if r.enabled { r.ver } else { String::new() },
@@ -379,8 +379,8 @@ impl<E: Engine> Batch<'_, E> {
         Ok(Ok(Reply::Done))
     }
 
-    /// Applies a conf change: it is validated once more, as it may have been overtaken by another
-    /// since it was proposed. A refused one changes nothing and is told raft as nothing.
+    /// Applies a conf change. It is validated again, because another change may have been applied since it was
+    /// proposed. A rejected change has no effect and is not passed to raft.
     pub fn apply_conf_change(&mut self, change: ConfChange, index: u64) -> Result<(), Fatal> {
         let member = members::decode(&change).map_err(|reason| Fatal::Entry { index, reason })?;
         let id = change.id.unwrap_or_default();
@@ -425,14 +425,14 @@ impl<E: Engine> Batch<'_, E> {
         self.put_row(Family::Meta, CONF_STATE, json)
     }
 
-    /// Writes the row that etcd has of users before there are any; every snapshot has it.
+    /// Writes the auth revision, which etcd stores before there are any users. Every snapshot has this row.
     pub fn write_auth_revision(&mut self) -> Result<(), Fatal> {
         let first = Bytes::copy_from_slice(&auth::FIRST_REVISION.to_be_bytes());
         self.put_row(Family::Auth, auth::REVISION, first)
     }
 
-    /// Writes which entry is the last, in the same batch as what the entries did: after a crash
-    /// the log is replayed from exactly here.
+    /// Writes the applied index, in the same batch as the effects of the entries: after a crash the log is replayed
+    /// from exactly here.
     pub fn write_applied(&mut self) -> Result<(), Fatal> {
         let applied = self.next.applied;
         let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
@@ -451,8 +451,8 @@ impl<E: Engine> Batch<'_, E> {
     }
 }
 
-/// Parts a client's error from what ends the process.
-fn answer(result: Result<Reply, mvcc::Error>) -> Answer {
+/// Separates a client's error from a fatal one.
+fn answer(result: Result<Reply, mvcc::Error>) -> ApplyResult {
     match result {
         Ok(reply) => Ok(Ok(reply)),
         Err(error) => match Error::of_store(&error) {

@@ -1,5 +1,5 @@
-//! The whole state as etcd has it: the rows of its buckets, byte for byte, on their way into an
-//! etcd database ([`export`]) and out of one ([`import`]).
+//! The whole state as etcd stores it: the rows of its buckets, byte for byte. [`export`] reads them for an etcd
+//! database, and [`import`] loads them from one.
 
 use std::fmt;
 
@@ -30,48 +30,48 @@ const BUCKETS: [Family; 10] = [
 ];
 /// A bucket of etcd's own tests, which no server reads.
 const TEST_BUCKET: &[u8] = b"test";
-/// Bytes that one cursor passes over. A cursor keeps what it stands on in memory and its files on
-/// disk, also when compactions have made others of them.
-const SEAT_BYTES: usize = 64 << 20;
-/// Rows of `meta`, which are in memory all at once. etcd has seven.
+/// Bytes that one cursor reads before it is reopened. An open cursor keeps its data in memory and its files on disk,
+/// even after RocksDB's compactions have replaced them.
+const MAX_CURSOR_BYTES: usize = 64 << 20;
+/// Maximum number of rows of `meta`, which are all held in memory. etcd has seven.
 const MAX_META_ROWS: usize = 1000;
 
-/// Takes the rows of buckets.
+/// Receives the rows of buckets.
 pub trait BucketSink {
-    /// Why it takes no more.
+    /// The sink's error.
     type Error;
 
-    /// The next bucket; names rise.
+    /// Begins the next bucket. Names ascend.
     ///
     /// # Errors
-    /// The sink's own.
+    /// An error of the sink.
     fn bucket(&mut self, name: &str) -> Result<(), Self::Error>;
 
-    /// The next row of the bucket; keys rise.
+    /// Adds the next row of the bucket. Keys ascend.
     ///
     /// # Errors
-    /// The sink's own.
+    /// An error of the sink.
     fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error>;
 }
 
-/// A row of a bucket, its key and its value, or why there is none.
+/// A row of a bucket as key and value, or an error.
 pub type BucketRow<E> = Result<(Bytes, Bytes), E>;
 
-/// Has buckets with rows.
+/// Provides buckets with rows.
 pub trait BucketSource {
-    /// Why it gives no more.
+    /// The source's error.
     type Error;
 
     /// The names of all buckets.
     ///
     /// # Errors
-    /// The source's own.
+    /// An error of the source.
     fn buckets(&self) -> Result<Vec<Vec<u8>>, Self::Error>;
 
     /// The rows of a bucket in the order of keys; none when there is no such bucket.
     ///
     /// # Errors
-    /// The source's own.
+    /// An error of the source.
     fn rows(
         &self,
         bucket: &[u8],
@@ -83,9 +83,9 @@ pub trait BucketSource {
 pub enum CopyError<E> {
     /// The sink or the source failed.
     Outside(E),
-    /// The store failed, or a row of the source is none that etcd writes.
+    /// The store failed, or a row of the source is not one that etcd writes.
     Store(mvcc::Error),
-    /// A bucket that no etcd known to this version has.
+    /// A bucket that this version does not know.
     Bucket(String),
     /// Written by a newer server.
     Newer {
@@ -103,8 +103,8 @@ impl<E: fmt::Display> fmt::Display for CopyError<E> {
             Self::Store(error) => error.fmt(f),
             Self::Bucket(name) => write!(
                 f,
-                "bucket {name:?} has rows, and this cairn knows no such bucket; run one that stands \
-                 for the etcd that wrote it"
+                "bucket {name:?} has rows, and this cairn knows no such bucket; run a version of cairn \
+                 that is compatible with the etcd that wrote it"
             ),
             Self::Newer { row, version } => write!(
                 f,
@@ -118,7 +118,7 @@ impl<E: fmt::Display> fmt::Display for CopyError<E> {
 impl<E: fmt::Display + fmt::Debug> std::error::Error for CopyError<E> {}
 
 impl<E> CopyError<CopyError<E>> {
-    /// The error of a sink that gives its rows to another one.
+    /// Flattens the error of a sink that forwards its rows to another sink.
     pub fn flatten(self) -> CopyError<E> {
         match self {
             Self::Outside(error) => error,
@@ -135,11 +135,11 @@ impl<E> From<mvcc::Error> for CopyError<E> {
     }
 }
 
-/// Shows `sink` all of etcd's buckets with their rows, exactly as etcd would have them. Families
-/// that Cairn derives, and its counters, are left out. Two exports of one snapshot are equal.
+/// Passes all of etcd's buckets with their rows to `sink`, exactly as etcd would store them. Families that Cairn
+/// derives, and its counters, are left out. Two exports of one snapshot are equal.
 ///
 /// # Errors
-/// The sink's, or the engine's.
+/// An error of the sink or of the engine.
 pub fn export<S: Read, K: BucketSink>(
     snapshot: &S,
     sink: &mut K,
@@ -147,19 +147,19 @@ pub fn export<S: Read, K: BucketSink>(
     for family in BUCKETS {
         sink.bucket(family.name()).map_err(CopyError::Outside)?;
         let mut from = Vec::new();
-        while let Some(next) = export_seat(snapshot, sink, family, &from, SEAT_BYTES)? {
+        while let Some(next) = export_chunk(snapshot, sink, family, &from, MAX_CURSOR_BYTES)? {
             from = next;
         }
     }
     Ok(())
 }
 
-/// The hash that `Maintenance.Hash` answers: CRC-32C over each bucket's name and its rows, in their
-/// order, without the rows of `meta` that entries without a request change too, and the storage's
-/// version. It is etcd's for the same history. Memory is bounded, whatever the state holds.
+/// The hash that `Maintenance.Hash` returns: CRC-32C over each bucket's name and rows, in order. It omits the storage
+/// version, and the rows of `meta` that even entries without a request change. It equals etcd's for the same history.
+/// Memory use is bounded.
 ///
 /// # Errors
-/// The engine's.
+/// An engine error.
 pub fn hash<S: Read>(snapshot: &S) -> Result<u32, mvcc::Error> {
     let mut sink = Hashing {
         crc: 0,
@@ -168,7 +168,7 @@ pub fn hash<S: Read>(snapshot: &S) -> Result<u32, mvcc::Error> {
     let copied = export(snapshot, &mut sink);
     copied.map(|()| sink.crc).map_err(|error| match error {
         CopyError::Store(error) => error,
-        // An export says nothing else, and this sink takes everything.
+        // Unreachable: an export has no other errors, and this sink never fails.
         error => mvcc::Error::Damaged(error.to_string()),
     })
 }
@@ -199,8 +199,8 @@ impl BucketSink for Hashing {
     }
 }
 
-/// Shows the rows that one cursor passes over. Returns where the next one begins.
-fn export_seat<S: Read, K: BucketSink>(
+/// Exports the rows of one cursor. Returns the key at which the next cursor begins.
+fn export_chunk<S: Read, K: BucketSink>(
     snapshot: &S,
     sink: &mut K,
     family: Family,
@@ -224,16 +224,14 @@ fn export_seat<S: Read, K: BucketSink>(
     Ok(None)
 }
 
-/// Fills an empty engine with the rows of etcd's buckets, derives what Cairn has besides, and
-/// makes it durable. The revision is that of the last row or compaction; the size is that of the
-/// rows, as after a defragmentation.
+/// Fills an empty engine with the rows of etcd's buckets, derives Cairn's own families, and makes it durable. The
+/// revision is that of the last row or compaction. The size is that of the rows, as after a defragmentation.
 ///
-/// `meta` and `lease` are read before `key`. Memory is bounded, whatever the source holds. After
-/// an error, or a crash before the end, the engine is of no use and cannot be opened as a state:
-/// throw it away.
+/// `meta` and `lease` are read before `key`. Memory use is bounded. After an error, or a crash before the end, the
+/// engine cannot be opened as a state: discard it.
 ///
 /// # Errors
-/// The source's, the engine's, or a row that etcd does not write, with what to do.
+/// An error of the source or of the engine, or a row that etcd does not write, with what to do.
 pub fn import<E: Engine, B: BucketSource>(
     engine: &E,
     source: &B,
@@ -257,10 +255,10 @@ pub fn import<E: Engine, B: BucketSource>(
     Ok(import.finish()?)
 }
 
-/// Reads all rows and looks at each by itself, as [`import`] does. Returns how many there are.
+/// Reads all rows and validates each on its own, as [`import`] does. Returns their number.
 ///
 /// # Errors
-/// The source's, or a row that etcd does not write, with what to do.
+/// An error of the source, or a row that etcd does not write, with what to do.
 pub fn check_rows<B: BucketSource>(source: &B) -> Result<u64, CopyError<B::Error>> {
     check_names(source)?;
     let mut count = meta_of(source)?.len() as u64;
@@ -316,7 +314,7 @@ fn meta_of<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyError
     Ok(meta)
 }
 
-/// Looks whether a row of a small bucket is one that a start could read.
+/// Checks that the server could read a row of a small bucket at startup.
 fn check<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), CopyError<E>> {
     let wrong = |reason: &str| Err(foreign(family, key, reason));
     match family {

@@ -17,12 +17,12 @@ pub fn quota(setting: i64) -> Option<i64> {
     }
 }
 
-/// Of a put.
+/// The cost of a put.
 pub fn put(r: &PutRequest) -> i64 {
     KEY_OVERHEAD + (r.key.len() + r.value.len()) as i64
 }
 
-/// Of a transaction: its dearer branch.
+/// The cost of a transaction: that of its more expensive branch.
 pub fn txn(r: &TxnRequest) -> i64 {
     let branch = |ops: &[RequestOp]| -> i64 {
         let costs = ops.iter().map(|op| match &op.request {

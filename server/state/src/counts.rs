@@ -1,4 +1,4 @@
-//! What a batch did, in numbers, for metrics. They say nothing of the state and feed nothing back.
+//! Counts of what a batch did, for metrics only. They do not affect the state.
 
 use proto::etcdserverpb::{
     InternalRaftRequest, PutRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
@@ -12,7 +12,7 @@ pub struct Counts {
     pub puts: u64,
     /// Ranges of keys deleted.
     pub deletes: u64,
-    /// Ranges read, by what went through the log.
+    /// Ranges read by requests that went through the log.
     pub ranges: u64,
     /// Transactions of more than one operation.
     pub txns: u64,
@@ -22,16 +22,16 @@ pub struct Counts {
     pub granted: Vec<i64>,
     /// Leases revoked.
     pub revoked: u64,
-    /// How many requests of each kind, by etcd's names, went well or did not.
+    /// How many requests of each kind succeeded or failed, by etcd's names.
     pub requests: Vec<Applied>,
 }
 
 /// Requests of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// etcd's name for what they ask for.
+    /// etcd's name for the operation.
     pub op: &'static str,
-    /// Whether they did it; what was compacted already counts as done, as in etcd.
+    /// Whether they succeeded. As in etcd, the error `Compacted` counts as success.
     pub well: bool,
     /// How many.
     pub count: u64,
@@ -40,7 +40,7 @@ pub struct Applied {
 /// etcd's name for reading keys.
 pub const RANGE: &str = "Range";
 
-/// etcd's name for what a request asks for.
+/// etcd's name for a request's operation.
 pub fn operation(r: &InternalRaftRequest) -> &'static str {
     match r {
         _ if r.put.is_some() => "Put",
@@ -76,8 +76,8 @@ pub fn operation(r: &InternalRaftRequest) -> &'static str {
     }
 }
 
-/// etcd's name for a request whose time is taken from the proposal to the answer. It differs from
-/// [`operation`], the name of the same request when it is applied, in one case.
+/// etcd's name for a request in the metric of the time from proposal to response. It differs in one case from
+/// [`operation`], the name of the same request when it is applied.
 pub fn request_type(r: &InternalRaftRequest) -> &'static str {
     if r.auth_status.is_some() {
         "AuthStatus"

@@ -6,7 +6,7 @@ use std::fmt;
 /// The gRPC status codes that etcd answers with, under gRPC's own numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
-    /// The caller or the server gave the operation up.
+    /// The caller or the server canceled the operation.
     Canceled = 1,
     /// An error that has no code of its own on the wire.
     Unknown = 2,
@@ -34,11 +34,11 @@ pub enum Code {
 
 macro_rules! errors {
     ($($name:ident, $code:ident, $text:literal;)*) => {
-        /// Every error of etcd 3.7's public table, and those that it lets through beside; `Display`
-        /// is the text on the wire.
+        /// Every error in etcd 3.7's public table, and the others that its server sends. `Display` is the text on the
+        /// wire.
         ///
-        /// `MemberNotEnoughStarted` and `TooManyRequests` carry the code that etcd really sends,
-        /// `Unknown`: its server maps these two to values that have no status of their own.
+        /// `MemberNotEnoughStarted` and `TooManyRequests` have the code that etcd really sends, `Unknown`: its server
+        /// maps these two to values without a status of their own.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Error {
             $(#[doc = concat!("`", $text, "`")] $name,)*
@@ -129,17 +129,17 @@ errors! {
     DeadlineExceeded, DeadlineExceeded, "etcdserver: context deadline exceeded";
     MemberNotEnoughStarted, Unknown, "etcdserver: re-configuration failed due to not enough started members";
     TooManyRequests, Unknown, "etcdserver: too many requests";
-    // Not in the table: what etcd's server sends as it stands in its own code.
+    // Not in the table: etcd's server sends these internal errors unchanged.
     NoPasswordUser, Unknown, "auth: authentication failed, password was given for no password user";
     VerifyOnly, Unknown, "auth: token signing attempted with verify-only key";
     PasswordTooLong, Unknown, "bcrypt: password length exceeds 72 bytes";
     NotPrimary, Unknown, "not a primary lessor";
-    // A write that raft did not take in time, mostly since nobody led.
+    // A write that raft did not accept in time, usually because there was no leader.
     NotProposed, DeadlineExceeded, "context deadline exceeded";
 }
 
 impl Error {
-    /// What a client is told of an error of the store; `None` when the process must end.
+    /// The client's error for an error of the store; `None` when it is fatal.
     pub fn of_store(error: &mvcc::Error) -> Option<Self> {
         match error {
             mvcc::Error::Compacted => Some(Self::Compacted),

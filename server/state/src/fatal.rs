@@ -1,11 +1,11 @@
-//! What ends the process: going on would make this member differ from the others.
+//! Errors that end the process: continuing would make this member diverge from the others.
 
 use std::fmt;
 
 /// Why no further entry can be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fatal {
-    /// A committed entry cannot be decoded, or says something that no leader proposes.
+    /// A committed entry cannot be decoded, or holds something that no leader proposes.
     Entry {
         /// Its place in the log.
         index: u64,
@@ -21,7 +21,7 @@ pub enum Fatal {
     },
     /// The engine failed.
     Engine(mvcc::EngineError),
-    /// Rows of the store do not say what is written there.
+    /// Rows of the store are damaged.
     Store(String),
 }
 
@@ -33,8 +33,8 @@ impl fmt::Display for Fatal {
             }
             Self::Unsupported { index, request } => write!(
                 f,
-                "could not apply committed entry {index}: this version of cairn has no {request} \
-                 yet; run a version that has"
+                "could not apply committed entry {index}: this version of cairn does not support \
+                 {request}; run a version that does"
             ),
             Self::Engine(cause) => write!(f, "the store failed: {cause}"),
             Self::Store(cause) => write!(f, "the store failed: {cause}"),

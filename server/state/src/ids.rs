@@ -1,5 +1,5 @@
-//! How etcd names members, clusters and requests. A different ID would make a member a stranger
-//! to real etcd, so every rule here is etcd's to the bit.
+//! How etcd derives the IDs of members, clusters and requests. etcd would not recognize a member with a different ID,
+//! so every rule here is exactly etcd's.
 
 use sha1::{Digest, Sha1};
 
@@ -52,9 +52,9 @@ fn first_eight_bytes(hash: Sha1) -> u64 {
         .fold(0, |id, byte| (id << 8) | u64::from(*byte))
 }
 
-/// Gives request IDs that no other member of the cluster gives: the low 16 bits of the member ID,
-/// then 40 bits of milliseconds, then an 8-bit count, of which the last 48 bits run on as one
-/// number. etcd wakes local waiters by the bare ID, so a clash would answer another's request.
+/// Generates request IDs that no other member of the cluster generates: the low 16 bits of the member ID, then 40 bits
+/// of milliseconds, then an 8-bit count. The last 48 bits are incremented as one number. etcd wakes local waiters by
+/// the bare ID, so a collision would answer another client's request.
 #[derive(Debug)]
 pub struct RequestIds {
     prefix: u64,

@@ -1,5 +1,5 @@
-//! Entries of the log outside of their cluster: what its journal shows of them, how they are told apart, and what of them
-//! another cluster must not do.
+//! Log entries outside their cluster: what the journal shows of them, how they are identified, and what another cluster
+//! must not apply.
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,18 +11,18 @@ use proto::{
 
 use crate::{request, v2request};
 
-/// The one request that holds secrets: with its index the token is a live one.
+/// The only request that holds secrets: together with its index, the token is a valid one.
 #[derive(Clone, PartialEq, Message)]
 struct Login {
     #[prost(message, optional, tag = "1012")]
     authenticate: Option<InternalAuthenticateRequest>,
 }
 
-/// The entry as the journal shows it: of a login only the header and the name of the user are left. Applied to a state it
-/// changes the same.
+/// The entry as the journal streams it: a login keeps only its header and the user name. Applying it changes the state
+/// in the same way.
 pub fn shown(entry: Entry) -> Entry {
     let data = entry.data.clone().unwrap_or_default();
-    // What does not decode is no request, and refused where it is applied.
+    // Data that does not decode is not a request, and is rejected when it is applied.
     let login = if is_normal(&entry) {
         Login::decode(data.clone()).ok()
     } else {
@@ -47,7 +47,8 @@ pub fn shown(entry: Entry) -> Entry {
     }
 }
 
-/// What tells an entry, as [`shown`], from the one that another history has at its index.
+/// Identifies an entry, in its [`shown`] form, and distinguishes it from the entry at the same index in another
+/// history.
 pub fn position(entry: &Entry) -> Position {
     let data = entry.data.as_deref().unwrap_or_default();
     Position {
@@ -57,7 +58,7 @@ pub fn position(entry: &Entry) -> Position {
     }
 }
 
-/// The entry as a cluster with other members applies it: what it says of members is left out, and its index stays.
+/// The entry as a cluster with other members applies it: anything about members is left out, and its index is kept.
 pub fn without_members(entry: Entry) -> Entry {
     let is_of_members = if is_normal(&entry) {
         let data = entry.data.clone().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Leases and when they end. What is granted is replicated; deadlines are the leader's alone, in
-//! memory, and start anew with each leader.
+//! Leases and their expiry. Grants are replicated. Deadlines exist only in the leader's memory, and restart with each
+//! new leader.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -14,15 +14,15 @@ use crate::error::Error;
 
 /// The longest time to live, in seconds.
 pub const MAX_TTL: i64 = 9_000_000_000;
-/// Expired leases that are revoked in one go, at most.
+/// Maximum number of expired leases that one scan revokes.
 pub const REVOKES_PER_SCAN: usize = 500;
-/// Leases that may end within one second after a change of leader.
+/// Maximum number of leases that expire within one second after a leader change.
 const EXPIRIES_PER_SECOND: u32 = 750;
-/// Up to so many leases are not spread after a change of leader.
+/// With up to this many leases, expiries are not spread after a leader change.
 const SPREAD_FROM: usize = 1000;
-/// How often what is left of a lease is told to all members, when that is asked for.
+/// How often the remaining TTL of a lease is replicated, if checkpoints are enabled.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
-/// Leases of one checkpoint, at most.
+/// Maximum number of leases in one checkpoint entry.
 pub const CHECKPOINTS_PER_ENTRY: usize = 1000;
 /// How long a proposed revocation may take before it is proposed again.
 const REVOKE_RETRY: Duration = Duration::from_secs(3);
@@ -32,11 +32,11 @@ const REVOKE_RETRY: Duration = Duration::from_secs(3);
 struct Lease {
     /// The granted time to live, in seconds.
     ttl: i64,
-    /// What was left at the last checkpoint, in seconds; 0 without one.
+    /// The remaining TTL at the last checkpoint, in seconds; 0 if there is none.
     remaining_ttl: i64,
-    /// When it ends, on the leader.
+    /// When it expires, on the leader.
     expiry: Option<Duration>,
-    /// That this leader has said so: its revocation may be on its way through the log.
+    /// Whether this leader has reported it as expired. Its revocation may already be in the log.
     ended: bool,
     /// Its place in the queue of expiries.
     queued: Option<Duration>,
@@ -56,7 +56,7 @@ impl Lease {
         }
     }
 
-    /// For how long it lives when a leader begins to count.
+    /// The time until expiry that a leader starts from.
     fn lives(&self) -> Duration {
         let ttl = match self.remaining_ttl {
             0 => self.ttl,
@@ -66,12 +66,12 @@ impl Lease {
     }
 }
 
-/// What is left of a lease.
+/// The granted and remaining TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeToLive {
     /// The granted time to live, in seconds.
     pub granted: i64,
-    /// Whole seconds left, rounded towards zero; negative from a second after its end on.
+    /// Whole seconds left, rounded towards zero; negative from one second after the expiry.
     pub remaining: i64,
 }
 
@@ -81,9 +81,9 @@ pub struct Lessor {
     leases: HashMap<i64, Lease>,
     /// Expiries, soonest first; only on the leader.
     queue: BTreeSet<(Duration, i64)>,
-    /// When what is left of a lease is to be told, soonest first; only on the leader.
+    /// The next checkpoint of each lease, soonest first; only on the leader.
     checkpoints: BTreeSet<(Duration, i64)>,
-    /// Whether that is done.
+    /// Whether checkpoints are enabled.
     checkpointing: bool,
     primary: bool,
     min_ttl: i64,
@@ -112,8 +112,7 @@ impl Lessor {
         Ok(())
     }
 
-    /// Takes all leases from their rows in place of those there are. On the leader they live for
-    /// their whole time again.
+    /// Replaces all leases with those in `rows`. On the leader, their TTLs restart.
     ///
     /// # Errors
     /// When a row is damaged; nothing has changed then.
@@ -168,7 +167,7 @@ impl Lessor {
         Ok(())
     }
 
-    /// Notes what the leader said was left of a lease. Returns whether there is such a lease.
+    /// Records the remaining TTL from a checkpoint. Returns whether the lease exists.
     pub(crate) fn checkpoint(&mut self, id: i64, remaining_ttl: i64, now: Duration) -> bool {
         let Some(lease) = self.leases.get_mut(&id) else {
             return false;
@@ -180,13 +179,13 @@ impl Lessor {
         true
     }
 
-    /// From now on the leader tells others what is left of long leases, so that the next one does not
-    /// give them their whole time again.
+    /// Enables checkpoints: the leader replicates the remaining TTL of long leases, so that the next leader does not
+    /// reset them to their full TTL.
     pub fn enable_checkpoints(&mut self) {
         self.checkpointing = true;
     }
 
-    /// Of which leases others are to be told what is left, in seconds; at most `limit`.
+    /// The leases that are due for a checkpoint, with their remaining TTL in seconds; at most `limit`.
     pub fn due_checkpoints(&mut self, now: Duration, limit: usize) -> Vec<(i64, i64)> {
         let mut due = Vec::new();
         while due.len() < limit {
@@ -201,26 +200,26 @@ impl Lessor {
         due
     }
 
-    /// What is left of a lease, in seconds, rounded up. One that has its whole time needs no telling
-    /// now, and one that has ended no more.
+    /// The remaining TTL of a lease in seconds, rounded up. `None` if it needs no checkpoint, because it has its full
+    /// TTL or has expired.
     fn left_at_checkpoint(&mut self, id: i64, now: Duration) -> Option<i64> {
         let lease = self.leases.get_mut(&id)?;
         lease.checkpoint = None;
         let left = lease.expiry?.checked_sub(now)?;
         let left = (left.as_secs() + u64::from(left.subsec_nanos() > 0)) as i64;
-        let told = (1..lease.ttl).contains(&left);
-        // Also if it does not get through the log.
+        let is_due = (1..lease.ttl).contains(&left);
+        // Also schedules the next checkpoint in case this one is not committed.
         self.plan_checkpoint(id, now);
-        told.then_some(left)
+        is_due.then_some(left)
     }
 
-    /// Whether others must forget what was told of a lease before it is renewed.
+    /// Whether the lease has a checkpoint that must be cleared on all members before it is renewed.
     pub fn must_forget_checkpoint(&self, id: i64) -> bool {
-        let told = |lease: &Lease| lease.remaining_ttl > 0;
-        self.checkpointing && self.leases.get(&id).is_some_and(told)
+        let has_checkpoint = |lease: &Lease| lease.remaining_ttl > 0;
+        self.checkpointing && self.leases.get(&id).is_some_and(has_checkpoint)
     }
 
-    /// What lives no longer than an interval ends before it would be told of.
+    /// Schedules the next checkpoint, unless the lease would expire before it.
     fn plan_checkpoint(&mut self, id: i64, now: Duration) {
         let Some(lease) = self.leases.get_mut(&id).filter(|_| self.checkpointing) else {
             return;
@@ -262,16 +261,16 @@ impl Lessor {
         self.leases.is_empty()
     }
 
-    /// Whether this member decides when leases end.
+    /// Whether this member decides when leases expire.
     pub fn is_primary(&self) -> bool {
         self.primary
     }
 
-    /// Starts a lease anew; returns its time to live in seconds. `Ok(None)` when it has ended and
-    /// is about to be revoked: its end cannot be taken back, the caller waits for it.
+    /// Renews a lease, and returns its time to live in seconds. Returns `Ok(None)` when it has expired and is about to
+    /// be revoked: that cannot be undone, so the caller waits for the revocation.
     ///
     /// # Errors
-    /// When there is none.
+    /// When the lease does not exist.
     pub fn renew(&mut self, id: i64, now: Duration) -> Result<Option<i64>, Error> {
         let lease = self.leases.get_mut(&id).ok_or(Error::LeaseNotFound)?;
         if lease.ended || lease.expiry.is_some_and(|expiry| expiry <= now) {
@@ -283,7 +282,7 @@ impl Lessor {
         Ok(Some(ttl))
     }
 
-    /// What is left of a lease.
+    /// The granted and remaining TTL of a lease.
     pub fn time_to_live(&self, id: i64, now: Duration) -> Option<TimeToLive> {
         let lease = self.leases.get(&id)?;
         let remaining = match lease.expiry {
@@ -298,7 +297,7 @@ impl Lessor {
         })
     }
 
-    /// All leases, the one that ends first in front.
+    /// The IDs of all leases, earliest expiry first.
     pub fn ids(&self) -> Vec<i64> {
         let mut ids: Vec<i64> = self.leases.keys().copied().collect();
         ids.sort_by_key(|id| {
@@ -308,8 +307,7 @@ impl Lessor {
         ids
     }
 
-    /// Leases that have ended, at most `limit`. Each comes again when it has not been revoked
-    /// after a while.
+    /// Expired leases, at most `limit`. Each is returned again if it has not been revoked after a while.
     pub fn expired(&mut self, now: Duration, limit: usize) -> Vec<i64> {
         let mut ended = Vec::new();
         while ended.len() < limit {
@@ -327,14 +325,14 @@ impl Lessor {
         ended
     }
 
-    /// Whether this leader has said that a lease has ended, and it was not revoked yet. One that was granted
-    /// anew under its ID has not.
+    /// Whether this leader has reported a lease as expired, and it is not yet revoked. False for a new lease with the
+    /// same ID.
     pub fn has_ended(&self, id: i64) -> bool {
         self.leases.get(&id).is_some_and(|lease| lease.ended)
     }
 
-    /// This member now leads: every lease lives for its whole time again, and `extend` longer.
-    /// When many would end together, they are spread.
+    /// This member has become the leader: every lease restarts with its TTL plus `extend`. If many would expire
+    /// together, their expiries are spread.
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.primary = true;
         let ids: Vec<i64> = self.leases.keys().copied().collect();
@@ -347,7 +345,7 @@ impl Lessor {
         }
     }
 
-    /// This member no longer leads: nothing ends by its clock.
+    /// This member is no longer the leader: no lease expires by its clock.
     pub fn demote(&mut self) {
         self.primary = false;
         self.queue.clear();
@@ -360,9 +358,9 @@ impl Lessor {
         }
     }
 
-    /// The clock stood still for `pause` while leases could not be renewed: they get it back, but for those
-    /// whose end was told before.
-    pub fn forgive(&mut self, pause: Duration) {
+    /// Extends all leases by `pause`, for which the process was paused and they could not be renewed. Leases that were
+    /// already reported as expired stay expired.
+    pub fn extend_by_pause(&mut self, pause: Duration) {
         let queue = std::mem::take(&mut self.queue);
         for (at, id) in queue {
             if let Some(lease) = self.leases.get_mut(&id) {
@@ -390,7 +388,7 @@ impl Lessor {
         }
     }
 
-    /// Lets at most [`EXPIRIES_PER_SECOND`] leases end within a second.
+    /// Lets at most [`EXPIRIES_PER_SECOND`] leases expire within a second.
     fn spread(&mut self, now: Duration, extend: Duration) {
         let remaining = |lessor: &Self, id: i64| {
             let lease = lessor.leases.get(&id);
@@ -490,15 +488,15 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_given_back() {
+    fn a_pause_extends_the_leases() {
         let mut lessor = leader();
         lessor.grant(1, 5, at(0)).unwrap();
-        lessor.forgive(at(60));
+        lessor.extend_by_pause(at(60));
         assert!(lessor.expired(at(64), 9).is_empty());
         assert_eq!(lessor.renew(1, at(64)), Ok(Some(5)));
         // Its revocation may be committed already.
         assert_eq!(lessor.expired(at(69), 9), [1]);
-        lessor.forgive(at(60));
+        lessor.extend_by_pause(at(60));
         assert_eq!(lessor.renew(1, at(70)), Ok(None));
     }
 
@@ -515,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_are_replaced_and_begin_anew_on_the_leader_alone() {
+    fn replaced_leases_restart_only_on_the_leader() {
         let mut other = leader();
         other.grant(2, 10, at(0)).unwrap();
         other.grant(3, 20, at(0)).unwrap();
@@ -542,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_long_leases_is_told_at_intervals() {
+    fn long_leases_are_checkpointed_at_intervals() {
         let mut lessor = Lessor::new(2);
         lessor.enable_checkpoints();
         lessor.grant(1, 1000, at(0)).unwrap();
@@ -563,7 +561,7 @@ mod tests {
         assert_eq!(lessor.renew(3, at(600)), Ok(Some(2000)));
         assert!(!lessor.must_forget_checkpoint(3));
         assert_eq!(lessor.due_checkpoints(at(601), 9), [(1, 399), (3, 1999)]);
-        // The next leader begins with what it was told, and nothing is due on a follower.
+        // The next leader starts from the checkpoint, and nothing is due on a follower.
         lessor.checkpoint(1, 399, at(601));
         lessor.demote();
         assert!(lessor.due_checkpoints(at(5000), 9).is_empty());
@@ -573,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_told_unless_it_is_asked_for() {
+    fn no_checkpoint_is_due_unless_enabled() {
         let mut lessor = leader();
         lessor.grant(1, 1000, at(0)).unwrap();
         lessor.checkpoint(1, 700, at(0));
@@ -582,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_with_its_whole_time_is_told_of_later() {
+    fn a_lease_with_its_full_ttl_is_checkpointed_later() {
         let mut lessor = Lessor::new(2);
         lessor.enable_checkpoints();
         lessor.grant(1, 1000, at(0)).unwrap();

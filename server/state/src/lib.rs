@@ -1,12 +1,11 @@
 //! The replicated state machine: what committed entries do.
 //!
-//! Owns: applying entries to the store ([`Machine`]), leases ([`Lessor`]), users and roles with
-//! their tokens ([`Auth`], [`Tokens`]), members, alarms, versions, the quota, the check before a proposal ([`validate`]); etcd's one table of errors
-//! ([`Error`]) and its identifiers ([`ids`]); the whole state as etcd's buckets, out and in
-//! ([`export`], [`import`]).
+//! Owns: applying entries to the store ([`Machine`]), leases ([`Lessor`]), users and roles with their tokens ([`Auth`],
+//! [`Tokens`]), members, alarms, versions, the quota, and the check before a proposal ([`validate`]). Also etcd's table
+//! of errors ([`Error`]), its identifiers ([`ids`]), and the whole state as etcd's buckets ([`export`], [`import`]).
 //!
-//! Must never know: tokio, tonic, RocksDB, sockets, a clock or a source of randomness. Time
-//! arrives as an argument, and feeds deadlines in memory, never the data.
+//! Must never know: tokio, tonic, RocksDB, sockets, a clock or a source of randomness. Time is passed as an argument,
+//! and affects only deadlines in memory, never the data.
 //!
 //! Start reading in `machine.rs`, then `apply.rs`.
 

@@ -48,7 +48,7 @@ pub struct Options {
     pub quota_bytes: i64,
     /// `--max-learners`.
     pub max_learners: usize,
-    /// The shortest lease, in seconds: three election timeouts by two, rounded up.
+    /// The shortest lease, in seconds: one and a half election timeouts, rounded up.
     pub min_lease_ttl: i64,
 }
 
@@ -61,39 +61,39 @@ pub struct Applied {
     pub term: u64,
 }
 
-/// What a waiting caller is told.
+/// The reply to a waiting caller.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// Of a range that went through the log.
+    /// To a range that went through the log.
     Range(RangeResponse),
-    /// Of a put.
+    /// To a put.
     Put(PutResponse),
-    /// Of a delete.
+    /// To a delete.
     DeleteRange(DeleteRangeResponse),
-    /// Of a transaction.
+    /// To a transaction.
     Txn(TxnResponse),
-    /// Of a compaction: it is logically done.
+    /// To a compaction, which is logically done.
     Compaction(CompactionResponse),
-    /// Of a new lease.
+    /// To a lease grant.
     LeaseGrant(LeaseGrantResponse),
-    /// Of a lease's end.
+    /// To a lease revocation.
     LeaseRevoke(LeaseRevokeResponse),
-    /// Of a checkpoint of leases, of a version, or of a member's attributes.
+    /// To a lease checkpoint, or a change of a version or of a member's attributes.
     Done,
-    /// Of an alarm.
+    /// To an alarm request.
     Alarm(AlarmResponse),
-    /// Of a conf change: the members after it.
+    /// To a conf change: the members after it.
     Members(Arc<Members>),
-    /// Of what is about users and roles.
+    /// To a request about users and roles.
     Auth(AuthReply),
 }
 
 /// What a conf change in the batch means for raft and for the transport.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConfChangeOutcome {
-    /// What raft is told: the change, or `None` when it was refused and nothing changed.
+    /// The change for raft, or `None` when it was rejected and nothing changed.
     pub change: Option<ConfChange>,
-    /// What the transport is told, in that case not.
+    /// The change for the transport; also `None` when it was rejected.
     pub member: Option<MemberChange>,
 }
 
@@ -102,18 +102,18 @@ pub struct ConfChangeOutcome {
 pub struct Outcome<S> {
     /// The state after it.
     pub published: Arc<Published<S>>,
-    /// What callers are told, by the ID of their request.
+    /// The replies to callers, by request ID.
     pub replies: Vec<(u64, Result<Reply, Error>)>,
-    /// Requests that were applied and left the store beyond its quota: the member raises the
-    /// alarm, then tells these callers `NoSpace`.
+    /// Requests that were applied and left the store beyond its quota. The member raises the alarm, then returns
+    /// `NoSpace` to these callers.
     pub beyond_quota: Vec<u64>,
-    /// What watchers are told.
+    /// The events for watchers.
     pub events: Vec<RevisionEvents>,
     /// Conf changes, in order.
     pub conf_changes: Vec<ConfChangeOutcome>,
     /// A hash to be computed beside the compaction that the batch scheduled.
     pub compaction_hash: Option<CompactionHash<S>>,
-    /// How much of what it did.
+    /// Counts for metrics.
     pub counts: Counts,
     /// Whether the batch held a leader's first entry: everything of earlier terms is applied.
     pub term_began: bool,
@@ -121,12 +121,12 @@ pub struct Outcome<S> {
     pub removed_self: bool,
 }
 
-/// What the state of another engine changed in place of entries: see [`Machine::replace`].
+/// What [`Machine::replace`] changed.
 #[derive(Debug)]
 pub struct Replaced<S> {
     /// The state now.
     pub published: Arc<Published<S>>,
-    /// What the transport is told: how the members differ from those before.
+    /// The changes for the transport: how the members differ from the previous ones.
     pub members: Vec<MemberChange>,
     /// Whether this member was removed.
     pub removed_self: bool,
@@ -147,7 +147,7 @@ pub struct Published<S> {
     pub cluster_version: Option<Version>,
     /// The storage's version; `None` before it is kept.
     pub storage_version: Option<Version>,
-    /// The job of downgrading.
+    /// The downgrade job.
     pub downgrade: Arc<Downgrade>,
     /// Users and roles.
     pub auth: Arc<Auth>,
@@ -160,7 +160,7 @@ pub struct Machine<E: Engine> {
     lessor: Arc<Mutex<Lessor>>,
     tokens: Arc<Mutex<Tokens>>,
     published: Arc<Published<E::Snapshot>>,
-    /// Whether the row is there that etcd writes before the first entry.
+    /// Whether the auth revision row exists, which etcd writes before the first entry.
     has_auth_revision: bool,
 }
 
@@ -169,7 +169,7 @@ impl<E: Engine> Machine<E> {
     /// entry.
     ///
     /// # Errors
-    /// The engine's, or damage.
+    /// An engine error, or damage.
     pub fn open(engine: Arc<E>, options: Options) -> Result<Self, Fatal> {
         let store = Store::open(engine).map_err(store_error)?;
         let published = load(store.view())?;
@@ -187,14 +187,14 @@ impl<E: Engine> Machine<E> {
         })
     }
 
-    /// Goes on with what another engine holds: a later state of the same cluster, as a snapshot
-    /// of the leader brings it. Leases are those of that state; who holds the lessor keeps it.
+    /// Continues with the state in another engine: a later state of the same cluster, from a snapshot of the leader.
+    /// The leases are replaced inside the existing lessor, so its holders need no new one.
     ///
-    /// `now` is when their deadlines begin, should this member lead, which it does not while it
-    /// takes a snapshot.
+    /// `now` is when the deadlines of leases start if this member is the leader. It is not while it installs a
+    /// snapshot.
     ///
     /// # Errors
-    /// The engine's, damage, or a state that is older than this one. This one is then unchanged.
+    /// An engine error, damage, or a state that is older than this one. This one is then unchanged.
     pub fn replace(
         &mut self,
         engine: Arc<E>,
@@ -216,7 +216,7 @@ impl<E: Engine> Machine<E> {
         lessor.replace(&leases, now).map_err(Fatal::Store)?;
         self.store.replace(store);
         drop(lessor);
-        // As in etcd tokens outlive a snapshot, though not the users that it may have ended.
+        // As in etcd, tokens survive a snapshot, even though it may have deleted their users.
         lock(&self.tokens).set_enabled(next.auth.is_enabled());
         self.has_auth_revision = has_auth_revision;
         self.published = Arc::new(next);
@@ -234,17 +234,17 @@ impl<E: Engine> Machine<E> {
         Arc::clone(&self.published)
     }
 
-    /// What raft is told of the members at its start.
+    /// The membership that raft starts with.
     pub fn conf_state(&self) -> ConfState {
         self.published.members.conf_state()
     }
 
-    /// The leases. Deadlines are read and set by others than apply too.
+    /// The leases. Others besides apply also read and set their deadlines.
     pub fn lessor(&self) -> Arc<Mutex<Lessor>> {
         Arc::clone(&self.lessor)
     }
 
-    /// The simple tokens. Who uses one prolongs it.
+    /// The simple tokens. Using a token renews it.
     pub fn tokens(&self) -> Arc<Mutex<Tokens>> {
         Arc::clone(&self.tokens)
     }
@@ -254,14 +254,14 @@ impl<E: Engine> Machine<E> {
         self.store.engine()
     }
 
-    /// Applies a batch of committed entries, which go on where the last batch ended. Entries that
-    /// are in the state already are passed over: after a crash the log begins before it.
+    /// Applies a batch of committed entries that follows the last batch. Entries that are already in the state are
+    /// skipped: after a crash, the replay may start before the applied index.
     ///
-    /// `now` feeds the deadlines of leases and never the data. `wanted` says whether anyone waits
-    /// for the reply of a request; a mere read is otherwise not done.
+    /// `now` affects the deadlines of leases and never the data. `wanted` returns whether a caller waits for the reply
+    /// to a request; if not, a pure read is skipped.
     ///
     /// # Errors
-    /// Nothing that a client did is an error here; any error ends the process.
+    /// A client's mistake is never an error here. Any error is fatal.
     pub fn apply(
         &mut self,
         entries: &[Entry],
@@ -339,7 +339,7 @@ impl<E: Engine> Machine<E> {
     /// Does one bounded piece of compaction; see [`Store::compaction_step`].
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn compaction_step(&mut self) -> Result<CompactionProgress, Fatal> {
         let progress = self.store.compaction_step().map_err(store_error)?;
         if progress != CompactionProgress::Idle {
@@ -361,7 +361,7 @@ impl<E: Engine> Machine<E> {
     /// Accounts for a defragmentation of the engine.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn defragmented(&mut self) -> Result<(), Fatal> {
         self.store.defragmented().map_err(store_error)?;
         self.republish();
@@ -375,7 +375,7 @@ impl<E: Engine> Machine<E> {
     }
 }
 
-/// What the rows say besides leases.
+/// Loads everything except leases from the rows.
 fn load<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
     let rows = view.snapshot();
     let members = all_rows(rows, Family::Members)?.into_iter();
@@ -446,8 +446,8 @@ fn apply_entry<E: Engine>(
     }
 }
 
-/// A lock on the lessor or the tokens. They have no state in between, so a panic elsewhere leaves
-/// them whole.
+/// Locks the lessor or the tokens, ignoring poison. They have no intermediate states, so a panic elsewhere leaves them
+/// consistent.
 pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -459,7 +459,7 @@ pub(crate) fn store_error(error: mvcc::Error) -> Fatal {
     }
 }
 
-/// The header of a reply; what it lacks the edge completes.
+/// The header of a reply. The API layer fills in the other fields.
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader {
         revision,

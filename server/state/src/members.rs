@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{error::Error, ids};
 
-/// What etcd writes for a member that is gone, under its ID.
+/// The value that etcd stores under the ID of a removed member.
 pub(crate) const REMOVED: &[u8] = b"removed";
 
 /// One member. Its JSON is etcd's, in the log and in the store.
@@ -52,7 +52,7 @@ fn null_is_empty<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
-/// JSON as Go writes it: it escapes five characters that JSON lets stand.
+/// JSON as Go writes it: Go escapes five characters that JSON does not require escaping.
 pub(crate) fn go_json<T: Serialize>(value: &T) -> Bytes {
     // These types have string keys only, and so always have a JSON form.
     let text = serde_json::to_string(value).unwrap_or_default();
@@ -148,7 +148,7 @@ pub fn update(id: u64, member: &Member) -> ConfChange {
     conf_change(id, kind, member.id, go_json(member))
 }
 
-/// The conf changes that found a cluster, in the order of IDs, as etcd's log begins with them.
+/// The conf changes that bootstrap a cluster, in ID order, as at the start of etcd's log.
 pub fn found(members: &[Member]) -> Vec<ConfChange> {
     let mut members = members.to_vec();
     members.sort_by_key(|member| member.id);
@@ -156,7 +156,7 @@ pub fn found(members: &[Member]) -> Vec<ConfChange> {
         id: None,
         r#type: Some(ConfChangeType::ConfChangeAddNode as i32),
         node_id: Some(member.id),
-        // A founding member is written alone, without the mark of a promotion.
+        // An initial member is written as plain member JSON, without the promotion flag.
         context: Some(go_json(member)),
     });
     changes.collect()
@@ -178,7 +178,7 @@ pub enum MemberChange {
     Add(Member),
     /// A learner becomes a voter.
     Promote(u64),
-    /// A member goes for good.
+    /// A member is removed permanently.
     Remove(u64),
     /// A member has other peer URLs.
     Update(Member),
@@ -222,7 +222,7 @@ pub fn decode(change: &ConfChange) -> Result<MemberChange, String> {
     }
 }
 
-/// All members, and the IDs of those that are gone: an ID never comes back.
+/// All members, and the IDs of removed ones: an ID is never reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     members: BTreeMap<u64, Member>,
@@ -274,13 +274,13 @@ impl Members {
         self.removed.contains(&id)
     }
 
-    /// The IDs of members that are gone, in order.
+    /// The IDs of removed members, in order.
     pub fn removed(&self) -> impl Iterator<Item = u64> {
         self.removed.iter().copied()
     }
 
-    /// The changes that make the members of `next` out of these; what goes comes first, as its
-    /// URLs may have been taken by another.
+    /// The changes that turn these members into those of `next`. Removals come first, since another member may have
+    /// taken over their URLs.
     pub fn changes_to(&self, next: &Self) -> Vec<MemberChange> {
         let gone = self.iter().filter(|member| next.get(member.id).is_none());
         let mut changes: Vec<_> = gone.map(|member| MemberChange::Remove(member.id)).collect();
@@ -329,12 +329,11 @@ impl Members {
         self.iter().map(Member::to_proto).collect()
     }
 
-    /// Whether a change may be made, by etcd's rules at apply. All members decide alike, as long
-    /// as they agree on `max_learners`. Etcd's members end, and never start again, when their last voter is
-    /// removed: here that is refused.
+    /// Validates a change by etcd's rules at apply. All members decide alike, as long as they agree on `max_learners`.
+    /// One difference: removing the last voter is rejected here. It makes etcd members crash and never start again.
     ///
     /// # Errors
-    /// Why not.
+    /// Why the change is rejected.
     pub fn validate(&self, change: &MemberChange, max_learners: usize) -> Result<(), Error> {
         let id = match change {
             MemberChange::Add(member) | MemberChange::Update(member) => member.id,
@@ -404,7 +403,7 @@ impl Members {
         }
     }
 
-    /// Takes what a member says of itself after its start. `Ok(None)` for a removed member.
+    /// Stores the attributes that a member publishes after its start. Returns `Ok(None)` for a removed member.
     ///
     /// # Errors
     /// When there never was such a member.
@@ -430,7 +429,7 @@ impl Members {
     /// reconfiguration).
     pub fn may_add_voter(&self) -> bool {
         let (started, voters) = self.started_voters(None);
-        // A single started member may always get company: that is how data is restored.
+        // A second member may always be added to a single started one: that is how data is restored.
         (started == 1 && voters == 1) || started > voters.div_ceil(2)
     }
 
@@ -453,7 +452,7 @@ impl Members {
         })
     }
 
-    /// What raft is told of the members.
+    /// The membership as raft needs it.
     pub fn conf_state(&self) -> ConfState {
         ConfState {
             voters: self.voters().map(|member| member.id).collect(),

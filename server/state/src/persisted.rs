@@ -1,4 +1,4 @@
-//! What a crash at this moment would leave of the state, for whoever shortens the log.
+//! The state that a crash at this moment would leave. Log truncation depends on it.
 
 use bytes::Bytes;
 use mvcc::{Engine, Family};
@@ -22,10 +22,10 @@ pub struct Persisted {
 /// The place in the log of what the engine has made durable; `None` before the first flush.
 ///
 /// # Errors
-/// The engine's, or damage.
+/// An engine error, or damage.
 pub fn persisted<E: Engine>(engine: &E) -> Result<Option<Persisted>, Fatal> {
     let row = |key| engine.persisted(Family::Meta, key);
-    // Read one by one, so that a flush in between can mix two states; the index is in all of them.
+    // The rows are read one by one, so a flush in between can mix two states. Reading the index again detects that.
     loop {
         let Some(index) = row(CONSISTENT_INDEX)? else {
             return Ok(None);
@@ -49,7 +49,7 @@ pub fn persisted<E: Engine>(engine: &E) -> Result<Option<Persisted>, Fatal> {
     }
 }
 
-/// The place in the log of etcd's rows of bucket `meta`; `None` when they do not say it.
+/// The log position in the rows of etcd's bucket `meta`; `None` when they do not have it.
 pub fn applied_of(meta: &[(Bytes, Bytes)]) -> Option<Applied> {
     let row = |key: &[u8]| meta.iter().find(|(found, _)| *found == key);
     let number = |key| -> Option<u64> {

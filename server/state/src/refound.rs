@@ -1,5 +1,5 @@
-//! A state on its way into another cluster: the rows of etcd's buckets with new members, as
-//! `etcdutl snapshot restore` changes them.
+//! Rewrites a state for a new cluster: the rows of etcd's buckets with new members, as `etcdutl snapshot restore`
+//! changes them.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::{
     members::{Members, conf_state_json},
 };
 
-/// Rows of `meta`, which are in memory all at once. etcd has seven.
+/// Maximum number of rows of `meta`, which are all held in memory. etcd has seven.
 const MAX_META_ROWS: usize = 1000;
 
 /// What the new cluster begins with, besides the keys, leases and users of the old one.
@@ -131,7 +131,7 @@ impl<K: BucketSink> Refounding<'_, K> {
     /// Ends the last bucket. Returns the newest revision; 0 if there never was a key.
     ///
     /// # Errors
-    /// The sink's, and a revision that is too large.
+    /// An error of the sink, or a revision that is too large.
     pub fn finish(mut self) -> Result<i64, CopyError<K::Error>> {
         self.end_bucket()?;
         while let Some((next, rest)) = self.missing.split_first() {

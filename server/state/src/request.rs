@@ -1,5 +1,5 @@
-//! Reads a request of the log, however deep its transactions lie in each other. The protobuf library
-//! stops at 100 messages within each other, and a transaction takes two; etcd commits more.
+//! Decodes a request from the log, even with deeply nested transactions. The protobuf library stops at 100 nested
+//! messages, and each transaction takes two; etcd commits deeper ones.
 
 use bytes::{Bytes, BytesMut};
 use prost::{
@@ -8,8 +8,8 @@ use prost::{
 };
 use proto::etcdserverpb::{InternalRaftRequest, RequestOp, TxnRequest, request_op::Request};
 
-/// Transactions within each other. etcd's `--max-txn-ops` counts each level as an operation, and is
-/// 128 when nothing else is said.
+/// Maximum depth of nested transactions. etcd's `--max-txn-ops` counts each level as an operation, and is 128 by
+/// default.
 const MAX_DEPTH: usize = 256;
 
 /// Numbers of fields that lead to transactions.
@@ -25,7 +25,7 @@ const OP_TXN: u32 = 4;
 pub fn decode(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
     match InternalRaftRequest::decode(data.clone()) {
         Ok(request) => Ok(request),
-        // Whatever the error is: it says so again when it is another one than the depth.
+        // Retries after any error: one that is not about the depth occurs again.
         Err(_) => deep_request(data),
     }
 }
@@ -41,7 +41,7 @@ fn deep_request(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
 
 fn deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
     if depth > MAX_DEPTH {
-        // The library takes a few more, or says what is wrong.
+        // The library decodes a few more levels, or returns an error.
         return TxnRequest::decode(data);
     }
     let (rest, parts) = part(data, &[SUCCESS, FAILURE])?;
@@ -60,7 +60,7 @@ fn deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
     Ok(txn)
 }
 
-/// A message without the `wanted` fields, and these, which are messages, in their order.
+/// Splits a message into the rest and its `wanted` fields, which are messages, in order.
 fn part(mut data: Bytes, wanted: &[u32]) -> Result<(BytesMut, Vec<(u32, Bytes)>), DecodeError> {
     let (mut rest, mut parts) = (BytesMut::new(), Vec::new());
     while !data.is_empty() {

@@ -218,12 +218,12 @@ fn entries_do_what_they_say() {
     let log = whole_log();
     let outcome = apply(&mut machine, &log.entries);
     assert!(outcome.term_began && !outcome.removed_self);
-    let told: Vec<bool> = outcome
+    let accepted: Vec<bool> = outcome
         .conf_changes
         .iter()
         .map(|c| c.change.is_some())
         .collect();
-    assert_eq!(told, [true, true, true, false, true, true]);
+    assert_eq!(accepted, [true, true, true, false, true, true]);
     let replies: Replies = outcome.replies.into_iter().collect();
     assert_eq!(replies[&10], Err(Error::LeaseNotFound));
     assert_eq!(replies[&51], Err(Error::TooManyLearners));
@@ -282,7 +282,7 @@ fn a_replay_after_any_crash_ends_in_the_same_state() {
 }
 
 #[test]
-fn the_last_request_within_the_quota_is_done_and_told_so() {
+fn the_request_that_exceeds_the_quota_is_applied_and_gets_no_space() {
     let engine = Arc::new(MemEngine::default());
     let mut machine = Machine::open(engine, options(24 << 10)).unwrap();
     let mut log = Log::default();

@@ -1,6 +1,6 @@
-//! What members wrote into the log before there were requests for it: their names with the URLs of their
-//! clients, and the version of the cluster, as writes to etcd's store of version 2. An etcd 3.5 does so while
-//! a cluster is being founded. 3.6 applies these two and nothing else of that kind; 3.7 ends on them.
+//! Writes to etcd's v2 store that members logged before dedicated requests existed: their names and client URLs, and
+//! the cluster version. etcd 3.5 writes them while a cluster bootstraps. 3.6 applies these two and no other v2
+//! requests; 3.7 crashes on them.
 
 use bytes::Bytes;
 use prost::Message;
@@ -15,7 +15,7 @@ const VERSION: &str = "/0/version";
 /// A member's ID stands between these.
 const MEMBER: (&str, &str) = ("/0/members/", "/attributes");
 
-/// etcd's `Request`, as far as it counts here.
+/// The fields of etcd's `Request` that matter here.
 #[derive(Clone, PartialEq, Message)]
 struct Request {
     #[prost(uint64, tag = "1")]
@@ -36,7 +36,7 @@ struct Named {
     client_urls: Option<Vec<String>>,
 }
 
-/// The request that does the same today; `None` when it is nothing that a member wrote.
+/// The equivalent current request; `None` when it is not one of these two.
 pub fn translate(data: Bytes) -> Option<InternalRaftRequest> {
     let old = Request::decode(data).ok()?;
     if old.method != WRITE {

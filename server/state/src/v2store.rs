@@ -1,5 +1,5 @@
-//! The members in the form of etcd's store of version 2, which travels with a snapshot's metadata.
-//! etcd 3.7 and later do not read it; 3.6 ends without it.
+//! The members in the format of etcd's v2 store, which is sent with a snapshot's metadata. etcd 3.7 and later do not
+//! read it; 3.6 crashes without it.
 
 use proto::raftpb;
 use serde::Serialize;
@@ -14,7 +14,7 @@ use crate::{
 
 /// What etcd writes for "does not expire".
 const NEVER: &str = "0001-01-01T00:00:00Z";
-/// Changes that etcd's store of version 2 remembers; here it remembers none yet.
+/// The capacity of the v2 store's event history, which is empty here.
 const HISTORY: usize = 1000;
 /// The format of its file.
 const FORMAT: u32 = 2;
@@ -87,8 +87,8 @@ fn v2_store_of(all: &Members, cluster_version: Option<Version>) -> Vec<u8> {
     go_json(&store).to_vec()
 }
 
-/// What raft is told of a state that is sent as a whole, or kept as one: its place in the log, the
-/// membership there, and the members in the old form.
+/// The raft snapshot for a state that is sent or stored as a whole: its log position, the membership there, and the
+/// members in the v2 format.
 pub fn raft_snapshot<S>(published: &Published<S>) -> raftpb::Snapshot {
     snapshot_of(
         &published.members,
@@ -97,7 +97,7 @@ pub fn raft_snapshot<S>(published: &Published<S>) -> raftpb::Snapshot {
     )
 }
 
-/// The same for a cluster that begins with a state that another one had.
+/// The same for a new cluster that starts from another cluster's state.
 pub fn founding_snapshot(members: &Members, applied: Applied) -> raftpb::Snapshot {
     snapshot_of(members, None, applied)
 }
@@ -117,7 +117,7 @@ fn snapshot_of(
     }
 }
 
-/// The tree in the making: each change of it has an index.
+/// The tree being built. Each change to it has an index.
 struct Tree {
     index: u64,
 }

@@ -1,5 +1,5 @@
-//! The choke point before a proposal: an entry that real etcd cannot decode would end every etcd
-//! member of the cluster for good, at once and at each restart.
+//! The last check before a proposal. An entry that etcd cannot decode would crash every etcd member of the cluster, at
+//! once and at each restart.
 
 use prost::Message as _;
 use proto::{
@@ -14,17 +14,17 @@ use crate::{
     request,
 };
 
-/// Transactions nested deeper do not come in here: the protobuf library, which reads what clients send,
-/// stops at 100 messages within each other, and a transaction takes two.
+/// Maximum depth of nested transactions in a proposal. The protobuf library, which decodes client requests, stops at
+/// 100 nested messages, and each transaction takes two.
 pub const MAX_TXN_DEPTH: usize = 48;
 
-/// Whether a request may go into the log.
+/// Checks that a request may go into the log.
 ///
 /// # Errors
 /// [`Error::TooManyOps`] for a transaction nested too deep.
 ///
 /// # Panics
-/// In debug builds, when the request is none or several at once: no caller makes such.
+/// In debug builds, when the message holds no request or several: no caller builds such a message.
 pub fn admit(request: &InternalRaftRequest) -> Result<(), Error> {
     debug_assert!(request.header.as_ref().is_some_and(|header| header.id != 0));
     match &request.txn {
@@ -33,12 +33,12 @@ pub fn admit(request: &InternalRaftRequest) -> Result<(), Error> {
     }
 }
 
-/// Whether a message from another member may go to raft. Only a forwarded proposal is looked at:
-/// this member would put it into the log in its own name. What this version cannot apply must not
-/// get there either, as it would end every Cairn member.
+/// Checks that a message from another member may go to raft. Only a forwarded proposal is checked, since this member
+/// would append it to the log. Entries that this version cannot apply are rejected too: they would stop every Cairn
+/// member.
 ///
 /// # Errors
-/// What is wrong with it; the proposal is dropped, and its proposer's caller waits in vain.
+/// What is wrong with it. The proposal is dropped, and its client gets no response.
 pub fn admit_message(message: &Message) -> Result<(), String> {
     if message.r#type != Some(MessageType::MsgProp as i32) {
         return Ok(());
@@ -101,7 +101,7 @@ pub fn admit_conf_change(change: &ConfChange) -> Result<(), String> {
     }
     let learner = ConfChangeType::ConfChangeAddLearnerNode as i32;
     match members::decode(change)? {
-        // Raft goes by the type and the members' list by the context: they must say the same.
+        // Raft uses the type and the member list uses the context, so they must agree.
         MemberChange::Add(member) if member.is_learner != (change.r#type == Some(learner)) => {
             Err(format!(
                 "a conf change adds {:x} as a learner and as a voter",

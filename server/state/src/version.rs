@@ -4,11 +4,11 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// The server version that this one stands for.
+/// The etcd version that this server reports.
 pub const SERVER: Version = Version::new(3, 7, 3);
 /// The oldest cluster that members of this version join.
 pub const MIN_CLUSTER: Version = Version::new(3, 0, 0);
-/// From this cluster version on the storage version is kept, and lease checkpoints are.
+/// From this cluster version on, the storage version and lease checkpoints are persisted.
 pub const STORAGE_VERSION_SINCE: Version = Version::new(3, 6, 0);
 
 /// A version of three numbers.
@@ -32,12 +32,12 @@ impl Version {
         }
     }
 
-    /// The release without its fixes, as a cluster has it.
+    /// The version with patch 0, as cluster versions are.
     pub const fn release(self) -> Self {
         Self::new(self.major, self.minor, 0)
     }
 
-    /// The release before, to which a cluster may go down.
+    /// The previous minor release, to which a cluster may be downgraded.
     pub fn before(self) -> Option<Self> {
         let minor = self.minor.checked_sub(1)?;
         Some(Self::new(self.major, minor, 0))
@@ -64,7 +64,7 @@ impl fmt::Display for Version {
 impl FromStr for Version {
     type Err = String;
 
-    /// Reads "3.7.3"; what follows behind a minus (a pre-release) is not compared.
+    /// Parses "3.7.3". A pre-release suffix after a hyphen is ignored.
     fn from_str(text: &str) -> Result<Self, String> {
         let bad = || format!("{text:?} is no version such as 3.7.0");
         let numbers = text.split(['-', '+']).next().unwrap_or_default();
@@ -78,9 +78,9 @@ impl FromStr for Version {
     }
 }
 
-/// The version that a cluster is to get now, if it is to get another: the release of its oldest member,
-/// when that is a higher one; under a downgrade the job's, when that is one release below the cluster's
-/// and below the oldest member's. `None` also while a member's is unknown.
+/// The cluster's next version, if it should change. Normally that is the release of its oldest member, if that is
+/// higher. During a downgrade it is the target, if that is one release below both the cluster's and the oldest
+/// member's. `None` also while a member's version is unknown.
 pub fn decide(
     current: Option<Version>,
     members: impl IntoIterator<Item = Option<Version>>,
@@ -100,10 +100,10 @@ pub fn decide(
     higher.then_some(oldest)
 }
 
-/// The job of downgrading the cluster, in etcd's JSON.
+/// The cluster's downgrade job, in etcd's JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Downgrade {
-    /// The release to go to; empty without a job.
+    /// The target release; empty without a job.
     #[serde(rename = "target-version", default)]
     pub target_version: String,
     /// Whether there is a job.
@@ -112,7 +112,7 @@ pub struct Downgrade {
 }
 
 impl Downgrade {
-    /// The release to go to, while there is a job.
+    /// The target release, while there is a job.
     pub fn target(&self) -> Option<Version> {
         let target = self
             .enabled
@@ -120,7 +120,7 @@ impl Downgrade {
         target.flatten()
     }
 
-    /// Whether all members are of the release to go to, so that the job is done.
+    /// Whether all members run the target release, so that the job is done.
     pub fn is_done(&self, members: impl IntoIterator<Item = Option<Version>>) -> bool {
         let target = self.target();
         let mut members = members.into_iter();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_goes_down_by_one_release_when_it_is_told_to() {
+    fn a_downgrade_lowers_the_cluster_version_by_one_release() {
         let to = |target: &str| Downgrade {
             target_version: target.to_owned(),
             enabled: true,

@@ -1,4 +1,4 @@
-//! Whether a certificate is that of the address it came from: etcd's check of other members.
+//! etcd's SAN check of peer certificates: a certificate must match the address that it came from.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -14,11 +14,11 @@ use tokio::net::lookup_host;
 
 use crate::x509::X509;
 
-/// Checks the names of a certificate against the address of who showed it. A certificate without
-/// names passes. Host names are looked up both ways.
+/// Checks a certificate's SANs against the remote address. A certificate without SANs passes. Host names are checked by
+/// both forward and reverse lookup.
 ///
 /// # Errors
-/// What does not fit, in etcd's words.
+/// The mismatch, with etcd's text.
 pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> Result<(), String> {
     let remote = remote.to_canonical();
     let certificate = X509::read(certificate).map_err(|error| error.to_string())?;
@@ -32,7 +32,7 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> R
     }
     let (wildcards, plain): (Vec<&String>, Vec<&String>) =
         hosts.iter().partition(|host| host.starts_with("*."));
-    // Both at once: many networks have no reverse names, and it takes long until nobody has answered.
+    // Run both lookups at once: many networks have no reverse DNS, and its timeout is long.
     let by_own_name = async {
         let own = names_of(remote).await;
         own.iter().any(|own| is_named(own, &wildcards, &plain))
@@ -53,9 +53,10 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> R
     };
     tokio::pin!(by_own_name, by_address);
     let found = tokio::select! {
-        is_host = &mut by_own_name => match is_host {
-            true => Ok(()),
-            false => by_address.await,
+        is_host = &mut by_own_name => if is_host {
+            Ok(())
+        } else {
+            by_address.await
         },
         found = &mut by_address => match found {
             Err(_) if by_own_name.await => Ok(()),
@@ -69,18 +70,17 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> R
     })
 }
 
-/// Whether a host's own name is one of these. As in etcd a wildcard stands for any number of labels.
+/// Whether a host's reverse name matches one of these. As in etcd, a wildcard matches any number of labels.
 fn is_named(own: &str, wildcards: &[&String], plain: &[&String]) -> bool {
     let own = own.to_ascii_lowercase();
     let is_below = |wildcard: &&String| own.ends_with(&wildcard[1..].to_ascii_lowercase());
     wildcards.iter().any(is_below) || plain.iter().any(|host| host.eq_ignore_ascii_case(&own))
 }
 
-/// All names of an address: those in the file of hosts, or else those in DNS. The system's own call returns the first
-/// one only.
+/// All names of an address, from the hosts file or else from DNS. The system's own call returns only the first.
 async fn names_of(address: IpAddr) -> Vec<String> {
     let settings = read_system_conf().unwrap_or_else(|_| {
-        // As Go does without name servers.
+        // Without name servers, use localhost, as Go does.
         let own = NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let config = ResolverConfig::from_parts(None, Vec::new(), vec![own]);
         (config, ResolverOpts::default())
@@ -148,7 +148,7 @@ mod tests {
         assert!(refused.starts_with(expected), "{refused}");
     }
 
-    /// In Kubernetes a pod has a name of each Service that selects it.
+    /// In Kubernetes a pod has one name for each Service that selects it.
     #[tokio::test]
     async fn name_servers_may_know_several_names() {
         let names = ["first.test.", "a.members.test."].map(|name| Name::from_ascii(name).unwrap());

@@ -1,8 +1,8 @@
-//! Chains from a certificate to a CA that is trusted, built and verified by the rules of Go's `crypto/x509`.
+//! Builds and verifies chains from a certificate to a trusted CA, by the rules of Go's `crypto/x509`.
 //!
-//! The verifier of the TLS library is made for the web: it refuses leaves of version 1 and leaves that are marked as
-//! CAs, and it takes each CA of a bundle as it stands, expired or not. etcd's users have such certificates, and count
-//! on such CAs being out.
+//! The TLS library's verifier is made for the web. It rejects version 1 leaves and leaves that are marked as CAs, and
+//! it trusts every CA in a bundle, even an expired one. etcd's users have such leaves, and rely on expired CAs being
+//! rejected.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,15 +14,15 @@ use x509_cert::der::{DateTime, Reader, SliceReader};
 
 use crate::x509::{MIN_RSA_BITS, Usage, X509};
 
-/// The maximum number of candidates for which one chain is tried, as in Go: it bounds what a stranger's certificates
-/// can cost.
+/// Maximum number of candidate issuers tried for one chain, as in Go. It bounds the work that untrusted certificates
+/// can cause.
 const MAX_CANDIDATES: usize = 100;
 
-/// RSA with a padding of parameters, `1.2.840.113549.1.1.10`, with its tag and length.
+/// RSASSA-PSS, `1.2.840.113549.1.1.10`, with its tag and length.
 const RSA_PSS: [u8; 11] = [
     0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a,
 ];
-/// Algorithms of signatures that are broken, with Go's names.
+/// Insecure signature algorithms, with Go's names.
 const INSECURE: [(&[u8], &str); 3] = [
     (
         &[
@@ -42,7 +42,7 @@ const INSECURE: [(&[u8], &str); 3] = [
     ),
 ];
 
-/// What Go says of a wrong signature, by the algorithm of the key.
+/// Go's error texts for a wrong signature, by key algorithm.
 const WRONG: [(&[u8], &str); 3] = [
     (
         &[
@@ -60,48 +60,48 @@ const WRONG: [(&[u8], &str); 3] = [
     ),
 ];
 
-/// Why a certificate is not trusted, in Go's words.
+/// Why a certificate is not trusted, with Go's texts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Invalid {
-    /// Its own time, or that of a CA.
+    /// The certificate or a CA is outside its validity period.
     #[error("x509: certificate has expired or is not yet valid: {0}")]
     Time(String),
-    /// No CA that is trusted signed it.
+    /// No trusted CA signed it.
     #[error("x509: certificate signed by unknown authority{0}")]
     Authority(String),
-    /// A critical extension that is not known here.
+    /// It has an unknown critical extension.
     #[error("x509: unhandled critical extension")]
     Extension,
-    /// A CA in between is none.
+    /// An intermediate is not a CA.
     #[error("x509: certificate is not authorized to sign other certificates")]
     NoCa,
-    /// More CAs in between than one of them allows.
+    /// A CA's path length constraint is exceeded.
     #[error("x509: too many intermediates for path length constraint")]
     Length,
-    /// It is for another purpose, or a CA is.
+    /// The certificate or a CA has the wrong extended key usage.
     #[error("x509: certificate specifies an incompatible key usage")]
     Usage,
-    /// A CA may not sign for one of its names.
+    /// A name violates a CA's name constraints.
     #[error(
         "x509: a root or intermediate certificate is not authorized to sign for this name: {0}"
     )]
     Name(String),
-    /// A CA demands a policy.
+    /// A CA requires a policy.
     #[error("x509: no valid chains built: 1 candidate chains with invalid policies")]
     Policy,
-    /// Another host's.
+    /// It is not valid for the host.
     #[error("{0}")]
     Host(String),
     /// A signature that cannot be verified.
     #[error("{0}")]
     Signature(String),
-    /// More candidates than are tried.
+    /// The limit on candidate issuers was reached.
     #[error("x509: signature check attempts limit reached while verifying certificate chain")]
     Candidates,
 }
 
 impl Invalid {
-    /// Takes the place of an earlier reason, unless that one is about a whole chain: that came closest.
+    /// Replaces an earlier error, unless that one concerns a complete chain, which came closest to success.
     fn replace(self, earlier: &mut Option<Self>) {
         if !matches!(earlier, Some(Self::Usage | Self::Name(_) | Self::Policy)) {
             *earlier = Some(self);
@@ -109,7 +109,7 @@ impl Invalid {
     }
 }
 
-/// Certificates that may have signed others.
+/// A set of possible issuers.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     all: Vec<X509>,
@@ -134,8 +134,8 @@ impl Pool {
         &self.all
     }
 
-    /// Those that have the name of who signed a certificate, the likeliest first: CAs that were renewed often have
-    /// one name and several keys.
+    /// The certificates whose subject is this certificate's issuer, the likeliest first. Renewed CAs often share a name
+    /// and have different keys.
     fn issuers_of(&self, certificate: &X509) -> Vec<&X509> {
         let places = self.by_subject.get(&certificate.issuer);
         let found = places.into_iter().flatten().map(|&at| &self.all[at]);
@@ -145,43 +145,44 @@ impl Pool {
                 &issuer.extensions.subject_key,
                 &certificate.extensions.authority_key,
             );
-            match own == asked {
-                true => 0,
-                false if own.is_empty() || asked.is_empty() => 1,
-                false => 2,
+            if own == asked {
+                0
+            } else if own.is_empty() || asked.is_empty() {
+                1
+            } else {
+                2
             }
         });
         found
     }
 }
 
-/// What a chain is verified by.
+/// The inputs of chain verification.
 #[derive(Clone, Copy)]
 pub(crate) struct Verification<'a> {
     /// The CAs that are trusted.
     pub roots: &'a Pool,
-    /// What the other side sent behind its own certificate.
+    /// The certificates that the peer sent after its own.
     pub intermediates: &'a Pool,
     pub usage: Usage,
-    /// Since 1970.
+    /// The time since the Unix epoch.
     pub now: Duration,
     pub algorithms: &'a [&'a dyn SignatureVerificationAlgorithm],
 }
 
 impl<'a> Verification<'a> {
-    /// Checks what a certificate says of itself: before its names are looked at, as in Go.
+    /// Checks the leaf alone. As in Go, this comes before its names are checked.
     ///
     /// # Errors
-    /// It is outside of its time, or says something critical that is not known.
+    /// It is outside its validity period, or has an unknown critical extension.
     pub fn check_leaf(&self, leaf: &X509) -> Result<(), Invalid> {
         self.check_one(leaf)
     }
 
-    /// Finds a chain from a certificate to a CA that is trusted. A certificate that is itself among the trusted
-    /// ones needs no other.
+    /// Finds a chain from a certificate to a trusted CA. A certificate that is itself trusted is its own chain.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Why no chain is valid.
     pub fn chain(&self, leaf: &'a X509) -> Result<Vec<&'a X509>, Invalid> {
         let mut chain = vec![leaf];
         if self.roots.raw.contains(&leaf.raw) {
@@ -218,7 +219,7 @@ impl<'a> Verification<'a> {
                             why.to_string()
                         );
                     }
-                    // The right CA with something wrong says more than an unknown one.
+                    // An error about the actual issuer is more useful than "unknown authority".
                     if is_signed {
                         why.replace(&mut error);
                     }
@@ -241,7 +242,7 @@ impl<'a> Verification<'a> {
         Err(error.unwrap_or(Invalid::Authority(hint)))
     }
 
-    /// Checks what holds for each certificate of a chain.
+    /// The checks for each certificate of a chain.
     fn check_one(&self, certificate: &X509) -> Result<(), Invalid> {
         if certificate.extensions.has_unknown {
             return Err(Invalid::Extension);
@@ -264,7 +265,7 @@ impl<'a> Verification<'a> {
     fn check_issuer(&self, issuer: &X509, is_root: bool, chain: &[&X509]) -> Result<(), Invalid> {
         self.check_one(issuer)?;
         let constraints = issuer.extensions.constraints;
-        // Trusted CAs may be older than the extension; those that strangers send may not.
+        // Trusted roots may predate basic constraints. Intermediates from the peer must have them.
         if !is_root && !matches!(constraints, Some((true, _))) {
             return Err(Invalid::NoCa);
         }
@@ -284,7 +285,7 @@ impl<'a> Verification<'a> {
         let asked = child.algorithm.as_slice();
         let fits = |algorithm: &&&dyn SignatureVerificationAlgorithm| {
             let (own, key) = (algorithm.signature_alg_id(), algorithm.public_key_alg_id());
-            // Some CAs write parameters where there are none to write.
+            // Some CAs write parameters for algorithms that have none.
             let is_named = own.as_ref() == asked || {
                 let id = identifier(asked);
                 id != Some(&RSA_PSS) && id.is_some() && identifier(&own) == id
@@ -314,9 +315,9 @@ impl<'a> Verification<'a> {
         })
     }
 
-    /// Checks what holds for a chain as a whole.
+    /// The checks for a complete chain.
     fn check_whole(&self, chain: &[&X509]) -> Result<(), Invalid> {
-        // Go would look for the policy. CAs of etcds demand none, and to refuse is safe.
+        // Go would validate the policy. CAs used with etcd require none, and rejecting is safe.
         let below = chain.iter().rev().skip(1);
         if below
             .into_iter()
@@ -340,7 +341,7 @@ impl<'a> Verification<'a> {
     }
 }
 
-/// Whether two certificates are of one owner with one key: chains through both would go in circles.
+/// Whether two certificates have the same subject and key. A chain through both would be a cycle.
 fn is_same(one: &X509, other: &X509) -> bool {
     one.subject == other.subject
         && one.key.info == other.key.info

@@ -1,8 +1,8 @@
-//! What can be wrong with files and settings.
+//! Errors in TLS files and settings.
 
 use std::path::PathBuf;
 
-/// Why there is no TLS, with what to do.
+/// Why TLS cannot be set up, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// A file cannot be read.
@@ -13,32 +13,32 @@ pub enum Error {
     Unreadable {
         /// What the file should hold.
         what: &'static str,
-        /// Where it is.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         problem: String,
     },
-    /// A file is too long to be what it should be.
-    #[error("{what} {} is longer than {limit} bytes, so it is none", path.display())]
+    /// A file exceeds the size limit.
+    #[error("{what} {} is longer than {limit} bytes; check the path", path.display())]
     TooLong {
         /// What the file should hold.
         what: &'static str,
-        /// Where it is.
+        /// The file's path.
         path: PathBuf,
-        /// The longest that is read.
+        /// The size limit, in bytes.
         limit: u64,
     },
-    /// A file holds something else.
+    /// A file's content is invalid.
     #[error("{what} {} cannot be used: {problem}", path.display())]
     Unusable {
         /// What the file should hold.
         what: &'static str,
-        /// Where it is.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong, with what to do.
+        /// The problem, and how to fix it.
         problem: String,
     },
-    /// A key that is another certificate's.
+    /// The key does not match the certificate.
     #[error(
         "the key {} does not belong to the certificate {}: give the key that the certificate was \
          made for", key.display(), certificate.display()
@@ -49,7 +49,7 @@ pub enum Error {
         /// The key's file.
         key: PathBuf,
     },
-    /// A certificate for calls with a common name, where it may have none. In etcd's words.
+    /// A client certificate has a common name where none is allowed. The text is etcd's.
     #[error("cert has non empty Common Name ({name}): {}", certificate.display())]
     Named {
         /// The name.
@@ -57,26 +57,26 @@ pub enum Error {
         /// The certificate's file.
         certificate: PathBuf,
     },
-    /// A cipher suite that nobody knows, in etcd's words.
+    /// A cipher suite is unknown. The text is etcd's.
     #[error("unexpected TLS cipher suite {0:?}")]
     UnknownSuite(String),
-    /// Suites that are known and not spoken here.
+    /// All configured suites are known but unsupported.
     #[error(
-        "none of the cipher suites {0:?} is spoken here: take some with ECDHE and GCM or CHACHA20"
+        "none of the cipher suites {0:?} is supported: choose suites with ECDHE and GCM or CHACHA20"
     )]
     NoSuite(Vec<String>),
     /// The system has no CAs.
     #[error("the system has no CA certificates ({0}): give a trusted CA file")]
     NoSystemCa(String),
-    /// A certificate could not be made.
+    /// A self-signed certificate could not be created.
     #[error("could not make a certificate in {}: {problem}", path.display())]
     NotMade {
-        /// The folder that it should be in.
+        /// Its directory.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         problem: String,
     },
-    /// The TLS library does not take the settings.
-    #[error("TLS cannot be set up so: {0}")]
+    /// The TLS library rejects the settings.
+    #[error("invalid TLS settings: {0}")]
     Settings(String),
 }

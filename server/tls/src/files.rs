@@ -1,4 +1,4 @@
-//! What files hold: certificates with their key, CAs, revocation lists.
+//! Parses TLS files: certificates with their keys, CA bundles and revocation lists (CRLs).
 
 use std::{fs::File, io::Read, path::PathBuf, sync::Arc, time::Duration};
 
@@ -19,13 +19,13 @@ use crate::{
     x509::{MIN_RSA_BITS, RevocationList, X509},
 };
 
-/// The longest file that is read: the largest revocation lists have some hundred thousand rows.
+/// Maximum file size. The largest revocation lists have a few hundred thousand entries.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// The first byte of anything in DER that is of interest here.
+/// The first byte of every DER structure used here.
 const DER_SEQUENCE: u8 = 0x30;
 
-/// What the content of files is told apart by.
+/// A digest that detects changed files.
 pub(crate) type Digest256 = [u8; 32];
 
 /// A file and what it should hold.
@@ -68,7 +68,7 @@ impl Source {
     fn certificates(&self, bytes: &[u8]) -> Result<Vec<(CertificateDer<'static>, X509)>, Error> {
         let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(bytes).collect();
         let found =
-            found.map_err(|error| self.unusable(format!("it is no PEM file: {error:?}")))?;
+            found.map_err(|error| self.unusable(format!("it is not a PEM file: {error:?}")))?;
         if found.is_empty() {
             return Err(self.unusable("it holds no certificate in PEM form"));
         }
@@ -112,11 +112,11 @@ pub(crate) fn digest(contents: &[Vec<u8>]) -> Digest256 {
     hash.finalize().into()
 }
 
-/// A certificate that can be shown.
+/// A certificate with its private key.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub key: Arc<CertifiedKey>,
-    /// Seconds since 1970 from which and until which it is good.
+    /// The validity period, in seconds since the Unix epoch.
     pub not_before: i64,
     pub not_after: i64,
 }
@@ -133,7 +133,7 @@ pub(crate) fn identity(
     let (own, chain) = certificate.chain(chain)?;
     let (not_before, not_after) = own.validity();
     let secret = secret_key(key, secret, provider.key_provider)?;
-    // Some keys do not tell; a handshake would.
+    // Some keys do not expose their public key. Then a mismatch shows only in a handshake.
     if secret
         .public_key()
         .is_some_and(|public| public.as_ref() != own.key.info)
@@ -151,7 +151,7 @@ pub(crate) fn identity(
     })
 }
 
-/// Refuses a certificate with a common name.
+/// Rejects a certificate with a common name.
 pub(crate) fn nameless(sources: &[Source], contents: &[Vec<u8>]) -> Result<(), Error> {
     let (Some(certificate), Some(chain)) = (sources.first(), contents.first()) else {
         return Ok(());
@@ -183,7 +183,7 @@ fn secret_key(
                 "it holds no private key in PEM form"
             })
         }
-        error => source.unusable(format!("it is no PEM file: {error:?}")),
+        error => source.unusable(format!("it is not a PEM file: {error:?}")),
     })?;
     let key = provider.load_private_key(key);
     key.map_err(|error| {
@@ -194,13 +194,13 @@ fn secret_key(
     })
 }
 
-/// The CAs that are trusted: what a CA file says.
+/// The trusted CAs of a CA bundle.
 #[derive(Debug)]
 pub(crate) struct Anchors {
-    /// All certificates of the file: each is trusted itself, and those that it signed if it may sign. Which of them
-    /// are valid is found out in each handshake, since CAs expire while a server runs.
+    /// All certificates of the bundle. Each is trusted itself, and as an issuer if it may sign. Validity is checked in
+    /// each handshake, because CAs expire while a server runs.
     pub pool: Pool,
-    /// Their names, for clients that ask whose certificate they should show.
+    /// Their subjects, sent to clients as hints for choosing a certificate.
     pub hints: Vec<DistinguishedName>,
     /// SHA-256 of the file.
     pub sha256: Digest256,
@@ -221,7 +221,7 @@ impl Anchors {
     }
 }
 
-/// Reads a file of CAs.
+/// Parses a CA bundle.
 pub(crate) fn anchors(sources: &[Source], contents: &[Vec<u8>]) -> Result<Anchors, Error> {
     let (Some(source), Some(bytes)) = (sources.first(), contents.first()) else {
         return Err(Error::Settings("a CA file".to_owned()));
@@ -247,20 +247,20 @@ pub(crate) fn system_anchors() -> Result<Anchors, Error> {
     Ok(anchors)
 }
 
-/// What revocation lists say.
+/// The revocation lists of one file.
 #[derive(Debug)]
 pub(crate) struct Revoked(Vec<RevocationList>);
 
 impl Revoked {
-    /// Whether a list names the serial number of a certificate, whoever signed it. This is etcd's rule for those who
-    /// connect.
+    /// Whether a list has the certificate's serial number, regardless of its issuer. This is etcd's rule for incoming
+    /// connections.
     pub fn has_serial(&self, certificate: &X509) -> bool {
         let mut lists = self.0.iter();
         lists.any(|list| list.serials.contains(certificate.serial()))
     }
 
-    /// The first revoked certificate of a chain that is trusted. Only lists of the CAs above a certificate count: a
-    /// server may have its certificate from another CA than clients have theirs, with the same serial number.
+    /// The first revoked certificate of a trusted chain. Only lists of the CAs above a certificate count: a server's
+    /// certificate may come from another CA than the clients', with the same serial number.
     pub fn find<'a>(&self, chain: &[&'a X509]) -> Option<&'a X509> {
         let is_revoked = |at: usize| {
             let above =
@@ -274,12 +274,12 @@ impl Revoked {
     }
 }
 
-/// Reads a revocation list: DER as etcd wants it, or PEM with one or more lists.
+/// Parses a CRL file: DER as etcd requires, or PEM with one or more lists.
 pub(crate) fn revoked(sources: &[Source], contents: &[Vec<u8>]) -> Result<Revoked, Error> {
     let (Some(source), Some(bytes)) = (sources.first(), contents.first()) else {
         return Err(Error::Settings("a revocation list".to_owned()));
     };
-    // PEM may have words before it; DER begins with the tag of a sequence.
+    // PEM may begin with any text; DER begins with a sequence tag.
     let is_pem = !bytes.starts_with(&[DER_SEQUENCE]);
     let lists: Vec<Vec<u8>> = if is_pem {
         let lists: Result<Vec<_>, pem::Error> =

@@ -1,4 +1,4 @@
-//! Handshakes of those who connect: bounded in time and number.
+//! Handshakes of incoming connections, limited in time and number.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -16,22 +16,22 @@ use crate::{
     x509::X509,
 };
 
-/// How long a handshake may take, as in etcd.
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// How long it may take to find out whose address it is that a certificate comes from. Name servers that do not
-/// answer take longer than handshakes may.
-const ADDRESSES: Duration = Duration::from_secs(30);
-/// Handshakes of one listener at once; for who comes beyond, the one that has taken longest ends. It
-/// bounds what those take who connect and say nothing, and they keep nobody out.
+/// The handshake timeout, as in etcd.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for checking a certificate's SANs against the remote address. Unresponsive name servers take longer than
+/// the handshake timeout.
+const SAN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of concurrent handshakes per listener. A new connection beyond it evicts the oldest handshake. So
+/// silent connections use bounded memory, and cannot lock other clients out.
 pub(crate) const MAX_HANDSHAKES: usize = 4096;
 
 /// A connection that was rejected.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{reason}")]
 pub struct Rejected {
-    /// Why.
+    /// The reason.
     pub reason: Reason,
-    /// The name by which the client called, if it said one.
+    /// The server name (SNI) that the client sent, if any.
     pub server_name: String,
     /// The certificate that was refused.
     pub certificate: Option<Box<X509>>,
@@ -40,19 +40,19 @@ pub struct Rejected {
 /// Why a connection is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
-    /// The client left in the middle of the handshake, as probes of the port do.
+    /// The client disconnected during the handshake, as TCP probes do.
     #[error("EOF")]
     Left,
     /// The handshake took too long.
     #[error("the handshake took too long")]
     Late,
-    /// Others came, and of all that had not finished theirs this one had taken longest.
+    /// This was the oldest unfinished handshake, and a new connection evicted it.
     #[error("{MAX_HANDSHAKES} later handshakes are under way")]
     Busy,
-    /// There is no certificate to show.
+    /// The listener has no certificate.
     #[error("there is no certificate")]
     Bare,
-    /// The handshake failed, or the certificate is not valid for the client's address. In Go's words.
+    /// The handshake failed, or the certificate is not valid for the client's address. The text is Go's.
     #[error("{0}")]
     Failed(String),
 }
@@ -67,7 +67,7 @@ impl Reason {
     }
 }
 
-/// Makes the handshakes of one listener.
+/// Performs the handshakes of one listener.
 #[derive(Clone, Debug)]
 pub struct Acceptor {
     tls: Arc<Tls>,
@@ -77,16 +77,16 @@ pub struct Acceptor {
     limit: Duration,
 }
 
-/// Handshakes that are under way, by their age.
+/// Handshakes in progress, oldest first.
 #[derive(Debug, Default)]
 struct Begun {
     last: u64,
-    /// Whoever is dropped here gives up.
+    /// Dropping a sender aborts its handshake.
     places: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
 impl Begun {
-    /// Takes the newest place, if need be from who has the oldest.
+    /// Registers a new handshake, and evicts the oldest if the limit is reached.
     fn take(&mut self) -> (u64, oneshot::Receiver<()>) {
         if self.places.len() >= MAX_HANDSHAKES {
             self.places.pop_first();
@@ -98,7 +98,7 @@ impl Begun {
     }
 }
 
-/// A place among those that are under way, until it is dropped.
+/// Keeps a handshake registered until it is dropped.
 struct Place<'a>(&'a Mutex<Begun>, u64);
 
 impl Drop for Place<'_> {
@@ -108,19 +108,19 @@ impl Drop for Place<'_> {
 }
 
 impl Acceptor {
-    /// For a listener that shows what `tls` has. If it is to `check_addresses`, a certificate with
-    /// names must be good for the address that it comes from.
+    /// Creates an acceptor with the certificates of `tls`. With `check_addresses`, a client certificate that has SANs
+    /// must match the remote address.
     pub fn new(tls: Arc<Tls>, check_addresses: bool) -> Self {
         Self {
             tls,
             check_addresses,
             names_users: false,
             begun: Arc::default(),
-            limit: HANDSHAKE,
+            limit: HANDSHAKE_TIMEOUT,
         }
     }
 
-    /// The same for certificates whose common names are those of users.
+    /// Sets whether common names of client certificates authenticate users.
     pub fn naming_users(self, names_users: bool) -> Self {
         Self {
             names_users,
@@ -128,27 +128,27 @@ impl Acceptor {
         }
     }
 
-    /// The common name of the certificate that was shown, empty when it has none; `None` when there
-    /// is no certificate, or when it names no user.
+    /// The common name of the client certificate, empty if it has none. `None` if there is no certificate, or if it
+    /// does not authenticate a user.
     pub fn user_of<S>(&self, stream: &TlsStream<S>) -> Option<String> {
         let (_, connection) = stream.get_ref();
         let shown = connection.peer_certificates().unwrap_or_default();
         let certificate = shown.first().filter(|_| self.names_users)?;
-        // It has passed the handshake, so it can be read.
+        // It passed the handshake, so it parses.
         let certificate = X509::read(certificate).ok()?;
         Some(certificate.common_name().unwrap_or_default())
     }
 
-    /// The same with another limit of time.
+    /// Sets another handshake timeout.
     #[cfg(test)]
     pub(crate) fn within(self, limit: Duration) -> Self {
         Self { limit, ..self }
     }
 
-    /// Makes a handshake with a client that connected from `remote`, with the certificates of now.
+    /// Performs the handshake with a client at `remote`, using the current certificates.
     ///
     /// # Errors
-    /// Why it was rejected; the stream is closed then.
+    /// Why the connection was rejected. The stream is then closed.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -157,7 +157,7 @@ impl Acceptor {
         let (number, lost) = self.begun.lock().take();
         let _place = Place(&self.begun, number);
         let (mut server_name, mut refused) = (String::new(), None);
-        // In memory of its own, since the task of a connection keeps the room for this as long as it lives.
+        // Boxed, or the connection's task would keep this future's memory for its whole life.
         let accepted = Box::pin(async {
             let mut failed = |(error, certificate): (Failed, Option<X509>)| {
                 refused = certificate;
@@ -165,7 +165,7 @@ impl Acceptor {
             };
             let handshake = async {
                 let config = self.tls.server_config().ok_or(Reason::Bare)?;
-                // Boxed, or each wrapper would have room for all of it: many may connect and say nothing.
+                // Boxed, or each wrapping future would hold a full copy. Many clients may connect and stay silent.
                 let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
                 let hello = noted(Box::new(hello)).await.map_err(&mut failed)?;
                 let name = hello.client_hello().server_name().map(str::to_owned);
@@ -180,7 +180,7 @@ impl Acceptor {
             if let (true, Some(remote), Some(shown)) = (self.check_addresses, remote, shown.first())
             {
                 let checked = Box::pin(addresses::check(shown, remote));
-                let checked = timeout(ADDRESSES, checked).await;
+                let checked = timeout(SAN_CHECK_TIMEOUT, checked).await;
                 let checked =
                     checked.unwrap_or_else(|_| Err(format!("lookup {remote}: i/o timeout")));
                 checked.map_err(|error| failed((error.into(), X509::read(shown).ok())))?;

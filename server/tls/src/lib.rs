@@ -1,16 +1,16 @@
-//! TLS for everything that listens or calls: certificates, trust, reload, handshakes.
+//! TLS for all listeners and outgoing connections: certificates, trust, reload, handshakes.
 //!
-//! Owns: reading certificates, keys, CAs and revocation lists; which certificates are trusted; making
-//! certificates for `--auto-tls`; new files in use without a restart; handshakes bounded in time.
-//! aws-lc-rs is the one provider, always given explicitly.
+//! Owns: reading certificates, keys, CA bundles and revocation lists; which certificates are trusted; self-signed
+//! certificates for `--auto-tls`; reloading files without a restart; handshake timeouts. aws-lc-rs is the only
+//! provider, and is always passed explicitly.
 //!
-//! A certificate is trusted when Go's `crypto/x509` trusts it: etcd's users have certificates that the TLS
-//! library's own verifier refuses. `e2e/tests/tls/chains.rs` compares the two at random.
+//! A certificate is trusted when Go's `crypto/x509` trusts it: etcd's users have certificates that the TLS library's
+//! own verifier rejects. `e2e/tests/tls/chains.rs` compares the two on random chains.
 //!
-//! Must never know: HTTP, flags, raft, or what is said on a connection.
+//! Must never know: HTTP, flags, raft, or the data on a connection.
 //!
-//! Files are told apart by their content. A certificate and its key are one part, the CA another,
-//! the revocation list a third: a part that cannot be used keeps what it had, and the others go on.
+//! Changed files are detected by their content. Three parts reload independently: a certificate with its key, the CA
+//! bundle, and the revocation list. A part whose new files are invalid keeps its previous value.
 //!
 //! Start reading in `reload.rs`, [`Tls`], then `trust.rs` and `chain.rs`.
 
@@ -47,43 +47,41 @@ pub use trust::{Allowed, Called};
 pub use words::explained;
 pub use x509::{Malformed, X509};
 
-/// A certificate (with those that lead to its CA behind it) and its key, both as PEM files.
+/// A certificate, followed by its intermediates, and its key, both as PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pair {
-    /// The file with the certificates, this one's first.
+    /// The file with the certificates, the leaf first.
     pub certificate: PathBuf,
     /// The file with the key.
     pub key: PathBuf,
 }
 
-/// How one side, clients' or peers', is secured.
+/// The TLS settings of one side: clients or peers.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// What listeners show. Without it nothing can listen, but calls can be made.
+    /// The certificate of listeners. Without it only outgoing connections are possible.
     pub certificate: Option<Pair>,
-    /// What calls show when they are asked; that of the listeners when there is none.
+    /// The certificate of outgoing connections; the listeners' certificate when `None`.
     pub client_certificate: Option<Pair>,
-    /// Whether that may have no common name: a server that takes it for a user's would give that user's
-    /// rights to everybody for whom calls are made.
+    /// Whether that certificate must not have a common name. A server would treat the name as a user, and give that
+    /// user's permissions to every client whose calls are forwarded.
     pub nameless_calls: bool,
-    /// The CAs that are trusted; the system's when there is no file. With one, all clients that connect
-    /// must show a certificate.
+    /// The trusted CA bundle; the system's CAs when `None`. If it is set, all clients must present a certificate.
     pub trusted_ca: Option<PathBuf>,
-    /// Whether all clients that connect must show a certificate.
+    /// Whether all clients must present a certificate.
     pub client_cert_auth: bool,
-    /// The revocation list, in DER or PEM: for those that connect, and for servers that are called.
+    /// The revocation list (CRL), in DER or PEM. It applies to both incoming and outgoing connections.
     pub revoked: Option<PathBuf>,
-    /// Who is allowed, of those whose certificate is trusted.
+    /// Which trusted certificates are allowed.
     pub allowed: Allowed,
-    /// Whether calls trust any certificate, since each member made its own.
+    /// Whether outgoing connections trust any certificate, because members use self-signed ones.
     pub self_made: bool,
-    /// Which name the certificates of called servers must be valid for.
+    /// The name that a server's certificate must be valid for.
     pub called: Called,
-    /// The oldest version of TLS that is spoken.
+    /// The minimum TLS version.
     pub min_version: Version,
-    /// The newest; any when there is none.
+    /// The maximum TLS version; no limit when `None`.
     pub max_version: Option<Version>,
-    /// Cipher suites of TLS 1.2 by Go's names; all that are good when empty. Those of TLS 1.3 are
-    /// always on, as in Go.
+    /// TLS 1.2 cipher suites by Go's names; all supported ones when empty. As in Go, TLS 1.3 suites are always enabled.
     pub cipher_suites: Vec<String>,
 }

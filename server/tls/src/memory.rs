@@ -38,11 +38,10 @@ fn read(
     Ok((Arc::new(anchors), identity))
 }
 
-/// What calls use that believe the CAs of `trusted` and show `certificate` with its `key`, all in
-/// PEM form.
+/// A client configuration that trusts the CAs in `trusted` and presents `certificate` with its `key`. All are PEM.
 ///
 /// # Errors
-/// One of them cannot be used, or the key is another certificate's.
+/// An input is invalid, or the key does not match the certificate.
 pub fn client_config(
     trusted: &str,
     certificate: &str,
@@ -54,11 +53,11 @@ pub fn client_config(
     reload::calls(&options, &provider, Some(anchors), None, Some(&identity))
 }
 
-/// Checks that those who trust the CAs of `trusted` accept `certificate` (with those that lead to its CA behind it) and
-/// its `key` now from a server that is called by `host`.
+/// Checks that a client that trusts the CAs in `trusted` would now accept `certificate` and its `key` from the server
+/// `host`. Intermediates may follow the certificate.
 ///
 /// # Errors
-/// Why not: one of them cannot be used, or the first thing that is wrong with the certificate.
+/// An input is invalid, or the first check of the certificate that fails.
 pub fn check(trusted: &str, certificate: &str, key: &str, host: &str) -> Result<(), Error> {
     check_with(trusted, certificate, key, |anchors, sent, algorithms| {
         let servers = Servers {
@@ -75,10 +74,10 @@ pub fn check(trusted: &str, certificate: &str, key: &str, host: &str) -> Result<
     })
 }
 
-/// The same for a certificate that is shown by a client.
+/// Like [`check`], for a client certificate.
 ///
 /// # Errors
-/// Why not, as with [`check`].
+/// As for [`check`].
 pub fn check_client(trusted: &str, certificate: &str, key: &str) -> Result<(), Error> {
     check_with(trusted, certificate, key, |anchors, sent, algorithms| {
         let clients = Clients {
@@ -92,7 +91,7 @@ pub fn check_client(trusted: &str, certificate: &str, key: &str) -> Result<(), E
     })
 }
 
-/// Reads certificates and key, and verifies what would be sent: at least one certificate.
+/// Parses the certificates and the key, and verifies the chain, which has at least one certificate.
 fn check_with(
     trusted: &str,
     certificate: &str,

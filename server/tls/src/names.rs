@@ -1,7 +1,7 @@
-//! Alternative names of certificates, what they are valid for, and which names a CA may sign.
+//! Subject alternative names (SANs), host name matching, and the name constraints of CAs.
 //!
-//! The rules are those of Go's `crypto/x509`. Unlike others it takes `*.internal` for a wildcard, compares an IPv4
-//! address with its form in IPv6, and accepts host names that are not valid in DNS if they are equal.
+//! The rules are those of Go's `crypto/x509`. Unlike other libraries it treats `*.internal` as a wildcard, and matches
+//! an IPv4 address with its IPv6 form. It also accepts host names that are invalid in DNS if they are equal.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ const HOST: u32 = 2;
 const URI: u32 = 6;
 const ADDRESS: u32 = 7;
 
-/// From so many names on an error says their number only.
+/// From this many names on, an error gives only their number.
 const MAX_LISTED: usize = 100;
 
 /// The alternative names of a certificate.
@@ -76,13 +76,13 @@ impl AltNames {
             if is_valid && is_host(own, true) {
                 matches(own, host)
             } else {
-                // Names that are invalid in DNS are used where nobody asks DNS.
+                // Names that are invalid in DNS are common where DNS is not used.
                 !matches!(host, "" | ".") && own.eq_ignore_ascii_case(host)
             }
         })
     }
 
-    /// Why a certificate with these names and a common name is not valid for a host, in Go's words.
+    /// Go's error text for a certificate with these names and this common name that is not valid for a host.
     pub fn mismatch(&self, host: &str, common_name: Option<&str>) -> String {
         if self.is_empty() && common_name.is_some_and(|name| matches(name, host)) {
             return "x509: certificate relies on legacy Common Name field, use SANs instead"
@@ -115,8 +115,8 @@ impl AltNames {
     }
 }
 
-/// Whether a name is valid in DNS; with underscores, which many have. The first label of a pattern may be a
-/// wildcard.
+/// Whether a name is valid in DNS. Underscores are allowed, because they are common. The first label of a pattern may
+/// be a wildcard.
 fn is_host(name: &str, is_pattern: bool) -> bool {
     let is_label = |label: &str| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -129,7 +129,7 @@ fn is_host(name: &str, is_pattern: bool) -> bool {
     labels.split('.').all(is_label)
 }
 
-/// Whether a pattern that is valid fits a name that is valid.
+/// Whether a valid pattern matches a valid name.
 fn matches(pattern: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     let same = |pattern: &str, host: &str| pattern.eq_ignore_ascii_case(host);
@@ -157,7 +157,7 @@ struct Subtrees {
 }
 
 impl NameConstraints {
-    /// Reads the extension; returns also whether all kinds of names in it are known.
+    /// Parses the extension. Also returns whether all its name types are known.
     pub fn read(extension: &mut SliceReader<'_>) -> Result<(Self, bool), Malformed> {
         let what = "invalid NameConstraints extension";
         let mut parts = sequence(extension, what)?;
@@ -181,7 +181,7 @@ impl NameConstraints {
     /// Checks all names of a certificate below the CA.
     ///
     /// # Errors
-    /// The first one that the CA may not sign.
+    /// The first name that violates a constraint.
     pub fn check(&self, names: &AltNames) -> Result<(), String> {
         for address in &names.addresses {
             let bytes = match address {
@@ -193,7 +193,7 @@ impl NameConstraints {
                 network.len() == bytes.len() && masked.eq(network.iter().copied())
             };
             let lists = (&self.permitted.networks, &self.excluded.networks);
-            judge(lists, "IP address", &address.to_string(), is_in, is_in)?;
+            check_name(lists, "IP address", &address.to_string(), is_in, is_in)?;
         }
         for host in &names.hosts {
             if !is_domain(host) {
@@ -221,7 +221,7 @@ impl NameConstraints {
             let lists = (&self.permitted.emails, &self.excluded.emails);
             let (permitted, excluded) =
                 (|it: &String| fits(it, false), |it: &String| fits(it, true));
-            judge(lists, "email address", email, permitted, excluded)?;
+            check_name(lists, "email address", email, permitted, excluded)?;
         }
         Ok(())
     }
@@ -242,13 +242,13 @@ impl Subtrees {
                 Some(URI) => found.uris.push(constraint(text()?)?),
                 Some(EMAIL) => {
                     let text = text()?;
-                    found.emails.push(match text.contains('@') {
-                        true if mailbox(&text).is_none() => {
-                            return Err(Malformed("failed to parse rfc822Name constraint"));
-                        }
-                        true => text,
-                        false => constraint(text)?,
-                    });
+                    let is_mailbox = text.contains('@');
+                    if is_mailbox && mailbox(&text).is_none() {
+                        return Err(Malformed("failed to parse rfc822Name constraint"));
+                    }
+                    found
+                        .emails
+                        .push(if is_mailbox { text } else { constraint(text)? });
                 }
                 Some(ADDRESS) => {
                     let bytes = base.value();
@@ -267,7 +267,7 @@ impl Subtrees {
 }
 
 /// Compares a name with lists of what is permitted and excluded. An empty list permits everything.
-fn judge<T>(
+fn check_name<T>(
     (permitted, excluded): (&Vec<T>, &Vec<T>),
     kind: &str,
     name: &str,
@@ -294,11 +294,11 @@ fn check_domain(
 ) -> Result<(), String> {
     let permitted = |constraint: &String| is_below(constraint, domain, false);
     let excluded = |constraint: &String| is_below(constraint, domain, true);
-    judge(lists, kind, name, permitted, excluded)
+    check_name(lists, kind, name, permitted, excluded)
 }
 
-/// Whether a domain is that of a constraint or below it; only below if the constraint begins with a dot. A
-/// wildcard counts as below an excluded name that it would fit.
+/// Whether a domain equals a constraint or is a subdomain of it. A constraint with a leading dot matches only
+/// subdomains. A wildcard counts as excluded if it would match an excluded name.
 fn is_below(constraint: &str, domain: &str, is_excluded: bool) -> bool {
     let (constraint, domain) = (constraint.to_ascii_lowercase(), domain.to_ascii_lowercase());
     if is_excluded && domain.starts_with('*') {
@@ -324,8 +324,8 @@ fn constraint(domain: String) -> Result<String, Malformed> {
     }
 }
 
-/// The user and the domain of an email address. Go also reads users in quotation marks; here they count as
-/// invalid, which only refuses more.
+/// The local part and domain of an email address. Go also parses quoted local parts. Here they are invalid, which only
+/// rejects more.
 fn mailbox(email: &str) -> Option<(&str, &str)> {
     let (user, domain) = email.split_once('@')?;
     let is_allowed =
@@ -340,7 +340,7 @@ fn is_domain(name: &str) -> bool {
     name.is_empty() || name.split('.').all(is_label)
 }
 
-/// The host of a URI; `None` if it has none, or an address.
+/// The host name of a URI; `None` if it has no host, or an IP address.
 fn host_of(uri: &str) -> Option<&str> {
     let (_, rest) = uri.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next()?;

@@ -1,4 +1,4 @@
-//! What is in use now, and how new files come into use.
+//! The TLS configuration in use, and its reload when certificate files are renewed.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -20,14 +20,14 @@ use crate::{
     trust::{Clients, Servers},
 };
 
-/// How often the files are looked at.
+/// How often the files are polled.
 const POLL: Duration = Duration::from_secs(1);
 
-/// The system's CAs, read at most once: few need them.
+/// The system's CAs, loaded on first use. Few configurations need them.
 static SYSTEM: LazyLock<Result<Arc<Anchors>, Error>> =
     LazyLock::new(|| files::system_anchors().map(Arc::new));
 
-/// How one side is secured now. Connections that are made keep what they were made with.
+/// The current TLS configuration of one side. A reload does not affect open connections.
 #[derive(Debug)]
 pub struct Tls {
     name: &'static str,
@@ -35,55 +35,55 @@ pub struct Tls {
     provider: Arc<CryptoProvider>,
     parts: Mutex<Parts>,
     current: ArcSwap<Current>,
-    /// Beside `parts`, which are locked as long as a file system takes to read.
+    /// Separate from `parts`, which stay locked while files are read.
     standing: ArcSwap<Standing>,
 }
 
-/// What handshakes use.
+/// The configurations that handshakes use.
 #[derive(Debug)]
 struct Current {
     server: Option<Arc<ServerConfig>>,
-    /// `None` while the system's CAs are needed and nobody has called.
+    /// `None` if it needs the system's CAs and no outgoing connection was made yet.
     client: Option<Arc<ClientConfig>>,
 }
 
-/// What the files say.
+/// The parsed files.
 #[derive(Debug)]
 struct Parts {
     identity: Option<Part<Identity>>,
     client_identity: Option<Part<Identity>>,
     anchors: Option<Part<Anchors>>,
     revoked: Option<Part<Revoked>>,
-    /// Whether somebody calls who believes the system's CAs.
+    /// Whether an outgoing connection has needed the system's CAs.
     system: bool,
     reloads: u64,
     failures: u64,
 }
 
-/// How it stands, for metrics.
+/// The TLS state, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Whose TLS this is, as it was named.
+    /// The name given to [`Tls::load`].
     pub name: &'static str,
     /// SHA-256 of the CA file in use, in hexadecimal digits; `None` without one.
     pub bundle_sha256: Option<String>,
-    /// Until when what listeners show is good, in seconds since 1970.
+    /// When the listeners' certificate expires, in seconds since the Unix epoch.
     pub not_after: Option<i64>,
-    /// The same of what calls show, where it is another.
+    /// When the certificate of outgoing connections expires, if it is a separate one.
     pub client_not_after: Option<i64>,
-    /// How often new files came into use.
+    /// Number of successful reloads.
     pub reloads: u64,
-    /// How often new files could not be used.
+    /// Number of failed reloads.
     pub failures: u64,
-    /// Whether the files that are there now cannot be used.
+    /// Whether the current files are invalid.
     pub failing: bool,
 }
 
 impl Tls {
-    /// Reads all files. `name` says whose TLS this is, in logs and metrics.
+    /// Reads all files. `name` identifies this configuration in logs and metrics.
     ///
     /// # Errors
-    /// The first file or setting that cannot be used.
+    /// The first invalid file or setting.
     pub fn load(name: &'static str, options: Options) -> Result<Arc<Self>, Error> {
         let provider = suites::provider(&options)?;
         let identity =
@@ -135,15 +135,15 @@ impl Tls {
         }))
     }
 
-    /// What listeners use; `None` when they have nothing to show.
+    /// The configuration for listeners; `None` without a certificate.
     pub(crate) fn server_config(&self) -> Option<Arc<ServerConfig>> {
         self.current.load().server.clone()
     }
 
-    /// What calls use.
+    /// The configuration for outgoing connections.
     ///
     /// # Errors
-    /// There are no CAs to believe.
+    /// There are no trusted CAs.
     pub fn client_config(&self) -> Result<Arc<ClientConfig>, Error> {
         if let Some(client) = &self.current.load().client {
             return Ok(Arc::clone(client));
@@ -156,25 +156,25 @@ impl Tls {
         client.ok_or_else(|| Error::Settings("calls cannot be made".to_owned()))
     }
 
-    /// Looks at the files again and again; never ends, unless there are none.
+    /// Polls the files forever. Returns at once if there are none.
     pub async fn follow(self: Arc<Self>) {
         while self.parts.lock().has_files() {
             tokio::time::sleep(POLL).await;
             let tls = Arc::clone(&self);
-            // A file system that hangs must hang no task of the runtime.
+            // A hanging file system must not block the runtime.
             let _ = tokio::task::spawn_blocking(move || tls.refresh()).await;
         }
     }
 
-    /// Looks at the files once.
+    /// Polls the files once.
     pub(crate) fn refresh(&self) {
         let mut parts = self.parts.lock();
         let mut is_new = false;
-        for seen in parts.look() {
+        for seen in parts.poll() {
             match seen {
-                Seen::Same => {}
-                Seen::New => is_new = true,
-                Seen::Unusable(error) => self.failed(&mut parts, &error),
+                PollOutcome::Same => {}
+                PollOutcome::New => is_new = true,
+                PollOutcome::Unusable(error) => self.failed(&mut parts, &error),
             }
         }
         if is_new {
@@ -207,18 +207,17 @@ impl Tls {
         warn!(
             listener = self.name,
             %error,
-            "new TLS files cannot be used; those before stay in use"
+            "new TLS files cannot be used; the previous ones stay in use"
         );
     }
 
-    /// How it stands.
+    /// The TLS state, for metrics.
     pub fn standing(&self) -> Arc<Standing> {
         self.standing.load_full()
     }
 }
 
-/// A certificate that is not good now is shown all the same, as etcd does: clients decide. But it
-/// is said.
+/// Warns about a certificate outside its validity period. As in etcd it is still used, and clients decide.
 fn warn_of_time(name: &'static str, identity: &Identity) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = i64::try_from(now.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
@@ -232,7 +231,7 @@ fn warn_of_time(name: &'static str, identity: &Identity) {
         warn!(
             listener = name,
             not_before = identity.not_before,
-            "the certificate is not good yet: clients will refuse it; is the clock right?"
+            "the certificate is not valid yet: clients will refuse it; check the clock"
         );
     }
 }
@@ -243,12 +242,12 @@ impl Parts {
         pairs || self.anchors.is_some() || self.revoked.is_some()
     }
 
-    fn look(&mut self) -> Vec<Seen> {
+    fn poll(&mut self) -> Vec<PollOutcome> {
         let seen = [
-            self.identity.as_mut().map(Part::look),
-            self.client_identity.as_mut().map(Part::look),
-            self.anchors.as_mut().map(Part::look),
-            self.revoked.as_mut().map(Part::look),
+            self.identity.as_mut().map(Part::poll),
+            self.client_identity.as_mut().map(Part::poll),
+            self.anchors.as_mut().map(Part::poll),
+            self.revoked.as_mut().map(Part::poll),
         ];
         seen.into_iter().flatten().collect()
     }
@@ -333,16 +332,16 @@ impl Parts {
         let shown = SingleCertAndKey::from(Arc::clone(&identity.key));
         let mut config = builder.with_cert_resolver(Arc::new(shown));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        // A session that is taken up again would skip the look at its certificate, which may be
-        // revoked since, or its CA gone. Connections live long, so little is lost.
+        // A resumed session would skip certificate verification, although the certificate may be revoked or its CA
+        // removed by then. Connections are long-lived, so disabling resumption costs little.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
     }
 }
 
-/// What calls use that trust these anchors, or everybody without, but for what is revoked, and that show this
-/// identity.
+/// A client configuration that presents this identity and trusts these anchors, except for revoked certificates.
+/// Without anchors it trusts any certificate.
 pub(crate) fn calls(
     options: &Options,
     provider: &Arc<CryptoProvider>,
@@ -369,19 +368,19 @@ pub(crate) fn calls(
         }
         None => builder.with_no_client_auth(),
     };
-    // No ALPN: an etcd would choose h2 for its peer port and then not speak it.
+    // No ALPN: etcd would negotiate h2 on its peer port and then not serve it.
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 
 type Parse<T> = Box<dyn Fn(&[Source], &[Vec<u8>]) -> Result<T, Error> + Send + Sync>;
 
-/// Files that mean something together.
+/// Files that are reloaded together.
 struct Part<T> {
     sources: Vec<Source>,
     parse: Parse<T>,
     value: Arc<T>,
-    /// Of the contents that `value` was read from.
+    /// The digest of the contents that `value` was parsed from.
     digest: Digest256,
     refused: Option<Refused>,
 }
@@ -390,13 +389,13 @@ struct Part<T> {
 #[derive(Debug)]
 struct Refused {
     digest: Digest256,
-    /// Why, until it was told.
+    /// The error, until it is reported.
     error: Option<Error>,
 }
 
-/// What a look at files shows.
-enum Seen {
-    /// What is in use, or what was told before.
+/// The result of polling files.
+enum PollOutcome {
+    /// The contents are in use, or their error was already reported.
     Same,
     New,
     Unusable(Error),
@@ -430,9 +429,9 @@ impl<T> Part<T> {
         refused.is_some_and(|refused| refused.error.is_none())
     }
 
-    /// Looks at the files and takes what is new and good. What cannot be used is told when it is
-    /// still there at the second look: files may be written one after the other.
-    fn look(&mut self) -> Seen {
+    /// Polls the files, and loads new contents if they are valid. Invalid contents are reported only if the next poll
+    /// finds them again, because files may be written one after the other.
+    fn poll(&mut self) -> PollOutcome {
         let contents = read(&self.sources);
         let digest = match &contents {
             Ok(contents) => digest(contents),
@@ -440,24 +439,27 @@ impl<T> Part<T> {
         };
         if digest == self.digest {
             self.refused = None;
-            return Seen::Same;
+            return PollOutcome::Same;
         }
         if let Some(refused) = &mut self.refused
             && refused.digest == digest
         {
-            return refused.error.take().map_or(Seen::Same, Seen::Unusable);
+            return refused
+                .error
+                .take()
+                .map_or(PollOutcome::Same, PollOutcome::Unusable);
         }
         match contents.and_then(|contents| (self.parse)(&self.sources, &contents)) {
             Ok(value) => {
                 self.value = Arc::new(value);
                 self.digest = digest;
                 self.refused = None;
-                Seen::New
+                PollOutcome::New
             }
             Err(error) => {
                 let error = Some(error);
                 self.refused = Some(Refused { digest, error });
-                Seen::Same
+                PollOutcome::Same
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Certificates that a member makes for itself, for `--auto-tls`.
+//! Self-signed certificates for `--auto-tls`.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions},
@@ -18,14 +18,14 @@ use crate::{Error, Pair};
 
 /// A year, as etcd counts it.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
-/// The longest that a certificate is made for.
+/// The maximum validity, in years.
 const MAX_YEARS: u32 = 1000;
 
-/// The certificate in `folder` that is good for `hosts` (names and addresses); it is made, for
-/// some years, when it is not there. Files and contents are like etcd's.
+/// The self-signed certificate in `folder`. If it is missing, it is created for `hosts` (names and addresses), valid
+/// for `years`. File names and contents are like etcd's.
 ///
 /// # Errors
-/// What cannot be made or written.
+/// The certificate cannot be created or written.
 pub fn self_made(folder: &Path, hosts: &[String], years: u32) -> Result<Pair, Error> {
     let pair = Pair {
         certificate: folder.join("cert.pem"),
@@ -45,7 +45,7 @@ pub fn self_made(folder: &Path, hosts: &[String], years: u32) -> Result<Pair, Er
             .recursive(true)
             .mode(0o700)
             .create(folder)?;
-        // The certificate last: a crash before it leaves no pair, and a new one is made.
+        // Write the certificate last. A crash before that leaves no pair, so the next start creates a new one.
         let _ = fs::remove_file(&pair.certificate);
         write_file(&pair.key, &key, 0o600)?;
         write_file(&pair.certificate, &certificate, 0o644)

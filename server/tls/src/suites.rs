@@ -1,4 +1,4 @@
-//! Versions and cipher suites: Go's names, and what is spoken here.
+//! TLS versions and cipher suites: Go's names, and which are supported.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ pub enum Version {
     Tls13,
 }
 
-/// Suites of TLS 1.2 that Go has and that are not spoken here: without forward secrecy, without
-/// authenticated encryption, or broken.
-const NOT_SPOKEN: &[&str] = &[
+/// TLS 1.2 suites that Go has and Cairn does not support: without forward secrecy, without authenticated encryption, or
+/// broken.
+const UNSUPPORTED: &[&str] = &[
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
     "TLS_RSA_WITH_AES_128_CBC_SHA",
@@ -38,7 +38,7 @@ const NOT_SPOKEN: &[&str] = &[
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
 ];
 
-/// The provider with the suites that are wanted.
+/// The provider with the configured suites.
 pub(crate) fn provider(options: &Options) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     if !options.cipher_suites.is_empty() {
@@ -51,7 +51,7 @@ pub(crate) fn provider(options: &Options) -> Result<Arc<CryptoProvider>, Error> 
     Ok(Arc::new(provider))
 }
 
-/// The versions that are wanted.
+/// The configured versions.
 pub(crate) fn versions(options: &Options) -> Vec<&'static SupportedProtocolVersion> {
     let spoken = [
         (Version::Tls13, &rustls::version::TLS13),
@@ -75,11 +75,8 @@ fn chosen(
         match spoken.iter().find(|suite| is_named(suite.suite(), name)) {
             Some(suite) if chosen.contains(suite) => {}
             Some(suite) => chosen.push(*suite),
-            None if NOT_SPOKEN.contains(&name.as_str()) => {
-                warn!(
-                    suite = name,
-                    "a cipher suite is left out: it is not spoken here"
-                );
+            None if UNSUPPORTED.contains(&name.as_str()) => {
+                warn!(suite = name, "ignoring an unsupported cipher suite");
             }
             None => return Err(Error::UnknownSuite(name.clone())),
         }
@@ -87,7 +84,7 @@ fn chosen(
     Ok(chosen)
 }
 
-/// Whether a suite has a name: Go's, which is IANA's, or one of two short ones of its past.
+/// Whether `name` is the suite's name in Go: the IANA name, or one of two legacy short names.
 fn is_named(suite: CipherSuite, name: &str) -> bool {
     // The library's names say TLS13 where IANA's say TLS.
     let iana = suite.as_str().unwrap_or_default().replace("TLS13_", "TLS_");
@@ -120,7 +117,7 @@ mod tests {
             "TLS_AES_128_GCM_SHA256",
         ];
         let provider = provider(&options(&spoken, Version::Tls13)).unwrap();
-        // Three of TLS 1.3, and the six that are spoken.
+        // Three of TLS 1.3, and the six supported ones of TLS 1.2.
         assert_eq!(provider.cipher_suites.len(), 9);
         let one = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"];
         let provider = super::provider(&options(&one, Version::Tls12)).unwrap();

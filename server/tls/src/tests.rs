@@ -29,7 +29,7 @@ mod kinds;
 /// A CA.
 struct Ca(CertifiedIssuer<'static, KeyPair>);
 
-/// What a test says of a certificate.
+/// The parameters of a test certificate.
 struct Leaf<'a> {
     name: &'a str,
     hosts: &'a [&'a str],
@@ -84,7 +84,7 @@ impl Ca {
         Self(CertifiedIssuer::self_signed(Self::params(name), key).unwrap())
     }
 
-    /// Writes itself.
+    /// Writes the CA's certificate.
     fn write(&self, path: &Path) -> PathBuf {
         fs::write(path, self.0.pem()).unwrap();
         path.to_owned()
@@ -126,7 +126,7 @@ fn write_pair(folder: &Path, file: &str, certificate: &str, key: &KeyPair) -> Pa
     pair
 }
 
-/// A folder with a CA, and options that show a certificate of it and ask for one.
+/// A directory with a CA, and options for mutual TLS with it.
 fn mutual() -> (TempDir, Ca, Options) {
     let folder = tempfile::tempdir().unwrap();
     let ca = Ca::new("ca");
@@ -142,7 +142,7 @@ fn load(options: &Options) -> Arc<Tls> {
     Tls::load("test", options.clone()).unwrap()
 }
 
-/// Options of a caller that shows `certificate` and believes what `server` believes.
+/// Options of a client that presents `certificate` and trusts the same CAs as `server`.
 fn caller(server: &Options, certificate: Option<Pair>) -> Options {
     Options {
         certificate,
@@ -151,7 +151,7 @@ fn caller(server: &Options, certificate: Option<Pair>) -> Options {
     }
 }
 
-/// A word there and back.
+/// Connects and exchanges one message.
 async fn meet(server: &Arc<Tls>, client: &Arc<Tls>) -> (Result<(), String>, Result<(), String>) {
     meet_at(&Acceptor::new(Arc::clone(server), false), client).await
 }
@@ -192,7 +192,7 @@ async fn call(client: &Arc<Tls>, stream: DuplexStream) -> Result<(), String> {
     talk.await.map_err(|error| error.to_string())
 }
 
-/// Both ends must fail, and the server must say why.
+/// Both ends must fail, and the server must report this reason.
 async fn refused(server: &Arc<Tls>, client: &Arc<Tls>, why: &str) {
     let (rejected, failed) = meet(server, client).await;
     let rejected = rejected.unwrap_err();
@@ -217,7 +217,7 @@ async fn both_ends_show_and_believe() {
     let foreign = other.sign(folder.path(), "foreign", &Leaf::default());
     let foreign = load(&caller(&options, Some(foreign)));
     refused(&server, &foreign, "signed by unknown authority").await;
-    // The caller refuses as well: another CA, another name.
+    // The client rejects too: another CA, another name.
     let believes_other = Options {
         trusted_ca: Some(other.write(&folder.path().join("other.crt"))),
         ..caller(&options, None)
@@ -273,7 +273,7 @@ async fn versions_and_suites_are_kept_to() {
 }
 
 #[tokio::test]
-async fn names_decide_who_is_allowed() {
+async fn names_decide_which_certificates_are_allowed() {
     let (folder, ca, options) = mutual();
     let allow = |allowed: Allowed| {
         load(&Options {
@@ -305,9 +305,9 @@ async fn names_decide_who_is_allowed() {
             refused(&server, &client, why).await
         }
     }
-    // Calls look as well, as in etcd.
+    // Outgoing connections check the allowlist too, as in etcd.
     let picky = Options {
-        allowed: Allowed::CommonNames(names(&["nobody"])),
+        allowed: Allowed::CommonNames(names(&["unlisted"])),
         ..caller(
             &options,
             Some(ca.sign(folder.path(), "picky", &Leaf::default())),
@@ -339,7 +339,7 @@ async fn revoked_serials_are_refused_in_der_and_pem() {
         accepted(&server, &good).await;
         refused(&server, &bad, "revoked").await;
     }
-    // A new list is followed.
+    // A new list is reloaded.
     let server = load(&options);
     fs::write(&list, ca.revoke(&[5]).der()).unwrap();
     server.refresh();
@@ -347,7 +347,7 @@ async fn revoked_serials_are_refused_in_der_and_pem() {
     refused(&server, &good, "revoked").await;
 }
 
-/// A member that was revoked must not be called either: it would go on taking the others' messages.
+/// Outgoing connections must reject a revoked member too, or it would keep receiving the others' messages.
 #[tokio::test]
 async fn revoked_servers_are_not_called() {
     let (folder, ca, mut options) = mutual();
@@ -375,13 +375,14 @@ async fn revoked_servers_are_not_called() {
         failed.unwrap_err(),
         "transport: certificate serial 08 revoked"
     );
-    // A new list holds for the next call.
+    // A new list applies to the next connection.
     fs::write(&list, ca.revoke(&[7]).der()).unwrap();
     caller.refresh();
     accepted(&serve(&ca, 8), &caller).await;
     let (_, failed) = meet(&serve(&ca, 7), &caller).await;
     failed.unwrap_err();
-    // Another CA's certificate may have the same number: its owner connects to nobody here, so etcd would not mind.
+    // Another CA's certificate may have the same serial number. It is used only by a server, so etcd would accept it
+    // too.
     options.trusted_ca = Some(bundle.clone());
     accepted(&serve(&other, 7), &load(&options)).await;
 }
@@ -399,11 +400,11 @@ async fn a_certificate_in_the_ca_file_is_believed_and_signs_nothing() {
     };
     let server = load(&options);
     accepted(&server, &load(&options)).await;
-    // It signs another, which Go does not believe either.
+    // A certificate that it signs is not trusted, as in Go.
     let signed = Ca(issuer).sign(folder.path(), "signed", &Leaf::default());
     let signed = load(&caller(&options, Some(signed)));
     refused(&server, &signed, "signed by unknown authority").await;
-    // One that is a CA too shows itself, as those do that etcd makes.
+    // A leaf that is also a CA, like etcd's self-signed certificates.
     let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
     let made = self_made(&folder.path().join("made"), &hosts, 1).unwrap();
     let options = Options {
@@ -439,7 +440,7 @@ async fn certificates_that_are_not_good_now_or_not_for_this_are_refused() {
     let only_server = ca.sign(folder.path(), "only", &only_server);
     let client = load(&caller(&options, Some(only_server)));
     refused(&server, &client, "incompatible key usage").await;
-    // As in etcd, one's own is shown whatever its time; the caller decides.
+    // As in etcd, an expired certificate is still presented; the client decides.
     let expired = Options {
         certificate: Some(old),
         ..options.clone()
@@ -451,7 +452,7 @@ async fn certificates_that_are_not_good_now_or_not_for_this_are_refused() {
 }
 
 #[tokio::test]
-async fn who_is_called_may_have_to_show_another_name() {
+async fn a_server_can_be_verified_against_another_name() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Ca::new("ca");
     let trusted = folder.path().join("ca.crt");
@@ -511,7 +512,7 @@ async fn addresses_are_looked_at_where_they_are_to_be() {
 }
 
 #[tokio::test]
-async fn who_says_nothing_is_left_and_holds_up_nobody() {
+async fn a_silent_client_times_out_and_blocks_no_other() {
     let (folder, ca, options) = mutual();
     let server = load(&options);
     let client = load(&caller(
@@ -528,7 +529,7 @@ async fn who_says_nothing_is_left_and_holds_up_nobody() {
     });
     assert_eq!(silent.unwrap_err().reason, Reason::Late);
     let () = others;
-    // Who leaves at once is told apart from who fails.
+    // An immediate disconnect has a different reason than a failure.
     let (gone, far) = duplex(64);
     drop(gone);
     let rejected = acceptor.accept(far, None).await.unwrap_err();
@@ -542,9 +543,9 @@ async fn who_says_nothing_is_left_and_holds_up_nobody() {
     );
 }
 
-/// However many say nothing, the next one is served.
+/// Silent connections never lock the next client out.
 #[tokio::test]
-async fn who_has_said_nothing_for_longest_gives_way() {
+async fn the_oldest_silent_handshake_is_evicted() {
     let (folder, ca, options) = mutual();
     let server = load(&options);
     let shown = ca.sign(folder.path(), "client", &Leaf::default());
@@ -556,7 +557,7 @@ async fn who_has_said_nothing_for_longest_gives_way() {
         tokio::spawn(async move { acceptor.accept(far, None).await.map(|_| ()) })
     });
     let mut silent: Vec<_> = silent.collect();
-    // They begin in the order in which they were made, some at each turn.
+    // The tasks start in order of creation, a few at each yield.
     for _ in 0..MAX_HANDSHAKES {
         tokio::task::yield_now().await;
     }
@@ -639,7 +640,7 @@ fn what_cannot_be_used_is_said_with_its_path() {
         (".", "Is a directory"),
         ("text", "it holds no certificate in PEM form"),
         ("empty", "it holds no certificate in PEM form"),
-        ("torn", "it is no PEM file"),
+        ("torn", "it is not a PEM file"),
         (
             "garbage",
             "a certificate in it cannot be read: x509: malformed certificate",
@@ -703,7 +704,7 @@ async fn new_files_come_into_use_part_by_part() {
     let old_client = load(&caller(&options, Some(shown)));
     accepted(&server, &old_client).await;
 
-    // A certificate without its key is not taken; told once, when it stays so.
+    // A certificate without its key is not loaded. If it stays so, that is reported once.
     let later = Leaf {
         until: 2101,
         ..Leaf::default()
@@ -719,7 +720,7 @@ async fn new_files_come_into_use_part_by_part() {
     }
     accepted(&server, &old_client).await;
 
-    // Meanwhile the CA changes to old and new, which is taken nevertheless.
+    // Meanwhile the CA bundle gets the new CA too, and is reloaded regardless.
     let new_ca = Ca::new("new");
     let both = format!("{}{}", ca.0.pem(), new_ca.0.pem());
     fs::write(&bundle, both).unwrap();
@@ -742,7 +743,7 @@ async fn new_files_come_into_use_part_by_part() {
     assert_eq!((standing.reloads, standing.failing), (2, false));
     assert_eq!(standing.not_after, Some(4_133_980_800));
 
-    // The old CA goes, and with it who it signed.
+    // Removing the old CA rejects the certificates that it signed.
     new_ca.write(&bundle);
     server.refresh();
     accepted(&server, &new_client).await;

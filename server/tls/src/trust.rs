@@ -1,7 +1,7 @@
 //! Which certificates are trusted: the verifiers of both ends.
 //!
-//! A certificate is trusted as Go trusts it (`chain.rs`). Then come etcd's own rules: a revocation list speaks of serial
-//! numbers, and who is allowed is asked of clients' certificates and of those that calls meet.
+//! A certificate is verified as in Go (`chain.rs`). Then etcd's own rules apply: the revocation list matches serial
+//! numbers, and the allowlist applies to the certificates of both clients and servers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
     x509::{MIN_RSA_BITS, Malformed, PublicKey, Usage, X509},
 };
 
-/// Who is allowed, of those whose certificate is trusted.
+/// Which trusted certificates are allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Allowed {
     /// All.
@@ -33,16 +33,15 @@ pub enum Allowed {
     Hostnames(Vec<String>),
 }
 
-/// Which name the certificates of called servers must be valid for.
+/// The name that a server's certificate must be valid for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Called {
-    /// That by which they are called.
+    /// The host that was dialed.
     #[default]
     Host,
-    /// This one, whatever they are called by: the names that they are called by were found out in a
-    /// way that anybody may have meddled with.
+    /// This name, whatever host was dialed. The host came from a source that could be spoofed.
     Only(ServerName<'static>),
-    /// This one or that by which they are called.
+    /// This name or the host that was dialed.
     Either(ServerName<'static>),
 }
 
@@ -87,13 +86,13 @@ impl Allowed {
 /// Why a certificate is refused.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refused {
-    /// It cannot be read.
+    /// It cannot be parsed.
     #[error("tls: failed to parse certificate: {0}")]
     Malformed(#[from] Malformed),
     /// It is not trusted.
     #[error("tls: failed to verify certificate: {0}")]
     Invalid(#[from] Invalid),
-    /// It is trusted and not allowed.
+    /// It is trusted, but not on the allowlist.
     #[error("client certificate authentication failed")]
     NotAllowed,
     /// Its key is too short for the TLS library.
@@ -105,7 +104,7 @@ pub(crate) enum Refused {
 }
 
 impl Refused {
-    /// Notes the reason for the log. The other side gets the alert that Go sends, or a closer one.
+    /// Records the reason for the log. The peer gets the alert that Go sends, or a more specific one.
     fn into_alert(self, certificate: &CertificateDer<'_>) -> Error {
         note(self.to_string(), X509::read(certificate).ok());
         Error::InvalidCertificate(match self {
@@ -113,13 +112,13 @@ impl Refused {
             Self::Invalid(Invalid::Authority(_)) => CertificateError::UnknownIssuer,
             Self::Invalid(Invalid::Host(_)) => CertificateError::NotValidForName,
             Self::Revoked(_) => CertificateError::Revoked,
-            // The alert of this one is "bad certificate".
+            // This error sends the alert "bad certificate".
             _ => CertificateError::BadEncoding,
         })
     }
 }
 
-/// A certificate as it was sent, with those behind it.
+/// A peer's certificate with its intermediates.
 struct Sent {
     leaf: X509,
     others: Pool,
@@ -164,7 +163,7 @@ fn revoked(certificate: &X509) -> Refused {
     Refused::Revoked(hex::encode(certificate.serial()))
 }
 
-/// Verifies the certificates of those that connect.
+/// Verifies client certificates.
 #[derive(Debug)]
 pub(crate) struct Clients {
     pub anchors: Arc<Anchors>,
@@ -174,10 +173,10 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Checks a certificate, with those behind it, of somebody that connects.
+    /// Verifies a client's certificate with its intermediates.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// The first check that fails.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -189,7 +188,7 @@ impl Clients {
         by.check_leaf(&sent.leaf)?;
         by.chain(&sent.leaf)?;
         check_allowed(&self.allowed, &sent.leaf)?;
-        // As in etcd, of all that were sent, whoever signed them.
+        // As in etcd, check every certificate that was sent, regardless of its issuer.
         let mut all = std::iter::once(&sent.leaf).chain(sent.others.all());
         match &self.revoked {
             Some(list) => match all.find(|one| list.has_serial(one)) {
@@ -240,8 +239,8 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Verifies called servers. Without anchors all are trusted: they made their own
-/// certificates, and only the connection is kept secret.
+/// Verifies server certificates. Without anchors all are trusted: servers use self-signed certificates, and TLS only
+/// encrypts.
 #[derive(Debug)]
 pub(crate) struct Servers {
     pub anchors: Option<Arc<Anchors>>,
@@ -252,10 +251,10 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    /// Checks a certificate, with those behind it, of a server that is called by `host`.
+    /// Verifies the certificate of the server `host`, with its intermediates.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// The first check that fails.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -325,8 +324,8 @@ fn key_of(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
     key.map_err(|refused| refused.into_alert(certificate))
 }
 
-/// Checks that the other side has the key of its certificate. The library's own check reads the certificate by the
-/// stricter rules; this one takes the key alone.
+/// Checks that the peer has its certificate's private key. The library's own check parses the certificate by stricter
+/// rules; this one uses only the public key.
 fn check_tls13_signature(
     algorithms: &WebPkiSupportedAlgorithms,
     message: &[u8],

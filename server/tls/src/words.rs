@@ -1,4 +1,4 @@
-//! Why handshakes fail, in the words of Go's library: those that etcd's logs have, and that people search for.
+//! Handshake errors with the texts of Go's library. etcd logs these texts, and users search for them.
 
 use std::{cell::Cell, error::Error, io};
 
@@ -6,7 +6,7 @@ use rustls::{AlertDescription, Error as TlsError, InvalidMessage, PeerIncompatib
 
 use crate::x509::X509;
 
-/// What crosses task boundaries as an error.
+/// An error that can cross task boundaries.
 pub(crate) type Failed = Box<dyn Error + Send + Sync>;
 
 /// Why a certificate is refused, and which one.
@@ -16,32 +16,32 @@ struct Note {
 }
 
 tokio::task_local! {
-    /// That of this task's handshake.
+    /// The note of this task's handshake.
     static NOTE: Cell<Option<Note>>;
 }
 
-/// Notes why a certificate is refused. The TLS library chooses the alert for the other side by the kind of the error,
-/// and the kinds have no room for a reason.
+/// Records why a certificate is rejected. The TLS library chooses the alert by the error's kind, and those kinds cannot
+/// carry a reason.
 pub(crate) fn note(reason: String, certificate: Option<X509>) {
     let note = Note {
         reason,
         certificate,
     };
-    // Outside of a handshake that is waited for here nobody asks for it.
+    // Outside of `noted` there is no slot, and the note is not needed.
     let _ = NOTE.try_with(|slot| slot.set(Some(note)));
 }
 
-/// Makes a handshake, and says in Go's words why it failed: for callers that log their errors.
+/// Runs a handshake, and gives its error Go's text. For callers that log their errors.
 ///
 /// # Errors
-/// Those of the handshake.
+/// The handshake's errors.
 pub async fn explained<T, E: Into<Failed>>(
     handshake: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failed> {
     noted(handshake).await.map_err(|(error, _)| error)
 }
 
-/// The same, with the other side's certificate if that was refused.
+/// Like [`explained`], and also returns the peer's certificate if it was rejected.
 pub(crate) async fn noted<T, E: Into<Failed>>(
     handshake: impl Future<Output = Result<T, E>>,
 ) -> Result<T, (Failed, Option<X509>)> {
@@ -54,19 +54,19 @@ pub(crate) async fn noted<T, E: Into<Failed>>(
         Some(note) => (note.reason.into(), note.certificate),
         None => {
             let error = error.into();
-            let words = of_tls(error.as_ref()).map(in_words);
+            let words = of_tls(error.as_ref()).map(go_error_text);
             (words.map_or(error, Failed::from), None)
         }
     })
 }
 
-/// The TLS library's error in one that others wrapped.
+/// Finds the TLS library's error in a chain of wrapped errors.
 fn of_tls<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a TlsError> {
     loop {
         if let Some(found) = error.downcast_ref::<TlsError>() {
             return Some(found);
         }
-        // Of an error of the system that wraps another, `source` is that one's source.
+        // For an `io::Error` that wraps an error, `source` skips the wrapped one.
         let wrapped = error
             .downcast_ref::<io::Error>()
             .and_then(io::Error::get_ref);
@@ -77,16 +77,16 @@ fn of_tls<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a TlsError> {
     }
 }
 
-/// Whether the system says that a connection ended in the middle of a handshake.
+/// Whether an I/O error means that the connection closed during the handshake.
 pub(crate) fn is_end(error: &(dyn Error + 'static)) -> bool {
     let system = error.downcast_ref::<io::Error>();
     system.is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof)
 }
 
-fn in_words(error: &TlsError) -> String {
+fn go_error_text(error: &TlsError) -> String {
     match error {
         TlsError::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),
-        // Of clients that refuse the server's certificate and say so before keys are agreed on.
+        // This happens when a client rejects the server's certificate and sends its alert before keys are agreed.
         TlsError::DecryptError => "local error: tls: bad record MAC".to_owned(),
         TlsError::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
         TlsError::InvalidMessage(

@@ -1,7 +1,7 @@
-//! Certificates and revocation lists, read as Go's `crypto/x509` reads them.
+//! Parses certificates and revocation lists as Go's `crypto/x509` does.
 //!
-//! etcd accepts what Go can read, so this reads the same. Other parsers refuse certificates that people have: of
-//! version 1, with long serial numbers, with a leaf that is marked as a CA. What Go refuses is refused here too.
+//! etcd accepts what Go can parse, so this parser accepts and rejects the same. Other parsers reject certificates that
+//! are in use: version 1, long serial numbers, or a leaf that is marked as a CA.
 
 use std::{collections::HashSet, net::IpAddr, time::Duration};
 
@@ -44,9 +44,9 @@ const RSA_ENCRYPTION: [u8; 11] = [
 /// The shortest RSA key that the TLS library verifies signatures with.
 pub(crate) const MIN_RSA_BITS: usize = 2048;
 
-/// The bit of the key usage that allows to sign certificates, counted from the first one.
+/// The index of the key usage bit that allows signing certificates.
 const SIGNS_CERTIFICATES: usize = 5;
-/// Bits of the key usage that mean something.
+/// Number of defined key usage bits.
 const KEY_USAGES: usize = 9;
 
 /// Why a certificate or a revocation list cannot be read.
@@ -54,26 +54,26 @@ const KEY_USAGES: usize = 9;
 #[error("x509: {0}")]
 pub struct Malformed(pub(crate) &'static str);
 
-/// What a certificate is shown for.
+/// The purpose of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Usage {
-    /// By those who connect.
+    /// Client authentication.
     Client,
-    /// By those that are called.
+    /// Server authentication.
     Server,
 }
 
-/// A certificate, read.
+/// A parsed certificate.
 #[derive(Clone, Debug)]
 pub struct X509 {
     pub(crate) raw: Vec<u8>,
     version: u8,
     serial: Vec<u8>,
-    /// What the signature is over, its algorithm, and the signature itself.
+    /// The signed bytes, the signature algorithm, and the signature.
     pub(crate) signed: Vec<u8>,
     pub(crate) algorithm: Vec<u8>,
     pub(crate) signature: Vec<u8>,
-    /// The names of who signed it and of its owner, in DER. Chains are built by comparing them byte by byte.
+    /// The issuer and subject names, in DER. Chain building compares them byte by byte.
     pub(crate) issuer: Vec<u8>,
     pub(crate) subject: Vec<u8>,
     issuer_name: Option<String>,
@@ -96,7 +96,7 @@ pub(crate) struct PublicKey {
 }
 
 impl PublicKey {
-    /// The bits of an RSA key that is too short for the TLS library. Go accepts 1024 and more.
+    /// The size in bits of an RSA key, if it is too short for the TLS library. Go accepts 1024 and more.
     pub fn short_rsa(&self) -> Option<usize> {
         if !self.algorithm.starts_with(&RSA_ENCRYPTION) {
             return None;
@@ -109,21 +109,21 @@ impl PublicKey {
     }
 }
 
-/// What the extensions say that matter to TLS.
+/// The extensions that matter for TLS.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extensions {
-    /// Whether a critical one is not known here. Nobody may trust such a certificate.
+    /// Whether there is an unknown critical extension. Such a certificate must not be trusted.
     pub has_unknown: bool,
     /// Whether it is a CA, and the maximum number of CAs between it and a leaf.
     pub constraints: Option<(bool, Option<usize>)>,
-    /// Whether the key usage allows to sign certificates; `None` when it allows all.
+    /// Whether the key usage allows signing certificates; `None` if it is unrestricted.
     signs: Option<bool>,
     usages: Usages,
     pub alt_names: AltNames,
     pub name_constraints: Option<NameConstraints>,
     pub subject_key: Vec<u8>,
     pub authority_key: Vec<u8>,
-    /// Whether it demands a policy of the certificates below it.
+    /// Whether it requires a policy in the certificates below it.
     pub has_policy_demands: bool,
 }
 
@@ -136,10 +136,10 @@ struct Usages {
 }
 
 impl X509 {
-    /// Reads a certificate.
+    /// Parses a certificate.
     ///
     /// # Errors
-    /// What Go cannot read in it either.
+    /// The certificate is malformed by Go's rules.
     pub fn read(certificate: &CertificateDer<'_>) -> Result<Self, Malformed> {
         let (mut outer, signed) = signed(certificate, "malformed certificate")?;
         let what = "malformed tbs certificate";
@@ -187,7 +187,7 @@ impl X509 {
         })
     }
 
-    /// From when and until when it is valid, since 1970.
+    /// The start and end of its validity period, since the Unix epoch.
     pub fn validity(&self) -> (Duration, Duration) {
         (self.not_before, self.not_after)
     }
@@ -197,18 +197,18 @@ impl X509 {
         &self.serial
     }
 
-    /// Its common name; the last one of several, as Go takes it.
+    /// Its common name; the last one if there are several, as in Go.
     pub fn common_name(&self) -> Option<String> {
         self.common_name.clone()
     }
 
-    /// The common name of who signed it.
+    /// The issuer's common name.
     pub fn issuer(&self) -> Option<String> {
         self.issuer_name.clone()
     }
 
-    /// Whether it may sign others: a CA by its basic constraints, or older than those, and with a key that is
-    /// for that.
+    /// Whether it may sign certificates. It must be a CA by its basic constraints, or predate them, and its key usage
+    /// must allow signing.
     pub fn may_sign(&self) -> bool {
         let is_ca = match self.extensions.constraints {
             Some((is_ca, _)) => is_ca,
@@ -217,7 +217,7 @@ impl X509 {
         is_ca && self.extensions.signs.unwrap_or(true)
     }
 
-    /// Whether it may be shown for a purpose, or sign others for it. One that names none is for all.
+    /// Whether its extended key usage allows a purpose. A certificate without one allows all.
     pub(crate) fn is_for(&self, usage: Usage) -> bool {
         let Usages {
             is_limited,
@@ -236,12 +236,12 @@ impl X509 {
         &self.key.bits
     }
 
-    /// The addresses that it names.
+    /// Its IP address SANs.
     pub fn addresses(&self) -> &[IpAddr] {
         &self.extensions.alt_names.addresses
     }
 
-    /// The host names that it names.
+    /// Its DNS name SANs.
     pub fn hosts(&self) -> &[String] {
         &self.extensions.alt_names.hosts
     }
@@ -277,7 +277,7 @@ impl Extensions {
 
     /// Reads one extension; returns whether it is known.
     fn take(&mut self, id: &[u8], is_critical: bool, content: &[u8]) -> Result<bool, Malformed> {
-        // RFC 5280 wants these not to be critical, and Go insists on it.
+        // RFC 5280 forbids marking these as critical, and Go enforces that.
         let never_critical = |what| {
             if is_critical {
                 Err(Malformed(what))
@@ -314,7 +314,7 @@ impl Extensions {
                     let byte = flags.get(at / 8).copied().unwrap_or_default();
                     byte & (0x80 >> (at % 8)) != 0
                 };
-                // Without any the extension counts as missing.
+                // With no bit set, the extension counts as missing.
                 let is_limited = (0..KEY_USAGES).any(is_set);
                 self.signs = is_limited.then(|| is_set(SIGNS_CERTIFICATES));
             }
@@ -361,13 +361,13 @@ impl Extensions {
                 while !all.is_finished() {
                     let mut pair = sequence(&mut all, what)?;
                     for _ in 0..2 {
-                        // Nothing may be mapped to all policies or from them.
+                        // Mapping to or from anyPolicy is not allowed.
                         let policy = value(&mut pair, Tag::ObjectIdentifier, what)?;
                         self.has_policy_demands |= policy == ANY_POLICY;
                     }
                 }
             }
-            // These change nothing as long as nobody demands a policy.
+            // These have no effect unless a policy is required.
             POLICIES => {
                 let what = "invalid certificate policies";
                 let (mut all, mut seen) = (sequence(content, what)?, HashSet::new());
@@ -394,18 +394,18 @@ impl Extensions {
     }
 }
 
-/// A revocation list, read.
+/// A parsed revocation list (CRL).
 #[derive(Debug)]
 pub(crate) struct RevocationList {
-    /// The name of the CA that made it, in DER.
+    /// The issuer's name, in DER.
     pub issuer: Vec<u8>,
     /// Serial numbers without leading zeros.
     pub serials: HashSet<Vec<u8>>,
 }
 
 impl RevocationList {
-    /// Reads a list in DER. As in etcd its signature and its times are not looked at: who can write the file
-    /// decides.
+    /// Parses a list in DER. As in etcd, its signature and dates are not checked: only the file's permissions protect
+    /// it.
     pub fn read(list: &[u8]) -> Result<Self, Malformed> {
         let what = "malformed crl";
         let (mut outer, signed) = signed(list, what)?;
@@ -436,7 +436,7 @@ impl RevocationList {
     }
 }
 
-/// The outer sequence of something signed: what follows the signed part, and that part with its header.
+/// Splits a signed structure. Returns a reader for what follows the signed part, and that part with its header.
 fn signed<'a>(all: &'a [u8], what: &'static str) -> Result<(SliceReader<'a>, &'a [u8]), Malformed> {
     let mut input = reader(all, what)?;
     let mut outer = sequence(&mut input, what)?;
@@ -447,7 +447,7 @@ fn signed<'a>(all: &'a [u8], what: &'static str) -> Result<(SliceReader<'a>, &'a
     Ok((outer, signed))
 }
 
-/// The algorithm of the signature, which must stand the same inside and outside of the signed part.
+/// The signature algorithm, which must be the same inside and outside the signed part.
 fn algorithm<'a>(
     inside: &mut SliceReader<'a>,
     outside: &mut SliceReader<'a>,
@@ -530,10 +530,10 @@ fn text(any: AnyRef<'_>) -> Option<String> {
     };
     match any.tag() {
         Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
-        // Taken for Latin-1, as everybody does.
+        // Treated as Latin-1, as is common practice.
         Tag::TeletexString => ascii(|_| true),
         Tag::PrintableString => ascii(|byte| {
-            // The last two are not in the standard, but in certificates.
+            // The standard does not allow the last two, but real certificates have them.
             byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)
         }),
         Tag::Ia5String => ascii(u8::is_ascii),
@@ -553,7 +553,7 @@ fn text(any: AnyRef<'_>) -> Option<String> {
     }
 }
 
-/// A time of either type, since 1970; what was before counts as 1970.
+/// Parses a UTCTime or GeneralizedTime as time since the Unix epoch. Earlier times count as 1970.
 fn time(from: &mut SliceReader<'_>) -> Result<Duration, Malformed> {
     let any = AnyRef::decode(from).map_err(|_| Malformed("unsupported time format"))?;
     let text = std::str::from_utf8(any.value()).unwrap_or_default();
@@ -567,7 +567,7 @@ fn time(from: &mut SliceReader<'_>) -> Result<Duration, Malformed> {
     }
 }
 
-/// Reads a year of some digits, `rest` digits for the other parts, and a zone. Months to minutes must be there.
+/// Parses `year` digits for the year, `rest` digits for the other fields, and a zone. Month to minute are required.
 fn moment(text: &str, year: usize, rest: usize) -> Option<Duration> {
     let (digits, zone) = text.split_at_checked(year + rest)?;
     let number = |digits: &str| {
@@ -589,7 +589,7 @@ fn moment(text: &str, year: usize, rest: usize) -> Option<Duration> {
         *part = u8::try_from(number(std::str::from_utf8(digits).ok()?)?).ok()?;
     }
     let [month, day, hour, minute, second] = parts;
-    // Times before 1970 are outside of what the type can say. They only ever say "long ago".
+    // The type cannot represent times before 1970. They only ever mean "long ago".
     let is_early = full < 1970;
     let known = if is_early { 1970 } else { full };
     let time = DateTime::new(known, month, day, hour, minute, second).ok()?;
@@ -660,7 +660,7 @@ pub(crate) fn optional<'a>(
     }
 }
 
-/// A truth value, false when there is none.
+/// An optional boolean; false if it is absent.
 fn boolean(from: &mut SliceReader<'_>, what: &'static str) -> Result<bool, Malformed> {
     match optional(from, Tag::Boolean, what)? {
         None | Some([0]) => Ok(false),
@@ -669,7 +669,7 @@ fn boolean(from: &mut SliceReader<'_>, what: &'static str) -> Result<bool, Malfo
     }
 }
 
-/// An object identifier. Each of its numbers is written in as few bytes as it takes, and has 31 bits at most.
+/// An object identifier. Each arc must be minimally encoded and have at most 31 bits.
 fn identifier<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
     let id = value(from, Tag::ObjectIdentifier, what)?;
     let is_good = |number: &[u8]| {
@@ -684,7 +684,7 @@ fn identifier<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a 
     }
 }
 
-/// The bytes of a number, in their shortest form.
+/// The bytes of an integer, which must be minimally encoded.
 fn integer<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
     match value(from, Tag::Integer, what)? {
         [] | [0, ..0x80, ..] | [0xff, 0x80..=0xff, ..] => Err(Malformed(what)),
@@ -696,7 +696,7 @@ fn is_negative(number: &[u8]) -> bool {
     number.first().is_some_and(|first| *first >= 0x80)
 }
 
-/// A number that counts something.
+/// Converts an integer to a count.
 fn length(number: &[u8]) -> Option<usize> {
     if is_negative(number) || plain(number).len() >= size_of::<usize>() {
         return None;
@@ -713,7 +713,7 @@ fn bits<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], 
     }
 }
 
-/// A number without the zeros that DER puts before some.
+/// An integer without the leading zeros that DER may add.
 fn plain(number: &[u8]) -> &[u8] {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     &number[zeros..]

@@ -4,18 +4,18 @@ use std::{io, path::PathBuf};
 
 /// Why the log cannot be created, opened, written or read.
 ///
-/// An error from appending or syncing is final: what is on the disk is then unknown, so the
-/// process must end and start again from what the disk holds.
+/// An error from appending or syncing is fatal: the content of the disk is then unknown, so the process must exit and
+/// recover from the disk.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operating system refused.
+    /// An operating system call failed.
     #[error("wal: cannot {action} {}: {source}", path.display())]
     Io {
         /// What was tried.
         action: &'static str,
         /// On which file or directory.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The operating system's error.
         source: io::Error,
     },
     /// `create` found a log that is already there.
@@ -24,7 +24,7 @@ pub enum Error {
     /// The directory holds no segment.
     #[error("wal: file not found: {} holds no segment", .0.display())]
     NotFound(PathBuf),
-    /// Bytes that are no torn tail and do not check out.
+    /// Invalid bytes that are not a torn tail.
     #[error(
         "wal: {} is damaged at byte {offset}: {problem}. This is not a write that a power cut \
          tore: acknowledged data may be lost, so the member does not start. Restore the file from \
@@ -36,7 +36,7 @@ pub enum Error {
         path: PathBuf,
         /// Where the bad record begins.
         offset: u64,
-        /// What does not check out.
+        /// What is invalid.
         problem: String,
     },
     /// Segments are missing or do not follow each other.
@@ -50,7 +50,7 @@ pub enum Error {
         /// What is missing.
         problem: String,
     },
-    /// The log does not continue the state that it is opened for: it begins behind it.
+    /// The log does not continue the state that it is opened for: it begins later.
     #[error(
         "wal: snapshot not found: the state on this disk reaches to entry {at_most}, and the log in \
          {} cannot be read from there on: it begins with entry {first}. Put the state or the \
@@ -60,7 +60,7 @@ pub enum Error {
     SnapshotNotFound {
         /// The directory.
         path: PathBuf,
-        /// What the log was to be opened for.
+        /// The last index of that state.
         at_most: u64,
         /// The oldest entry from which on the log has no gap.
         first: u64,
@@ -88,7 +88,7 @@ impl Error {
         )
     }
 
-    /// Whether there was no room on the disk.
+    /// Whether the disk was full.
     pub(crate) fn is_full_disk(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::StorageFull)
     }

@@ -23,9 +23,9 @@ pub(crate) const SNAPSHOT: i64 = 5;
 
 /// Bytes of the length word.
 pub(crate) const WORD: u64 = 8;
-/// What a disk writes whole or not at all, in bytes.
+/// The unit that a disk writes atomically, in bytes.
 pub(crate) const SECTOR: u64 = 512;
-/// Longer records are never written, so such a length is damage and no torn write.
+/// Longer records are never written, so such a length is damage and not a torn write.
 const MAX_RECORD: u64 = 1 << 32;
 /// The file is read in pieces of this many bytes.
 const READ_CHUNK: usize = 1 << 20;
@@ -58,7 +58,7 @@ pub(crate) fn encode(out: &mut Vec<u8>, chain: u32, kind: i64, data: Option<&[u8
     crc
 }
 
-/// What stands at an offset of a segment.
+/// What is found at an offset of a segment.
 #[derive(Debug)]
 pub(crate) enum Frame {
     /// A record that parsed. Its CRC is not checked yet.
@@ -67,7 +67,7 @@ pub(crate) enum Frame {
         /// Record and padding as they lie in the file.
         raw: Bytes,
     },
-    /// End of the file, or a zero length word with zeros behind: nothing was written from here on.
+    /// End of the file, or a zero length word followed by zeros: nothing was written from here on.
     End,
     /// The file ends inside the frame.
     Short,
@@ -93,7 +93,7 @@ pub(crate) fn is_torn(raw: &[u8], offset: u64) -> bool {
     false
 }
 
-/// The record that `raw` begins with, whatever its length word said: its three fields, each once
+/// The complete record at the start of `raw`, regardless of its length word. It must have its three fields, each once
 /// and in order, as every writer writes them.
 pub(crate) fn whole_prefix(raw: &[u8]) -> Option<walpb::Record> {
     let mut rest = raw;
@@ -168,8 +168,7 @@ impl<'a, F: VfsFile> FrameReader<'a, F> {
         };
         let word = u64::from_le_bytes(*word);
         if word == 0 {
-            // A sector reaches the disk as a whole: what lies behind in this one was written with
-            // the word, or after it.
+            // A sector is written atomically: the rest of this sector was written with the word, or after it.
             let rest = (SECTOR - self.offset % SECTOR) as usize;
             self.fill(rest)?;
             let rest = &self.buffer[..rest.min(self.buffer.len())];
@@ -277,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_nobody_writes_are_damage() {
+    fn invalid_length_words_are_damage() {
         for word in [1u64 << 40, 0x40 << 56 | 8, u64::MAX] {
             assert_eq!(read(&word.to_le_bytes()), ["BadWord"], "{word:x}");
         }

@@ -1,13 +1,12 @@
-//! Where each entry of the log lies, in little memory: one checkpoint for many entries, and terms
-//! as runs.
+//! Where each entry of the log is stored, in little memory: one checkpoint for many entries, and terms as runs.
 
 use std::sync::Arc;
 
 use crate::segment::Segment;
 
-/// Entries between two checkpoints at most.
+/// Maximum number of entries between two checkpoints.
 const CHECKPOINT_ENTRIES: u64 = 64;
-/// Bytes between two checkpoints at most (plus one entry).
+/// Maximum number of bytes between two checkpoints, plus one entry.
 const CHECKPOINT_BYTES: u64 = 64 << 10;
 
 /// A place from which entries `index`, `index + 1`, … lie in one segment in order, up to the
@@ -94,8 +93,8 @@ impl<F> Index<F> {
         self.terms.get(run.checked_sub(1)?).map(|(_, term)| *term)
     }
 
-    /// Adds the entry whose frame is `place`; entries from its index on are replaced. The caller
-    /// sees to it that there is no gap.
+    /// Adds the entry whose frame is at `place`, and replaces the entries from its index on. The caller must ensure
+    /// that there is no gap.
     pub(crate) fn push(&mut self, term: u64, place: Checkpoint<F>) {
         let index = place.index;
         let replaces = index <= self.last;
@@ -147,7 +146,7 @@ impl<F> Index<F> {
             return;
         }
         self.first = index;
-        // The checkpoint below it may be where it is read from.
+        // Keeps the checkpoint below `index`: that entry may be read from there.
         let covering = self.checkpoints.partition_point(|c| c.index <= index);
         let keep_from = if index > self.last {
             covering
@@ -172,8 +171,8 @@ impl<F> Index<F> {
             .splice(0..0, [(index, term)].into_iter().chain(next));
     }
 
-    /// Lowest index from which on all entries lie in the last `bytes` of a log that ends at `end`,
-    /// to the checkpoint above.
+    /// The lowest index from which all entries are within the last `bytes` of a log that ends at `end`, rounded up to a
+    /// checkpoint.
     pub(crate) fn within(&self, end: u64, bytes: u64) -> u64 {
         let fits = |c: &Checkpoint<F>| end - (c.segment.begin + c.offset) <= bytes;
         let at = self.checkpoints.partition_point(|c| !fits(c));

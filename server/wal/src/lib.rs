@@ -1,13 +1,12 @@
 //! The write-ahead log, in etcd's format, on a [`Vfs`].
 //!
-//! Owns: the bytes of `member/wal`: segment names, frames, the CRC chain, the order of writes and
-//! syncs, what counts as a torn tail and what as corruption, and which segments may go.
+//! Owns: the bytes of `member/wal`: segment names, frames, the CRC chain, the order of writes and syncs, what counts as
+//! a torn tail and what as corruption, and which segments may be deleted.
 //!
-//! Must never know: what an entry means, raft's rules, the store, snapshot files, clocks, async
-//! runtimes.
+//! Must never know: what an entry means, raft's rules, the store, snapshot files, clocks, async runtimes.
 //!
-//! Start reading in `log.rs` (appending), then `recover.rs` (opening), then `frame.rs` (the bytes).
-//! `vfs.rs` and `mem.rs` are the file systems below, the second with power cuts.
+//! Start reading in `log.rs` (appending), then `recover.rs` (opening), then `frame.rs` (the bytes). `vfs.rs` and
+//! `mem.rs` are the file systems below, the second with power cuts.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

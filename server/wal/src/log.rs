@@ -24,14 +24,14 @@ use crate::{
 /// Length at which a segment is closed and the next one begun, in bytes. etcd's are 64,000,000 long;
 /// its reader takes any length.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
-/// Segments that one call of [`Wal::release`] drops at most, since appends wait for it.
+/// Maximum number of segments that one call of [`Wal::release`] deletes, since appends wait for it.
 pub const RELEASE_AT_ONCE: usize = 8;
 
 /// How the log is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Length at which a segment is closed, in bytes. A record is never split, so a segment is
-    /// longer by what its last append brought.
+    /// Length at which a segment is closed, in bytes. A record is never split, so a segment may exceed this by its last
+    /// append.
     pub segment_bytes: u64,
     /// Whether a thread fills the next segment with zeros, in step with appends. Without it the next
     /// segment is allocated at the cut, which keeps a simulation in one thread.
@@ -47,7 +47,7 @@ impl Default for Options {
     }
 }
 
-/// Whose log it is. Every segment says so.
+/// The member and cluster that own the log. Every segment records them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metadata {
     /// The member.
@@ -84,7 +84,7 @@ pub struct SnapshotMark {
     pub term: u64,
 }
 
-/// Where a log begins for its reader: a snapshot record with all that it says.
+/// Where a reader starts in the log: the content of a snapshot record.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Start {
     /// The entry before the first one.
@@ -104,7 +104,7 @@ pub struct Released {
     pub more: bool,
 }
 
-/// The newest snapshot record that is known to be durable, and for which the state is there.
+/// The newest snapshot record that is known to be durable and whose state is on disk.
 #[derive(Clone, Copy)]
 pub(crate) struct Anchor {
     pub index: u64,
@@ -149,26 +149,24 @@ pub struct Wal<V: Vfs> {
 }
 
 impl<V: Vfs> Wal<V> {
-    /// Makes a log in `dir`, which must not be there or be empty.
+    /// Creates a log in `dir`, which must be missing or empty.
     ///
-    /// It is made under another name and renamed when it is whole: a crash leaves no log or this
-    /// one.
+    /// It is created under another name and renamed when it is complete: a crash leaves no log or this one.
     ///
     /// # Errors
-    /// [`Error::Exists`] when there is a log, and what the disk refuses: it does not replace a
-    /// directory that holds something else.
+    /// [`Error::Exists`] when there is a log, and I/O errors. A directory that holds anything else is not replaced.
     pub fn create(
         vfs: Arc<V>,
         dir: &Path,
         metadata: Metadata,
         options: Options,
     ) -> Result<Self, Error> {
-        // The rename takes an empty directory, which somebody may have made for it.
+        // The rename replaces an empty directory, which may have been created for the log.
         let names = vfs.list(dir).unwrap_or_default();
         if names.iter().any(|name| Name::parse(name).is_some()) {
             return Err(Error::Exists(dir.to_owned()));
         }
-        // Behind the whole name: two logs side by side may differ in what looks like an extension.
+        // Appends to the whole name: two logs side by side may differ only in what looks like an extension.
         let mut draft = dir.as_os_str().to_owned();
         draft.push(".tmp");
         let draft = PathBuf::from(draft);
@@ -212,7 +210,7 @@ impl<V: Vfs> Wal<V> {
         })
     }
 
-    /// Whose log it is.
+    /// The member and cluster that own the log.
     pub fn metadata(&self) -> Metadata {
         self.metadata
     }
@@ -233,8 +231,8 @@ impl<V: Vfs> Wal<V> {
         self.end() - oldest.begin
     }
 
-    /// The lowest index from which on all entries lie in the newest `bytes` of the log, give or take
-    /// 64 KiB; one past [`Self::last_index`] when none fits. For a bound on what is retained.
+    /// The lowest index from which all entries are within the newest `bytes` of the log, give or take 64 KiB. One past
+    /// [`Self::last_index`] when none fits. Use it to limit how much is retained.
     pub fn index_within(&self, bytes: u64) -> u64 {
         self.index.read().within(self.end(), bytes)
     }
@@ -253,15 +251,15 @@ impl<V: Vfs> Wal<V> {
         Reader::new(Arc::clone(&self.index))
     }
 
-    /// Appends entries and then the state, in one write. Entries from the index of the first one on
-    /// are replaced. With `sync` they are durable on return, together with all before them.
+    /// Appends entries and then the hard state, in one write. Entries from the index of the first one on are replaced.
+    /// With `sync` they are durable on return, together with all before them.
     ///
-    /// A commit index below one that was written before is raised to it: a snapshot record may rest
-    /// on that one, and readers take no record that is not committed.
+    /// A commit index below one that was written before is raised to it: a snapshot record may depend on that one, and
+    /// readers ignore uncommitted records.
     ///
     /// # Errors
-    /// [`Error::Refused`] for entries that leave a gap or replace what a snapshot stands for; the
-    /// log is as it was. Any other error is final: the process must end.
+    /// [`Error::Refused`] for entries that leave a gap or replace what a snapshot covers; the log is unchanged. Any
+    /// other error is fatal: the process must exit.
     pub fn append(
         &mut self,
         entries: &[Entry],
@@ -310,7 +308,7 @@ impl<V: Vfs> Wal<V> {
         if let Some(state) = hard_state {
             self.hard_state = state;
         }
-        // Under load the log leaves a segment that was only allocated early: syncs in a filled one are faster.
+        // Under load, the log cuts early from a segment that was only allocated: syncs are faster in a filled one.
         let is_better = !self.is_filled && self.source.is_filled();
         if self.offset >= self.options.segment_bytes || is_better {
             self.cut()?;
@@ -318,12 +316,12 @@ impl<V: Vfs> Wal<V> {
         Ok(())
     }
 
-    /// Notes, durably, that the state is on the disk up to `mark`, so that a start may begin there.
-    /// The commit index is raised to it in the same write; without that no reader would take the
-    /// record. Entries stay until [`Self::release`].
+    /// Durably records that the state is on disk up to `mark`, so that recovery may start there. The commit index is
+    /// raised to it in the same write; otherwise readers would ignore the record. Entries are kept until
+    /// [`Self::release`].
     ///
     /// # Errors
-    /// [`Error::Refused`] for a mark that is no entry of the log; any other error is final.
+    /// [`Error::Refused`] for a mark that is not an entry of the log; any other error is fatal.
     pub fn save_snapshot_mark(
         &mut self,
         mark: SnapshotMark,
@@ -361,14 +359,13 @@ impl<V: Vfs> Wal<V> {
         Ok(())
     }
 
-    /// Drops the oldest segments, as far as all their entries are below `index` and the newest
-    /// snapshot record that was saved, or that the log was opened at, does not need them: after a
-    /// crash at any point a start from there finds a log without a gap, and so does etcd.
-    /// [`Self::first_index`] rises to the oldest entry that is left. At most [`RELEASE_AT_ONCE`] go
-    /// in one call.
+    /// Deletes the oldest segments whose entries are all below `index`. Keeps those that the newest snapshot record
+    /// needs (the last one saved, or the one that the log was opened at). So after a crash at any point, both Cairn and
+    /// etcd find a log without a gap from that record on. [`Self::first_index`] rises to the oldest remaining entry.
+    /// One call deletes at most [`RELEASE_AT_ONCE`] segments.
     ///
     /// # Errors
-    /// Any error is final.
+    /// Any error is fatal.
     pub fn release(&mut self, index: u64) -> Result<Released, Error> {
         if self.poisoned {
             return Err(Error::Poisoned);
@@ -385,8 +382,8 @@ impl<V: Vfs> Wal<V> {
 
         self.poisoned = true;
         for segment in self.closed.drain(..count) {
-            // From the oldest on, each removal durable before the next: whatever a crash leaves is a
-            // sequence without a gap.
+            // Oldest first, and each removal is durable before the next: a crash always leaves a sequence without a
+            // gap.
             failpoint::WAL_BEFORE_REMOVE_SEGMENT.hit();
             let removed = self.vfs.remove(&segment.path);
             failpoint::WAL_AFTER_REMOVE_SEGMENT.hit();
@@ -401,8 +398,8 @@ impl<V: Vfs> Wal<V> {
         })
     }
 
-    /// Whether a segment goes with [`Self::release`] of `index` once a snapshot record that is not
-    /// below it is saved.
+    /// Whether [`Self::release`] of `index` would delete a segment, once a snapshot record at or above `index` is
+    /// saved.
     pub fn is_releasable(&self, index: u64) -> bool {
         let seq = self.segment.name.seq;
         self.droppable(index, Anchor { index, seq }) > 0
@@ -411,9 +408,8 @@ impl<V: Vfs> Wal<V> {
     /// How many of the oldest segments hold nothing but entries below `index` and are not needed to
     /// begin at `anchor`.
     fn droppable(&self, index: u64, anchor: Anchor) -> usize {
-        // A segment's name says what the log ended before when it was begun: live entries of those
-        // before it are lower. etcd looks for a record's segment by name, so that of the oldest one
-        // must not be above the record's index.
+        // A segment's name holds the log's next index at the time it was begun, so live entries in earlier segments are
+        // lower. etcd finds a record's segment by name, so the index in the oldest name must not be above the record's.
         let limit = index.min(anchor.index);
         let next = self.closed.iter().skip(1).chain([&self.segment]);
         next.zip(1..=self.closed.len())
@@ -422,19 +418,17 @@ impl<V: Vfs> Wal<V> {
             .map_or(0, |(_, count)| count)
     }
 
-    /// Begins anew behind a snapshot that came from another member: all entries are gone, the next
-    /// one is `mark.index` + 1. Durable on return; a crash before leaves the log as it was. What
-    /// belongs to the snapshot must be durable before the call. The commit index of `hard_state` is
-    /// taken to be the mark's.
+    /// Restarts the log after a snapshot from another member: all entries are dropped, and the next one is
+    /// `mark.index + 1`. Durable on return; a crash before that leaves the log unchanged. The snapshot's data must be
+    /// durable before the call. The commit index of `hard_state` is replaced by the mark's index.
     ///
-    /// The record is the head of a segment of its own, which is named after the mark: entries of
-    /// another history that lie in earlier ones are behind it for no reader, etcd's included, which
-    /// begins at the newest segment whose name is not above the mark. The earlier ones go with the
-    /// next [`Self::release`].
+    /// The record heads a new segment, which is named after the mark. Readers, etcd included, start at the newest
+    /// segment whose name is not above the mark. So they never see entries of another history in earlier segments as
+    /// following the record. The next [`Self::release`] deletes those segments.
     ///
     /// # Errors
-    /// [`Error::Refused`] for a mark that is committed or that the log holds: such a snapshot brings
-    /// nothing. Any other error is final.
+    /// [`Error::Refused`] for a mark that is committed or that the log holds: such a snapshot adds nothing. Any other
+    /// error is fatal.
     pub fn restart_at(
         &mut self,
         mark: SnapshotMark,
@@ -463,7 +457,7 @@ impl<V: Vfs> Wal<V> {
     }
 
     fn anchor_at(&mut self, index: u64) {
-        // Of a lower record nobody would make use.
+        // An older record is of no use as an anchor.
         if index >= self.anchor.index {
             let seq = self.segment.name.seq;
             self.anchor = Anchor { index, seq };
@@ -503,8 +497,8 @@ impl<V: Vfs> Wal<V> {
         let Segment { file, path, .. } = &*self.segment;
         let end = self.offset + frames.len() as u64;
         if end > self.length {
-            // A power cut could otherwise keep a frame's first sector and lose the longer length of
-            // the file, and such an end is damage to whoever opens it.
+            // Otherwise a power cut could keep a frame's first sector but lose the file's new length, and recovery
+            // reports such an end as damage.
             extend(file, end).map_err(Error::io("extend", path))?;
             self.length = end;
         }

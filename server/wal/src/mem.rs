@@ -1,8 +1,7 @@
-//! A file system in memory with power cuts, for tests and the simulator.
+//! An in-memory file system with power cuts, for tests and the simulator.
 //!
-//! What was not synced is lost or kept piece by piece, as a seed decides: data by sectors of 512
-//! bytes, a length as it was at any time since its sync, names in the order in which they were
-//! changed.
+//! A seed decides which unsynced changes survive a cut. Data survives by sectors of 512 bytes. A length may be any that
+//! the file had since its last sync. Changes of names survive in the order in which they were made.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -63,7 +62,7 @@ struct Tree {
     dirs: BTreeSet<PathBuf>,
 }
 
-/// What is left, in changing calls and in bytes that files may grow by; `u64::MAX` means no limit.
+/// How many more mutating calls succeed, and by how many bytes files may still grow. `u64::MAX` means no limit.
 struct Budget {
     calls: AtomicU64,
     room: AtomicU64,
@@ -176,8 +175,8 @@ impl MemVfs {
         self.budget.room.store(bytes, Ordering::SeqCst);
     }
 
-    /// The file system after a power cut now. `self` is the lost world: files open in it go on
-    /// there and are never seen in the new one.
+    /// The file system after a power cut now. Files that are open in `self` keep working there, and never affect the
+    /// new file system.
     pub fn crash(&self, seed: u64) -> MemVfs {
         let mut dice = Dice(seed);
         let tree = self.tree.lock();

@@ -45,13 +45,13 @@ impl<V: Vfs> Reader<V> {
         self.index.read().synced()
     }
 
-    /// The entries `from..to`, as many as fit into `max_bytes` but at least one. None when the log
-    /// no longer holds `from`. Entries that are replaced meanwhile may come in their old form: only
-    /// the caller knows what is committed. Segments that are dropped meanwhile are read to the end.
+    /// The entries `from..to`, as many as fit into `max_bytes` but at least one. None when the log no longer holds
+    /// `from`. Entries that are replaced meanwhile may be returned in their old form: only the caller knows what is
+    /// committed. Segments that are deleted meanwhile are read to the end.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] above the log's end; [`Error::Corrupt`] when the disk gives back
-    /// something else than was written.
+    /// [`Error::Unavailable`] above the log's end; [`Error::Corrupt`] when the disk returns different data than was
+    /// written.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, Error> {
         let mut found = Vec::new();
         let mut bytes = 0;

@@ -1,4 +1,4 @@
-//! Opening a log: what it holds, what a power cut tore off it, and what refuses to start.
+//! Opening a log: reads what it holds, repairs a torn tail, and rejects damage.
 
 use std::{
     collections::VecDeque,
@@ -32,26 +32,24 @@ const COPY_CHUNK: usize = 1 << 20;
 /// What a log held when it was opened.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recovered {
-    /// Whose log it is.
+    /// The member and cluster that own the log.
     pub metadata: Metadata,
     /// The last state written; the default when there is none.
     pub hard_state: HardState,
     /// Where the log begins: the newest snapshot record that the caller's state covers.
     pub start: Start,
-    /// The newest entries behind it, without a gap up to the last; older ones come from
-    /// [`crate::Reader`].
+    /// The newest entries after it, without a gap up to the last; older ones come from [`crate::Reader`].
     pub entries: Vec<Entry>,
     /// Every committed snapshot record from that one on, in the log's order; also those above what
     /// the log was opened for.
     pub marks: Vec<SnapshotMark>,
-    /// The last entry of the oldest state that the log goes on from: it opens for no older one.
+    /// The last index of the oldest state that the log continues. It cannot be opened for an older state.
     pub continues: u64,
-    /// What a power cut tore, if it did.
+    /// The torn tail that was removed, if there was one.
     pub repair: Option<Repair>,
 }
 
-/// A tail that a power cut tore off and that was cut away. None of it was ever acknowledged, since
-/// no sync of it ended.
+/// A tail that a power cut tore, and that was removed. None of it was ever acknowledged, since no sync of it completed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repair {
     /// The segment.
@@ -62,10 +60,10 @@ pub struct Repair {
     pub copy: PathBuf,
 }
 
-/// What a log holds that was read and not opened.
+/// What [`Wal::verify`] found in a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified {
-    /// Whose log it is.
+    /// The member and cluster that own the log.
     pub metadata: Metadata,
     /// How many segments there are.
     pub segments: usize,
@@ -82,18 +80,16 @@ pub struct Verified {
 }
 
 impl<V: Vfs> Wal<V> {
-    /// Opens the log in `dir` for appending, for a state that is durable up to `at_most`. It is read
-    /// from the newest snapshot record on that is not above `at_most` and is committed: those above
-    /// the last commit index count for nothing, as in etcd. Entries up to it are not handed over,
-    /// and [`Reader`](crate::Reader)s do not see them.
+    /// Opens the log in `dir` for appending, for a state that is durable up to `at_most`. It is read from the newest
+    /// committed snapshot record that is not above `at_most`. As in etcd, records above the last commit index are
+    /// ignored. Entries up to that record are not returned, and [`Reader`](crate::Reader)s do not see them.
     ///
-    /// A torn tail is cut away by etcd's rule only: it is in the last segment, and a whole sector
-    /// of the record never reached the disk. One case that etcd takes for torn is refused: a record
-    /// that is whole although its length word says otherwise.
+    /// A torn tail is removed only by etcd's rule: it is in the last segment, and a whole sector of the record never
+    /// reached the disk. One case that etcd treats as torn is rejected: a record that is complete although its length
+    /// word says otherwise.
     ///
     /// # Errors
-    /// [`Error::SnapshotNotFound`] when the log begins behind `at_most`, and everything else that
-    /// does not check out; nothing is changed then.
+    /// [`Error::SnapshotNotFound`] when the log begins after `at_most`, and any damage; nothing is changed then.
     pub fn open(
         vfs: Arc<V>,
         dir: &Path,
@@ -108,17 +104,18 @@ impl<V: Vfs> Wal<V> {
             return Err(Error::NotFound(dir.to_owned()));
         };
         let repair = if scan.torn {
-            Some(set_aside(&*vfs, dir, &segment, scan.offset)?)
+            Some(copy_torn_segment(&*vfs, dir, &segment, scan.offset)?)
         } else {
             None
         };
-        // From the last record on everything is zero before anything is appended: an old byte
-        // there would be taken for a record after the next crash.
+        // Zeroes everything after the last record before anything is appended: a stale byte there would be mistaken for
+        // a record after the next crash.
         let cleared = clear_end(&segment.file, scan.offset, options.segment_bytes);
         let length = cleared.map_err(Error::io("clear the end of", &segment.path))?;
-        // Whoever gave the segments their names may have died before the names were durable.
+        // The process that named the segments may have crashed before the names were durable.
         vfs.sync_dir(dir).map_err(Error::io("sync", dir))?;
-        // All that was read: the last segment was synced just now, and the others when they were closed.
+        // Everything that was read is durable: the last segment was synced just now, and the others when they were
+        // closed.
         scan.index.note_synced();
 
         let recovered = Recovered {
@@ -157,11 +154,11 @@ impl<V: Vfs> Wal<V> {
         Ok((wal, recovered))
     }
 
-    /// Reads the log in `dir` as [`Wal::open`] does, and changes nothing. What a power cut tore is
-    /// no damage: the next start cuts it away.
+    /// Reads the log in `dir` as [`Wal::open`] does, and changes nothing. A torn tail is not damage: the next start
+    /// removes it.
     ///
     /// # Errors
-    /// As [`Wal::open`]'s; also when another process has the log open.
+    /// As [`Wal::open`]; also when another process has the log open.
     pub fn verify(vfs: &V, dir: &Path, at_most: u64) -> Result<Verified, Error> {
         let files = open_files(dir, names(vfs, dir)?, |path| vfs.open_to_read(path))?;
         let mut scan = Scan::new(dir, at_most);
@@ -181,11 +178,10 @@ impl<V: Vfs> Wal<V> {
         })
     }
 
-    /// Whose log is in `dir`, from the head of its oldest segment; it must not be open.
+    /// Reads the owner of the log in `dir` from the head of its oldest segment. The log must not be open.
     ///
     /// # Errors
-    /// [`Error::NotFound`] when there is none, [`Error::Corrupt`] when the head does not check out,
-    /// and what the disk refuses.
+    /// [`Error::NotFound`] when there is no log, [`Error::Corrupt`] when the head is invalid, and I/O errors.
     pub fn metadata_of(vfs: &V, dir: &Path) -> Result<Metadata, Error> {
         let Some(path) = names(vfs, dir)?.first().map(|name| name.path(dir)) else {
             return Err(Error::NotFound(dir.to_owned()));
@@ -201,7 +197,8 @@ impl<V: Vfs> Wal<V> {
                 offset,
                 problem,
             };
-            let missing = || damaged("the head says not whose log it is".to_owned());
+            let missing =
+                || damaged("the segment does not begin with a metadata record".to_owned());
             let Frame::Record { record, .. } = frames.next().map_err(failed)? else {
                 return Err(missing());
             };
@@ -254,7 +251,7 @@ fn open_files<F>(
 }
 
 /// Keeps a copy of a torn segment beside it, as etcd does, before its end is cut away.
-fn set_aside<V: Vfs>(
+fn copy_torn_segment<V: Vfs>(
     vfs: &V,
     dir: &Path,
     segment: &Segment<V::File>,
@@ -272,7 +269,7 @@ fn set_aside<V: Vfs>(
         if n == 0 {
             break;
         }
-        // Zeros behind the log's end need no copy.
+        // Zeros after the log's end need no copy.
         if chunk[..n].iter().any(|byte| *byte != 0) {
             let written = file.write_at(&chunk[..n], at);
             written.map_err(Error::io("write", &copy))?;
@@ -296,8 +293,8 @@ struct Record {
     mark: SnapshotMark,
     conf_state: Option<ConfState>,
     seq: u64,
-    /// Whether the entry behind it, and all that follow, were written after it: etcd writes those
-    /// before the state that commits the record.
+    /// Whether the entry after the snapshot, and all later ones, were written after this record. etcd writes them
+    /// before the hard state that commits the record.
     followed: bool,
 }
 
@@ -311,7 +308,7 @@ struct Scan<F> {
     waiting: Vec<Record>,
     metadata: Option<Metadata>,
     hard_state: HardState,
-    /// The committed ones.
+    /// The committed snapshot records.
     marks: Vec<SnapshotMark>,
     /// The lowest of them from which on there is no gap, once all is read.
     continues: u64,
@@ -394,21 +391,21 @@ impl<F: VfsFile> Scan<F> {
                     self.torn = true;
                     return Ok(());
                 }
-                // Not even a length word: etcd, too, takes this for a torn end.
+                // Not even a length word: etcd also treats this as a torn end.
                 Frame::Short if newest && frames.left() < frame::WORD => {
                     self.torn = true;
                     return Ok(());
                 }
                 Frame::Garbled { problem, .. } => problem,
                 Frame::Short => "the file ends inside of a record".to_owned(),
-                Frame::BadWord(word) => format!("{word:#x} is no length of a record"),
+                Frame::BadWord(word) => format!("{word:#x} is not a valid record length"),
             };
             return Err(Problem(problem).at(segment, offset));
         }
     }
 
-    /// Etcd's rule, and one more: a length word with a flipped bit can reach into the zeros behind
-    /// the log and look torn, but then its record is whole, and so may be acknowledged ones behind.
+    /// etcd's rule, plus one more. A length word with a flipped bit can reach into the zeros after the log and look
+    /// torn. But then its record is complete, and acknowledged records may follow it.
     fn is_torn(&self, raw: &[u8], offset: u64) -> bool {
         frame::is_torn(raw, offset)
             && frame::whole_prefix(raw)
@@ -440,7 +437,7 @@ impl<F: VfsFile> Scan<F> {
                 let state = HardState::decode(data).map_err(garbled)?;
                 if state.encoded_len() != length || state.term() < self.hard_state.term() {
                     return Err(Problem(format!(
-                        "a state of term {} behind one of term {}, or another record's type is \
+                        "a state of term {} after one of term {}, or another record's type is \
                          damaged",
                         state.term(),
                         self.hard_state.term()
@@ -464,7 +461,7 @@ impl<F: VfsFile> Scan<F> {
                 });
                 self.commit();
             }
-            other => return Err(Problem(format!("{other} is no type of a record"))),
+            other => return Err(Problem(format!("{other} is not a valid record type"))),
         }
         Ok(())
     }
@@ -483,13 +480,13 @@ impl<F: VfsFile> Scan<F> {
             // No log begins below it.
             return Ok(());
         }
-        self.plausible(&entry, index).map_err(Problem)?;
+        self.check_plausible(&entry, index).map_err(Problem)?;
         for record in &mut self.waiting {
             let after = record.mark.index;
             record.followed = index > after && (record.followed || index == after + 1);
         }
         if index < first || index > last + 1 {
-            // The log begins here, or those between are gone. It is a fault if a start needs them.
+            // The log begins here, or the entries in between are gone. That is an error only if recovery needs them.
             if first <= last {
                 self.hole = Some(format!("entry {index} follows entry {last}"));
             }
@@ -515,14 +512,14 @@ impl<F: VfsFile> Scan<F> {
         Ok(())
     }
 
-    /// A record's CRC does not cover its type, and a state whose type says entry decodes as one:
-    /// with its term as type, its vote as term, and its commit index as index.
-    fn plausible(&self, entry: &Entry, index: u64) -> Result<(), String> {
+    /// A record's CRC does not cover its type. A hard state whose type was damaged to "entry" decodes as an entry, with
+    /// its term as type, its vote as term, and its commit index as index.
+    fn check_plausible(&self, entry: &Entry, index: u64) -> Result<(), String> {
         let bare = entry.data.as_ref().is_none_or(Bytes::is_empty);
         let fits = match EntryType::try_from(entry.r#type.unwrap_or_default()) {
             Ok(EntryType::EntryNormal) => true,
             Ok(EntryType::EntryConfChange) => !bare,
-            // etcd proposes none of the second kind, and ends where one is committed.
+            // etcd never proposes a ConfChangeV2, and crashes if one is committed.
             Ok(EntryType::EntryConfChangeV2) | Err(_) => false,
         };
         // Entries of another history may lie before a snapshot that is not committed yet.
@@ -535,7 +532,7 @@ impl<F: VfsFile> Scan<F> {
             Ok(())
         } else {
             Err(format!(
-                "entry {index} of type {} and term {} behind one of term {before}, or another \
+                "entry {index} of type {} and term {} after one of term {before}, or another \
                  record's type is damaged",
                 entry.r#type.unwrap_or_default(),
                 entry.term()
@@ -556,13 +553,13 @@ impl<F: VfsFile> Scan<F> {
         }
     }
 
-    /// A committed record. Where the log has the entry that it stands for, those behind it continue
-    /// it. Otherwise the snapshot came from another member, and they are of another history.
+    /// Processes a committed record. If the log has the entry that it stands for, later entries continue it. Otherwise
+    /// the snapshot came from another member, and the entries belong to another history.
     fn mark(&mut self, record: Record) {
         let SnapshotMark { index, term } = record.mark;
         match self.index.term(index) {
             Some(found) if found == term => {}
-            // Entries that begin right behind it are its own, wherever the record lies.
+            // Entries that begin right after the snapshot belong to it, wherever the record is.
             None if index + 1 == self.index.first() => self.index.set_base(term),
             None if index < self.index.first() => {}
             Some(_) if record.followed => {
@@ -581,8 +578,8 @@ impl<F: VfsFile> Scan<F> {
         }
     }
 
-    /// A segment that is named after `index` begins: what earlier ones have from there on was dead
-    /// by then. That is how a new beginning ends the history before it, also when only some of its
+    /// Called at the start of a segment named after `index`: entries from there on in earlier segments were dead by
+    /// then. This is how a restart at a snapshot ends the history before it, even if only some of that history's
     /// segments are left.
     fn end_before(&mut self, index: u64) {
         let index = index.max(1);
@@ -620,7 +617,7 @@ impl<F: VfsFile> Scan<F> {
         self.tail_bytes = 0;
     }
 
-    /// Checks that the log is whole from its start on, and forgets what lies before.
+    /// Checks that the log has no gap from its start on, and forgets what comes before.
     fn finish(&mut self) -> Result<(Metadata, Record), Error> {
         let (commit, first, last) = (
             self.hard_state.commit.unwrap_or_default(),
@@ -631,7 +628,7 @@ impl<F: VfsFile> Scan<F> {
             path: self.dir.clone(),
             problem,
         };
-        // Taking these for a part of the old history would be worse than no start.
+        // Refusing to start is better than mistaking these entries for part of the old history.
         let lost = |record: &&Record| {
             let SnapshotMark { index, term } = record.mark;
             record.followed && self.index.term(index) != Some(term)
@@ -662,8 +659,8 @@ impl<F: VfsFile> Scan<F> {
             let problem = format!("entry {commit} is committed and the log ends at {last}");
             return Err(gap(problem));
         }
-        let nobodys = || gap("no record says whose log it is".to_owned());
-        let metadata = self.metadata.ok_or_else(nobodys)?;
+        let no_metadata = || gap("the metadata record is missing".to_owned());
+        let metadata = self.metadata.ok_or_else(no_metadata)?;
         let oldest = start.mark.index;
         let marks = self.marks.iter().map(|mark| mark.index);
         let whole = marks.filter(|index| index + 1 >= first);
@@ -675,8 +672,7 @@ impl<F: VfsFile> Scan<F> {
     }
 }
 
-/// The chain after a record, when the record fits it. The first segment that is read says where it
-/// stands.
+/// The CRC chain after a record, if the record matches it. The first segment's CRC record sets the initial value.
 fn chain_after(chain: Option<u32>, record: &walpb::Record) -> Result<u32, String> {
     let found = record.crc.unwrap_or_default();
     let before = match (chain, record.r#type) {
@@ -693,7 +689,7 @@ fn chain_after(chain: Option<u32>, record: &walpb::Record) -> Result<u32, String
     }
 }
 
-/// An index that another one can follow.
+/// Rejects an index so large that the next one would overflow.
 fn in_range(index: Option<u64>) -> Result<u64, Problem> {
     let index = index.unwrap_or_default();
     if index < u64::MAX - 1 {
@@ -707,7 +703,7 @@ fn bytes_of(entry: &Entry) -> usize {
     entry.data.as_ref().map_or(0, Bytes::len)
 }
 
-/// Why a record refuses the start.
+/// Why a record is invalid.
 struct Problem(String);
 
 impl Problem {

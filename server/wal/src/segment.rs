@@ -26,11 +26,11 @@ const FILL_RATE: u64 = 4;
 /// Name of the segment that is filled ahead of its use.
 const AHEAD: &str = "0.tmp";
 /// Name of a segment that is allocated at the cut.
-const AT_ONCE: &str = "cut.tmp";
+const AT_CUT: &str = "cut.tmp";
 /// Names that an earlier process may have left: of this version, an earlier version, or etcd.
-const LEFTOVERS: [&str; 4] = [AHEAD, "1.tmp", "2.tmp", AT_ONCE];
-/// Nothing is made ahead unless so many segments would still fit on the disk beside it: what is left of a
-/// disk that is nearly full is for the engine, which cannot wait.
+const LEFTOVERS: [&str; 4] = [AHEAD, "1.tmp", "2.tmp", AT_CUT];
+/// No segment is prepared unless this many more would still fit on the disk. The last space of a nearly full disk is
+/// for the engine, which cannot wait.
 const LEFT_FREE: u64 = 6;
 
 /// Name of a segment: its number in the sequence and the index of the first entry it may hold.
@@ -106,7 +106,7 @@ pub(crate) fn clear_end<F: VfsFile>(file: &F, from: u64, length: u64) -> io::Res
 pub(crate) struct Prepared<F> {
     path: PathBuf,
     file: F,
-    /// Up to here zeros were written. Behind it blocks are only allocated.
+    /// Zeros were written up to here. Later blocks are only allocated.
     filled: u64,
 }
 
@@ -116,8 +116,8 @@ impl<F: VfsFile> Prepared<F> {
         self.filled >= bytes
     }
 
-    /// Makes it the segment `name` of `dir`, behind `begin` bytes of others. It gets the name only
-    /// after its head is durable: a crash leaves a whole segment or none.
+    /// Turns it into the segment `name` of `dir`, after `begin` bytes of earlier segments. It is renamed only after its
+    /// head is durable: a crash leaves a whole segment or none.
     pub(crate) fn begin<V: Vfs<File = F>>(
         self,
         vfs: &V,
@@ -203,7 +203,7 @@ enum Order<V: Vfs> {
 type Ready<V> = Result<Option<Prepared<<V as Vfs>::File>>, Error>;
 
 impl<V: Vfs> Drop for Ahead<V> {
-    /// Waits for the thread: whoever opens the log next must not find it still writing there.
+    /// Waits for the thread: it must not still be writing when the log is opened again.
     fn drop(&mut self) {
         // The thread ends when its channel is closed.
         drop(self.orders.take());
@@ -293,7 +293,7 @@ impl<V: Vfs> Source<V> {
             }
         };
         // The disk may have been full earlier and have space now.
-        made?.map_or_else(|| prepare(vfs, dir, AT_ONCE, bytes), Ok)
+        made?.map_or_else(|| prepare(vfs, dir, AT_CUT, bytes), Ok)
     }
 }
 
@@ -349,7 +349,7 @@ impl<V: Vfs> Filler<V> {
     fn fill(&mut self) -> Result<(), Error> {
         let next = match self.next.take() {
             Some(next) => self.next.insert(next),
-            None if has_room(&*self.vfs, &self.dir, self.bytes)? => {
+            None if has_free_space(&*self.vfs, &self.dir, self.bytes)? => {
                 let next = prepare(&*self.vfs, &self.dir, AHEAD, self.bytes)?;
                 self.next.insert(next)
             }
@@ -379,10 +379,10 @@ impl<V: Vfs> Filler<V> {
     }
 }
 
-fn has_room<V: Vfs>(vfs: &V, dir: &Path, bytes: u64) -> Result<bool, Error> {
+fn has_free_space<V: Vfs>(vfs: &V, dir: &Path, bytes: u64) -> Result<bool, Error> {
     let free = vfs
         .free_bytes(dir)
-        .map_err(Error::io("see what is free in", dir))?;
+        .map_err(Error::io("check the free space in", dir))?;
     Ok(free >= bytes.saturating_mul(LEFT_FREE + 1))
 }
 

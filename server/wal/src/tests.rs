@@ -153,7 +153,7 @@ fn entries_are_replaced_and_gaps_refused() {
         assert_eq!(recovered.start.mark, mark);
         assert_eq!(recovered.start.conf_state, members(&[1]));
         assert_eq!(recovered.marks, [mark]);
-        // The record is nothing to a reader without it.
+        // Without this commit index, readers would ignore the record.
         assert_eq!(recovered.hard_state.commit, Some(4));
         assert_eq!(recovered.entries, expected[4..]);
         assert_eq!((wal.first_index(), wal.last_index()), (5, 6));
@@ -164,7 +164,7 @@ fn entries_are_replaced_and_gaps_refused() {
     assert_eq!(recovered.start, Start::default());
 }
 
-/// By this a member says how much it has.
+/// A member reports its durable index from this.
 #[test]
 fn an_entry_counts_as_durable_when_it_is() {
     let vfs = Arc::new(MemVfs::new());
@@ -419,8 +419,8 @@ fn a_log_is_reopened_at_once() {
     }
 }
 
-/// What is left of a disk that is nearly full is not taken for segments that nobody needs yet, and that there
-/// was no room for them ends no log that is cut when there is.
+/// The last space of a nearly full disk is not used for segments ahead of need. And an earlier lack of space does not
+/// fail a cut when there is space again.
 #[test]
 fn a_disk_that_was_full_is_no_fault_later() {
     let vfs = Arc::new(MemVfs::new());

@@ -222,17 +222,17 @@ impl Vfs for OsVfs {
         if !there {
             self.create_dir(parent)?;
             let created = fs::DirBuilder::new().mode(DIR_MODE).create(dir);
-            // Somebody else may have been faster.
+            // Another process may have created it first.
             created.or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) })?;
         }
         if self.no_sync || (there && is_mount(dir, parent)?) {
             return Ok(());
         }
-        // Also when it was there: whoever made it may have crashed before this step.
+        // Also when it already existed: its creator may have crashed before this step.
         match File::open(parent) {
             Ok(parent) => parent.sync_all(),
-            // Its owner does not show what else is in there. Most file systems make a new
-            // directory's name durable with the directory.
+            // The parent is not readable. Most file systems make a new directory's name durable together with the
+            // directory.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 File::open(dir)?.sync_all()
             }
@@ -251,7 +251,7 @@ impl Vfs for OsVfs {
     }
 }
 
-/// Whether another file system begins at `dir`: its name in `parent` is none of ours then.
+/// Whether `dir` is a mount point. Its name in `parent` was then not created by us.
 fn is_mount(dir: &Path, parent: &Path) -> io::Result<bool> {
     Ok(fs::metadata(dir)?.dev() != fs::metadata(parent)?.dev())
 }

@@ -1,4 +1,4 @@
-//! The hub itself. All of its calls are short and none waits; the server holds a lock around it.
+//! The hub itself. Its methods are short and never block; the server holds a lock around it.
 
 use std::{
     collections::{BTreeSet, VecDeque, hash_map::Entry},
@@ -21,21 +21,21 @@ use crate::{
     watcher::{Interest, Keys, Watcher, WatcherKey},
 };
 
-/// Bytes of events that may wait in a stream. Beyond that its watchers fall back to history, so a
-/// slow reader holds no more memory than this, plus one batch.
+/// Maximum size of the events queued in a stream, in bytes. Beyond it the stream's watchers fall back to history. So a
+/// slow watcher holds at most this much memory, plus one batch.
 const STREAM_BYTES: usize = 4 << 20;
-/// Bytes that may wait in all streams together, when nothing else is said. Beyond that a stream in
-/// which events wait counts as full, so that many slow readers hold no more than a batch each on top.
+/// The default memory budget of all streams together, in bytes. Beyond it any stream with queued events counts as full,
+/// so each slow client adds at most one batch.
 const HUB_BYTES: usize = 128 << 20;
-/// Keys of a watcher from so many bytes on count for what all streams hold together.
+/// A watcher's keys count toward the memory budget if they have at least this many bytes.
 const LONG_KEYS: usize = 1 << 10;
-/// Such keys have at most one part in so many of it; events need the rest.
+/// Long keys may use the memory budget divided by this number. Events need the rest.
 const PART_FOR_KEYS: usize = 2;
-/// Responses without events that may wait in a stream; a client that asks on and reads nothing is
-/// cut off.
-const STREAM_ANSWERS: usize = 100_000;
-/// The same when all streams hold too much together.
-const FEW_ANSWERS: usize = 1000;
+/// Maximum number of queued responses without events in a stream. A slow client that keeps sending requests and reads
+/// nothing is disconnected.
+const MAX_RESPONSES: usize = 100_000;
+/// The same limit while the memory budget is exceeded.
+const MAX_RESPONSES_OVER_BUDGET: usize = 1000;
 /// A watch ID that means no watcher, or all of the stream.
 const NO_WATCHER: i64 = -1;
 
@@ -44,10 +44,10 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// Names a stream in the hub; never used twice.
+/// Identifies a stream in the hub; never reused.
 pub type StreamId = u64;
 
-/// The past, as catch-up reads it.
+/// The history that unsynced watchers read to catch up.
 pub trait History {
     /// The newest revision in it.
     fn revision(&self) -> i64;
@@ -74,36 +74,36 @@ impl<S: mvcc::Read> History for mvcc::View<S> {
     }
 }
 
-/// What dashboards show of the hub.
+/// The hub's metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gauges {
     /// Open streams.
     pub streams: usize,
-    /// Watchers, and those that compaction ended until their clients cancel them.
+    /// Watchers, including compacted ones until their clients cancel them.
     pub watchers: usize,
-    /// Watchers that read history.
+    /// Unsynced watchers, which read history.
     pub slow_watchers: usize,
     /// Events sent since the start.
     pub events: u64,
-    /// Events that wait in streams.
+    /// Events queued in streams.
     pub pending_events: usize,
 }
 
-/// What is to be done after a batch was told.
+/// What the caller must do after a batch was published.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct PublishOutcome {
     /// The streams that have something to send.
     pub wake: Vec<StreamId>,
-    /// Whether watchers are to read the batch from history now, though their streams have room.
+    /// Whether watchers must now read the batch from history, although their streams are not full.
     pub behind: bool,
 }
 
-/// What all streams hold together.
+/// The memory that all streams hold together.
 #[derive(Clone, Debug)]
 struct Total {
-    /// Bytes; streams that share some count them once.
+    /// Bytes in use. Bytes that streams share count once.
     held: Arc<AtomicUsize>,
-    /// How many there may be.
+    /// The memory budget, in bytes.
     limit: usize,
 }
 
@@ -112,7 +112,7 @@ impl Total {
         self.held.load(Relaxed) >= self.limit
     }
 
-    /// Counts bytes until what this returns is dropped.
+    /// Counts bytes until the result is dropped.
     fn count(&self, bytes: usize) -> Counted {
         let mut counted = Counted {
             total: self.clone(),
@@ -122,7 +122,7 @@ impl Total {
         counted
     }
 
-    /// Counts events until the last stream has let go of them.
+    /// Counts events until the last stream drops them.
     fn count_events(&self, events: Events) -> Events {
         let counted = self.count(events.byte_len());
         events.keeping(counted)
@@ -153,14 +153,13 @@ impl Drop for Counted {
     }
 }
 
-/// Long keys of a watcher, which count until this is dropped: for all that streams hold, and for all
-/// such keys.
+/// Counts a watcher's long keys until it is dropped, toward both the total budget and the budget for long keys.
 pub(crate) type HeldKeys = [Counted; 2];
 
 #[derive(Debug)]
 struct Stream {
-    /// By their IDs. One that compaction ended is gone from the hub, and stays in here until its client
-    /// cancels it, too: it takes less than a watcher that lives.
+    /// Watchers by watch ID. A compacted watcher is removed from the hub, but stays here until its client cancels it
+    /// too. It takes less memory than an active one.
     watchers: FxHashMap<i64, WatcherKey>,
     next_id: i64,
     queue: VecDeque<WatchResponse>,
@@ -168,7 +167,7 @@ struct Stream {
     bytes: usize,
     /// Responses without events in the queue.
     answers: usize,
-    /// What the queue takes beside the events.
+    /// The queue's memory besides the events.
     own: Counted,
     ended: bool,
 }
@@ -192,14 +191,14 @@ impl Stream {
         self.own.add(own_bytes(&response));
         self.queue.push_back(response);
         let most = if self.own.total.is_full() {
-            FEW_ANSWERS
+            MAX_RESPONSES_OVER_BUDGET
         } else {
-            STREAM_ANSWERS
+            MAX_RESPONSES
         };
         self.ended |= self.answers > most;
     }
 
-    /// Drops the events that wait for a watcher.
+    /// Drops a watcher's queued events.
     fn drop_events(&mut self, watch_id: i64) {
         for _ in 0..self.queue.len() {
             match self.pop() {
@@ -219,7 +218,7 @@ impl Stream {
     }
 }
 
-/// Events for the watchers of one interest, encoded when the first of them is sent them.
+/// Events for the watchers of one interest, encoded on first use.
 struct Batch<'a> {
     interest: Arc<Interest>,
     events: Vec<&'a Event>,
@@ -247,22 +246,22 @@ impl<'a> Batch<'a> {
 pub struct Hub {
     /// The last revision that was published.
     revision: i64,
-    /// A response of a watcher that asked for fragments is cut to about this many bytes.
+    /// The approximate fragment size in bytes, for watchers that requested fragments.
     fragment_bytes: usize,
-    /// Bytes of events that may wait in a stream.
+    /// Maximum size of the events queued in a stream, in bytes.
     stream_bytes: usize,
     total: Total,
-    /// The same of the long keys of watchers alone.
+    /// The memory that watchers' long keys hold.
     long_keys: Total,
     streams: FxHashMap<StreamId, Stream>,
     watchers: FxHashMap<WatcherKey, Watcher>,
     /// Synced watchers.
     index: Index,
-    /// The others, by the revision that they read next.
+    /// Unsynced watchers, by the revision that they read next.
     unsynced: BTreeSet<(i64, WatcherKey)>,
     next_key: u64,
     events: u64,
-    /// Whether the ID of a watcher that compaction ended is taken until its client cancels it.
+    /// Whether a compacted watcher's ID stays in use until its client cancels it.
     holds_ids: bool,
 }
 
@@ -291,20 +290,19 @@ impl Hub {
         }
     }
 
-    /// From now on so many bytes of events wait in a stream, before its watchers read history. For
-    /// the simulator, whose events are few.
+    /// Sets the bytes of events that a stream queues before its watchers read history. For the simulator, which has few
+    /// events.
     pub fn limit_streams(&mut self, bytes: usize) {
         self.stream_bytes = bytes;
     }
 
-    /// From now on the ID of a watcher that compaction ended is taken until its client cancels it, as in
-    /// etcd. The simulator's clients use it again at once.
+    /// Keeps a compacted watcher's ID in use until its client cancels it, as in etcd. The simulator's clients reuse it
+    /// at once.
     pub fn hold_ids(&mut self) {
         self.holds_ids = true;
     }
 
-    /// From now on so many bytes may wait in all streams together, before only those get more in which
-    /// nothing waits.
+    /// Sets the memory budget of all streams, in bytes. Beyond it only streams without queued events get more.
     pub fn limit_total(&mut self, bytes: usize) {
         self.total.limit = bytes;
         self.long_keys.limit = bytes / PART_FOR_KEYS;
@@ -328,7 +326,7 @@ impl Hub {
         }
     }
 
-    /// Answers in place of a watcher why it may not be.
+    /// Rejects a create request with a reason.
     pub fn refuse(&mut self, stream_id: StreamId, reason: &str) {
         let header = header(self.revision);
         if let Some(stream) = self.streams.get_mut(&stream_id) {
@@ -343,8 +341,8 @@ impl Hub {
         }
     }
 
-    /// Makes a watcher and returns its ID, or `None` when it may not be; the answer, also a refusal,
-    /// is queued in the stream.
+    /// Creates a watcher and returns its ID, or `None` if it is rejected. Either way the response is queued in the
+    /// stream.
     pub fn create(&mut self, stream_id: StreamId, r: &WatchCreateRequest) -> Option<i64> {
         let header = header(self.revision);
         let stream = self.streams.get_mut(&stream_id)?;
@@ -394,13 +392,13 @@ impl Hub {
         Some(id)
     }
 
-    /// Ends a watcher; an unknown one is ignored, as in etcd.
+    /// Cancels a watcher; an unknown one is ignored, as in etcd.
     pub fn cancel(&mut self, stream: StreamId, watch_id: i64) {
         self.end(stream, watch_id, "");
     }
 
-    /// Ends a watcher that may not go on, and says why. Events that wait for it are dropped. Its ID is free
-    /// at once: a second answer to a cancellation would end Go's client.
+    /// Cancels a watcher with a reason, and drops its queued events. Its ID is freed at once: a second cancel response
+    /// would end Go's client.
     pub fn revoke(&mut self, stream_id: StreamId, watch_id: i64, reason: &str) {
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             stream.drop_events(watch_id);
@@ -426,15 +424,15 @@ impl Hub {
         self.forget(key);
     }
 
-    /// Whether a stream has a watcher of this ID that is sent events.
+    /// Whether a stream has an active watcher with this ID.
     pub fn has_watcher(&self, stream: StreamId, watch_id: i64) -> bool {
         let stream = self.streams.get(&stream);
         let key = stream.and_then(|stream| stream.watchers.get(&watch_id));
         key.is_some_and(|key| self.watchers.contains_key(key))
     }
 
-    /// Queues one progress response for the whole stream, if all its watchers have every event so
-    /// far; otherwise nothing. One that compaction ended has not.
+    /// Queues one progress response for the whole stream, if all its watchers have every event so far. A compacted
+    /// watcher never has.
     pub fn request_progress(&mut self, stream: StreamId) {
         let revision = self.revision;
         let Some(stream) = self.streams.get_mut(&stream) else {
@@ -452,23 +450,23 @@ impl Hub {
         }
     }
 
-    /// Queues a progress response for every watcher of a stream that asked for them, has every event
-    /// so far and got none since the last time.
-    pub fn tell_progress(&mut self, stream: StreamId) {
+    /// Queues a progress notification for each watcher of a stream that requested them, is up to date, and got no event
+    /// since the last call.
+    pub fn notify_progress(&mut self, stream: StreamId) {
         let Some(stream) = self.streams.get_mut(&stream) else {
             return;
         };
-        let mut told = Vec::new();
+        let mut idle = Vec::new();
         for key in stream.watchers.values() {
             let Some(watcher) = self.watchers.get_mut(key) else {
                 continue;
             };
             let was_quiet = std::mem::replace(&mut watcher.quiet, true);
             if watcher.progress_notify && was_quiet && watcher.has_all(self.revision) {
-                told.push(watcher.id);
+                idle.push(watcher.id);
             }
         }
-        for watch_id in told {
+        for watch_id in idle {
             stream.push(WatchResponse {
                 header: header(self.revision),
                 watch_id,
@@ -477,18 +475,18 @@ impl Hub {
         }
     }
 
-    /// The same for all streams at once. For the simulator, in which they share one clock.
+    /// Queues progress notifications for all streams. For the simulator, where they share one clock.
     pub fn progress_tick(&mut self) {
         let streams: Vec<StreamId> = self.streams.keys().copied().collect();
         for stream in streams {
-            self.tell_progress(stream);
+            self.notify_progress(stream);
         }
     }
 
-    /// Takes the events of an applied batch, which go on where the last batch ended, and the
-    /// revision after it.
-    pub fn publish(&mut self, events: &[RevisionEvents], revision: i64) -> Told {
-        // One response for each watcher, whatever the batch holds for it.
+    /// Publishes the events of an applied batch, which must directly follow the last one. `revision` is the revision
+    /// after the batch.
+    pub fn publish(&mut self, events: &[RevisionEvents], revision: i64) -> PublishOutcome {
+        // Each watcher gets one response, however many events the batch has for it.
         let mut matched: FxHashMap<InterestKey, Vec<(i64, &Event)>> = FxHashMap::default();
         for of in events {
             for event in &of.events {
@@ -500,41 +498,39 @@ impl Hub {
         }
         let first = events.first().map_or(revision, |events| events.revision);
         self.revision = self.revision.max(revision);
-        let mut told = Told::default();
+        let mut outcome = PublishOutcome::default();
         for (interest, found) in matched {
-            self.publish_to(interest, &found, first, &mut told);
+            self.publish_to(interest, &found, first, &mut outcome);
         }
-        told.wake.sort_unstable();
-        told.wake.dedup();
-        told
+        outcome.wake.sort_unstable();
+        outcome.wake.dedup();
+        outcome
     }
 
-    /// The store was replaced by a later state of the same history, at `revision`: watchers that
-    /// were told all until now read from history what they have missed, or learn that it is
-    /// compacted.
+    /// Reports that the store was replaced by a later state of the same history, at `revision`. Synced watchers read
+    /// the missed events from history, or learn that these are compacted.
     pub fn replaced(&mut self, revision: i64) {
-        let told = self.revision;
-        if revision <= told {
+        let published = self.revision;
+        if revision <= published {
             return;
         }
         self.revision = revision;
-        // Who waits for a later revision has missed nothing.
+        // A watcher that waits for a later revision has missed nothing.
         let missed = |watcher: &Watcher| watcher.synced && watcher.next <= revision;
         let behind = self.watchers.iter().filter(|(_, watcher)| missed(watcher));
         let behind: Vec<WatcherKey> = behind.map(|(key, _)| *key).collect();
         for key in behind {
-            self.fall_behind(key, told + 1);
+            self.fall_behind(key, published + 1);
         }
     }
 
-    /// Sends the watchers of an interest what a batch that began at revision `first` holds for
-    /// them.
+    /// Sends the watchers of an interest their events from a batch that began at revision `first`.
     fn publish_to(
         &mut self,
         interest: InterestKey,
         found: &[(i64, &Event)],
         first: i64,
-        told: &mut Told,
+        outcome: &mut PublishOutcome,
     ) {
         let Some(group) = self.index.group(interest) else {
             return;
@@ -543,7 +539,7 @@ impl Hub {
         let watchers: Vec<WatcherKey> = group.watchers.iter().copied().collect();
         let since = |next: i64| {
             let wanted = found.iter().filter(|(at, event)| {
-                // A watcher of the future is synced before its time has come.
+                // A watcher of a future revision is already synced, so skip earlier events.
                 *at >= next && interest.wants_kind(event)
             });
             let wanted = wanted.map(|(_, event)| *event).collect();
@@ -565,16 +561,16 @@ impl Hub {
                 continue;
             }
             let stream = watcher.stream;
-            // While all streams together hold too much, a batch may be many times what is left of it
-            // in one of them; history is read in pieces.
+            // While the memory budget is exceeded, a whole batch may be far too large for a stream. History is read in
+            // smaller pieces.
             let fits = batch.events.len() == 1 || !self.total.is_full();
             let has_room = self.has_room(stream);
             if fits && has_room {
                 self.deliver(key, batch, self.revision);
-                told.wake.push(stream);
+                outcome.wake.push(stream);
             } else {
                 self.fall_behind(key, first);
-                told.behind |= has_room;
+                outcome.behind |= has_room;
             }
         }
     }
@@ -584,11 +580,11 @@ impl Hub {
         self.readable().is_some()
     }
 
-    /// Reads one piece of history for the watchers that are furthest behind and whose streams
-    /// have room. Returns the streams that have something to send.
+    /// Reads one piece of history for the watchers that are furthest behind and whose streams are not full. Returns the
+    /// streams that have something to send.
     ///
     /// # Errors
-    /// The store's.
+    /// The store's errors.
     pub fn catch_up(
         &mut self,
         history: &dyn History,
@@ -604,13 +600,13 @@ impl Hub {
             return Ok(wake.into_iter().collect());
         }
         if from > history.revision() {
-            // The view is older than what this watcher knows of; the next one will do.
+            // The view is older than this watcher's revision. A later view will do.
             return Ok(Vec::new());
         }
         let events = history.read(from, max_bytes)?;
         let until = match events.last() {
             Some(last) if last.revision < history.revision() => last.revision,
-            // No row behind the last one, or none at all: history is read to its end.
+            // There are no more rows, so history is read to its end.
             _ => history.revision(),
         };
         let readers: Vec<(i64, WatcherKey)> = self
@@ -644,8 +640,8 @@ impl Hub {
         Ok(wake.into_iter().collect())
     }
 
-    /// Takes waiting responses, about `max_bytes` of them and at least one if there is one.
-    /// `None` when the stream is closed or cut off.
+    /// Takes about `max_bytes` of queued responses, and at least one if there is any. `None` if the stream is closed or
+    /// was disconnected.
     pub fn take(&mut self, stream: StreamId, max_bytes: usize) -> Option<Vec<WatchResponse>> {
         let stream = self.streams.get_mut(&stream)?;
         if stream.ended {
@@ -677,7 +673,7 @@ impl Hub {
         bytes
     }
 
-    /// Whether streams hold so much together that those in which events wait get no more.
+    /// Whether the memory budget is exceeded, so that streams with queued events get no more.
     pub fn is_full(&self) -> bool {
         self.total.is_full()
     }
@@ -687,7 +683,7 @@ impl Hub {
         self.total.held.load(Relaxed)
     }
 
-    /// What dashboards show.
+    /// The hub's metrics.
     pub fn gauges(&self) -> Gauges {
         let queued = self.streams.values().flat_map(|stream| &stream.queue);
         Gauges {
@@ -703,7 +699,7 @@ impl Hub {
         }
     }
 
-    /// Whether more events may wait in a stream.
+    /// Whether a stream can queue more events.
     fn has_room(&self, stream: StreamId) -> bool {
         let limit = if self.total.is_full() {
             1
@@ -720,7 +716,7 @@ impl Hub {
         watcher.is_some_and(|watcher| self.has_room(watcher.stream))
     }
 
-    /// The watcher furthest behind that has room.
+    /// The watcher that is furthest behind and whose stream is not full.
     fn readable(&self) -> Option<(i64, WatcherKey)> {
         let mut unsynced = self.unsynced.iter().copied();
         unsynced.find(|(_, key)| self.may_have_more(*key))
@@ -749,7 +745,7 @@ impl Hub {
         }
     }
 
-    /// Turns a watcher to history from a revision on.
+    /// Marks a watcher as unsynced, so that it reads history from a revision on.
     fn fall_behind(&mut self, key: WatcherKey, from: i64) {
         if let Some(watcher) = self.watchers.get_mut(&key) {
             watcher.synced = false;
@@ -780,7 +776,7 @@ impl Hub {
                 && let Some(stream) = self.streams.get_mut(&watcher.stream)
             {
                 stream.push(WatchResponse {
-                    // As in etcd no revision: nothing is said of what was sent before.
+                    // As in etcd the revision is 0: the response promises nothing about earlier events.
                     header: header(0),
                     watch_id: watcher.id,
                     canceled: true,
@@ -806,13 +802,13 @@ impl Hub {
 }
 
 impl Watcher {
-    /// Whether it was sent every event up to the revision, and does not begin behind it.
+    /// Whether it has every event up to `revision`, and does not start after it.
     fn has_all(&self, revision: i64) -> bool {
         self.synced && self.start <= revision && self.next <= revision + 1
     }
 }
 
-/// What a request watches, or why it is refused. `is_taken` says whether there is a watcher of its ID.
+/// The keys that a request watches, or why it is rejected. `is_taken` is whether its watch ID is in use.
 fn refusal(r: &WatchCreateRequest, is_taken: bool) -> Result<Keys, &'static str> {
     if r.start_revision < 0 {
         return Err(COMPACTED);
@@ -824,7 +820,7 @@ fn refusal(r: &WatchCreateRequest, is_taken: bool) -> Result<Keys, &'static str>
     Ok(keys)
 }
 
-/// Counts the keys of a watcher, if they are long, or says why there is no room for them.
+/// Counts a watcher's keys if they are long, or fails if they exceed the memory budget.
 fn hold(keys: &Keys, total: &Total, long_keys: &Total) -> Result<Option<HeldKeys>, &'static str> {
     match keys.byte_len() {
         ..LONG_KEYS => Ok(None),
@@ -840,7 +836,7 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-/// What the events of a response count for. Watchers may share the bytes; each counts them.
+/// The size of a response's events. Watchers may share the bytes, but each counts them.
 fn event_bytes(response: &WatchResponse) -> usize {
     if response.events.is_empty() {
         0
@@ -849,13 +845,13 @@ fn event_bytes(response: &WatchResponse) -> usize {
     }
 }
 
-/// What a response takes beside its events.
+/// The size of a response without its events.
 fn own_bytes(response: &WatchResponse) -> usize {
     size_of::<WatchResponse>() + response.cancel_reason.len()
 }
 
-/// Cuts a response so that each part but single events stays below `max_bytes`; all but the last
-/// part say that more follows.
+/// Splits a response into fragments below `max_bytes`, except for larger single events. All but the last are marked as
+/// fragments.
 fn fragments(
     response: WatchResponse,
     batch: &Batch<'_>,

@@ -7,11 +7,11 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::watcher::{Interest, Keys, WatcherKey};
 
-/// Names an interest that synced watchers have; never used twice.
+/// Identifies an interest of synced watchers; never reused.
 pub(crate) type InterestKey = u64;
 
-/// Watchers by what they want. Those of equal interest are one entry, however many they are. A key
-/// is found in constant time; of ranges all that begin before the key are looked at.
+/// Watchers by interest. Any number of watchers with equal interest form one entry. A single key is found in constant
+/// time. For ranges, all that begin before the key are scanned.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     next_key: InterestKey,
@@ -66,7 +66,7 @@ impl Index {
         self.groups.get(&key)
     }
 
-    /// Calls `found` with every interest in the key.
+    /// Calls `found` with every interest that contains the key.
     pub fn find(&self, key: &Bytes, mut found: impl FnMut(InterestKey)) {
         for interest in self.keys.get(key).into_iter().flatten() {
             found(*interest);
@@ -85,7 +85,7 @@ impl Index {
         self.groups.get_mut(key)
     }
 
-    /// Drops an interest that nobody has any more.
+    /// Drops an interest that has no watchers left.
     fn forget(&mut self, interest: &Interest) {
         let Some(key) = self.interests.remove(interest) else {
             return;

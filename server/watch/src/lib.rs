@@ -1,9 +1,9 @@
-//! The watch hub: who wants which events, and who has them already.
+//! The watch hub: delivers events to watchers, and tracks each watcher's progress.
 //!
-//! Owns: watchers and their streams, matching of events, the bounded queue of each stream,
-//! catch-up from history, progress notifications, fragments. It does no I/O and has no clock: the
-//! server calls [`Hub::publish`] after each applied batch, [`Hub::catch_up`] when
-//! [`Hub::is_behind`] says so, and [`Hub::tell_progress`] for each stream once in a while.
+//! Owns: watchers and their streams, matching of events, the bounded queue of each stream, catch-up from history,
+//! progress notifications, fragments. It does no I/O and has no clock. The server calls [`Hub::publish`] after each
+//! applied batch, [`Hub::catch_up`] while [`Hub::is_behind`], and [`Hub::notify_progress`] periodically for each
+//! stream.
 //!
 //! Must never know: tokio, tonic, sockets, RocksDB, threads or clocks.
 //!
@@ -17,4 +17,4 @@ mod index;
 mod tests;
 mod watcher;
 
-pub use hub::{Gauges, History, Hub, StreamId, Told};
+pub use hub::{Gauges, History, Hub, PublishOutcome, StreamId};

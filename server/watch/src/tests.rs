@@ -15,13 +15,13 @@ use proto::{
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use crate::{Hub, StreamId, Told};
+use crate::{Hub, PublishOutcome, StreamId};
 
 struct World {
     store: Store<MemEngine>,
     hub: Hub,
-    /// Of the last batch.
-    told: Told,
+    /// The result of publishing the last batch.
+    outcome: PublishOutcome,
     events: Vec<RevisionEvents>,
 }
 
@@ -30,7 +30,7 @@ impl World {
         Self {
             store: Store::open(Arc::new(MemEngine::default())).unwrap(),
             hub: Hub::new(1, 1 << 20),
-            told: Told::default(),
+            outcome: PublishOutcome::default(),
             events: Vec::new(),
         }
     }
@@ -52,8 +52,8 @@ impl World {
         let committed = writer.commit().unwrap();
         self.events.extend(committed.events.clone());
         let revision = committed.view.revision();
-        self.told = self.hub.publish(&committed.events, revision);
-        self.told.wake.clone()
+        self.outcome = self.hub.publish(&committed.events, revision);
+        self.outcome.wake.clone()
     }
 
     fn delete(&mut self, key: &str) {
@@ -150,7 +150,7 @@ fn from(start_revision: i64, request: WatchCreateRequest) -> WatchCreateRequest 
 }
 
 #[test]
-fn a_revoked_watcher_is_told_once_and_gets_nothing_more() {
+fn a_revoked_watcher_is_canceled_once_and_gets_nothing_more() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     for key in ["a", "b"] {
@@ -161,7 +161,7 @@ fn a_revoked_watcher_is_told_once_and_gets_nothing_more() {
     world.hub.revoke(stream, 0, "denied");
     assert!(!world.hub.has_watcher(stream, 0));
     world.put(&["a", "b"], b"y");
-    // Go's client cancels what has ended, too.
+    // Go's client also cancels a watcher that the server has canceled.
     world.hub.cancel(stream, 0);
     let taken = world.taken(stream);
     assert_eq!(
@@ -174,7 +174,7 @@ fn a_revoked_watcher_is_told_once_and_gets_nothing_more() {
             "1@5 +b5",
         ]
     );
-    // The others of the stream are still told how far they are.
+    // The stream's other watchers still get progress responses.
     world.hub.request_progress(stream);
     assert_eq!(world.taken(stream), ["-1@5"]);
     assert_eq!(world.hub.gauges().watchers, 1);
@@ -229,7 +229,7 @@ fn long_keys_leave_room_for_events() {
     world.hub.create(stream, &watch("a", ""));
     assert_eq!(world.taken(stream), ["2@1 created"]);
     assert!(!world.hub.is_full());
-    // Who ends leaves its room to others.
+    // Canceling a watcher frees its memory for others.
     world.hub.cancel(stream, 0);
     world.hub.create(stream, &long);
     assert_eq!(world.taken(stream), ["0@1 canceled", "3@1 created"]);
@@ -238,7 +238,7 @@ fn long_keys_leave_room_for_events() {
 }
 
 #[test]
-fn who_has_to_read_history_for_others_sake_is_told_at_once() {
+fn falling_behind_because_of_the_memory_budget_is_reported_at_once() {
     let mut world = World::new();
     world.hub.limit_total(1000);
     let [stuck, read] = ["z", "a"].map(|key| {
@@ -250,15 +250,15 @@ fn who_has_to_read_history_for_others_sake_is_told_at_once() {
     assert_eq!(world.put(&["z"], &[0; 2000]), [stuck, read]);
     assert!(world.hub.is_full());
     world.taken(read);
-    // Nobody would call it behind later: it takes nothing, since nothing wakes it.
+    // It must be reported now: the stream is not woken, so no later `take` would notice that it is behind.
     assert!(world.put(&["a", "b"], b"v").is_empty());
-    assert!(world.told.behind);
+    assert!(world.outcome.behind);
     world.catch_up();
     assert_eq!(world.taken(read), ["0@4 +a3 +b4"]);
 }
 
 #[test]
-fn events_come_to_those_who_want_them() {
+fn events_reach_matching_watchers() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     let filtered = |kind: FilterType| WatchCreateRequest {
@@ -401,7 +401,7 @@ fn what_a_replaced_store_went_past_is_read_from_history() {
 }
 
 #[test]
-fn progress_is_told_to_who_asked_and_had_nothing_else() {
+fn progress_is_sent_to_idle_watchers_that_requested_it() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     world.hub.create(
@@ -413,14 +413,14 @@ fn progress_is_told_to_who_asked_and_had_nothing_else() {
     );
     world.hub.create(stream, &from(9, watch("b", "")));
     world.take(stream);
-    world.hub.tell_progress(stream);
+    world.hub.notify_progress(stream);
     assert_eq!(world.taken(stream), ["0@1"]);
     world.put(&["a"], b"1");
-    world.hub.tell_progress(stream);
+    world.hub.notify_progress(stream);
     assert_eq!(world.taken(stream), ["0@2 +a2"]);
-    world.hub.tell_progress(stream);
+    world.hub.notify_progress(stream);
     assert_eq!(world.taken(stream), ["0@2"]);
-    // A watcher of the future holds the progress of the whole stream back.
+    // A watcher of a future revision blocks the progress response of the whole stream.
     world.hub.request_progress(stream);
     assert!(world.taken(stream).is_empty());
     world.hub.cancel(stream, 1);
@@ -438,11 +438,11 @@ fn progress_begins_where_a_watcher_does() {
     };
     world.hub.create(stream, &next);
     world.take(stream);
-    world.hub.tell_progress(stream);
+    world.hub.notify_progress(stream);
     world.hub.request_progress(stream);
     assert!(world.taken(stream).is_empty());
     world.put(&["b"], b"");
-    world.hub.tell_progress(stream);
+    world.hub.notify_progress(stream);
     world.hub.request_progress(stream);
     assert_eq!(world.taken(stream), ["0@2", "-1@2"]);
 }
@@ -481,7 +481,7 @@ fn a_watcher_that_compaction_ended_is_there_until_it_is_canceled() {
 }
 
 #[test]
-fn large_responses_are_cut_for_who_asks_so() {
+fn large_responses_are_fragmented_on_request() {
     let mut world = World::new();
     world.hub = Hub::new(1, 3000);
     let stream = world.hub.open_stream();
@@ -638,7 +638,7 @@ fn many_unread_streams_hold_a_bounded_amount_together() {
         world.taken(stream);
         stream
     };
-    // Those who watch the same share the bytes.
+    // Watchers of the same keys share the bytes.
     let alike: Vec<StreamId> = (0..100).map(|_| watched(&mut world, "")).collect();
     let apart: Vec<StreamId> = (0..5)
         .map(|n| watched(&mut world, &format!("l{n}")))
@@ -647,13 +647,13 @@ fn many_unread_streams_hold_a_bounded_amount_together() {
     for revision in 2..20 {
         world.put(&["k"], &vec![0; VALUE]);
         world.catch_up();
-        // Who reads misses nothing.
+        // A client that reads misses nothing.
         let expected = format!("0@{revision} +k{revision}");
         assert_eq!(world.taken(read), [expected], "{revision}");
         let held = world.hub.held();
         assert!(held < LIMIT + 6 * (VALUE + 1000), "{held} at {revision}");
     }
-    // Nobody asks for answers alone without end.
+    // Responses without events are limited too.
     for _ in 0..2000 {
         world.hub.create(apart[0], &from(-1, watch("a", "")));
     }

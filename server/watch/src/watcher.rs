@@ -1,4 +1,4 @@
-//! One watcher: what it wants, and up to where it has it.
+//! One watcher: what it watches, and its progress.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use proto::{
 
 use crate::hub::{HeldKeys, StreamId};
 
-/// Names a watcher in the hub; never used twice.
+/// Identifies a watcher in the hub; never reused.
 pub(crate) type WatcherKey = u64;
 
 /// The keys that a watcher watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Keys {
     One(Bytes),
-    /// Up to `upper`; to the end without.
+    /// A range up to `upper`, or without an end.
     Range {
         lower: Bytes,
         upper: Option<Bytes>,
@@ -42,7 +42,7 @@ pub(crate) struct Watcher {
     pub interest: Arc<Interest>,
     pub progress_notify: bool,
     pub fragment: bool,
-    /// The revision that it asked to begin with; 0 for what comes next.
+    /// The requested start revision; 0 means the next one.
     pub start: i64,
     /// Every wanted event before this revision has been queued.
     pub next: i64,
@@ -50,14 +50,14 @@ pub(crate) struct Watcher {
     pub synced: bool,
     /// Whether it got no event since the last progress tick.
     pub quiet: bool,
-    /// Its keys, if they are long, as they count for all streams.
+    /// Counts its keys toward the memory budget, if they are long.
     pub held: Option<HeldKeys>,
 }
 
 impl Keys {
-    /// As the request gives them; `None` for an empty range.
+    /// The keys of a request; `None` for an empty range.
     pub fn of(request: &WatchCreateRequest) -> Option<Self> {
-        // The smallest key stands for no key.
+        // An empty key means the smallest key.
         let lower = if request.key.is_empty() {
             Bytes::from_static(&[0])
         } else {
@@ -74,7 +74,7 @@ impl Keys {
         }
     }
 
-    /// How long they are.
+    /// The length of the keys, in bytes.
     pub fn byte_len(&self) -> usize {
         match self {
             Self::One(one) => one.len(),
@@ -103,7 +103,7 @@ impl Interest {
         }
     }
 
-    /// Whether it is no kind of event that the request filters out.
+    /// Whether the event passes the request's filters.
     pub fn wants_kind(&self, event: &mvcc::Event) -> bool {
         match event.kind {
             EventKind::Put { .. } => !self.no_put,
@@ -111,7 +111,7 @@ impl Interest {
         }
     }
 
-    /// Events in the form in which they are sent.
+    /// Encodes events for sending.
     pub fn encode(&self, events: &[&mvcc::Event]) -> Events {
         let mut gather = GatherEvents::default();
         gather.reserve(events.iter().map(|event| self.event_bytes(event)).sum());
@@ -121,7 +121,7 @@ impl Interest {
         gather.done()
     }
 
-    /// What an event takes in that form.
+    /// The encoded size of an event.
     pub fn event_bytes(&self, event: &mvcc::Event) -> usize {
         framed::event_bytes(kind(event), &event.kv, self.prev(event))
     }

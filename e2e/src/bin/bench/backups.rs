@@ -1,4 +1,5 @@
-//! What backups cost: speed and memory of each command beside etcd's snapshots, and what an archiver takes from a busy leader.
+//! Measures backups: the speed and memory of each command compared with etcd's snapshots, and the overhead of an
+//! archiver on a busy leader.
 
 use std::{
     fs,
@@ -20,13 +21,13 @@ use crate::{
 
 /// Bytes of a value in the large store, about as in Kubernetes.
 const LARGE_VALUE: usize = 2000;
-/// Most memory of the archiver while it archives, in MiB.
-const ARCHIVING_MIB: f64 = 100.0;
-/// Most memory of a verification, in MiB.
-const VERIFYING_MIB: f64 = 300.0;
-/// The leader's CPU time per put with an archiver, as a multiple of that without. Throughput has no rule: here the archiver
-/// shares the cores with the leader.
-const LEADER_CPU: f64 = 1.05;
+/// Maximum memory of the archiver while it archives, in MiB.
+const MAX_ARCHIVING_MIB: f64 = 100.0;
+/// Maximum memory of a verification, in MiB.
+const MAX_VERIFYING_MIB: f64 = 300.0;
+/// Maximum CPU time per put on the leader with an archiver, as a multiple of that without. Throughput has no limit,
+/// because here the archiver shares the cores with the leader.
+const MAX_LEADER_CPU_RATIO: f64 = 1.05;
 /// Time in which the archiver writes all that it has read.
 const ARCHIVER_LAG: Duration = Duration::from_secs(10);
 /// Bytes a second that the cluster writes while a base is taken under load.
@@ -99,12 +100,12 @@ fn half_random_put(prefix: &str, key: u64, bytes: usize) -> PutRequest {
 /// Measures each command on a store with `megabytes` of values.
 pub async fn measure_commands(report: &mut Report, megabytes: u64) {
     let keys = megabytes * 1_000_000 / LARGE_VALUE as u64;
-    report.say(&format!(
+    report.print(&format!(
         "{keys} keys with {megabytes} MB of values; each command runs once"
     ));
     let mut row = |name: &str, (seconds, peak): (f64, f64)| {
         let speed = megabytes as f64 / seconds;
-        report.say(&format!(
+        report.print(&format!(
             "{name:<36} {seconds:>7.1} s {speed:>6.0} MB/s {peak:>6.0} MiB"
         ));
         peak
@@ -174,17 +175,17 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
         workspace.measure(&tool("etcdutl"), restore),
     );
 
-    report.say(&format!(
+    report.print(&format!(
         "the load beside that base wrote {:.1} MB/s; the archive has {} gaps",
         loaded.megabytes_per_second, loaded.gaps
     ));
-    report.hold("gaps under load", loaded.gaps as f64, 0.0);
+    report.check_limit("gaps under load", loaded.gaps as f64, 0.0);
     let archiving = archiving.max(base).max(under_load);
-    report.hold("MiB while archiving", archiving, ARCHIVING_MIB);
-    report.hold("MiB while verifying", verifying, VERIFYING_MIB);
+    report.check_limit("MiB while archiving", archiving, MAX_ARCHIVING_MIB);
+    report.check_limit("MiB while verifying", verifying, MAX_VERIFYING_MIB);
 }
 
-/// What an archiver did while the cluster was written to.
+/// The result of an archiver under write load.
 struct Loaded {
     seconds: f64,
     peak_mib: f64,
@@ -192,7 +193,8 @@ struct Loaded {
     gaps: usize,
 }
 
-/// Starts an archiver beside a steady load, and waits for its first base. It must keep up with the log meanwhile.
+/// Starts an archiver under a steady load and waits for its first base. The archiver must keep up with the log
+/// meanwhile.
 async fn measure_base_under_load(side: &Side) -> Loaded {
     const BYTES: usize = LOAD_PUTS * LARGE_VALUE;
     let workspace = Workspace::new();
@@ -228,7 +230,7 @@ async fn measure_base_under_load(side: &Side) -> Loaded {
     }
 }
 
-/// Measures puts at two members in turns, of which one has an archiver.
+/// Measures puts on two members in turns. One of them has an archiver.
 pub async fn measure_leader(report: &mut Report, rounds: u64, time: Duration) {
     let start = || Side::start(Kind::Cairn, 1, VALUE);
     let (sides, workspace) = ([start().await, start().await], Workspace::new());
@@ -244,18 +246,22 @@ pub async fn measure_leader(report: &mut Report, rounds: u64, time: Duration) {
             .each_ref()
             .map(|turns| median(turns.iter().map(figure)));
         let ratio = with / without;
-        report.say(&format!("put-256, {name:<8} {without:>9.1} without an archiver {with:>9.1} with one {ratio:>6.2}"));
+        report.print(&format!("put-256, {name:<8} {without:>9.1} without an archiver {with:>9.1} with one {ratio:>6.2}"));
         ratio
     };
     compare("per s", |turn| turn.per_second);
     compare("p99 ms", |turn| turn.p99_millis);
     let cpu = compare("cpu us", |turn| turn.cpu_micros);
-    report.hold("the leader's CPU with an archiver", cpu, LEADER_CPU);
+    report.check_limit(
+        "the leader's CPU with an archiver",
+        cpu,
+        MAX_LEADER_CPU_RATIO,
+    );
 }
 
-/// Reports whether the rules are kept.
+/// Reports whether all limits are met.
 pub fn verdict(report: &mut Report) -> bool {
     report.conclude(&format!(
-        "at most {ARCHIVING_MIB} MiB to archive, {VERIFYING_MIB} MiB to verify, and {LEADER_CPU} times the leader's CPU per put"
+        "at most {MAX_ARCHIVING_MIB} MiB to archive, {MAX_VERIFYING_MIB} MiB to verify, and {MAX_LEADER_CPU_RATIO} times the leader's CPU per put"
     ))
 }

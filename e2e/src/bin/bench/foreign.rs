@@ -1,5 +1,5 @@
-//! The cross-check: the load generator that etcd's own project measures with, against both servers
-//! in turns. Another client, in another language, should see the same picture.
+//! The cross-check: runs etcd's own load generator against both servers in turns. A different client, in a different
+//! language, should give the same results.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use crate::{
     side::{Side, VALUE},
 };
 
-/// What one line runs: its name, the requests of a turn, and the generator's arguments.
+/// For each line: its name, the number of requests in a turn, and the generator's arguments.
 const LINES: &[(&str, u64, &str)] = &[
     (
         "foreign-put",
@@ -62,7 +62,7 @@ pub async fn run(report: &mut Report, only: &[String], rounds: u64) {
         side.fill("page/", PAGE).await;
     }
     let generator = tool("benchmark");
-    report.say("with etcd's own load generator, go.etcd.io/etcd/v3/tools/benchmark:");
+    report.print("with etcd's own load generator, go.etcd.io/etcd/v3/tools/benchmark:");
     report.head();
     for (name, requests, arguments) in LINES {
         if !only.is_empty() && !only.iter().any(|wanted| wanted == name) {
@@ -91,7 +91,7 @@ pub async fn run(report: &mut Report, only: &[String], rounds: u64) {
                 turns.push(read(name, &text, cpu * 1e6 / *requests as f64));
             }
         }
-        // No rule is made for these.
+        // These lines have no limits.
         report.figures(name, &figures);
     }
 }

@@ -1,11 +1,10 @@
-//! Cairn beside real etcd, or beside an earlier Cairn, in one run, with one client, in turns: throughput, latency, memory, and
-//! server CPU per request, which is the steadiest figure on a noisy machine. `make bench` runs it;
-//! the last lines say whether the rules that Cairn is held to are kept, and so does the exit code.
+//! Compares Cairn with real etcd, or with an earlier Cairn. One client measures both in turns: throughput, latency,
+//! memory, and server CPU per request, which is the most stable figure on a noisy machine. `make bench` runs it. The
+//! last lines and the exit code report whether Cairn meets its limits.
 //!
-//! Start reading here, then `work.rs` (what a line does), `side.rs` (the servers that it is done
-//! to) and `report.rs` (the table and the rules). `foreign.rs` is the cross-check with the load
-//! generator of etcd itself: `bench --foreign`. `scale.rs` looks at how Cairn grows: `bench --scale`.
-//! `backups.rs` measures backups and restores: `bench --backups 1000`.
+//! Start reading here, then `work.rs` (the workloads), `side.rs` (the servers) and `report.rs` (the table and the
+//! limits). `foreign.rs` is the cross-check with etcd's own load generator: `bench --foreign`. `scale.rs` measures how
+//! Cairn scales: `bench --scale`. `backups.rs` measures backups and restores: `bench --backups 1000`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,50 +24,49 @@ use report::{Figures, Other, Report, Rule, Turn};
 use side::{Side, VALUE};
 use work::Work;
 
-/// As little of the machine as can be should go to the client; glibc gives a list's buffer back to
-/// the system after each.
+/// The client should use as little CPU as possible. glibc would return the buffer to the system after each list.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Keys that are listed whole, and the limit of lists out of more.
+/// The number of keys in a complete list, and the limit of a paged list.
 const PAGE: u64 = 1000;
-/// Keys under the prefix that is listed out of.
+/// The number of keys under the prefix of paged lists.
 const MANY: u64 = 100_000;
 /// Keys of the large store.
 const MILLION: u64 = 1_000_000;
-/// Both servers are warmed up for so long before the first turn of a line.
+/// Warm-up time of both servers before the first turn of a line.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// How often the large store is started again.
+/// The number of restarts of the large store.
 const RESTARTS: usize = 3;
 
-/// Measures Cairn beside real etcd.
+/// Compares the performance of Cairn and real etcd.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Short turns, and only the lines of one small member unless others are named
+    /// Use short turns, and measure only one small member unless --only names other lines
     #[arg(long)]
     quick: bool,
-    /// The lines to measure, separated by commas; all without
+    /// The lines to measure, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Length of one turn, in seconds [default: 2, quick: 1]
     #[arg(long)]
     seconds: Option<f64>,
-    /// Turns of each server and line, at least 1 [default: 5, quick: 3]
+    /// Number of turns for each server and line, at least 1 [default: 5, quick: 3]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100))]
     rounds: Option<u64>,
-    /// Measure beside Cairn of the commit that e2e/previous names, not beside etcd: what got dearer since?
+    /// Compare with the newest released Cairn (e2e/previous) instead of etcd, to find regressions
     #[arg(long, conflicts_with_all = ["foreign", "scale"])]
     before: bool,
-    /// Measure with the load generator of etcd itself instead
+    /// Measure with etcd's own load generator instead
     #[arg(long)]
     foreign: bool,
-    /// Measure how Cairn alone grows instead, up to ten million keys
+    /// Measure how Cairn alone scales instead, up to ten million keys
     #[arg(long)]
     scale: bool,
-    /// Measure backups and restores instead, of a store with so many megabytes
+    /// Measure backups and restores instead, on a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     backups: Option<u64>,
-    /// Where to keep the report
+    /// Save the report to this file
     #[arg(long)]
     keep: Option<PathBuf>,
 }
@@ -83,7 +81,7 @@ impl Arguments {
     }
 }
 
-/// What the servers of a line are and hold.
+/// The cluster size and data set of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// One member with [`PAGE`] and [`MANY`] keys.
@@ -100,7 +98,7 @@ struct Line {
     stage: Stage,
     work: Work,
     clients: usize,
-    /// What it is held to besides CPU.
+    /// The limit that applies in addition to the CPU limit.
     rule: Option<Rule>,
 }
 
@@ -141,7 +139,7 @@ const LINES: &[Line] = &[
     line("snapshot-mb-1m", Stage::Million, Work::Snapshot, 1, None),
 ];
 
-/// The large store's line without turns: memory, and the time of a start.
+/// The line that measures memory and startup time of the large store. It has no turns.
 const RESTART: &str = "restart-1m";
 
 struct Bench {
@@ -195,7 +193,7 @@ impl Bench {
         }
         let mut figures = Figures::default();
         for round in 0..self.rounds() {
-            // Whoever goes first may find the machine in another state than who goes second.
+            // Alternate the order: the first server may find the machine in a different state than the second.
             let ours_first = round % 2 == 0;
             for ours in [ours_first, !ours_first] {
                 let side = if ours { cairn } else { other };

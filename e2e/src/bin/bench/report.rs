@@ -1,4 +1,4 @@
-//! The table, and the rules that it is held to.
+//! The result table, and the limits that it must meet.
 
 use std::{
     cmp::Ordering,
@@ -13,14 +13,14 @@ use e2e::Kind;
 
 use crate::Figure;
 
-/// Lists must be so many times as fast as etcd's.
+/// Minimum speed of lists, as a multiple of etcd's.
 const LIST_FACTOR: f64 = 3.0;
-/// Counts of the large store likewise.
+/// Minimum speed of counts on the large store, as a multiple of etcd's.
 const LARGE_COUNT_FACTOR: f64 = 100.0;
-/// Writes by which the disk is judged.
+/// The number of writes that measure the disk's sync rate.
 const SYNCS: u32 = 200;
 const SYNC_BYTES: usize = 4096;
-/// From so many turns on the highest and the lowest are left out of the spread.
+/// With at least this many turns, the spread ignores the highest and the lowest.
 const TURNS_FOR_OUTLIERS: usize = 5;
 
 /// One turn of one server.
@@ -28,7 +28,7 @@ const TURNS_FOR_OUTLIERS: usize = 5;
 pub struct Turn {
     /// Units of work in a second.
     pub per_second: f64,
-    /// Microseconds of server CPU for each.
+    /// Microseconds of server CPU per unit of work.
     pub cpu_micros: f64,
     pub p50_millis: f64,
     pub p99_millis: f64,
@@ -41,45 +41,45 @@ pub struct Figures {
     pub theirs: Vec<Turn>,
 }
 
-/// What Cairn is beside the other.
+/// Cairn's figures relative to the baseline.
 pub struct Measured {
     faster: f64,
-    dearer: f64,
-    /// Of the CPU, as a share of its median.
+    cpu_ratio: f64,
+    /// The spread of the CPU figures, as a fraction of their median.
     spread: f64,
 }
 
-/// What a line is held to beside etcd; all are held to using no more CPU than the other.
+/// An additional limit of a line, relative to etcd. No line may use more CPU than the baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     List,
     LargeCount,
 }
 
-/// What Cairn is measured beside.
+/// The server that Cairn is compared with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Other {
-    /// The real one.
+    /// Real etcd.
     #[default]
     Etcd,
     /// Cairn of the commit that `e2e/previous` names.
     Before,
 }
 
-/// What is printed and kept, and which rules were broken.
+/// The text of the report, and the limits that were exceeded.
 #[derive(Debug, Default)]
 pub struct Report {
     other: Other,
     text: String,
     /// Lines that were measured.
     lines: usize,
-    /// Lines to which a rule of their own applies.
+    /// For each [`Rule`], the number of lines that it applies to.
     ruled: [usize; 2],
     broken: Vec<String>,
 }
 
 impl Report {
-    /// An empty one.
+    /// Creates an empty report.
     pub fn beside(other: Other) -> Self {
         Self {
             other,
@@ -87,11 +87,11 @@ impl Report {
         }
     }
 
-    /// Says on what all is measured.
+    /// Prints the machine and the settings of the run.
     pub fn machine(&mut self, rounds: u64, time: Duration) {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         let folder = tempfile::tempdir().unwrap();
-        self.say(&format!(
+        self.print(&format!(
             "{cores} cores shared with the client; {rounds} turns of {:.1}s each, medians; \
              fdatasync {:.0}/s",
             time.as_secs_f64(),
@@ -99,11 +99,11 @@ impl Report {
         ));
     }
 
-    /// The head of the table.
+    /// Prints the header of the table.
     pub fn head(&mut self) {
         let other = self.other.name();
         let first = &other[..1];
-        self.say(&format!(
+        self.print(&format!(
             "{:<18} {:>9} {:>9} {:>7} | {:>9} {:>9} {:>6} {:>7} | {:>7} {:>7} | {:>7} {:>7}",
             "line",
             "cairn/s",
@@ -120,20 +120,20 @@ impl Report {
         ));
     }
 
-    /// One line of the table, under the rules.
+    /// Prints one line of the table and checks its limits.
     pub fn line(&mut self, name: &str, rule: Option<Rule>, figures: &Figures) {
         let measured = self.figures(name, figures);
         let Measured {
             faster,
-            dearer,
+            cpu_ratio,
             spread,
         } = measured;
         self.lines += 1;
-        // A figure that is no number breaks a rule too.
-        let dear = dearer.partial_cmp(&(1.0 + spread));
-        if !dear.is_some_and(Ordering::is_le) {
+        // NaN fails the check too.
+        let order = cpu_ratio.partial_cmp(&(1.0 + spread));
+        if !order.is_some_and(Ordering::is_le) {
             self.broken.push(format!(
-                "{name} uses {dearer:.2} times the CPU of {}, beyond the spread of {:.0}%",
+                "{name} uses {cpu_ratio:.2} times the CPU of {}, beyond the spread of {:.0}%",
                 self.other.name(),
                 100.0 * spread
             ));
@@ -151,7 +151,7 @@ impl Report {
         }
     }
 
-    /// One line of the table.
+    /// Prints one line of the table without checking limits.
     pub fn figures(&mut self, name: &str, figures: &Figures) -> Measured {
         let ours = |figure: Figure| median(figures.ours.iter().map(figure));
         let theirs = |figure: Figure| median(figures.theirs.iter().map(figure));
@@ -160,9 +160,9 @@ impl Report {
         let spread =
             spread(figures.ours.iter().map(cpu)).max(spread(figures.theirs.iter().map(cpu)));
         let faster = ours(rate) / theirs(rate);
-        let dearer = ours(cpu) / theirs(cpu);
-        self.say(&format!(
-            "{name:<18} {:>9.0} {:>9.0} {faster:>7.2} | {:>9.1} {:>9.1} {dearer:>6.2} {:>6.0}% | \
+        let cpu_ratio = ours(cpu) / theirs(cpu);
+        self.print(&format!(
+            "{name:<18} {:>9.0} {:>9.0} {faster:>7.2} | {:>9.1} {:>9.1} {cpu_ratio:>6.2} {:>6.0}% | \
              {:>7.2} {:>7.2} | {:>7.2} {:>7.2}",
             ours(rate),
             theirs(rate),
@@ -176,15 +176,15 @@ impl Report {
         ));
         Measured {
             faster,
-            dearer,
+            cpu_ratio,
             spread,
         }
     }
 
-    /// Holds a figure to a bound.
-    pub fn hold(&mut self, what: &str, figure: f64, most: f64) {
+    /// Checks a figure against its upper limit.
+    pub fn check_limit(&mut self, what: &str, figure: f64, most: f64) {
         self.lines += 1;
-        // A figure that is no number breaks the rule too.
+        // NaN fails the check too.
         let within = figure.partial_cmp(&most);
         if !within.is_some_and(Ordering::is_le) {
             self.broken
@@ -192,27 +192,27 @@ impl Report {
         }
     }
 
-    /// Memory of both sides.
+    /// Prints the memory of both servers.
     pub fn memory(&mut self, stage: &str, when: &str, ours: f64, theirs: f64) {
-        self.say(&format!(
+        self.print(&format!(
             "rss, {stage}, {when}: cairn {ours:.0} MiB, {} {theirs:.0} MiB ({:.2})",
             self.other.name(),
             ours / theirs
         ));
     }
 
-    /// Seconds from the start of a process to its first answer.
+    /// Prints the seconds from process start to the first response.
     pub fn restart(&mut self, name: &str, ours: &[f64], theirs: &[f64]) {
         let ours = median(ours.iter().copied());
         let theirs = median(theirs.iter().copied());
-        self.say(&format!(
+        self.print(&format!(
             "{name}, start to first answer: cairn {ours:.2} s, {} {theirs:.2} s ({:.2})",
             self.other.name(),
             ours / theirs
         ));
     }
 
-    /// Says whether the rules of the table are kept.
+    /// Reports whether the table meets all limits.
     pub fn verdict(&mut self) -> bool {
         let mut kept = format!(
             "no line of {} uses more CPU than {} beyond the spread",
@@ -230,36 +230,37 @@ impl Report {
         self.conclude(&kept)
     }
 
-    /// Says which rules are broken, or what is kept. Without any line there is nothing to say it of.
+    /// Prints the limits that were exceeded, or `kept` if there are none. Without any checked line it prints that
+    /// instead.
     pub fn conclude(&mut self, kept: &str) -> bool {
         let broken = std::mem::take(&mut self.broken);
         for problem in &broken {
-            self.say(&format!("BROKEN: {problem}"));
+            self.print(&format!("BROKEN: {problem}"));
         }
         let verdict = match (self.lines, broken.len()) {
             (0, _) => "nothing was measured under a rule".to_owned(),
             (_, 0) => format!("kept: {kept}"),
             (_, broken) => format!("{broken} rules are broken"),
         };
-        self.say(&verdict);
+        self.print(&verdict);
         broken.is_empty()
     }
 
-    /// Writes all that was said into a file.
+    /// Writes the report to a file.
     pub fn keep(&self, path: &Path) {
         fs::write(path, &self.text).unwrap();
         println!("kept in {}", path.display());
     }
 
-    /// Prints a line and keeps it.
-    pub fn say(&mut self, line: &str) {
+    /// Prints a line and adds it to the report.
+    pub fn print(&mut self, line: &str) {
         println!("{line}");
         let _ = writeln!(self.text, "{line}");
     }
 }
 
 impl Other {
-    /// Its server.
+    /// The kind of server to run.
     pub fn kind(self) -> Kind {
         match self {
             Self::Etcd => Kind::Etcd,
@@ -303,7 +304,7 @@ fn spread(of: impl Iterator<Item = f64>) -> f64 {
     (high - low) / values[values.len() / 2]
 }
 
-/// How often the disk below can sync in a second.
+/// Measures the syncs per second of the disk under `folder`.
 fn sync_rate(folder: &Path) -> f64 {
     let mut file = File::create(folder.join("sync")).unwrap();
     let began = std::time::Instant::now();
@@ -357,7 +358,7 @@ mod tests {
         assert!(!kept(Some(Rule::List), 2.9, 1.0));
         assert!(kept(Some(Rule::LargeCount), 100.0, 1.0));
         assert!(!kept(Some(Rule::LargeCount), 99.0, 1.0));
-        // An earlier Cairn was as fast.
+        // The speed limits do not apply against an earlier Cairn.
         assert!(kept_beside(Other::Before, Some(Rule::List), 1.0, 1.0));
         assert!(!kept_beside(Other::Before, Some(Rule::List), 1.0, 1.2));
     }

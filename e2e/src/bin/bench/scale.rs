@@ -1,5 +1,5 @@
-//! How Cairn alone grows: the same work on a small store and on large ones, a start, a compaction
-//! beside writers, and a member that catches up by a snapshot while the other one serves.
+//! Measures how Cairn alone scales: the same workloads on a small store and on large ones, a restart, a compaction
+//! under write load, and a member that catches up from a snapshot while the leader serves.
 
 use std::time::{Duration, Instant};
 
@@ -11,24 +11,25 @@ use crate::{
     work::{self, Work},
 };
 
-/// CPU for each request, as a multiple of what the smallest store needs. The rows that a request
-/// touches are as many; they lie deeper.
-const FLAT: f64 = 2.0;
-/// Seconds from the start of a process to its first answer.
-const START: f64 = 5.0;
-/// While the leader sends a snapshot a request may cost so many times as much, the sending included.
-const WHILE_SENDING: f64 = 3.0;
-/// How much later a put may be answered beside a compaction: the median of p99 over turns of half a second,
-/// since a disk that others write to has a pause now and then.
-const BESIDE_COMPACTION: f64 = 3.0;
-/// Puts of the compaction that are superseded.
+/// Maximum CPU per request, as a multiple of that on the smallest store. A request touches the same number of rows, but
+/// they are deeper in the tree.
+const MAX_CPU_RATIO: f64 = 2.0;
+/// Maximum seconds from process start to the first response.
+const MAX_START_SECONDS: f64 = 5.0;
+/// Maximum CPU per request while the leader sends a snapshot, as a multiple of the normal figure. It includes the
+/// sending.
+const MAX_SENDING_CPU_RATIO: f64 = 3.0;
+/// Maximum put latency during a compaction, as a multiple of the normal figure. The latency is the median of p99 over
+/// turns of half a second, because a shared disk stalls occasionally.
+const MAX_COMPACTION_LATENCY_RATIO: f64 = 3.0;
+/// The number of keys that are overwritten before the compaction.
 const SUPERSEDED: u64 = 200_000;
-/// Turns before a compaction that those beside it are compared with.
+/// The number of baseline turns before a compaction.
 const COMPACTION_TURNS: usize = 20;
-/// How long a learner may take.
+/// Timeout for a learner to catch up.
 const CATCH_UP: Duration = Duration::from_secs(900);
 
-/// A store that is looked at.
+/// A data set to measure.
 struct Store {
     name: &'static str,
     keys: u64,
@@ -39,7 +40,7 @@ const fn store(name: &'static str, keys: u64, value: usize) -> Store {
     Store { name, keys, value }
 }
 
-/// The first one is what the others are compared with; it is small and yet more than a page.
+/// The baselines for the large stores. They are small, but hold more than one page of a list.
 const BASE: [Store; 2] = [
     store("10k x 128 B", 10_000, 128),
     store("10k x 2 KiB", 10_000, 2048),
@@ -62,7 +63,7 @@ const LINES: [(&str, Work, usize); 5] = [
     ("count", Work::Count, 8),
 ];
 
-/// Looks at all stores.
+/// Measures all stores.
 pub async fn run(report: &mut Report, quick: bool) {
     let large = if quick { QUICK } else { LARGE };
     let (turns, time) = if quick {
@@ -70,7 +71,7 @@ pub async fn run(report: &mut Report, quick: bool) {
     } else {
         (5, Duration::from_secs(3))
     };
-    report.say(&format!(
+    report.print(&format!(
         "{:<14} {:<10} {:>9} {:>9} {:>6} {:>8} {:>8}",
         "store", "line", "per s", "cpu us", "ratio", "p50", "p99"
     ));
@@ -84,10 +85,10 @@ pub async fn run(report: &mut Report, quick: bool) {
                 let turn = measure(&side, work, clients, turns, time).await;
                 lines.push(turn.cpu_micros);
                 let ratio = base.get(lines.len() - 1).map(|base| turn.cpu_micros / base);
-                say(report, store.name, name, &turn, ratio.unwrap_or(1.0));
+                print(report, store.name, name, &turn, ratio.unwrap_or(1.0));
                 if let Some(ratio) = ratio {
                     let what = format!("CPU of {name}, {} to {}", store.name, small.name);
-                    report.hold(&what, ratio, FLAT);
+                    report.check_limit(&what, ratio, MAX_CPU_RATIO);
                 }
             }
             if base.is_empty() {
@@ -101,17 +102,17 @@ pub async fn run(report: &mut Report, quick: bool) {
     }
 }
 
-/// Says whether it grows as it should.
+/// Reports whether all limits are met.
 pub fn verdict(report: &mut Report) -> bool {
     report.conclude(&format!(
-        "CPU per request at most {FLAT} times that of 10k keys, a start in {START} s, at most \
-         {WHILE_SENDING} times the CPU while a snapshot is sent, puts answered at most \
-         {BESIDE_COMPACTION} times later beside a compaction; larger stores are not tested"
+        "CPU per request at most {MAX_CPU_RATIO} times that of 10k keys, a start in {MAX_START_SECONDS} s, at most \
+         {MAX_SENDING_CPU_RATIO} times the CPU while a snapshot is sent, puts answered at most \
+         {MAX_COMPACTION_LATENCY_RATIO} times later beside a compaction; larger stores are not tested"
     ))
 }
 
-fn say(report: &mut Report, store: &str, line: &str, turn: &Turn, ratio: f64) {
-    report.say(&format!(
+fn print(report: &mut Report, store: &str, line: &str, turn: &Turn, ratio: f64) {
+    report.print(&format!(
         "{store:<14} {line:<10} {:>9.0} {:>9.1} {ratio:>6.2} {:>8.2} {:>8.2}",
         turn.per_second, turn.cpu_micros, turn.p50_millis, turn.p99_millis
     ));
@@ -121,7 +122,7 @@ async fn fill(report: &mut Report, side: &Side, store: &Store) {
     let (began, before) = (Instant::now(), side.cpu());
     side.fill("many/", store.keys).await;
     let seconds = began.elapsed().as_secs_f64();
-    report.say(&format!(
+    report.print(&format!(
         "{:<14} filled in {seconds:.1} s, {:.1} us of CPU for a key, rss {:.0} MiB",
         store.name,
         (side.cpu() - before) * 1e6 / store.keys as f64,
@@ -129,7 +130,7 @@ async fn fill(report: &mut Report, side: &Side, store: &Store) {
     ));
 }
 
-/// The medians of some turns.
+/// Runs several turns and returns their medians.
 async fn measure(side: &Side, work: Work, clients: usize, turns: usize, time: Duration) -> Turn {
     work::turn(side, work, clients, time / 4).await;
     let mut all = Vec::new();
@@ -151,16 +152,20 @@ async fn restart(report: &mut Report, side: &mut Side, store: &Store) {
         taken.push(side.restart().await);
     }
     let seconds = median(taken.into_iter());
-    report.say(&format!(
+    report.print(&format!(
         "{:<14} start to first answer {seconds:.2} s, rss {:.0} MiB",
         store.name,
         side.rss_mib()
     ));
-    report.hold(&format!("start of {}", store.name), seconds, START);
+    report.check_limit(
+        &format!("start of {}", store.name),
+        seconds,
+        MAX_START_SECONDS,
+    );
 }
 
-/// A physical compaction of many superseded revisions, with writers beside it. One bad turn in a
-/// minute is the machine's as often as the compaction's, so as many are told from before it.
+/// Measures a physical compaction of many superseded revisions under write load. One slow turn in a minute is caused by
+/// the machine as often as by the compaction, so the report also shows the turns before it.
 async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Duration) {
     side.fill("many/", SUPERSEDED.min(store.keys)).await;
     let p99 = async || work::turn(side, Work::Put, 64, time / 4).await.p99_millis;
@@ -188,7 +193,7 @@ async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Durat
         beside.push(p99().await);
     }
     let taken = compaction.await.unwrap().as_secs_f64();
-    let told = |turns: &[f64]| {
+    let summarize = |turns: &[f64]| {
         let worst = turns.iter().copied().fold(0.0, f64::max);
         format!(
             "{:.2} ms ({worst:.2} in the worst of {})",
@@ -196,18 +201,18 @@ async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Durat
             turns.len()
         )
     };
-    report.say(&format!(
+    report.print(&format!(
         "{:<14} compaction {taken:.1} s; p99 of puts {} before, {} beside it",
         store.name,
-        told(&before),
-        told(&beside)
+        summarize(&before),
+        summarize(&beside)
     ));
     let [before, beside] = [before, beside].map(|turns| median(turns.into_iter()));
     let what = format!("p99 of puts while {} is compacted", store.name);
-    report.hold(&what, beside / before, BESIDE_COMPACTION);
+    report.check_limit(&what, beside / before, MAX_COMPACTION_LATENCY_RATIO);
 }
 
-/// A learner that needs all of it joins, while clients go on.
+/// Adds a learner that needs a full snapshot, while clients continue.
 async fn catch_up(report: &mut Report, side: &mut Side, store: &Store, time: Duration) {
     let work = [Work::Put, Work::Get];
     let mut before = Vec::new();
@@ -227,18 +232,18 @@ async fn catch_up(report: &mut Report, side: &mut Side, store: &Store, time: Dur
     for (at, (name, turns)) in ["put", "get"].into_iter().zip(&during).enumerate() {
         let of = |figure: fn(&Turn) -> f64| median(turns.iter().map(figure));
         let (cpu, p99) = (of(|turn| turn.cpu_micros), of(|turn| turn.p99_millis));
-        let dearer = cpu / before[at].cpu_micros;
-        report.say(&format!(
+        let cpu_ratio = cpu / before[at].cpu_micros;
+        report.print(&format!(
             "{:<14} snapshot to a learner in {taken:.0} s; {name}: leader's CPU {cpu:.1} us \
-             ({dearer:.2} times), p99 {p99:.2} ms ({:.2} before)",
+             ({cpu_ratio:.2} times), p99 {p99:.2} ms ({:.2} before)",
             store.name, before[at].p99_millis
         ));
         let what = format!("CPU of {name} while {} is sent", store.name);
-        report.hold(&what, dearer, WHILE_SENDING);
+        report.check_limit(&what, cpu_ratio, MAX_SENDING_CPU_RATIO);
     }
 }
 
-/// A turn, with the CPU of the first member alone.
+/// Runs a turn and counts only the CPU of the first member.
 async fn leader_turn(side: &Side, work: Work, time: Duration) -> Turn {
     let (cpu, began) = (side.first_cpu(), Instant::now());
     let turn = work::turn(side, work, 64, time).await;

@@ -19,15 +19,14 @@ use tonic::transport::{Channel, Endpoint};
 pub const VALUE: usize = 256;
 /// Connections of the client, spread over the members.
 pub const CONNECTIONS: usize = 8;
-/// Puts of one transaction that fills the store; etcd takes 128.
+/// Puts per transaction when filling the store. etcd allows 128.
 const FILL_PUTS: u64 = 100;
-/// Transactions that fill the store at once.
+/// Concurrent transactions when filling the store.
 const FILL_CLIENTS: usize = 32;
-/// Bytes that the store may hold before the servers refuse to write.
 const QUOTA: &str = "--quota-backend-bytes=32000000000";
-/// The longest answer that the client takes.
+/// Maximum size of a response, in bytes.
 pub const MAX_ANSWER: usize = 64 << 20;
-/// How long a new cluster may take to answer.
+/// Timeout for the first response of a new cluster.
 const FIRST_ANSWER: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(50);
 const PAGE_BYTES: f64 = 4096.0;
@@ -40,12 +39,12 @@ pub struct Side {
     /// Bytes of a value.
     value: usize,
     pub channels: Vec<Channel>,
-    // Behind the servers: they end before their data goes.
+    // Declared after the servers, so that they stop before their data is deleted.
     folder: tempfile::TempDir,
 }
 
 impl Side {
-    /// Starts so many members and waits until they answer. Values have `value` bytes.
+    /// Starts `members` members and waits until they respond. Values have `value` bytes.
     pub async fn start(kind: Kind, members: usize, value: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let members: Vec<Member> = (0..members).map(|n| member(kind, n)).collect();
@@ -62,12 +61,12 @@ impl Side {
         side
     }
 
-    /// Puts keys under a prefix, as fast as it goes.
+    /// Puts keys under a prefix, as fast as possible.
     pub async fn fill(&self, prefix: &str, keys: u64) {
         self.fill_with(prefix, keys, put).await;
     }
 
-    /// The same with the requests that `put` creates of prefix, key and size.
+    /// Like [`Side::fill`], with the requests that `put` creates from prefix, key and size.
     pub async fn fill_with(
         &self,
         prefix: &str,
@@ -106,12 +105,12 @@ impl Side {
         self.value
     }
 
-    /// A put of this side's size.
+    /// Builds a put with this side's value size.
     pub fn put(&self, prefix: &str, key: u64) -> PutRequest {
         put(prefix, key, self.value)
     }
 
-    /// Adds one more member as a learner, and starts it. It is left to catch up.
+    /// Adds a learner and starts it. Does not wait until it has caught up.
     pub async fn add_learner(&mut self) {
         let new = member(self.kind, self.members.len());
         let add = MemberAddRequest {
@@ -126,7 +125,7 @@ impl Side {
         self.servers.push(launched);
     }
 
-    /// Whether the newest member has caught up so far that it serves.
+    /// Whether the newest member has caught up enough to serve.
     pub fn newest_serves(&mut self) -> bool {
         let newest = self.servers.last_mut().unwrap();
         assert!(newest.ended().is_none(), "{}", newest.log());
@@ -141,12 +140,12 @@ impl Side {
         self.channels[client % self.channels.len()].clone()
     }
 
-    /// Where the first member is reached.
+    /// The client URL of the first member.
     pub fn url(&self) -> &str {
         self.servers[0].url()
     }
 
-    /// Ends the member and starts it again; the seconds from the start to the first answer.
+    /// Restarts the member. Returns the seconds from its start to the first response.
     pub async fn restart(&mut self) -> f64 {
         for server in &mut self.servers {
             server.stop();
@@ -175,7 +174,7 @@ impl Side {
         pages * PAGE_BYTES / f64::from(1 << 20)
     }
 
-    /// Opens the client's connections and waits until each is answered.
+    /// Opens the client's connections and waits for a response on each.
     async fn connect(&mut self) {
         self.channels.clear();
         for n in 0..CONNECTIONS {
@@ -201,7 +200,7 @@ fn member(kind: Kind, number: usize) -> Member {
     Member::new(kind, &format!("m{number}")).with_flags(vec![QUOTA.to_owned()])
 }
 
-/// A put of so many bytes.
+/// Builds a put with a value of `value` bytes.
 pub fn put(prefix: &str, key: u64, value: usize) -> PutRequest {
     PutRequest {
         key: format!("{prefix}{key:08}").into(),

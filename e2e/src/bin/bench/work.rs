@@ -1,4 +1,4 @@
-//! What a line does again and again.
+//! The workloads.
 
 use std::{
     sync::{
@@ -43,16 +43,16 @@ use crate::{
 
 /// Keys that puts are spread over.
 const PUT_KEYS: u64 = 200_000;
-/// Keys of clients lie so far from each other.
+/// The distance between the keys of two clients.
 const CLIENT_STEP: u64 = 1_000_003;
-/// Seconds of a lease: none ends within a run.
+/// Lease TTL in seconds. No lease expires during a run.
 const TTL: i64 = 10_000;
 /// Watchers of one stream, as in etcd's own load generator.
 const WATCHERS_PER_STREAM: usize = 100;
-/// Puts that are on their way at once, each to all watchers.
+/// The number of puts in flight. Each goes to all watchers.
 const WATCHED_PUTS: u64 = 8;
 
-/// What one line does.
+/// The workload of one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     /// Puts of one key.
@@ -75,14 +75,13 @@ pub enum Work {
     Snapshot,
 }
 
-/// What the clients of a turn did: seconds of each request (or round), and how many units of work
-/// these were.
+/// The samples of a turn: the seconds of each request (or round), and the total units of work.
 struct Done {
     taken: Vec<f64>,
     units: f64,
 }
 
-/// Lets clients work on a side for a time.
+/// Runs a workload on a side for `time`.
 pub async fn turn(side: &Side, work: Work, clients: usize, time: Duration) -> Turn {
     let watched = match work {
         Work::Watch => Some(Watched::open(side, clients).await),
@@ -164,7 +163,7 @@ impl Caller {
         put(prefix, key % PUT_KEYS, self.value)
     }
 
-    /// One request after the other until it is told to stop; the seconds that each took.
+    /// Sends requests sequentially until `stop` is set. Returns the seconds that each took.
     async fn requests(mut self, work: Work, stop: &AtomicBool) -> Vec<f64> {
         let mut taken = Vec::new();
         let mut n = 0;
@@ -236,7 +235,7 @@ impl Caller {
     async fn keep_alive(self, stop: &AtomicBool) -> Vec<f64> {
         let mut lease = LeaseClient::new(self.channel);
         let id = self.client as i64 + 1;
-        // It is there from an earlier turn.
+        // The lease may exist from an earlier turn.
         let _ = lease.lease_grant(LeaseGrantRequest { id, ttl: TTL }).await;
         let (requests, outbound) = mpsc::channel(1);
         requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
@@ -270,20 +269,20 @@ fn range(work: Work, key: u64) -> RangeRequest {
         Work::ListSome => all("many", PAGE as i64, false),
         Work::Count => all("many", 0, true),
         _ => RangeRequest {
-            // Every stage has at least so many.
+            // Every stage has at least this many keys.
             key: format!("many/{:08}", key % crate::MANY).into(),
             ..RangeRequest::default()
         },
     }
 }
 
-/// What the client takes from a RangeResponse. Taking KeyValues apart would cost it as much for
-/// either server, and hide how they differ where both share the machine with it.
+/// The part of a RangeResponse that the client decodes. Decoding KeyValues would cost the same for either server, and
+/// would hide their difference when the client shares the machine.
 #[derive(Debug, Default)]
 struct Outline {
-    /// How many KeyValues there are.
+    /// The number of KeyValues.
     kvs: u64,
-    /// The field of that name.
+    /// The response's field `count`.
     count: u64,
 }
 
@@ -337,12 +336,12 @@ impl Decoder for Outlines {
     }
 }
 
-/// Watchers that wait for events, and how many these have got.
+/// Open watchers, and the number of events that they have received.
 struct Watched {
     watchers: u64,
     events: Arc<AtomicU64>,
     arrived: Arc<Notify>,
-    /// Ends the streams when it goes.
+    /// Dropping it closes the streams.
     _streams: JoinSet<()>,
     _requests: Vec<mpsc::Sender<WatchRequest>>,
 }
@@ -376,8 +375,8 @@ impl Watched {
         }
     }
 
-    /// Rounds of puts; each ends when every watcher has them all, so that neither server can run
-    /// ahead of its watchers.
+    /// Runs rounds of puts. A round ends when every watcher has all its events, so that neither server can run ahead of
+    /// its watchers.
     async fn rounds(&self, side: &Side, time: Duration) -> Done {
         let began = Instant::now();
         let mut taken = Vec::new();
@@ -401,7 +400,7 @@ impl Watched {
     }
 }
 
-/// Opens a stream with so many watchers and waits until all are there.
+/// Opens a stream and waits until all its watchers are created.
 async fn watch(
     channel: Channel,
     watchers: usize,

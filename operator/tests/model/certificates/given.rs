@@ -1,4 +1,4 @@
-//! Certificates that come from elsewhere.
+//! External certificates, which users provide.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use operator::{
 use serde_json::json;
 
 use crate::model::{
-    Do, End, NAME, PASSES, Run, endure, moments, play, replicas, runtime, some,
+    Do, End, NAME, PASSES, Run, moments, play, play_with_faults, replicas, runtime, some,
     world::{
         NAMESPACE, World,
         certificates::{names, text},
@@ -34,12 +34,12 @@ use crate::model::{
 
 use super::{Change, made, secure};
 
-/// Stores a Secret as somebody else makes it: a certificate for these hosts, of a CA for all.
+/// Stores an external Secret with a certificate for these hosts, and its CA.
 fn give(run: &Run, issuer: &Issuer, name: &str, hosts: &[&str]) {
     give_for(run, issuer, name, hosts, LEAF_LIFE);
 }
 
-/// The same with a certificate that is good for so long.
+/// Like [`give`], with a certificate of this lifetime.
 fn give_for(run: &Run, issuer: &Issuer, name: &str, hosts: &[&str], life: SignedDuration) {
     store(&mut run.world.lock(), issuer, name, hosts, life);
 }
@@ -66,16 +66,16 @@ fn store(world: &mut World, issuer: &Issuer, name: &str, hosts: &[&str], life: S
     }
 }
 
-/// Where members and clients reach them.
+/// The host names that peers and clients use.
 const HOSTS: [&str; 2] = ["*.db-peer.prod.svc", "db-client.prod.svc"];
 
 fn tls_ready(run: &Run) -> (String, String) {
-    let told = run.world.lock().told(condition::TLS_READY);
-    (told.status, told.reason)
+    let condition = run.world.lock().condition(condition::TLS_READY);
+    (condition.status, condition.reason)
 }
 
 #[test]
-fn certificates_from_elsewhere_are_looked_at_before_members_get_them() {
+fn external_certificates_are_validated_before_members_get_them() {
     let issuer = issuer();
     let mut spec = secure(3);
     spec.tls.client.secret_ref = Some(given());
@@ -99,11 +99,11 @@ fn certificates_from_elsewhere_are_looked_at_before_members_get_them() {
         give(&run, &issuer, "given", &HOSTS);
         play(&mut run, Do::Passes(20), End::Ready).await;
         assert_eq!(tls_ready(&run), ("True".into(), "CertificatesInUse".into()));
-        // A renewal that fits nobody reaches nobody.
+        // A renewed certificate that matches no member is not distributed.
         give(&run, &issuer, "given", &["db-client.prod.svc"]);
         play(&mut run, Do::Passes(20), End::Ready).await;
         assert_eq!(tls_ready(&run), ("False".into(), "SANMismatch".into()));
-        // Back to CAs of its own, while it runs.
+        // Switch the running cluster back to the operator's CAs.
         run.world.lock().books.allowed += 2;
         let own: fn(&mut EtcdClusterSpec) = |spec| {
             spec.tls.client.secret_ref = None;
@@ -115,7 +115,7 @@ fn certificates_from_elsewhere_are_looked_at_before_members_get_them() {
     });
 }
 
-/// Puts another file of CAs into a Secret of somebody else's; without one the Secret goes.
+/// Replaces the CA bundle in an external Secret. `None` deletes the Secret.
 fn trust(run: &Run, name: &str, pem: Option<&str>) {
     let mut world = run.world.lock();
     let Some(pem) = pem else {
@@ -134,7 +134,7 @@ fn issuer() -> Issuer {
     Issuer::read(&minted.certificate, &minted.key).unwrap()
 }
 
-/// All that one side needs, from the Secret `given`.
+/// Takes all client certificates from the Secret `given`.
 fn given() -> ClientSecrets {
     ClientSecrets {
         server: "given".into(),
@@ -143,7 +143,7 @@ fn given() -> ClientSecrets {
     }
 }
 
-/// The same from a Secret for each, which change one after the other.
+/// Takes them from three Secrets, which can change separately.
 fn apart() -> ClientSecrets {
     ClientSecrets {
         server: "server".into(),
@@ -152,9 +152,9 @@ fn apart() -> ClientSecrets {
     }
 }
 
-/// Whoever renews certificates may write the new CA before what it signs, or nothing at all.
+/// An external issuer may write the new CA before its certificates, or an empty bundle.
 #[test]
-fn a_ca_from_elsewhere_that_signed_nothing_in_use_reaches_no_member() {
+fn an_external_ca_that_signed_nothing_in_use_reaches_no_member() {
     let (first, second) = (issuer(), issuer());
     let mut spec = secure(3);
     spec.tls.client.secret_ref = Some(apart());
@@ -186,7 +186,7 @@ fn a_ca_from_elsewhere_that_signed_nothing_in_use_reaches_no_member() {
                 trust(&run, name, pem);
                 play(&mut run, Do::Passes(20)).await;
                 assert_eq!(tls_ready(&run), ("False".into(), reason.into()));
-                // Who starts anew finds what the others have.
+                // A restarted member gets the same files as the others.
                 let again = vec![
                     (Do::DeletePod("db-1-0"), End::Any),
                     (Do::Passes(20), End::Any),
@@ -200,7 +200,7 @@ fn a_ca_from_elsewhere_that_signed_nothing_in_use_reaches_no_member() {
                 assert_eq!(tls_ready(&run).0, "True");
             }
         }
-        // Members would take each other, and not the operator.
+        // With these certificates members would accept each other, but not the operator.
         for name in ["server", "ca", "peer"] {
             give(&run, &second, name, &HOSTS);
         }
@@ -210,7 +210,7 @@ fn a_ca_from_elsewhere_that_signed_nothing_in_use_reaches_no_member() {
         give(&run, &second, "root", &HOSTS);
         play(&mut run, Do::Passes(60)).await;
         assert_eq!(tls_ready(&run), ("True".into(), "CARotation".into()));
-        // Applications may still have certificates of the one before.
+        // Applications may still have certificates of the old CA.
         let both = first.certificate.pem() + &new;
         assert_eq!(believed(&run), [both, new.clone()]);
         run.world.lock().tick += 7 * 24 * 3600 / 5;
@@ -220,7 +220,7 @@ fn a_ca_from_elsewhere_that_signed_nothing_in_use_reaches_no_member() {
     });
 }
 
-/// Whoever renews certificates does so one by one, and the operator's may be the first by weeks.
+/// An external issuer renews certificates one by one, and the operator's may be weeks ahead of the others.
 #[test]
 fn members_are_looked_after_while_only_the_operator_has_a_new_certificate() {
     let (first, second) = (issuer(), issuer());
@@ -233,7 +233,7 @@ fn members_are_looked_after_while_only_the_operator_has_a_new_certificate() {
         }
         run.live(&vec![(Do::Create(spec), End::Ready)]).await;
         let others: fn(&mut World) = |world| {
-            store(world, &ELSEWHERE, "root", &HOSTS, LEAF_LIFE);
+            store(world, &EXTERNAL_CA, "root", &HOSTS, LEAF_LIFE);
         };
         for (change, reason) in [
             (Do::Hand(others), "CertificateUnusable"),
@@ -258,7 +258,7 @@ fn members_are_looked_after_while_only_the_operator_has_a_new_certificate() {
         };
         let shown = Certificate::read(&text(&kept(&run).unwrap(), "tls.crt"));
         assert_eq!(shown[0].issuer, second.certificate.name);
-        // Nobody needs it beside the cluster's own CA, which knows of both others.
+        // With the cluster's own CA the saved certificate is not needed. Its bundle includes both external CAs.
         run.world.lock().books.allowed += 2;
         run.live(&vec![
             (Do::Spec(OWN), End::Any),
@@ -269,9 +269,9 @@ fn members_are_looked_after_while_only_the_operator_has_a_new_certificate() {
     });
 }
 
-/// What is wrong with the certificates of one side lets none expire on the other.
+/// A problem with the certificates of one side must not let those of the other side expire.
 #[test]
-fn certificates_of_members_are_renewed_while_those_from_elsewhere_would_not_do() {
+fn peer_certificates_are_renewed_while_external_client_certificates_are_invalid() {
     let (issuer, names) = (issuer(), HOSTS);
     let mut spec = secure(3);
     spec.tls.client.secret_ref = Some(given());
@@ -302,8 +302,8 @@ fn certificates_of_members_are_renewed_while_those_from_elsewhere_would_not_do()
     });
 }
 
-static ELSEWHERE: LazyLock<Issuer> = LazyLock::new(issuer);
-const FROM_ELSEWHERE: Change = |spec| {
+static EXTERNAL_CA: LazyLock<Issuer> = LazyLock::new(issuer);
+const USE_EXTERNAL: Change = |spec| {
     spec.tls.client.secret_ref = Some(given());
     spec.tls.peer.secret_ref = Some(LocalObjectReference {
         name: "given".into(),
@@ -313,14 +313,16 @@ const OWN: Change = |spec| {
     spec.tls.client.secret_ref = None;
     spec.tls.peer.secret_ref = None;
 };
-/// Stores certificates from elsewhere. The way back takes a new CA for each side, and each change of mind.
+/// Stores external certificates. Also allows two more CAs for each side: switching back needs one, and so does each
+/// revert.
 const GIVE: Do = Do::Hand(|world| {
     world.books.allowed += 2;
-    store(world, &ELSEWHERE, "given", &HOSTS, LEAF_LIFE);
+    store(world, &EXTERNAL_CA, "given", &HOSTS, LEAF_LIFE);
 });
 
-/// How many seconds clients knew the CA before members showed anything of it, after a change to another one.
-async fn learning(run: &mut Run) -> u64 {
+/// After a change of the CA, returns how many seconds clients knew the new CA before members presented its
+/// certificates.
+async fn seconds_of_notice(run: &mut Run) -> u64 {
     let shown = |world: &World| -> BTreeSet<String> {
         let files = world.lives.values().filter_map(|life| life.files.as_ref());
         files
@@ -349,9 +351,9 @@ async fn learning(run: &mut Run) -> u64 {
     panic!("{}", run.story("members show what they did"));
 }
 
-/// Who mounts the Secret for clients learns of the new CA in time, and has long enough to change over.
+/// Clients that mount the client Secret get the new CA early enough to switch.
 #[test]
-fn no_client_is_cut_off_when_certificates_come_from_elsewhere_and_back() {
+fn switching_to_external_certificates_and_back_locks_out_no_client() {
     let rotation = |run: &Run| {
         let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
         status.tls.unwrap().client_ca.unwrap().rotation
@@ -363,8 +365,8 @@ fn no_client_is_cut_off_when_certificates_come_from_elsewhere_and_back() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
         run.live(&vec![made(3), (GIVE, End::Any)]).await;
-        run.act(&Do::Spec(FROM_ELSEWHERE));
-        assert!(learning(&mut run).await >= 300);
+        run.act(&Do::Spec(USE_EXTERNAL));
+        assert!(seconds_of_notice(&mut run).await >= 300);
         run.live(&vec![(Do::Passes(100), End::Ready)]).await;
         assert_eq!(tls_ready(&run), ("True".into(), "CARotation".into()));
         assert_eq!(rotation(&run), Some(Rotation::Retiring));
@@ -376,7 +378,7 @@ fn no_client_is_cut_off_when_certificates_come_from_elsewhere_and_back() {
         };
         assert_eq!(believed(&run), [2, 1]);
         assert!(secret(&run, "db-client-tls"));
-        // Until their time is over.
+        // The old CAs are kept until the grace period ends.
         run.world.lock().tick += 7 * 24 * 3600 / 5;
         run.live(&vec![(Do::Passes(40), End::Ready)]).await;
         assert_eq!(tls_ready(&run), ("True".into(), "CertificatesInUse".into()));
@@ -384,7 +386,7 @@ fn no_client_is_cut_off_when_certificates_come_from_elsewhere_and_back() {
         let left = ["db-client-tls", "db-client-ca", "db-peer-ca"];
         assert!(left.iter().all(|name| !secret(&run, name)));
         run.act(&Do::Spec(OWN));
-        assert!(learning(&mut run).await >= 300);
+        assert!(seconds_of_notice(&mut run).await >= 300);
         run.live(&vec![(Do::Passes(100), End::Ready)]).await;
         assert_eq!(believed(&run), [2, 1]);
         assert!(secret(&run, "db-client-tls"));
@@ -392,21 +394,20 @@ fn no_client_is_cut_off_when_certificates_come_from_elsewhere_and_back() {
     let scenario = vec![
         made(3),
         (GIVE, End::Ready),
-        (Do::Spec(FROM_ELSEWHERE), End::Any),
+        (Do::Spec(USE_EXTERNAL), End::Any),
         (Do::Passes(140), End::Ready),
         (Do::Spec(OWN), End::Any),
         (Do::Passes(200), End::Ready),
     ];
-    endure("certificates from elsewhere", &scenario, some(2));
+    play_with_faults("external certificates", &scenario, some(2));
 }
 
-/// The operator goes on to reach members, which believe none but the CA that they have, and what that signed is
-/// renewed.
+/// Members trust only their current CA. The operator still reaches them, and renews their certificates.
 #[test]
-fn a_running_cluster_is_looked_after_until_certificates_from_elsewhere_come() {
+fn a_running_cluster_is_managed_while_external_certificates_are_missing() {
     let scenario = vec![
         made(3),
-        (Do::Spec(FROM_ELSEWHERE), End::Any),
+        (Do::Spec(USE_EXTERNAL), End::Any),
         (Do::Passes(20), End::Ready),
         (Do::DeletePod("db-1-0"), End::Any),
         (Do::Passes(20), End::Ready),
@@ -427,14 +428,14 @@ fn a_running_cluster_is_looked_after_until_certificates_from_elsewhere_come() {
     });
 }
 
-/// Members believe each other all the while.
+/// Members trust each other throughout.
 #[test]
-fn certificates_from_elsewhere_may_be_taken_back_at_any_moment() {
+fn a_switch_to_external_certificates_can_be_reverted_at_any_moment() {
     for passes in moments(130, 11) {
         let scenario = vec![
             made(3),
             (GIVE, End::Ready),
-            (Do::Spec(FROM_ELSEWHERE), End::Any),
+            (Do::Spec(USE_EXTERNAL), End::Any),
             (Do::Passes(passes), End::Any),
             (Do::Spec(OWN), End::Any),
             (Do::Passes(200), End::Ready),
@@ -443,9 +444,9 @@ fn certificates_from_elsewhere_may_be_taken_back_at_any_moment() {
     }
 }
 
-/// What members show is good for the hosts that clients find in the status, and what is missing is told.
+/// The members' certificates are valid for the endpoints in the status, and missing host names are reported.
 #[test]
-fn endpoints_are_those_that_a_certificate_from_elsewhere_is_good_for() {
+fn endpoints_are_those_that_an_external_certificate_covers() {
     let long = [
         "*.db-peer.prod.svc",
         "*.db-peer.prod.svc.cluster.local",
@@ -455,7 +456,7 @@ fn endpoints_are_those_that_a_certificate_from_elsewhere_is_good_for() {
         "10.0.0.9",
     ];
     let mut spec = secure(3);
-    FROM_ELSEWHERE(&mut spec);
+    USE_EXTERNAL(&mut spec);
     let more: Change = |spec| {
         spec.tls.client.extra_sans = vec!["etcd.example.com".into(), "10.0.0.9".into()];
     };
@@ -470,7 +471,7 @@ fn endpoints_are_those_that_a_certificate_from_elsewhere_is_good_for() {
                 .unwrap()
                 .endpoints
         };
-        give(&run, &ELSEWHERE, "given", &HOSTS);
+        give(&run, &EXTERNAL_CA, "given", &HOSTS);
         run.live(&vec![(Do::Create(spec), End::Ready)]).await;
         assert_eq!(
             endpoints(&run),
@@ -484,7 +485,7 @@ fn endpoints_are_those_that_a_certificate_from_elsewhere_is_good_for() {
         assert_eq!(tls_ready(&run).0, "True");
         run.live(&vec![(Do::Spec(more), End::Ready)]).await;
         assert_eq!(tls_ready(&run), ("False".into(), "SANMismatch".into()));
-        give(&run, &ELSEWHERE, "given", &long);
+        give(&run, &EXTERNAL_CA, "given", &long);
         run.live(&vec![(Do::Passes(60), End::Ready)]).await;
         assert_eq!(tls_ready(&run).0, "True");
         let all = endpoints(&run);
@@ -496,9 +497,9 @@ fn endpoints_are_those_that_a_certificate_from_elsewhere_is_good_for() {
     });
 }
 
-/// It names members one by one, and whoever renews it knows of no other.
+/// The certificate lists members by name, and its issuer does not know of new members.
 #[test]
-fn a_certificate_from_elsewhere_reaches_those_that_it_names() {
+fn an_external_certificate_reaches_the_members_that_it_names() {
     let names = [
         "db-0-0.db-peer.prod.svc",
         "db-1-0.db-peer.prod.svc",
@@ -506,7 +507,7 @@ fn a_certificate_from_elsewhere_reaches_those_that_it_names() {
         "db-client.prod.svc",
     ];
     let mut spec = secure(3);
-    FROM_ELSEWHERE(&mut spec);
+    USE_EXTERNAL(&mut spec);
     runtime().block_on(async {
         let mut run = Run::new(plan);
         let shown = |run: &Run| -> BTreeSet<String> {
@@ -515,7 +516,7 @@ fn a_certificate_from_elsewhere_reaches_those_that_it_names() {
             let leaves = files.flat_map(|files| files.leaves.values());
             leaves.map(Certificate::sha256).collect()
         };
-        give(&run, &ELSEWHERE, "given", &names);
+        give(&run, &EXTERNAL_CA, "given", &names);
         run.live(&vec![
             (Do::Create(spec), End::Ready),
             (Do::Spec(replicas(5)), End::Any),
@@ -524,20 +525,20 @@ fn a_certificate_from_elsewhere_reaches_those_that_it_names() {
         .await;
         assert_eq!(tls_ready(&run), ("False".into(), "SANMismatch".into()));
         let before = shown(&run);
-        give(&run, &ELSEWHERE, "given", &names);
+        give(&run, &EXTERNAL_CA, "given", &names);
         run.live(&vec![(Do::Passes(60), End::Any)]).await;
         let after = shown(&run);
         assert!(after.len() == 1 && after != before, "{}", run.story(""));
-        give(&run, &ELSEWHERE, "given", &HOSTS);
+        give(&run, &EXTERNAL_CA, "given", &HOSTS);
         run.live(&vec![(Do::Passes(60), End::Ready)]).await;
         assert_eq!(tls_ready(&run).0, "True");
     });
 }
 
-/// As after a long sleep. Nobody takes what members show, so nobody can say that they are well; whoever renews
-/// certificates did so meanwhile, perhaps with another CA.
+/// This happens after a long hibernation. The members' certificates are rejected, so their health is unknown. The
+/// issuer has renewed the Secrets meanwhile, perhaps with another CA.
 #[test]
-fn certificates_from_elsewhere_that_have_expired_are_replaced() {
+fn expired_external_certificates_are_replaced() {
     let (first, second) = (issuer(), issuer());
     let pause: fn(&mut EtcdClusterSpec) = |spec| spec.paused = true;
     let days = |count: i64| SignedDuration::from_hours(24 * count);
@@ -548,7 +549,7 @@ fn certificates_from_elsewhere_that_have_expired_are_replaced() {
         (true, &second, true),
     ] {
         let mut spec = secure(3);
-        FROM_ELSEWHERE(&mut spec);
+        USE_EXTERNAL(&mut spec);
         spec.tls.peer.secret_ref = spec.tls.peer.secret_ref.take().filter(|_| both);
         runtime().block_on(async {
             let mut run = Run::new(plan);
@@ -557,7 +558,7 @@ fn certificates_from_elsewhere_that_have_expired_are_replaced() {
             if paused {
                 run.live(&vec![(Do::Spec(pause), End::Any)]).await;
             }
-            // Certificates are looked at by the true clock.
+            // Certificates are checked against the real clock.
             let late = Timestamp::now() + days(100);
             let late = late.duration_since(run.world.lock().now()).as_secs() / 5;
             run.world.lock().tick += u64::try_from(late).unwrap();

@@ -1,4 +1,4 @@
-//! Clusters that change to TLS, or away from it.
+//! Enabling and disabling TLS on a running cluster.
 
 use crds::status::{TlsChange, condition};
 use operator::{
@@ -9,7 +9,8 @@ use operator::{
 };
 
 use crate::model::{
-    ADOPT, Do, End, NAME, Planner, Run, endure, lived, moments, play, runtime, sized, some,
+    ADOPT, Do, End, NAME, Planner, Run, moments, play, play_to_end, play_with_faults, runtime,
+    sized, some,
     world::{NAMESPACE, World},
 };
 
@@ -18,12 +19,12 @@ use super::{Change, made, secure};
 const ON: Change = |spec| spec.tls.enabled = Some(true);
 const OFF: Change = |spec| spec.tls.enabled = Some(false);
 const UNSET: Change = |spec| spec.tls.enabled = None;
-/// How clients come.
+/// The URL schemes that clients use.
 const PLAIN_CLIENTS: Do = Do::Hand(|world| world.clients = ["http"].into());
 const BOTH_CLIENTS: Do = Do::Hand(|world| world.clients = ["http", "https"].into());
 const TLS_CLIENTS: Do = Do::Hand(|world| world.clients = ["https"].into());
 
-/// Where the status says that a change of TLS stands, and whether clients are led to it.
+/// From the status: whether clients are directed to TLS, and the stage of the change.
 fn stage(run: &Run) -> (bool, Option<TlsChange>) {
     let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
     let tls = status.tls.unwrap();
@@ -56,7 +57,7 @@ fn from_tls(size: i32) -> Vec<(Do, End)> {
     ]
 }
 
-/// Clients and members reach everybody at each tick: the model sees to that.
+/// The model checks at each tick that clients and peers reach every member.
 #[test]
 fn a_running_cluster_changes_to_tls_and_away_from_it() {
     for (scenario, secure) in [(to_tls(3), true), (from_tls(3), false)] {
@@ -69,7 +70,7 @@ fn a_running_cluster_changes_to_tls_and_away_from_it() {
             let changing = Some(TlsChange::ChangingOver);
             assert_eq!(play(&scenario[..2]).await, (!secure, None));
             assert_eq!(play(&scenario[2..6]).await, (secure, changing));
-            // For as long as it takes.
+            // The operator waits indefinitely for the confirmation.
             assert_eq!(
                 play(&[(Do::Passes(300), End::Ready)]).await,
                 (secure, changing)
@@ -85,13 +86,13 @@ fn a_running_cluster_changes_to_tls_and_away_from_it() {
             assert_eq!(trust.is_some(), secure);
         });
     }
-    endure("to TLS", &to_tls(3), some(2));
-    endure("from TLS", &from_tls(3), some(2));
-    endure("the only one to TLS", &to_tls(1), some(2));
+    play_with_faults("to TLS", &to_tls(3), some(2));
+    play_with_faults("from TLS", &from_tls(3), some(2));
+    play_with_faults("the only one to TLS", &to_tls(1), some(2));
 }
 
 #[test]
-fn a_change_of_tls_may_be_taken_back_and_its_status_lost_at_any_moment() {
+fn a_change_of_tls_may_be_reverted_and_its_status_lost_at_any_moment() {
     for (first, there, back, word) in [(sized(3), ON, OFF, "plain"), (secure(3), OFF, ON, "tls")] {
         for passes in moments(130, 3) {
             let scenario = vec![
@@ -103,11 +104,11 @@ fn a_change_of_tls_may_be_taken_back_and_its_status_lost_at_any_moment() {
                 (Do::Annotate(CLIENTS_MOVED, Some(word)), End::Any),
                 (Do::Passes(100), End::Ready),
             ];
-            let run = lived(&scenario);
+            let run = play_to_end(&scenario);
             assert_eq!(stage(&run), (word == "tls", None), "after {passes} passes");
             let scenario = vec![
                 (Do::Create(first.clone()), End::Ready),
-                // One that no pod knows yet is made anew.
+                // A CA that no pod uses yet is recreated.
                 (Do::Hand(|world| world.books.allowed += 1), End::Ready),
                 (Do::Spec(there), End::Any),
                 (Do::Passes(passes), End::Any),
@@ -119,9 +120,9 @@ fn a_change_of_tls_may_be_taken_back_and_its_status_lost_at_any_moment() {
     }
 }
 
-/// Clients have come the other way since.
+/// The annotation is stale: clients have switched back since it was set.
 #[test]
-fn an_answer_from_an_earlier_change_of_tls_is_none() {
+fn a_confirmation_from_an_earlier_change_of_tls_is_ignored() {
     runtime().block_on(async {
         let mut run = Run::new(plan);
         let mut play = async |steps: &[(Do, End)]| {
@@ -143,19 +144,20 @@ fn an_answer_from_an_earlier_change_of_tls_is_none() {
     });
 }
 
-/// It can only say who it is by a certificate. Members serve all others, and nobody takes that for an outage.
+/// Only a client certificate can identify the operator. Members serve all other clients, so this is not reported as an
+/// outage.
 #[test]
-fn authentication_that_shuts_out_the_operator_is_told_and_keeps_tls() {
-    let available = |run: &Run| run.world.lock().told(condition::AVAILABLE).status == "True";
+fn authentication_that_locks_out_the_operator_is_reported_and_keeps_tls() {
+    let available = |run: &Run| run.world.lock().condition(condition::AVAILABLE).status == "True";
     let on = || Do::Hand(|world| world.authenticates = true);
     let off = || Do::Hand(|world| world.authenticates = false);
-    let told = End::Stalled("AuthenticationOn");
+    let stalled = End::Stalled("AuthenticationOn");
     runtime().block_on(async {
         let mut run = Run::new(plan);
         run.live(&vec![
             (Do::Create(sized(3)), End::Ready),
-            (on(), told),
-            (Do::Passes(100), told),
+            (on(), stalled),
+            (Do::Passes(100), stalled),
         ])
         .await;
         assert!(available(&run));
@@ -169,7 +171,7 @@ fn authentication_that_shuts_out_the_operator_is_told_and_keeps_tls() {
         ])
         .await;
         assert_eq!(stage(&run), (true, None));
-        run.live(&vec![(Do::Spec(OFF), told), (Do::Passes(100), told)])
+        run.live(&vec![(Do::Spec(OFF), stalled), (Do::Passes(100), stalled)])
             .await;
         assert!(available(&run));
         assert_eq!(stage(&run), (true, None));
@@ -179,7 +181,7 @@ fn authentication_that_shuts_out_the_operator_is_told_and_keeps_tls() {
     });
 }
 
-/// A member that is down is called by nobody in a way that it would not take.
+/// A member that is down must not be called with a scheme that it would not accept.
 #[test]
 fn a_change_of_tls_waits_for_a_member_that_is_down() {
     runtime().block_on(async {
@@ -209,7 +211,7 @@ fn a_change_of_tls_waits_for_a_member_that_is_down() {
     });
 }
 
-/// It is called as etcd's list on its disks has it, whatever the new spec asks for, and changes from there.
+/// An adopted cluster first uses the URLs in its stored member list, regardless of the new spec, and then changes.
 #[test]
 fn a_cluster_that_is_taken_over_speaks_as_before_and_then_changes() {
     let with = |tls| {
@@ -233,7 +235,7 @@ fn a_cluster_that_is_taken_over_speaks_as_before_and_then_changes() {
     }
 }
 
-/// What a cluster speaks whose spec never said so stays, also when its status is lost.
+/// If the spec leaves TLS unset, a cluster keeps its current mode, even when its status is lost.
 #[test]
 fn what_a_cluster_speaks_is_latched() {
     for (first, secure) in [(sized(1), false), (secure(1), true)] {
@@ -257,9 +259,9 @@ fn what_a_cluster_speaks_is_latched() {
     }
 }
 
-/// The model must notice a planner that takes for granted that members have new files.
+/// The model must detect a planner that assumes that members have loaded new files.
 #[test]
-fn a_planner_that_does_not_look_whom_members_believe_is_caught() {
+fn a_planner_that_ignores_the_ca_bundles_of_members_is_caught() {
     let blind: Planner = |seen: &Observed| -> Plan {
         let mut seen = seen.clone();
         let numbers: Vec<i64> = seen.pki.pods.keys().copied().collect();
@@ -272,7 +274,7 @@ fn a_planner_that_does_not_look_whom_members_believe_is_caught() {
         }
         plan(&seen)
     };
-    // When a pod gets new files depends on when it was made: all three may do so at one moment.
+    // A pod's refresh time depends on its creation time, so all three may refresh at the same tick.
     let scenario = |before, after| {
         vec![
             made(3),
@@ -288,5 +290,5 @@ fn a_planner_that_does_not_look_whom_members_believe_is_caught() {
     let mut stories =
         moments.filter_map(|(before, after)| play(&scenario(before, after), blind).err());
     let story = stories.next().unwrap();
-    assert!(story.contains("does not believe"), "{story}");
+    assert!(story.contains("does not trust"), "{story}");
 }

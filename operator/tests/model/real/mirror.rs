@@ -1,5 +1,5 @@
-//! The objects of a model's API server in one namespace of a real kube-apiserver: what controllers, kubelets
-//! and users do to the model's is done to them as well.
+//! Mirrors the objects of the model's API server into one namespace of a real kube-apiserver, with all changes by
+//! controllers, kubelets and users.
 
 use std::{
     collections::BTreeMap,
@@ -21,13 +21,13 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::model::{
-    api::{Answer, Key, Store, kind},
+    api::{ApiResponse, Key, Store, kind},
     world::NAMESPACE,
 };
 
-/// How long a kube-apiserver may take to start on a busy machine.
+/// Timeout for kube-apiserver to start on a busy machine.
 const LIMIT: Duration = Duration::from_secs(180);
-/// Fields of metadata that each server makes by itself.
+/// The metadata fields that each server generates.
 pub const OWN: [&str; 6] = [
     "uid",
     "resourceVersion",
@@ -37,12 +37,12 @@ pub const OWN: [&str; 6] = [
     "managedFields",
 ];
 
-/// Characters of a real UID.
+/// The length of a real UID.
 const UID: usize = 36;
 
-/// A kube-apiserver that knows the kind, for as many mirrors as there are.
+/// A kube-apiserver with the CRDs installed, which all mirrors share.
 pub struct Real {
-    /// Where requests run: the model's clock stands still meanwhile.
+    /// Requests run here, so that the model's clock stays paused meanwhile.
     runtime: Runtime,
     client: Client,
     api: ApiServer,
@@ -54,7 +54,7 @@ impl Real {
     pub fn start() -> Arc<Self> {
         let folder = tempfile::tempdir().unwrap();
         let store = Server::start(Kind::Cairn, folder.path(), &[]);
-        // Nobody makes service accounts, and no node tells of disks.
+        // No controller creates service accounts here, and no node reports volumes.
         let flags = ["--disable-admission-plugins=ServiceAccount"];
         let place = folder.path().join("kubernetes");
         let api = ApiServer::start(&place, &[store.url()], &flags).unwrap();
@@ -82,7 +82,7 @@ impl Real {
         Arc::new(real)
     }
 
-    /// Asks until it is done.
+    /// Retries a request until it succeeds or conflicts.
     fn until(&self, method: &Method, path: &str, body: &Value) {
         let began = Instant::now();
         loop {
@@ -96,7 +96,7 @@ impl Real {
         }
     }
 
-    fn ask(&self, method: &Method, path: &str, media: &str, body: &Value) -> Answer {
+    fn ask(&self, method: &Method, path: &str, media: &str, body: &Value) -> ApiResponse {
         let body = match body {
             Value::Null => Vec::new(),
             body => body.to_string().into_bytes(),
@@ -117,20 +117,20 @@ impl Real {
     }
 }
 
-/// One namespace of it with the objects of a model, which are in [`NAMESPACE`] there.
+/// One real namespace with the objects that a model has in [`NAMESPACE`].
 pub struct Mirror {
     server: Arc<Real>,
     space: String,
-    /// UIDs and versions of the model's objects, and what the real ones have.
+    /// Maps the UIDs and resource versions of the model's objects to the real ones.
     names: BTreeMap<String, String>,
-    /// The other way round.
+    /// The reverse map.
     uids: BTreeMap<String, String>,
-    /// The model's objects as they were when the real ones were like them.
+    /// The model's objects as they were last mirrored.
     shown: BTreeMap<Key, Arc<Value>>,
 }
 
 impl Mirror {
-    /// Starts a server for one that has the model's own namespace.
+    /// Starts a server and a mirror that uses the model's own namespace.
     pub fn start() -> Self {
         Self::new(&Real::start(), NAMESPACE)
     }
@@ -147,21 +147,24 @@ impl Mirror {
         }
     }
 
-    /// The administrator's way in.
+    /// The administrator's kubeconfig.
     pub fn kubeconfig(&self) -> std::path::PathBuf {
         self.server.api.kubeconfig()
     }
 
-    /// Asks at a path of the model's.
-    fn ask(&self, method: &Method, path: &str, media: &str, body: &Value) -> Answer {
+    /// Sends a request, given its path in the model.
+    fn ask(&self, method: &Method, path: &str, media: &str, body: &Value) -> ApiResponse {
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
-        let parts: Vec<String> = path.split('/').map(|part| self.word(part)).collect();
+        let parts: Vec<String> = path
+            .split('/')
+            .map(|part| self.translate_name(part))
+            .collect();
         let path = format!("{}?{query}", parts.join("/"));
         self.server.ask(method, &path, media, body)
     }
 
-    /// What is a name of a namespace or node in the model, and so is another one in each mirror.
-    fn word(&self, text: &str) -> String {
+    /// Translates the model's namespace and node names, which differ in each mirror.
+    fn translate_name(&self, text: &str) -> String {
         let number = text.strip_prefix("node-");
         match text {
             NAMESPACE => self.space.clone(),
@@ -172,34 +175,34 @@ impl Mirror {
         }
     }
 
-    /// What the real server said, in the model's words.
-    pub fn told(&self, real: &Value) -> Value {
+    /// Translates a real response to the model's names and UIDs.
+    pub fn to_model(&self, real: &Value) -> Value {
         let text = real.to_string();
         let text = text.replace(&format!("\"{}\"", self.space), &format!("\"{NAMESPACE}\""));
         let text = text.replace(&format!(".{}\"", self.space), "\"");
-        let (mut told, mut rest, mut at) = (String::new(), text.as_str(), 0);
+        let (mut translated, mut rest, mut at) = (String::new(), text.as_str(), 0);
         while at + UID <= rest.len() {
             let known = match rest.as_bytes()[at + 8] {
                 b'-' => rest.get(at..at + UID).and_then(|uid| self.uids.get(uid)),
                 _ => None,
             };
             if let Some(uid) = known {
-                told.push_str(&rest[..at]);
-                told.push_str(uid);
+                translated.push_str(&rest[..at]);
+                translated.push_str(uid);
                 (rest, at) = (&rest[at + UID..], 0);
             } else {
                 at += 1;
             }
         }
-        told.push_str(rest);
-        serde_json::from_str(&told).unwrap()
+        translated.push_str(rest);
+        serde_json::from_str(&translated).unwrap()
     }
 
-    /// Something of the model's in the words of the real server: UIDs also within texts.
+    /// Translates a model value to the real names and UIDs, including UIDs inside strings.
     pub fn real(&self, value: &Value) -> Value {
         match value {
             Value::String(text) => {
-                let text = self.word(text);
+                let text = self.translate_name(text);
                 let mut parts = text.split("uid-");
                 let mut real = parts.next().unwrap_or_default().to_owned();
                 for part in parts {
@@ -232,13 +235,13 @@ impl Mirror {
         }
     }
 
-    /// An object of the model is now this real one.
+    /// Records that a model object corresponds to this real one.
     pub fn learn(&mut self, key: &Key, model: &Arc<Value>, real: &Value) {
         let phase = model["status"]["phase"].as_str();
         let comes = key.0 == "persistentvolumeclaims" && !matches!(phase, Some("Pending" | "Lost"));
         let bound = (comes && real["status"]["phase"] != "Bound").then(|| {
-            // Nobody binds claims here, and others do not grow.
-            let path = format!("{}/status", place(key));
+            // No controller binds PVCs here, and only bound PVCs can be expanded.
+            let path = format!("{}/status", object_path(key));
             let bound = json!({ "status": { "phase": "Bound" } });
             self.ask(&Method::PATCH, &path, MERGE, &bound).1
         });
@@ -253,7 +256,7 @@ impl Mirror {
         self.shown.insert(key.clone(), model.clone());
     }
 
-    /// Does to the real objects what was done to the model's.
+    /// Applies the model's changes to the real objects.
     pub fn follow(&mut self, store: &Store) {
         let other = |key: &Key, object: &Value| {
             let now = store.objects.get(key);
@@ -263,7 +266,7 @@ impl Mirror {
         for key in gone.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.remove(&key);
         }
-        // Who is named by others was there before them.
+        // Copy in creation order, so that an object exists before others refer to it.
         let mut objects: Vec<(&Key, &Arc<Value>)> = store.objects.iter().collect();
         objects.sort_by_key(|(key, object)| {
             let uid = object["metadata"]["uid"].as_str();
@@ -283,7 +286,7 @@ impl Mirror {
         if key.0 == CLASSES {
             return;
         }
-        let path = place(key);
+        let path = object_path(key);
         let free = json!({ "metadata": { "finalizers": null } });
         self.ask(&Method::PATCH, &path, MERGE, &free);
         let now = json!({ "gracePeriodSeconds": 0 });
@@ -293,8 +296,8 @@ impl Mirror {
 
     fn copy(&mut self, key: &Key, object: &Arc<Value>) {
         let (plural, namespace, name) = key;
-        let (all, one) = (path(plural, namespace), place(key));
-        let good = |(code, said): Answer, what: &str| {
+        let (all, one) = (path(plural, namespace), object_path(key));
+        let good = |(code, said): ApiResponse, what: &str| {
             assert!(code < 300, "{what} {one}: {said}");
             said
         };
@@ -305,7 +308,7 @@ impl Mirror {
                 metadata.retain(|field, _| !OWN.contains(&field.as_str()));
             }
             let mut status = object["status"].take();
-            // Addresses of the model's pods are none, and it notes there what befalls them.
+            // The model's pod addresses are not valid IP addresses.
             let address = status["podIP"].as_str().map(str::parse::<IpAddr>);
             if let (Some(status), Some(Err(_))) = (status.as_object_mut(), address) {
                 status.remove("podIP");
@@ -316,7 +319,7 @@ impl Mirror {
             let mut patch = changed(&before.0, &after.0);
             let spec = patch.get_mut("spec").and_then(Value::as_object_mut);
             if let Some(node) = spec.and_then(|spec| spec.remove("nodeName")) {
-                // As the scheduler does: no other request gives a pod that is there its node.
+                // As the scheduler does: only a binding can assign a node to an existing pod.
                 let node = json!({ "kind": "Node", "name": node });
                 let bound = json!({ "metadata": { "name": name }, "target": node });
                 let path = format!("{one}/binding");
@@ -348,38 +351,38 @@ impl Mirror {
         self.learn(key, object, &real);
     }
 
-    /// Otherwise a pod without a node would be gone at once when it is deleted, and the model still has it.
-    fn hold(&self, path: &str) -> Answer {
+    /// Adds a finalizer. Otherwise a deleted pod without a node would be removed at once, while the model still has it.
+    fn hold(&self, path: &str) -> ApiResponse {
         let held = json!({ "metadata": { "finalizers": ["cairn.dev/model"] } });
         self.ask(&Method::PATCH, path, MERGE, &held)
     }
 
-    /// Makes sure that a pod that the operator deletes is there for as long as the model has it.
+    /// Keeps a pod that the operator deletes for as long as the model has it.
     pub fn keep(&mut self, key: &Key) {
         if let Some(pod) = self.shown.get(key).filter(|_| key.0 == "pods").cloned() {
-            let (code, held) = self.hold(&place(key));
+            let (code, held) = self.hold(&object_path(key));
             if code < 300 {
-                // It has another version now.
+                // It has a new resource version now.
                 self.learn(key, &pod, &held);
             }
         }
     }
 
-    /// Sends a request of the operator's.
-    pub fn serve(&self, head: &Parts, body: &Value) -> Answer {
+    /// Forwards a request of the operator.
+    pub fn serve(&self, head: &Parts, body: &Value) -> ApiResponse {
         let media = head.headers.get("content-type");
         let media = media.map_or(JSON, |media| media.to_str().unwrap());
         self.ask(&head.method, &head.uri.to_string(), media, &self.real(body))
     }
 
-    /// Makes of an object that was just written what a rule of the model's does: the real server has none such.
+    /// Applies the scenario's admission rule, which the real server does not have, to an object that was just written.
     pub fn amend(&self, key: &Key, rule: fn(&str, &mut Value), written: Value) -> Value {
         let mut ruled = written.clone();
         rule(&key.0, &mut ruled);
         if ruled == written {
             return written;
         }
-        let path = place(key);
+        let path = object_path(key);
         let patch = changed(&written, &ruled);
         let (code, said) = self.ask(&Method::PATCH, &path, MERGE, &patch);
         assert!(code < 300, "PATCH {path}: {said}");
@@ -389,10 +392,10 @@ impl Mirror {
 
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
-/// They are the same in all models, and nobody changes them: all mirrors share them.
+/// StorageClasses are the same in all models and never change, so all mirrors share them.
 const CLASSES: &str = "storageclasses";
 
-/// Where objects of a kind are.
+/// The API path of a kind.
 fn path(plural: &str, namespace: &str) -> String {
     let (version, _) = kind(plural);
     let group = if version.contains('/') { "apis" } else { "api" };
@@ -402,12 +405,12 @@ fn path(plural: &str, namespace: &str) -> String {
     }
 }
 
-/// Where an object is.
-fn place(key: &Key) -> String {
+/// The API path of an object.
+fn object_path(key: &Key) -> String {
     format!("{}/{}", path(&key.0, &key.1), key.2)
 }
 
-/// The merge patch that makes one of the other.
+/// The merge patch from `before` to `after`.
 fn changed(before: &Value, after: &Value) -> Value {
     let (Value::Object(before), Value::Object(after)) = (before, after) else {
         return after.clone();

@@ -1,4 +1,4 @@
-//! What `cairn backup` does in the pods of the archiver and of tasks, and the promises of a restore.
+//! Models `cairn backup` in the pods of the archiver and of tasks, and checks the invariants of a restore.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{Cluster, Disk, NAMESPACE, World, kubelets::flag, text};
 use crate::model::level::Level;
 
-/// No archive has this moment.
+/// A time that no archive covers.
 pub const TOO_EARLY: &str = "2001-01-01T00:00:00Z";
 const HISTORY: &str = "00000000000000aa";
 
@@ -34,7 +34,7 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Whether the members of a cluster have the data that count.
+    /// Whether a cluster has the live data: it is neither staged nor replaced.
     pub fn is_in_use(&self, cluster: u64) -> bool {
         !self.staged.contains(&cluster) && !self.replaced.contains(&cluster)
     }
@@ -95,7 +95,7 @@ impl World {
                 }],
             });
             self.store
-                .tell("pods", &text(&pod["metadata"]["name"]), status);
+                .set_status("pods", &text(&pod["metadata"]["name"]), status);
         }
     }
 
@@ -135,7 +135,7 @@ impl World {
             .ok_or("no volume")?;
         let claim = text(&claim["metadata"]["uid"]);
         if !self.disks.contains_key(&claim) {
-            let (cluster, id) = (self.fresh(), self.fresh());
+            let (cluster, id) = (self.allocate_id(), self.allocate_id());
             let members = vec![Member {
                 id,
                 name: name.to_owned(),
@@ -226,19 +226,19 @@ impl World {
             if pod["metadata"]["labels"][SERVING] == "true"
                 && runs.is_some_and(|(cluster, _)| self.archive.staged.contains(&cluster))
             {
-                self.break_promise(
+                self.record_violation(
                     "clients reach a restored member before the cut-over".to_owned(),
                 );
             }
         }
         for old in self.archive.replaced.clone() {
-            // Also members beyond a partition.
+            // This includes members behind a partition.
             let running = self
                 .lives
                 .values()
                 .filter(|life| life.runs.is_some_and(|(of, _)| of == old));
             if 2 * running.count() > self.clusters[&old].voters().count() {
-                self.break_promise("the old cluster has a quorum after the cut-over".to_owned());
+                self.record_violation("the old cluster has a quorum after the cut-over".to_owned());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What pods have mounted of certificates, whom members believe, and the books of all CAs that there ever were.
+//! The certificates that pods have mounted, the CAs that members trust, and a record of all CAs that ever existed.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry},
@@ -24,37 +24,38 @@ use crate::model::NAME;
 
 use super::{NAMESPACE, World};
 
-/// What a pod has mounted of certificates.
+/// The certificates that a pod has mounted.
 #[derive(Clone, Debug, Default)]
 pub struct Files {
     pub leaves: BTreeMap<Side, Certificate>,
-    /// Names of the CAs that are believed.
+    /// The names of the trusted CAs.
     pub believed: BTreeMap<Side, BTreeSet<String>>,
     trust: Trust,
 }
 
 /// All CAs that were ever stored.
 #[derive(Clone, Debug, Default)]
-pub struct Books {
+pub struct CaLedger {
     /// Their names, by side.
     seen: BTreeSet<(Side, String)>,
-    /// How many beyond the first of each side there may be, on each side.
+    /// The number of CAs that each side may have in addition to its first.
     pub allowed: usize,
-    /// Whether members may lose each other: all that says whom they believe was taken away.
+    /// Whether members may lose trust in each other, because all their trust data was deleted.
     pub lawless: bool,
-    /// What `ca.crt` in the Secret for clients has named: the CAs, and when another text took its place.
+    /// Each version of `ca.crt` in the client Secret: its CAs, and when the next version replaced it.
     copies: Vec<(BTreeSet<String>, Option<Timestamp>)>,
-    /// Whether members may show what such copies do not verify: a CA's key was lost, or a user asked for it.
+    /// Whether members may present certificates that older versions do not verify. That is allowed if a CA's key was
+    /// lost, or on request.
     hurried: bool,
 }
 
-impl Books {
-    /// From now on members may show what clients with older copies of `ca.crt` refuse.
+impl CaLedger {
+    /// Allows members to present certificates that clients with an older `ca.crt` reject.
     pub fn hurry(&mut self) {
         self.hurried = true;
     }
 
-    /// Notes what the Secret for clients says now; `None` when there is none.
+    /// Records the CAs that are in the client Secret now. `None` means that it does not exist.
     fn copy(&mut self, trusted: Option<BTreeSet<String>>, now: Timestamp) {
         let Some(trusted) = trusted else {
             self.copies.clear();
@@ -69,8 +70,8 @@ impl Books {
     }
 }
 
-/// What was minted, in a world and in all that come from its moments. The same order at the same time is given
-/// the same again: keys are random, and no two lives would ever be alike.
+/// A cache of issued certificates, shared by a world and its clones. The same order at the same time gets the same
+/// result. Otherwise random keys would make all runs differ.
 #[derive(Clone, Default)]
 pub struct Mints(Arc<Mutex<HashMap<String, Minted>>>);
 
@@ -96,14 +97,15 @@ pub fn text(secret: &Secret, file: &str) -> String {
 }
 
 impl Files {
-    /// Whether a member takes who calls it, who also has to take what it shows.
+    /// Whether the handshake succeeds: the member trusts the caller's CA, and its own certificate has not expired.
     pub fn takes(&self, reach: &Reach, now: Timestamp) -> bool {
         let issuer = reach.issuer(Side::Client, false);
         let good = self.leaves[&Side::Client].until > now;
         good && issuer.is_some_and(|issuer| self.believed[&Side::Client].contains(&issuer))
     }
 
-    /// What it answers to who asks for its certificates, and takes none that has expired.
+    /// The certificates and CA bundles that a caller sees on the member's ports. A caller accepts no expired
+    /// certificate.
     pub fn shown(&self, reach: &Reach, now: Timestamp) -> Shown {
         let port = |side: Side| {
             let issuer = reach.issuer(side, true);
@@ -131,8 +133,8 @@ impl World {
         T::deserialize(object.as_ref()).ok()
     }
 
-    /// What a pod's volume of certificates holds now. `Ok(None)` when it has none, an error when
-    /// something of it is missing: then no pod starts with it.
+    /// The current content of a pod's certificate volume, or `Ok(None)` if it has none. Returns an error if a source is
+    /// missing, in which case the pod cannot start.
     pub fn files_of(&self, pod: &Value) -> Result<Option<Files>, ()> {
         let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
         let volume = volumes.find(|volume| volume["name"] == "certificates");
@@ -163,8 +165,8 @@ impl World {
         }))
     }
 
-    /// Every member believes what every other one shows, clients believe what members show, and no
-    /// CA is made that nobody asked for.
+    /// Checks that members trust each other's certificates, that clients trust the members, and that no CA is created
+    /// without a request.
     pub fn check_certificates(&mut self) {
         let running = self.lives.values().filter_map(|life| {
             let (cluster, _) = life.runs?;
@@ -177,7 +179,7 @@ impl World {
             for (other, theirs) in &running {
                 if cluster == other && !theirs.believed[&Side::Peer].contains(issuer) {
                     wrong.push(format!(
-                        "a member shows what {issuer} signed, and another does not believe it"
+                        "a member presents a certificate of {issuer}, which another does not trust"
                     ));
                 }
             }
@@ -191,12 +193,12 @@ impl World {
             let mut own = own.iter();
             own.any(|own| !files.believed[&Side::Client].contains(&own.issuer))
         };
-        // What a leaked CA signed is refused at once.
+        // Certificates of a leaked CA are refused at once.
         let cluster = self.store.get("etcdclusters", NAMESPACE, NAME);
         let leaked =
             cluster.is_some_and(|own| own["metadata"]["annotations"][LEAKED_CA].is_string());
         if !leaked && running.iter().any(|(_, files)| refuses(files)) {
-            wrong.push("a member does not believe what clients show".to_owned());
+            wrong.push("a member does not trust the certificate of clients".to_owned());
         }
         let trusted = clients.map(|clients| names(&text(&clients, "ca.crt")));
         let shown: BTreeSet<String> = running
@@ -212,19 +214,19 @@ impl World {
                     .filter(|issuer| !believed.contains(*issuer))
                     .map(|issuer| {
                         format!(
-                            "a member shows what {issuer} signed, and clients do not believe it"
+                            "a member presents a certificate of {issuer}, which clients distrust"
                         )
                     }),
             );
         }
         if let Some(wrong) = wrong.pop().filter(|_| !self.books.lawless) {
-            self.break_promise(wrong);
+            self.record_violation(wrong);
         }
         self.check_copies(trusted, &shown);
-        self.keep_books();
+        self.update_ca_ledger();
     }
 
-    /// Clients that have read `ca.crt` once verify what members show, until `bundleGrace` after another text was there.
+    /// Checks that clients that read `ca.crt` once can verify members, until `bundleGrace` after the file changed.
     fn check_copies(&mut self, trusted: Option<BTreeSet<String>>, shown: &BTreeSet<String>) {
         let now = self.now();
         self.books.copy(trusted, now);
@@ -238,19 +240,20 @@ impl World {
         let client = &cluster.spec.tls.client;
         let authority: Option<Secret> = self.read("secrets", &format!("{NAME}-client-ca"));
         let keyless = authority.is_none_or(|authority| text(&authority, "tls.key").is_empty());
-        // Who brings certificates, or changes to TLS, sees to clients as the pages say.
+        // Users that provide certificates or enable TLS must update their clients, as the docs describe.
         self.books.hurried |= hurries.contains(&true) || keyless || client.secret_ref.is_some();
         let grace = crds::duration::of(&client.bundle_grace).unwrap();
         let current = |until: &Option<Timestamp>| until.is_none_or(|until| now < until + grace);
         let mut copies = self.books.copies.iter().filter(|(_, until)| current(until));
         let cut_off = copies.find(|(trusted, _)| !shown.is_subset(trusted));
         if let Some((trusted, _)) = cut_off.filter(|_| !self.books.hurried) {
-            let what = format!("members show what {shown:?} signed, and clients know {trusted:?}");
-            self.break_promise(what);
+            let what =
+                format!("members present certificates of {shown:?}, and clients know {trusted:?}");
+            self.record_violation(what);
         }
     }
 
-    fn keep_books(&mut self) {
+    fn update_ca_ledger(&mut self) {
         for secret in self.store.all("secrets") {
             let name = secret["metadata"]["name"].as_str().unwrap().to_owned();
             let version = secret["metadata"]["resourceVersion"].clone();
@@ -268,7 +271,7 @@ impl World {
             }
             let made = self.books.seen.iter().filter(|(of, _)| *of == side).count();
             if made > 1 + self.books.allowed {
-                self.break_promise(format!("{made} CAs for {side:?}, which nobody asked for"));
+                self.record_violation(format!("{made} CAs for {side:?}, more than were requested"));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The kubelets: they start pods, show them their files now and then, and tell of them.
+//! The kubelets: they start pods, refresh their mounted files periodically, and report their status.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,13 @@ use crate::model::{RELEASES, nodes::node_of, space::QUOTA};
 
 use super::{CLOSED, NAMESPACE, NO_IMAGE, World, backups::is_of_backups, claim_of, text};
 
-/// Ticks after which a kubelet shows a pod its record anew without being told.
+/// The interval at which a kubelet refreshes the mounted files of an unchanged pod, in ticks.
 const LAG: u64 = 12;
-/// Ticks for which a pod is there after it was told to end.
+/// The grace period of a deleted pod, in ticks.
 const GRACE: u64 = 1;
 
 impl World {
-    /// Pods that are to end are there for a while: their servers stop at once.
+    /// Stops the servers of deleted pods at once, and removes the pods after the grace period.
     pub(super) fn end_pods(&mut self) {
         for pod in self.store.all("pods") {
             let since = pod["status"]["ends"].as_u64();
@@ -66,7 +66,7 @@ impl World {
             if pod["metadata"]["deletionTimestamp"].is_string() {
                 continue;
             }
-            if let Some((code, words)) = self.breaks(&pod) {
+            if let Some((code, words)) = self.crash_reason(&pod) {
                 self.lives.remove(&uid);
                 self.store
                     .change("pods", NAMESPACE, &text(&pod["metadata"]["name"]), |pod| {
@@ -76,7 +76,7 @@ impl World {
                     });
                 continue;
             }
-            // Its image and its mounts have to be there.
+            // A pod needs its image and its mounts to start.
             let can_start = || {
                 self.has_image(&pod)
                     && !self.frozen.contains(&claim_of(&pod))
@@ -97,8 +97,8 @@ impl World {
         !gone.any(|gone| image(pod).starts_with(gone))
     }
 
-    /// Whether a server ends as it is made: for a flag that it does not take, or for want of memory.
-    fn breaks(&self, pod: &Value) -> Option<(u8, &'static str)> {
+    /// The exit code and message if a server crashes: on an invalid flag, an I/O error, or out of memory.
+    fn crash_reason(&self, pod: &Value) -> Option<(u8, &'static str)> {
         let container = &pod["spec"]["containers"][0];
         let flags = container["args"].as_array().into_iter().flatten();
         let flags: Vec<_> = flags.filter_map(Value::as_str).collect();
@@ -124,16 +124,16 @@ impl World {
         (!enough).then_some((137, ""))
     }
 
-    /// The kubelet shows record and certificates at the start, when the pod changes, and now and then.
+    /// Refreshes the mounted record and certificates: at the start, when the pod changes, and periodically.
     fn refresh(&mut self, pod: &Value, uid: &str) {
-        let told = pod["metadata"]["annotations"].clone();
+        let annotations = pod["metadata"]["annotations"].clone();
         let born = !self.lives.contains_key(uid);
         let tick = self.tick;
         let life = self.lives.entry(uid.to_owned()).or_default();
-        if !born && life.refreshed.0 == told && tick < life.refreshed.1 + LAG {
+        if !born && life.refreshed.0 == annotations && tick < life.refreshed.1 + LAG {
             return;
         }
-        life.refreshed = (told, tick);
+        life.refreshed = (annotations, tick);
         let version = text(&pod["metadata"]["annotations"][VERSION]);
         life.release = versions::etcd(RELEASES, &version).unwrap_or_default();
         let map = self.store.get("configmaps", NAMESPACE, &claim_of(pod));
@@ -147,15 +147,15 @@ impl World {
             life.takes = takes;
             life.quota = quota.map_or(QUOTA, |bytes: u64| bytes >> 20);
             life.closed = pod["metadata"]["labels"][CLOSED].is_string();
-            // What is gone stays mounted as it was.
+            // If a source is deleted, the mounted files stay.
             if let Ok(files) = files {
                 life.files = files;
             }
         }
     }
 
-    /// What Kubernetes tells of pods.
-    pub(super) fn show_pods(&mut self) {
+    /// Updates the status of pods.
+    pub(super) fn update_pod_statuses(&mut self) {
         for pod in self
             .store
             .all("pods")
@@ -180,7 +180,7 @@ impl World {
                             .any(|voter| voter == member)
                 });
             let detached = life.is_none() && self.detached.contains(&claim_of(&pod));
-            // Of one that nobody has started Kubernetes says nothing else.
+            // A pod that has not started has only the condition PodScheduled.
             let waits = life.is_none()
                 && ended.is_null()
                 && !self.is_stuck(&pod)
@@ -188,30 +188,32 @@ impl World {
                 && !detached;
             let about = if waits { "PodScheduled" } else { "Ready" };
             let word = if ready { "True" } else { "False" };
-            // Since when it is so.
+            // Keep the transition time while the condition stays the same.
             let before = &pod["status"]["conditions"][0];
             let since = if before["type"] == about && before["status"] == word {
                 before["lastTransitionTime"].clone()
             } else {
                 json!(self.now().to_string())
             };
-            let mut told = json!([{ "type": about, "status": word, "lastTransitionTime": since }]);
+            let mut conditions =
+                json!([{ "type": about, "status": word, "lastTransitionTime": since }]);
             if waits && node_of(&pod).is_empty() {
-                told[0]["message"] = json!(self.unscheduled(&pod));
+                conditions[0]["message"] = json!(self.unscheduled(&pod));
             }
-            if detached && let Some(told) = told.as_array_mut() {
+            if detached && let Some(conditions) = conditions.as_array_mut() {
                 let about = "PodReadyToStartContainers";
-                told.push(json!({ "type": about, "status": "False", "lastTransitionTime": since }));
+                conditions
+                    .push(json!({ "type": about, "status": "False", "lastTransitionTime": since }));
             }
             let mut status = match (&life, ended.is_null()) {
                 _ if self.is_stuck(&pod) => {
                     let mut last = pod["status"].clone();
-                    last["conditions"] = told;
+                    last["conditions"] = conditions;
                     last
                 }
                 (None, true) if !self.has_image(&pod) => json!({
                     "phase": "Pending",
-                    "conditions": told,
+                    "conditions": conditions,
                     "containerStatuses": [{
                         "name": "cairn", "image": "", "imageID": "", "ready": false, "restartCount": 0,
                         "state": { "waiting": {
@@ -220,11 +222,11 @@ impl World {
                         } },
                     }],
                 }),
-                (None, true) => json!({ "phase": "Pending", "conditions": told }),
+                (None, true) => json!({ "phase": "Pending", "conditions": conditions }),
                 (Some(_), true) => json!({
                     "phase": "Running",
                     "podIP": uid,
-                    "conditions": told,
+                    "conditions": conditions,
                     "containerStatuses": [{
                         "name": "cairn", "image": "", "imageID": "", "ready": ready, "restartCount": 0,
                         "state": { "running": {} },
@@ -233,7 +235,7 @@ impl World {
                 (_, false) => json!({
                     "phase": "Running",
                     "podIP": uid,
-                    "conditions": told,
+                    "conditions": conditions,
                     "containerStatuses": [{
                         "name": "cairn", "image": "", "imageID": "", "ready": false, "restartCount": 1,
                         "state": { "waiting": { "reason": "CrashLoopBackOff" } },
@@ -244,7 +246,7 @@ impl World {
             if !ended.is_null() {
                 status["ended"] = ended;
             }
-            self.store.tell("pods", &name, status);
+            self.store.set_status("pods", &name, status);
         }
     }
 
@@ -252,7 +254,7 @@ impl World {
         self.nodes.is_down(&node_of(pod))
     }
 
-    /// The processes of a node run on, and nobody here reaches them any more; or they are back.
+    /// Partitions the pods of a node, which keep running, or heals the partition.
     pub fn cut_pods_of(&mut self, node: &str, cut: bool) {
         for pod in self.store.all("pods") {
             if node_of(&pod) == node
@@ -263,13 +265,13 @@ impl World {
         }
     }
 
-    /// How many members run beyond the cut.
-    pub fn beyond(&self) -> usize {
+    /// The number of members that run behind a partition.
+    pub fn count_partitioned(&self) -> usize {
         let cut = self.lives.values().filter(|life| life.cut);
         cut.filter(|life| life.runs.is_some()).count()
     }
 
-    /// The processes of a node end.
+    /// Stops the processes on a node.
     pub fn stop_pods_of(&mut self, node: &str) {
         for pod in self.store.all("pods") {
             if node_of(&pod) == node
@@ -293,7 +295,7 @@ pub(super) fn flag(pod: &Value, name: &str) -> Option<String> {
     flags.find_map(|flag| Some(flag.strip_prefix(&start)?.to_owned()))
 }
 
-/// The schemes by which a pod's server is reached: the same for clients and members.
+/// The URL schemes that a pod's server listens on. They are the same for clients and peers.
 fn schemes(pod: &Value) -> BTreeSet<String> {
     let schemes = |name: &str| -> BTreeSet<String> {
         let urls = flag(pod, name).unwrap_or_default();

@@ -1,9 +1,9 @@
-//! The members as the operator reaches them, with etcd's rules for who comes, goes and leads.
+//! The members as the operator reaches them, with etcd's rules for membership changes and leadership.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use operator::{
-    etcd::{Alarm, AlarmKind, Answer, Changed, Entry, Etcd, Hash, Hashes, Member},
+    etcd::{Alarm, AlarmKind, Changed, Entry, Etcd, Hash, Hashes, Member, StatusReport},
     pki::{Shown, reach::Reach},
 };
 use parking_lot::Mutex;
@@ -11,11 +11,11 @@ use record::backup::Report;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{Fate, Life, Summing, World};
+use super::{Fate, HashJob, PodProcess, World};
 
 /// Ticks that a defragmentation takes.
 const DEFRAGMENT: u64 = 2;
-/// Ticks that members need to sum up their keys.
+/// Ticks that members need to hash their keys.
 const SUM: u64 = 3;
 /// Ticks that a learner needs to catch up.
 const CATCH_UP: u64 = 3;
@@ -35,23 +35,23 @@ impl Members {
         }
     }
 
-    /// A server that does not serve yet takes connections and leaves them waiting.
-    async fn wait_in_vain(&self, address: &str, limit: Duration) {
-        let serves = |life: &Life| life.runs.is_some();
+    /// A server that does not serve yet accepts connections but does not respond.
+    async fn hang_until_timeout(&self, address: &str, limit: Duration) {
+        let serves = |life: &PodProcess| life.runs.is_some();
         let waits = self.world.lock().lives.get(address).map(serves) == Some(false);
         if waits {
             sleep(limit).await;
         }
     }
 
-    /// One call, with whatever befalls it.
+    /// Serves one call, with its fault if it gets one.
     async fn call<T>(
         &self,
         changes: bool,
         what: &str,
         serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
     ) -> Result<T, String> {
-        let fate = self.world.lock().meet(changes, what);
+        let fate = self.world.lock().register_call(changes, what);
         match fate {
             Fate::Normal => {
                 if changes {
@@ -80,9 +80,9 @@ impl Members {
     }
 }
 
-/// A cluster with a quorum that one of the addresses is a voter of.
-fn asked(world: &World, reach: &Reach, addresses: &[String]) -> Result<u64, String> {
-    world.know_user(reach)?;
+/// Finds a cluster with a quorum that has a voter at one of the addresses.
+fn find_quorum(world: &World, reach: &Reach, addresses: &[String]) -> Result<u64, String> {
+    world.authenticate(reach)?;
     for address in addresses {
         if let Some((cluster, member)) = world.runs(reach, address)
             && world.leader(cluster).is_some()
@@ -96,7 +96,7 @@ fn asked(world: &World, reach: &Reach, addresses: &[String]) -> Result<u64, Stri
     Err("no voter with a quorum".to_owned())
 }
 
-/// The sums of keys that members have, by address.
+/// The key hashes of members, by address.
 fn sums(world: &World, reach: &Reach, addresses: &[String]) -> Hashes {
     let sums = addresses.iter().filter_map(|address| {
         let (cluster, member) = world.runs(reach, address)?;
@@ -119,8 +119,8 @@ impl Etcd for Members {
         }
     }
 
-    async fn shows(&self, address: &str, limit: Duration) -> Result<Shown, String> {
-        self.wait_in_vain(address, limit).await;
+    async fn fetch_certificates(&self, address: &str, limit: Duration) -> Result<Shown, String> {
+        self.hang_until_timeout(address, limit).await;
         self.call(false, "shows", |world| {
             let life = world.lives.get(address).ok_or("cannot connect")?;
             let files = life.files.as_ref().filter(|_| life.runs.is_some());
@@ -135,11 +135,11 @@ impl Etcd for Members {
             .await
     }
 
-    async fn status(&self, address: &str, limit: Duration) -> Result<Answer, String> {
-        self.wait_in_vain(address, limit).await;
+    async fn status(&self, address: &str, limit: Duration) -> Result<StatusReport, String> {
+        self.hang_until_timeout(address, limit).await;
         self.call(false, "status", |world| {
             let (cluster, member) = world.runs(&self.reach, address).ok_or("cannot connect")?;
-            world.know_user(&self.reach)?;
+            world.authenticate(&self.reach)?;
             let learner = !world.clusters[&cluster]
                 .voters()
                 .any(|voter| voter == member);
@@ -156,7 +156,7 @@ impl Etcd for Members {
                 0
             };
             let space = &world.clusters[&cluster].space;
-            Ok(Answer {
+            Ok(StatusReport {
                 cluster_id: cluster,
                 member_id: member,
                 leader: world.leader(cluster).unwrap_or_default(),
@@ -168,14 +168,14 @@ impl Etcd for Members {
                 learner,
                 raft_index: committed,
                 raft_term: 2,
-                // Rules on sizes hold for members that say nothing of it, too.
+                // The rules for sizes must also work for members that do not report this.
                 snapshot_room: None,
                 last_entry: Some(Entry {
                     term: 2,
                     index: committed + unknown,
                 }),
                 storage: world.clusters[&cluster].level.form(),
-                descends_to: world.clusters[&cluster].level.goal(),
+                downgrade_target: world.clusters[&cluster].level.goal(),
                 errors: space
                     .alarms
                     .iter()
@@ -188,15 +188,15 @@ impl Etcd for Members {
 
     async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, String> {
         self.call(false, "members", |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             Ok(world.clusters[&cluster].members.clone())
         })
         .await
     }
 
-    async fn authenticates(&self, addresses: &[String]) -> Result<bool, String> {
+    async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, String> {
         self.call(false, "authenticates", |world| {
-            asked(world, &self.reach, addresses)?;
+            find_quorum(world, &self.reach, addresses)?;
             Ok(world.authenticates)
         })
         .await
@@ -204,9 +204,9 @@ impl Etcd for Members {
 
     async fn add_learner(&self, addresses: &[String], peer_url: &str) -> Result<Changed, String> {
         self.call(true, &format!("add {peer_url}"), |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             let running = world.running(cluster);
-            let id = world.fresh();
+            let id = world.allocate_id();
             let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
             if members.iter().any(|member| member.peer_urls[0] == peer_url) {
                 return Ok(Changed::Done);
@@ -215,7 +215,7 @@ impl Etcd for Members {
             let (up, voters) = voters.fold((0, 0_usize), |(up, voters), member| {
                 (up + usize::from(running.contains(&member.id)), voters + 1)
             });
-            // etcd's rule: those that are connected must be a quorum of one more.
+            // etcd's rule: the connected members must be a quorum of the cluster with one more voter.
             let few = voters > 1 && up < voters.div_ceil(2) + 1;
             let learners = members.iter().filter(|member| member.learner).count();
             if few || learners >= 2 {
@@ -234,7 +234,7 @@ impl Etcd for Members {
 
     async fn promote(&self, addresses: &[String], id: u64) -> Result<Changed, String> {
         self.call(true, &format!("promote {id}"), |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             let up = world.has_caught_up(cluster, id);
             let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
             let member = members
@@ -246,21 +246,21 @@ impl Etcd for Members {
             }
             member.learner = false;
             if world.leader(cluster).is_none() {
-                world.break_promise("a promotion took the quorum".to_owned());
+                world.record_violation("a promotion took the quorum".to_owned());
             }
             Ok(Changed::Done)
         })
         .await
     }
 
-    async fn move_member(
+    async fn update_peer_url(
         &self,
         addresses: &[String],
         id: u64,
         peer_url: &str,
     ) -> Result<Changed, String> {
         self.call(true, &format!("call {id} by {peer_url}"), |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
             let member = members.iter_mut().find(|member| member.id == id);
             member.ok_or("no such member")?.peer_urls = vec![peer_url.to_owned()];
@@ -271,7 +271,7 @@ impl Etcd for Members {
 
     async fn remove(&self, addresses: &[String], id: u64) -> Result<Changed, String> {
         self.call(true, &format!("remove {id}"), |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             let running = world.running(cluster);
             let leader = world.leader(cluster);
             let members = &world.clusters.get(&cluster).ok_or("gone")?.members;
@@ -281,7 +281,7 @@ impl Etcd for Members {
             let voters = members.iter().filter(|member| !member.learner).count();
             let up = |member: &&Member| !member.learner && running.contains(&member.id);
             let healthy = members.iter().filter(up).count();
-            // etcd's rule: those that are connected must be a quorum without it.
+            // etcd's rule: the connected members must be a quorum without this one.
             let left = healthy - usize::from(running.contains(&id) && !member.learner);
             if !member.learner && running.contains(&id) && left < 1 + (voters - 1) / 2 {
                 return Ok(Changed::NotYet);
@@ -290,10 +290,10 @@ impl Etcd for Members {
             world.check_surplus(cluster, &member);
             let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
             members.retain(|member| member.id != id);
-            // Its pod is ready for a while yet.
+            // Its pod stays Ready for a while.
             world.check_budget(cluster);
             if world.leader(cluster).is_none() {
-                world.break_promise("a removal took the quorum".to_owned());
+                world.record_violation("a removal took the quorum".to_owned());
             }
             Ok(Changed::Done)
         })
@@ -306,7 +306,7 @@ impl Etcd for Members {
     }
 
     async fn move_leader(&self, leader: &str, to: u64) -> Result<Changed, String> {
-        self.call(true, &format!("move the lead to {to}"), |world| {
+        self.call(true, &format!("transfer leadership to {to}"), |world| {
             let (cluster, member) = world.runs(&self.reach, leader).ok_or("cannot connect")?;
             if world.leader(cluster) != Some(member) {
                 return Ok(Changed::NotYet);
@@ -328,7 +328,7 @@ impl Etcd for Members {
 
     async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, String> {
         self.call(false, "alarms", |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             let alarms = world.clusters[&cluster].space.alarms.iter();
             Ok(alarms.copied().collect())
         })
@@ -337,7 +337,7 @@ impl Etcd for Members {
 
     async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<Changed, String> {
         self.call(true, &format!("disarm {alarm:?}"), |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             let quotas = world.quotas(cluster);
             let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
             let wrong = &cluster.space.wrong;
@@ -347,7 +347,7 @@ impl Etcd for Members {
             };
             cluster.space.alarms.remove(&alarm);
             if early {
-                world.break_promise(format!("{alarm:?} was taken back too early"));
+                world.record_violation(format!("{alarm:?} was disarmed too early"));
             }
             Ok(Changed::Done)
         })
@@ -356,16 +356,16 @@ impl Etcd for Members {
 
     async fn downgrade(&self, addresses: &[String], to: Option<&str>) -> Result<Changed, String> {
         self.call(true, &format!("go down to {to:?}"), |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
-            cluster.level.go_down(to)
+            cluster.level.set_downgrade(to)
         })
         .await
     }
 
     async fn compact(&self, addresses: &[String], revision: i64) -> Result<Changed, String> {
         self.call(true, &format!("compact {revision}"), |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
             if revision > cluster.space.revision {
                 return Err("a future revision".to_owned());
@@ -383,7 +383,7 @@ impl Etcd for Members {
 
     async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, String> {
         self.call(false, "is compacted", |world| {
-            let cluster = asked(world, &self.reach, addresses)?;
+            let cluster = find_quorum(world, &self.reach, addresses)?;
             Ok(world.clusters[&cluster].space.compacted >= revision)
         })
         .await
@@ -395,10 +395,10 @@ impl Etcd for Members {
         alarms: &[Alarm],
     ) -> Result<Option<Hashes>, String> {
         self.call(false, "hashes", |world| {
-            let same = |known: &Summing| known.addresses == addresses && known.alarms == alarms;
+            let same = |known: &HashJob| known.addresses == addresses && known.alarms == alarms;
             let known = world.summing.take().filter(|(known, _)| same(known));
             let (known, until) = known.unwrap_or_else(|| {
-                let begun = Summing {
+                let begun = HashJob {
                     addresses: addresses.to_vec(),
                     alarms: alarms.to_vec(),
                     sums: sums(world, &self.reach, addresses),
@@ -416,7 +416,7 @@ impl Etcd for Members {
 }
 
 impl World {
-    /// What a member does when it is told to give back space; and who may be told.
+    /// Defragments a member, and checks that the operator was allowed to request it.
     fn defragment(&mut self, reach: &Reach, address: &str) -> Result<Changed, String> {
         let (cluster, member) = self.runs(reach, address).ok_or("cannot connect")?;
         let running = self.running(cluster);
@@ -426,11 +426,11 @@ impl World {
         let line = members.iter().find(|line| line.id == member);
         let line = line.ok_or("gone")?;
         let name = line.name.clone();
-        // One without a vote cannot lead in its place.
+        // A learner cannot take over leadership.
         let (alone, learner) = (own.voters().count() == 1, line.learner);
         let well = members.iter().all(|line| running.contains(&line.id));
-        // While there is no space nobody writes, and a member answers reads meanwhile: writes must not wait
-        // for who is away.
+        // During a NOSPACE alarm no client writes, and a member serves reads while it is defragmented. So a missing
+        // member must not delay the return of writes.
         let mut alarms = own.space.alarms.iter();
         let may = well || alarms.any(|alarm| alarm.kind == AlarmKind::NoSpace);
         let busy = self.defragmenting.filter(|(_, until)| self.tick < *until);
@@ -444,7 +444,7 @@ impl World {
             ),
         ] {
             if broken {
-                self.break_promise(format!("{name} was defragmented {what}"));
+                self.record_violation(format!("{name} was defragmented {what}"));
             }
         }
         match self.defragmenting {
@@ -480,8 +480,8 @@ impl World {
         members.any(|line| line.id == member && names.contains(&line.name))
     }
 
-    /// With authentication on only a certificate says who we are.
-    fn know_user(&self, reach: &Reach) -> Result<(), String> {
+    /// With authentication enabled, only a client certificate identifies the operator.
+    fn authenticate(&self, reach: &Reach) -> Result<(), String> {
         if self.authenticates && !reach.is_secure() {
             Err("etcdserver: user name is empty".to_owned())
         } else {
@@ -489,7 +489,7 @@ impl World {
         }
     }
 
-    /// The member at an address, if it takes our certificate.
+    /// The member at an address, if it accepts the operator's connection.
     fn runs(&self, reach: &Reach, address: &str) -> Option<(u64, u64)> {
         let life = self.lives.get(address)?;
         let taken = match (reach.is_secure(), &life.files) {

@@ -1,4 +1,4 @@
-//! What people and mishaps do to a cluster, and what tests ask of it.
+//! User actions and failures that affect a cluster, and queries for tests.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::model::{NAME, space::Space};
 use super::{Cluster, Disk, NAMESPACE, World, text};
 
 impl World {
-    /// Somebody deletes a pod.
+    /// Deletes a pod. On a failed node it stays Terminating.
     pub fn delete_pod(&mut self, name: &str) {
         let key = ("pods".to_owned(), NAMESPACE.to_owned(), name.to_owned());
         let pod = self.store.objects.get(&key);
@@ -30,14 +30,14 @@ impl World {
         }
     }
 
-    /// Somebody deletes all pods at once.
+    /// Deletes all pods at once.
     pub fn delete_all_pods(&mut self) {
         for pod in self.store.all("pods") {
             self.delete_pod(&text(&pod["metadata"]["name"]));
         }
     }
 
-    /// Somebody deletes a claim: it goes when its pod does.
+    /// Deletes a PVC. It is removed when its pod is.
     pub fn delete_claim(&mut self, name: &str) {
         self.store
             .change("persistentvolumeclaims", NAMESPACE, name, |claim| {
@@ -45,7 +45,7 @@ impl World {
             });
     }
 
-    /// A member's disk answers with errors, maybe only as its pod has it mounted now.
+    /// Makes a member's volume return I/O errors, optionally only for the current pod's mount.
     pub fn break_disk(&mut self, name: &str, only_as_mounted: bool) {
         let pod = self.store.get("pods", NAMESPACE, &format!("{name}-0"));
         let pod = pod.map(|pod| text(&pod["metadata"]["uid"]));
@@ -53,7 +53,7 @@ impl World {
         self.bad_disks.insert(name.to_owned(), pod);
     }
 
-    /// What is behind a claim is gone: Kubernetes says so of it.
+    /// Marks a PVC as Lost, as Kubernetes does when its volume is gone.
     pub fn lose_disk(&mut self, name: &str) {
         self.store
             .change("persistentvolumeclaims", NAMESPACE, name, |claim| {
@@ -61,7 +61,7 @@ impl World {
             });
     }
 
-    /// Somebody empties a disk.
+    /// Erases the data on a volume.
     pub fn empty_disk(&mut self, claim: &str) {
         let uid = self.store.get("persistentvolumeclaims", NAMESPACE, claim);
         let uid = uid
@@ -70,19 +70,19 @@ impl World {
         self.disks.insert(uid, Disk::default());
     }
 
-    /// The disk of a member is another member's.
-    pub fn mistake_disk(&mut self, member: &str) {
+    /// Gives a member's volume the identity of another member.
+    pub fn mislabel_disk(&mut self, member: &str) {
         let claim = self.store.get("persistentvolumeclaims", NAMESPACE, member);
         let uid = text(&claim.unwrap()["metadata"]["uid"]);
         let identity = &mut self.disks.get_mut(&uid).unwrap().identity;
         identity.as_mut().unwrap().member = "db-9".to_owned();
     }
 
-    /// The disk of a member comes from another cluster, which it alone is.
-    pub fn graft(&mut self, member: &str) {
+    /// Gives a member's volume the data of another cluster, in which it is the only member.
+    pub fn graft_foreign_data(&mut self, member: &str) {
         let claim = self.store.get("persistentvolumeclaims", NAMESPACE, member);
         let uid = text(&claim.unwrap()["metadata"]["uid"]);
-        let (cluster, id) = (self.fresh(), self.fresh());
+        let (cluster, id) = (self.allocate_id(), self.allocate_id());
         let alone = Member {
             id,
             name: member.to_owned(),
@@ -97,22 +97,22 @@ impl World {
         self.disks.get_mut(&uid).unwrap().data = Some((cluster, id));
     }
 
-    /// Somebody writes until the databases are full, mostly of what is history.
+    /// Fills the databases up to the quota, mostly with history.
     pub fn fill(&mut self) {
         for cluster in self.clusters.values_mut() {
             cluster.space.fill(100, 950);
         }
     }
 
-    /// Somebody takes a member out of etcd's list.
+    /// Removes a member from etcd's member list manually.
     pub fn remove_member(&mut self, name: &str) {
         for cluster in self.clusters.values_mut() {
             cluster.members.retain(|member| member.name != name);
         }
     }
 
-    /// Somebody changes where the others reach a member (`etcdctl member update`).
-    pub fn call_member(&mut self, name: &str, url: &str) {
+    /// Changes a member's peer URL, as `etcdctl member update` does.
+    pub fn set_peer_url(&mut self, name: &str, url: &str) {
         let members = self.clusters.values_mut();
         for member in members.flat_map(|cluster| &mut cluster.members) {
             if member.name == name {
@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// Whether the others go on when a member is taken out by hand: etcd itself refuses otherwise.
+    /// Whether the others keep a quorum if a member is removed manually. Otherwise etcd refuses the removal.
     pub fn may_remove(&self, name: &str) -> bool {
         let running: BTreeSet<u64> = self
             .lives
@@ -140,12 +140,12 @@ impl World {
                 })
                 .collect();
             let up = others.iter().filter(|id| running.contains(id)).count();
-            // Who is right when keys differ is what most have.
+            // With corrupt members, the majority is needed to decide which keys are correct.
             named && up > others.len() / 2 && cluster.space.wrong.is_empty()
         })
     }
 
-    /// Whether a member's data can be lost, and all others together still have a quorum with theirs.
+    /// Whether the members with intact data are still a quorum if this member loses its data.
     pub fn can_lose(&self, name: &str) -> bool {
         let claims = self.store.all("persistentvolumeclaims").into_iter();
         let claims = claims.filter(|claim| claim["metadata"]["deletionTimestamp"].is_null());
@@ -164,7 +164,7 @@ impl World {
         })
     }
 
-    /// All members restart, one of them without its data. Nothing happens while the others lack a quorum of them.
+    /// Restarts all members, this one without its data. Does nothing if that would lose the quorum.
     pub fn restart_without(&mut self, name: &str) -> bool {
         let may = self.can_lose(name);
         if may {
@@ -190,7 +190,7 @@ impl World {
         names
     }
 
-    /// Where others reach the members of the only cluster, in the order of their names.
+    /// The peer URLs of the only cluster's members, ordered by name.
     pub fn peer_urls(&self) -> Vec<String> {
         let members = self.clusters.values().flat_map(|cluster| &cluster.members);
         let mut members: Vec<&Member> = members.collect();
@@ -200,14 +200,16 @@ impl World {
     }
 
     /// A condition of the cluster.
-    pub fn told(&self, name: &str) -> Condition {
+    pub fn condition(&self, name: &str) -> Condition {
         let status = self.cluster(NAME).unwrap().status.unwrap();
         let mut conditions = status.conditions.into_iter();
-        conditions.find(|told| told.type_ == name).unwrap()
+        conditions
+            .find(|condition| condition.type_ == name)
+            .unwrap()
     }
 
     /// The name of the only cluster's leader.
-    pub fn leads(&self) -> String {
+    pub fn leader_name(&self) -> String {
         let (id, cluster) = self.clusters.iter().next().unwrap();
         let leader = self.leader(*id);
         let mut members = cluster.members.iter();
@@ -223,13 +225,13 @@ impl World {
         (&mut cluster.space, member)
     }
 
-    /// Whether no member has room in its database that nothing uses.
+    /// Whether no database has free space.
     pub fn is_packed(&self) -> bool {
         let mut clusters = self.clusters.values();
         clusters.all(|cluster| cluster.space.is_packed())
     }
 
-    /// Nothing is left of members that have gone but, maybe, their disks.
+    /// Whether removed members have left no objects, except possibly their PVCs.
     pub fn is_tidy(&self, members: usize) -> bool {
         let count = |plural| self.store.all(plural).len();
         let budgets = self.store.all("poddisruptionbudgets");

@@ -1,4 +1,4 @@
-//! The promises: what the operator must not do, and what holds at each tick.
+//! The invariants: what the operator must not do, and what must hold at each tick.
 
 use operator::etcd::Member;
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{NAMESPACE, World, is_ready, text};
 
 impl World {
-    /// Promises that hold at each tick.
+    /// Checks the invariants that hold at each tick.
     pub(super) fn check(&mut self) {
         self.check_certificates();
         self.check_calls();
@@ -19,7 +19,7 @@ impl World {
                 .filter(|member| member.learner)
                 .count();
             if learners > 2 {
-                self.break_promise(format!("{learners} learners at once"));
+                self.record_violation(format!("{learners} learners at once"));
             }
             self.check_budget(id);
         }
@@ -27,7 +27,7 @@ impl World {
             let selector = &service["spec"]["selector"];
             let name = text(&service["metadata"]["name"]);
             if name.ends_with("-client") && selector["cairn.dev/serving"] != "true" {
-                self.break_promise(format!("{name} selects more than voters"));
+                self.record_violation(format!("{name} selects more than voters"));
             }
         }
         for pod in self.store.all("pods") {
@@ -40,13 +40,13 @@ impl World {
                         .any(|voter| voter == member)
                 });
                 if !votes {
-                    self.break_promise("clients reach a learner".to_owned());
+                    self.record_violation("clients reach a learner".to_owned());
                 }
             }
         }
     }
 
-    /// A member that ends has handed the lead over, and the others go on without it.
+    /// Checks that a restarted member has transferred leadership, and that the others keep a quorum.
     pub(super) fn check_restart(&mut self, pod: &Value) {
         let name = text(&pod["metadata"]["name"]);
         let life = self.lives.get(&text(&pod["metadata"]["uid"]));
@@ -59,7 +59,7 @@ impl World {
             return;
         }
         if leader == Some(member) {
-            self.break_promise(format!("the leader {name} was restarted"));
+            self.record_violation(format!("the leader {name} was restarted"));
         }
         let others = self.running(cluster).len() - 1;
         if self.clusters[&cluster]
@@ -67,12 +67,12 @@ impl World {
             .any(|voter| voter == member)
             && others <= voters / 2
         {
-            self.break_promise(format!("the restart of {name} took the quorum"));
+            self.record_violation(format!("the restart of {name} took the quorum"));
         }
     }
 
-    /// The operator deletes something: nothing that a member of a cluster still needs.
-    pub fn watch_deletion(&mut self, method: &http::Method, path: &str) {
+    /// Checks that the operator deletes nothing that a cluster member still needs.
+    pub fn check_deletion(&mut self, method: &http::Method, path: &str) {
         let parts: Vec<&str> = path.rsplit('/').collect();
         let &[name, plural, ..] = parts.as_slice() else {
             return;
@@ -84,7 +84,7 @@ impl World {
                     && pod["metadata"]["labels"]["cairn.dev/serving"] == "true"
             };
             if pod.is_some_and(|pod| serves(pod)) {
-                self.break_promise(format!("{name} serves and was deleted past its budget"));
+                self.record_violation(format!("{name} serves and was deleted past its budget"));
             }
         }
         if *method != http::Method::DELETE
@@ -106,28 +106,28 @@ impl World {
         }
         let members = self.clusters.get(&cluster).map(|cluster| &cluster.members);
         if members.is_some_and(|members| members.iter().any(|line| line.id == member)) {
-            self.break_promise(format!("{plural} {name} of a member was deleted"));
+            self.record_violation(format!("{plural} {name} of a member was deleted"));
         }
     }
 
-    /// What the operator says of a cluster, in its status and in events, is said for people.
-    pub(super) fn check_words(&mut self, what: &str, object: &Value) {
+    /// Checks that the messages in a cluster's status and events are readable for users.
+    pub(super) fn check_messages(&mut self, what: &str, object: &Value) {
         let status = &object["status"];
         let conditions = status["conditions"].as_array().into_iter().flatten();
         let members = status["members"].as_array().into_iter().flatten();
-        let said = conditions.chain(members).map(|told| &told["message"]);
+        let said = conditions.chain(members).map(|item| &item["message"]);
         let said = said.chain([&object["note"]]).filter_map(Value::as_str);
-        let wrong = said.filter_map(|said| Some(format!("{:?} in {said}", slip(said)?)));
+        let wrong = said.filter_map(|said| Some(format!("{:?} in {said}", find_slip(said)?)));
         let wrong: Vec<String> = wrong.collect();
         if let Some(wrong) = wrong
             .first()
             .filter(|_| what.contains("etcdclusters") || what.contains("events"))
         {
-            self.break_promise(format!("a message for people has {wrong}"));
+            self.record_violation(format!("a message for people has {wrong}"));
         }
     }
 
-    /// Members reach each other at the URLs of etcd's list, and clients reach them as they are used to.
+    /// Checks that members reach each other at the URLs in etcd's member list, and that clients can use their schemes.
     fn check_calls(&mut self) {
         let mut wrong = Vec::new();
         for life in self.lives.values() {
@@ -151,7 +151,7 @@ impl World {
             });
             if scheme == "https" && bare {
                 wrong.push(format!(
-                    "somebody without a certificate has to call {}",
+                    "a member without a certificate has to call {}",
                     line.name
                 ));
             }
@@ -164,14 +164,14 @@ impl World {
             }
         }
         if let Some(wrong) = wrong.pop() {
-            self.break_promise(wrong);
+            self.record_violation(wrong);
         }
     }
 
-    /// A leader hands over before it leaves, and clients have been led away from who does.
+    /// Checks that a removed member is not the leader and no longer gets client traffic.
     pub(super) fn check_removal(&mut self, member: &Member, leader: Option<u64>, left: usize) {
         if leader == Some(member.id) && left > 0 {
-            self.break_promise(format!("the leader {} was removed", member.name));
+            self.record_violation(format!("the leader {} was removed", member.name));
         }
         let serving = self.store.all("pods").into_iter().any(|pod| {
             let life = self.lives.get(&text(&pod["metadata"]["uid"]));
@@ -180,11 +180,12 @@ impl World {
                 && pod["metadata"]["labels"]["cairn.dev/serving"] == "true"
         });
         if serving {
-            self.break_promise(format!("clients reach {} when it is removed", member.name));
+            self.record_violation(format!("clients reach {} when it is removed", member.name));
         }
     }
 
-    /// Nobody who serves leaves before there are more than are asked for, unless its keys may be wrong.
+    /// Checks that a serving member is removed only if there are more voters than desired, or if its keys may be
+    /// corrupt.
     pub(super) fn check_surplus(&mut self, cluster: u64, member: &Member) {
         let Some(asked) = self
             .cluster(crate::model::NAME)
@@ -197,14 +198,14 @@ impl World {
         let serves = !member.learner && self.running(cluster).contains(&member.id);
         if serves && wrong.is_empty() && voters <= usize::try_from(asked).unwrap_or_default() {
             let what = format!("{} served and left, one of {voters}", member.name);
-            self.break_promise(what);
+            self.record_violation(what);
         }
     }
 
-    /// While several vote, no eviction may take the quorum.
+    /// Checks that no eviction can break the quorum of a cluster with several voters.
     pub(super) fn check_budget(&mut self, cluster: u64) {
         let voters: Vec<u64> = self.clusters[&cluster].voters().collect();
-        // Others that are ready could stay in place of voters.
+        // Ready pods of non-voters could satisfy the budget in place of voters.
         let pods = self.store.all("pods").into_iter();
         let others = pods.filter(|pod| {
             let life = self.lives.get(&text(&pod["metadata"]["uid"]));
@@ -213,7 +214,7 @@ impl World {
             other && is_ready(pod)
         });
         let (voters, others) = (voters.len(), others.count());
-        // Of clusters whose object is gone nothing is promised.
+        // The invariant does not apply if the EtcdCluster is deleted.
         let uid = self.disks.values().find_map(|disk| {
             let own = disk.data.is_some_and(|(of, _)| of == cluster);
             disk.identity
@@ -225,7 +226,7 @@ impl World {
         let lives = lives
             .iter()
             .any(|object| Some(text(&object["metadata"]["uid"])) == uid);
-        // Nobody has a pod that could be evicted.
+        // A hibernated cluster has no pod to evict.
         let sets = self.store.all("statefulsets");
         let asleep = sets.iter().all(|set| set["spec"]["replicas"] == 0);
         if voters < 2 || !self.archive.is_in_use(cluster) || !lives || asleep {
@@ -241,23 +242,24 @@ impl World {
             let what = format!(
                 "{voters} members vote, {others} others are ready and the budget keeps {least:?}"
             );
-            self.break_promise(what);
+            self.record_violation(what);
         }
     }
 }
 
-/// What no message for people has: dumps of the program's own types, and words that were put together without a look.
+/// Fragments that no user-facing message may contain: debug output of Rust types, and punctuation from careless
+/// concatenation.
 const SLIPS: [&str; 9] = [
     "{ ", "Some(", "None", "Err(", "..", ". .", "  ", ": ;", "\n",
 ];
 
-/// What a message has of these.
-pub fn slip(message: &str) -> Option<&'static str> {
+/// The first of [`SLIPS`] that a message contains.
+pub fn find_slip(message: &str) -> Option<&'static str> {
     let mut slips = SLIPS.into_iter();
     slips.find(|slip| message.contains(slip))
 }
 
-/// How many pods a budget keeps of so many.
+/// The number of pods that a PodDisruptionBudget keeps available, out of `pods`.
 pub(super) fn kept(budget: &Value, pods: usize) -> Option<u64> {
     let most = budget["spec"]["maxUnavailable"].as_u64();
     let least = most.map(|most| (pods as u64).saturating_sub(most));

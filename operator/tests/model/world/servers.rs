@@ -1,4 +1,4 @@
-//! What `cairn` does when it starts: the bootstrap guard's own function decides.
+//! Models the start of `cairn`, with the real decision function of its bootstrap guard.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::model::level::Level;
 use super::{Cluster, Disk, NAMESPACE, World, claim_of, kubelets::flag, text};
 
 impl World {
-    /// What `cairn` does when it starts.
+    /// Starts the server of a pod.
     pub(super) fn start(&mut self, pod: &Value, uid: &str, claim_uid: &str) {
         let environment = pod["spec"]["containers"][0]["env"]
             .as_array()
@@ -46,8 +46,8 @@ impl World {
             .data
             .is_some_and(|(_, member)| self.given_up.contains(&member));
         if decision == Decision::Run && given_up {
-            // With others like it, it would be the cluster that it was.
-            self.break_promise(format!("{} was given up and runs again", own.member));
+            // With the other discarded members, it could form the old cluster again.
+            self.record_violation(format!("{} was discarded and runs again", own.member));
         }
         let decision = match decision {
             Decision::Run if removed => Decision::Refuse(Refusal::Removed),
@@ -61,7 +61,7 @@ impl World {
                     let url = flag(pod, "initial-advertise-peer-urls");
                     let line = format!("{}={}", own.member, url.unwrap_or_default());
                     if !record.initial_cluster.split(',').any(|other| other == line) {
-                        self.break_promise(format!("a record has another URL than {line}"));
+                        self.record_violation(format!("a record has another URL than {line}"));
                         return;
                     }
                     self.begin(record, &own, claim_uid);
@@ -85,9 +85,9 @@ impl World {
         let level = data.map(|(cluster, _)| self.clusters[&cluster].level.clone());
         if release
             .zip(level.as_ref())
-            .is_some_and(|(own, level)| !level.lets_in(own))
+            .is_some_and(|(own, level)| !level.admits(own))
         {
-            self.break_promise(format!("a server of etcd {release:?} starts at {level:?}"));
+            self.record_violation(format!("a server of etcd {release:?} starts at {level:?}"));
             return;
         }
         if let Some(life) = self.lives.get_mut(uid) {
@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// A member makes what it has the whole cluster.
+    /// Forces a new cluster from one member's data.
     fn force(&mut self, uid: &str, claim_uid: &str, record: String) {
         let disk = self.disks.entry(claim_uid.to_owned()).or_default();
         let (Some((cluster, member)), Some(identity)) = (disk.data, &mut disk.identity) else {
@@ -105,9 +105,9 @@ impl World {
         identity.last_record_id = Some(record);
         let data = disk.data;
         let mut lives = self.lives.values().filter_map(|life| life.runs);
-        let others = lives.any(|(of, who)| of == cluster && who != member);
+        let others = lives.any(|(of, id)| of == cluster && id != member);
         if others && !self.splits {
-            self.break_promise("one went on alone while others run".to_owned());
+            self.record_violation("a member forced a new cluster while others run".to_owned());
         }
         if let Some(cluster) = self.clusters.get_mut(&cluster) {
             let (own, others) = std::mem::take(&mut cluster.members)
@@ -116,8 +116,9 @@ impl World {
             cluster.members = own;
             let others: Vec<Member> = others;
             if others.is_empty() {
-                // What was written since may be lost by it.
-                self.broken.push("a member went on alone twice".to_owned());
+                // A second force could lose what was written after the first.
+                self.broken
+                    .push("a member forced a new cluster twice".to_owned());
             }
             self.given_up.extend(others.iter().map(|line| line.id));
         }
@@ -136,7 +137,7 @@ impl World {
             .find(|(name, _)| *name == own.member)
             .map(|(_, url)| url.clone())
         else {
-            self.break_promise(format!("the record of {} does not name it", own.member));
+            self.record_violation(format!("the record of {} does not name it", own.member));
             return;
         };
         let data = match record.action {
@@ -169,12 +170,12 @@ impl World {
         *count += 1;
         if *count > 1 {
             let what = format!("a second cluster was founded for {}", own.cluster_uid);
-            self.break_promise(what);
+            self.record_violation(what);
         }
         if !record.token.contains(&own.cluster_uid) {
-            self.break_promise("the token could be another cluster's".to_owned());
+            self.record_violation("the token could be another cluster's".to_owned());
         }
-        let (cluster, member) = (self.fresh(), self.fresh());
+        let (cluster, member) = (self.allocate_id(), self.allocate_id());
         let release = self.lives.get(&own.uid).map(|life| life.release);
         let seed = Member {
             id: member,
@@ -220,8 +221,8 @@ impl World {
             let before = std::mem::replace(&mut member.name, own.member.clone());
             let found = (id, member.id);
             if !before.is_empty() {
-                let what = format!("{before} joined anew with an empty disk");
-                self.break_promise(what);
+                let what = format!("{before} joined again with an empty disk");
+                self.record_violation(what);
             }
             return Some(found);
         }

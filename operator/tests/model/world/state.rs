@@ -1,4 +1,4 @@
-//! What there is at a moment, as far as it has a say in what comes.
+//! Hashes the part of the world's state that affects the future.
 
 use std::{
     fmt::{self, Debug, Write},
@@ -7,7 +7,7 @@ use std::{
 
 use super::World;
 
-/// Takes in what a value shows of itself.
+/// Feeds a value's formatted output to a hasher.
 struct Shown<'a, H>(&'a mut H);
 
 impl<H: Hasher> Write for Shown<'_, H> {
@@ -48,10 +48,10 @@ impl Hash for World {
             splits,
             founded,
             next_id,
-            // Only spare work, or random keys.
+            // Caches and random keys.
             booked: _,
             mints: _,
-            // A fault is met once, and these are what was.
+            // A fault is injected only once, and the rest is history.
             fault: _,
             calls: _,
             changes: _,
@@ -93,7 +93,7 @@ impl Hash for World {
 }
 
 impl World {
-    /// Whether the fault, if there is one, is behind it.
+    /// Whether the fault, if there is one, has been injected.
     pub fn has_met_fault(&self) -> bool {
         self.fault.is_none_or(|fault| {
             if fault.changes {

@@ -11,7 +11,7 @@ use crate::{
     format::{HEADER, Meta},
 };
 
-/// A file that tells how much was read of it.
+/// A file that counts the bytes read from it.
 struct Counted<'a> {
     bytes: &'a [u8],
     read: Cell<usize>,
@@ -165,14 +165,14 @@ fn find(file: &[u8], kind: u16) -> usize {
     found.unwrap()
 }
 
-/// Damages a good file, and says what the check has to say of it.
+/// Damages a good file, and returns the check's error and the text that must name the page.
 fn refused(damage: impl FnOnce(&mut Vec<u8>) -> usize) -> (String, String) {
     let mut file = write(&content());
     read_all(&file).unwrap();
     let page = damage(&mut file);
     fix_checksums(&mut file);
-    let said = read_all(&file).unwrap_err().to_string();
-    (said, format!("page {page} is damaged"))
+    let message = read_all(&file).unwrap_err().to_string();
+    (message, format!("page {page} is damaged"))
 }
 
 #[test]
@@ -184,10 +184,10 @@ fn damage_is_named_with_its_page() {
     let high_water = write(&content()).len() / PAGE_BYTES;
     let branch = find(&write(&content()), 1);
     let check = |says: &str, damage: &dyn Fn(&mut Vec<u8>) -> usize| {
-        let (said, page) = refused(damage);
-        assert!(said.contains(&page), "{said}, not {page}");
-        assert!(said.contains(says), "{said}, not {says}");
-        assert!(said.contains("another copy"), "{said}");
+        let (message, page) = refused(damage);
+        assert!(message.contains(&page), "{message}, not {page}");
+        assert!(message.contains(says), "{message}, not {says}");
+        assert!(message.contains("another copy"), "{message}");
     };
     check("calls itself page 9999", &|file| set(file, 3, 0, 9999));
     check("no leaf or branch", &|file| {
@@ -217,7 +217,7 @@ fn damage_is_named_with_its_page() {
         3
     });
     // A branch that points to itself, to one child twice, and out of the file.
-    check("below of itself", &|file| {
+    check("its own ancestor", &|file| {
         set(file, branch, HEADER + 8, branch as u64)
     });
     check("in use in two places", &|file| {
@@ -265,7 +265,7 @@ fn damage_is_named_with_its_page() {
     });
 }
 
-/// What the check finds, the rows say too where it concerns them: they end there.
+/// Reading the rows finds the same faults as the check, where they affect rows, and stops there.
 #[test]
 fn rows_end_at_the_first_fault() {
     let mut file = write(&content());
@@ -306,7 +306,7 @@ fn the_newer_valid_meta_page_counts() {
 }
 
 #[test]
-fn meta_pages_of_other_formats_are_told() {
+fn meta_pages_of_other_formats_are_reported() {
     let file = write(&Content::new());
     let meta = &file[HEADER..HEADER + 64];
     assert_eq!(Meta::get(meta).unwrap().page_bytes, 4096);

@@ -7,14 +7,14 @@ use crate::{
     Error, MAX_BUCKETS, MAX_KEY_BYTES, MAX_ROW_BYTES, MAX_VALUE_BYTES, PAGE_BYTES, Planner, Writer,
 };
 
-fn said<T>(result: Result<T, Error>) -> String {
+fn error_text<T>(result: Result<T, Error>) -> String {
     result.err().unwrap().to_string()
 }
 
 #[test]
 fn what_is_too_long_or_too_short_is_refused_at_once() {
     let mut planner = Planner::new();
-    let refused = said(planner.row(b"k", 0));
+    let refused = error_text(planner.row(b"k", 0));
     assert!(refused.contains("before any bucket"), "{refused}");
     assert!(planner.bucket(b"").is_err());
     assert!(planner.bucket(&[1; MAX_KEY_BYTES + 1]).is_err());
@@ -22,7 +22,7 @@ fn what_is_too_long_or_too_short_is_refused_at_once() {
     assert!(planner.row(b"", 1).is_err());
     assert!(planner.row(&[1; MAX_KEY_BYTES + 1], 1).is_err());
     planner.row(&[1; MAX_KEY_BYTES], 0).unwrap();
-    let refused = said(planner.row(b"k", MAX_VALUE_BYTES + 1));
+    let refused = error_text(planner.row(b"k", MAX_VALUE_BYTES + 1));
     assert!(refused.contains("0 to 2147483646"), "{refused}");
     // bbolt takes a longer value, and then cannot read the page.
     assert!(planner.row(b"k", MAX_ROW_BYTES - 16).is_err());
@@ -66,33 +66,33 @@ fn what_is_not_in_order_is_refused() {
         writer
     };
     let mut writer = begin();
-    let refused = said(writer.row(b"a", b"y"));
+    let refused = error_text(writer.row(b"a", b"y"));
     assert!(
         refused.contains(r#"the key "a" comes behind "b""#),
         "{refused}"
     );
-    // And that was it.
+    // The writer stays failed.
     assert!(matches!(writer.row(b"c", b"y"), Err(Error::Failed)));
     assert!(matches!(writer.finish(), Err(Error::Failed)));
-    let refused = said(begin().row(b"b", b"y"));
+    let refused = error_text(begin().row(b"b", b"y"));
     assert!(refused.contains(r#"the key "b" comes twice"#), "{refused}");
-    let refused = said(begin().bucket(b"a"));
+    let refused = error_text(begin().bucket(b"a"));
     assert!(
         refused.contains(r#"the bucket "a" comes behind "b""#),
         "{refused}"
     );
-    let refused = said(begin().bucket(b"b"));
+    let refused = error_text(begin().bucket(b"b"));
     assert!(
         refused.contains(r#"the bucket "b" comes twice"#),
         "{refused}"
     );
-    // Another bucket begins anew.
+    // The order of keys starts over in each bucket.
     let mut writer = begin();
     writer.bucket(b"c").unwrap();
     writer.row(b"a", b"").unwrap();
 }
 
-/// Never is a file complete that is not the planned one.
+/// A file that differs from the plan is never completed.
 #[test]
 fn a_second_pass_that_differs_is_refused_before_the_last_page() {
     let rows = many(300, 30);

@@ -114,7 +114,7 @@ fn with(mut message: Message, change: impl Fn(&mut SnapshotMetadata)) -> Message
     message
 }
 
-/// Each of these would make raft-rs panic, or have it acknowledge what it then has not.
+/// Each of these would make raft-rs panic, or acknowledge a snapshot that it did not restore.
 #[test]
 fn snapshots_that_raft_could_not_take_are_refused() {
     let good = snapshot(9, 4, &[3, 1, 2], &[5]);
@@ -166,7 +166,7 @@ fn snapshots_that_raft_could_not_take_are_refused() {
         assert!(expected, "{bad:?}: {refused:?}");
         assert_eq!(cluster.node(1).driver.status(), before, "{bad:?}");
     }
-    // Of another log: the entry there is another one, or one before it is newer.
+    // From a different log: the entry at that index differs, or an earlier entry has a newer term.
     let refused = cluster.node(1).driver.step(snapshot(3, 4, &[1], &[]));
     assert_eq!(refused, Err(Error::Diverged { from: 2, index: 3 }));
     assert_eq!(cluster.node(1).driver.step(good.clone()), Ok(()));
@@ -178,7 +178,7 @@ fn snapshots_that_raft_could_not_take_are_refused() {
     let refused = cluster.node(1).driver.step(older);
     assert_eq!(refused, Err(Error::Diverged { from: 2, index: 9 }));
 
-    // What is behind, and what comes from a leader of before, is nothing.
+    // Stale snapshots, and those from an earlier leader, are ignored.
     for stale in [
         snapshot(4, 1, &[1], &[]),
         snapshot(9, 4, &[1], &[]),
@@ -264,7 +264,7 @@ prop_compose! {
         voters in prop::sample::select(vec![&[1, 2, 3][..], &[1], &[2, 3], &[1, 2, 3, 4], &[]]),
         learners in prop::sample::select(vec![&[][..], &[1], &[5]]),
     ) -> Message {
-        // Mostly a sound one: most others are refused.
+        // Mostly a valid one: most others are rejected.
         let metadata = SnapshotMetadata {
             conf_state: Some(ConfState {
                 voters: voters.to_vec(),

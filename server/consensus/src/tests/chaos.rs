@@ -25,7 +25,7 @@ struct State {
 }
 
 impl State {
-    /// etcd looks again at every change when it applies it.
+    /// etcd validates every change again when it applies it.
     fn admits(&self, change: &ConfChange) -> bool {
         let id = change.node_id.unwrap();
         let conf = &self.conf_state;
@@ -64,7 +64,7 @@ struct World {
     random: u64,
     seed: u64,
     next_id: u64,
-    /// By index, what anybody applied, and the membership after it.
+    /// By index: the entry that any member applied, and the membership after it.
     history: BTreeMap<u64, (Entry, ConfState)>,
     leaders: BTreeMap<u64, u64>,
     next_read: u64,
@@ -243,7 +243,7 @@ impl World {
         }
     }
 
-    /// Who sends a snapshot hears what became of it.
+    /// Reports the result of a snapshot to its sender.
     fn report(&mut self, message: &Message, ok: bool) {
         if is(message, MessageType::MsgSnap)
             && let Some(sender) = self.members.get_mut(&message.from.unwrap())
@@ -319,9 +319,9 @@ impl World {
                     member.driver.conf_state()
                 };
                 member.state.conf_state = result;
-                // The server makes a change durable before it tells anyone: with its commit index
-                // alone, which raft writes without a sync, a member could forget after a power
-                // cut that it needs no vote of one that was removed and thrown away.
+                // The server makes a membership change durable before it responds. raft writes the commit index without
+                // a sync. With only that, a power cut could make a member forget that it no longer needs the vote of a
+                // removed and deleted member.
                 member.flushed = member.state.clone();
             }
             let now = (entry, member.state.conf_state.clone());
@@ -348,7 +348,7 @@ impl World {
     }
 
     fn read(&mut self, id: u64) {
-        // All that anybody has applied was acknowledged before.
+        // Everything that any member has applied was acknowledged before.
         let least = self.history.keys().last().copied().unwrap_or_default();
         self.next_read += 1;
         let ctx = self.next_read;
@@ -356,7 +356,7 @@ impl World {
         let _ = self.member(id).driver.read_index(ctx);
     }
 
-    /// Drops entries that are applied for good.
+    /// Drops entries that are durably applied.
     fn compact(&mut self, id: u64) {
         let applied = self.member(id).flushed.applied;
         let kept = self.draw(8) as u64;
@@ -386,7 +386,7 @@ impl World {
             .and_then(|snapshot| snapshot.index)
             .unwrap_or_default();
         if received > member.state.applied {
-            // Its installing was interrupted.
+            // Its installation was interrupted.
             member.state = saved[&received].clone();
             member.flushed = member.state.clone();
         }
@@ -398,8 +398,8 @@ impl World {
         member.driver = Driver::new(member.config.clone(), boot).unwrap();
     }
 
-    /// Removed members go, but for `id`. While no more than two stay, these must know of it first: they
-    /// might need the vote of who is gone.
+    /// Deletes removed members, except `id`. If at most two members remain, they must have applied the removal first:
+    /// they might need the removed member's vote.
     fn part(&mut self, id: u64) {
         let members = &self.members;
         let goes = |(one, member): (&u64, &Member)| {
@@ -438,7 +438,7 @@ impl World {
         }
     }
 
-    /// No more faults: whoever is a member ends up with all that was committed, and more commits.
+    /// Ends all faults: every member gets all committed entries, and new entries are committed.
     fn heal(&mut self) {
         self.members
             .values_mut()

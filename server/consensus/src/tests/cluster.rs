@@ -1,4 +1,4 @@
-//! The nodes' caller: writes, applies, sends, and can withhold each of it.
+//! The nodes' caller: it writes, applies and sends, and can delay each of these.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -119,9 +119,9 @@ pub(super) struct Node {
     pub(super) soft: Option<SoftState>,
     pub(super) fetches: usize,
     pub(super) needs_snapshot: Vec<u64>,
-    /// Whoever needs a snapshot is sent one.
+    /// Whether members that need a snapshot are sent one.
     pub(super) offers: bool,
-    /// What was received beside the messages, by index.
+    /// Snapshot data that was received separately from the messages, by index.
     pub(super) received: BTreeMap<u64, Bytes>,
     pub(super) installed: Vec<u64>,
 }
@@ -194,7 +194,7 @@ impl Node {
             if self.offers {
                 let snapshot = self.snapshot();
                 match self.driver.offer_snapshot(peer, snapshot) {
-                    // An answer of the member came between.
+                    // A response from the member arrived in between.
                     Ok(()) | Err(Error::SnapshotUnfit { .. }) => {}
                     Err(refused) => panic!("{refused}"),
                 }
@@ -344,7 +344,7 @@ pub(super) struct Cluster {
     pub(super) cut_off: BTreeSet<u64>,
     /// Messages that are lost.
     pub(super) loses: fn(&Message) -> bool,
-    /// Whether a sender hears what became of its snapshots.
+    /// Whether a sender learns the results of its snapshots.
     pub(super) reports: bool,
     pub(super) sent: Vec<Message>,
 }
@@ -494,7 +494,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// What everyone who is reachable applied, which must be the same.
+    /// The data that all reachable members applied, which must be the same.
     pub(super) fn data(&mut self) -> Vec<String> {
         let leader = self.leader();
         let text = |data: &Vec<Bytes>| -> Vec<String> {

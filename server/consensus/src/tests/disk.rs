@@ -113,7 +113,7 @@ fn fetched_entries_must_be_those_that_were_written() {
             Err(Error::LogChanged(request.lo))
         };
         assert_eq!(result, expected, "{spoil}");
-        // An answer that nobody waits for is nothing.
+        // A response without a pending request is ignored.
         assert_eq!(node.driver.fetched(request, Vec::new()), Ok(()));
     }
 }

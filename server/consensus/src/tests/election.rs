@@ -229,8 +229,8 @@ fn applied_may_lie_above_the_commit_index_on_the_disk() {
     assert!(Driver::new(senseless, Boot::default()).is_err());
 }
 
-/// raft-rs lets a leader send before its write is durable. One that is alone has not even its term
-/// on the disk then, and would use it twice.
+/// raft-rs lets a leader send before its write is durable. A single voter has not even its term on disk then, and would
+/// use the term twice after a crash.
 #[test]
 fn a_leader_alone_says_nothing_before_its_term_is_durable() {
     let mut cluster = Cluster::started(&[7]);
@@ -295,7 +295,7 @@ fn a_vote_that_overtakes_the_report_of_its_write_is_lost() {
     assert_eq!(node.driver.status().role, Role::Leader);
 }
 
-/// A member alone wins by its own vote, on the spot; raft-rs would panic as above.
+/// A single voter wins at once by its own vote; raft-rs would panic as above.
 #[test]
 fn a_member_alone_stands_only_when_all_of_its_log_is_durable() {
     let mut cluster = Cluster::started(&[1, 2]);

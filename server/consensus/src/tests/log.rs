@@ -1,4 +1,4 @@
-//! What raft says in the log.
+//! Raft's log lines.
 
 use std::{
     fmt::Debug,

@@ -92,7 +92,7 @@ fn a_leader_that_is_removed_hands_over_and_stops() {
         assert_eq!(cluster.node(old).soft.unwrap().leader, 0);
         cluster.node(old).driver.persisted(u64::MAX);
         cluster.nodes.remove(&old);
-        // Nobody waits for a whole election timeout.
+        // The members do not wait for a whole election timeout.
         cluster.ticks(12);
         let new = cluster.leader();
         cluster.propose(new, "a");
@@ -101,16 +101,16 @@ fn a_leader_that_is_removed_hands_over_and_stops() {
     }
 }
 
-/// Only says what is committed.
+/// Whether the message only reports the commit index.
 fn is_notice(message: &Message) -> bool {
     is(message, MessageType::MsgApp) && message.entries.is_empty()
 }
 
-/// Or the one that stays would wait for ever for the vote of the one that is gone.
+/// Otherwise the remaining member would wait forever for the vote of the removed one.
 #[test]
 fn of_two_members_the_one_that_stays_hears_of_the_removal() {
-    // The notice is lost, or everything is by which a leader tells what is committed: then the one that
-    // stays is elected, by the vote of the other.
+    // The notice is lost, or every message that carries the commit index is. Then the remaining member is elected, with
+    // the vote of the removed one.
     let losses: [fn(&Message) -> bool; 2] = [is_notice, |message| {
         is_notice(message) || is(message, MessageType::MsgHeartbeat)
     }];
@@ -130,7 +130,7 @@ fn of_two_members_the_one_that_stays_hears_of_the_removal() {
     }
 }
 
-/// Nobody could be elected: the one that stays, since its log is shorter, and the other, since it is removed.
+/// Otherwise neither could be elected: the remaining member has the shorter log, and the other is removed.
 #[test]
 fn of_two_members_the_removed_one_leads_while_only_it_has_all_entries() {
     fn is_late(message: &Message) -> bool {

@@ -43,7 +43,8 @@ fn a_leader_that_lost_its_majority_confirms_nothing() {
     );
 }
 
-/// Else a leader that stood still would take them for a word on who leads now, for all who ask it.
+/// Otherwise a leader that was paused would take old responses as proof that it is still the leader, for all pending
+/// reads.
 #[test]
 fn answers_to_a_question_do_not_count_when_it_is_asked_again() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
@@ -103,7 +104,7 @@ fn reads_wait_for_a_leader_and_for_its_first_commit() {
 }
 
 #[test]
-fn a_member_asks_nobody_while_its_vote_alone_decides() {
+fn a_single_voter_reads_without_a_read_index_round() {
     let mut cluster = Cluster::new(&[7]);
     assert!(!cluster.node(7).driver.reads_alone());
     // What earlier terms have committed is known with the first commit of its own.

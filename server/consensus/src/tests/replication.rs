@@ -46,7 +46,7 @@ fn a_follower_acknowledges_only_what_is_durable() {
     cluster.propose(leader, "a");
     cluster.ticks(3);
     assert!(!cluster.sent.iter().any(|m| is(m, MessageType::MsgAppResp)));
-    // It lives, all the same, and says so.
+    // It still responds to heartbeats.
     assert!(
         cluster
             .sent

@@ -6,8 +6,8 @@ use proto::raftpb::{
 use super::cluster::*;
 use crate::{Config, Error, Role};
 
-/// A cluster whose member that comes second was away while the others wrote `writes` entries and
-/// dropped what was applied.
+/// Returns a cluster, its leader, and a member that was cut off while the others wrote `writes` entries and compacted
+/// their logs.
 fn behind(writes: usize) -> (Cluster, u64, u64) {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
@@ -65,7 +65,7 @@ fn a_follower_behind_the_log_catches_up_by_a_snapshot() {
     assert_eq!(node.disk.before.0, index);
     assert_eq!(node.driver.status().applied, index);
     assert_eq!(node.driver.installing(), None);
-    // On by entries, also from a restart.
+    // It continues with entries, also after a restart.
     cluster.propose(leader, "on");
     cluster.node(away).restart();
     cluster.ticks(3);
@@ -80,9 +80,9 @@ fn a_follower_behind_the_log_catches_up_by_a_snapshot() {
     assert_eq!(cluster.data().len(), 12);
 }
 
-/// As long as that one led on, nobody else would.
+/// While the removed member stayed leader, no other would be elected.
 #[test]
-fn who_needs_a_snapshot_of_a_removed_leader_gets_it_from_the_next() {
+fn a_lagging_member_gets_its_snapshot_from_the_successor_of_a_removed_leader() {
     let (mut cluster, old, away) = behind(9);
     let next = 6 - old - away;
     cluster.change(Kind::ConfChangeRemoveNode, old);
@@ -122,7 +122,7 @@ fn a_learner_joins_by_a_snapshot_and_is_promoted() {
     assert_eq!(cluster.data().len(), 4);
 }
 
-/// Who is behind is named once, and again when no answer comes; the network hears nothing of it.
+/// A lagging member is listed once, and again if there is no response. No message is sent meanwhile.
 #[test]
 fn a_member_behind_the_log_is_named_until_an_answer_comes() {
     let (mut cluster, leader, away) = behind(3);
@@ -137,7 +137,7 @@ fn a_member_behind_the_log_is_named_until_an_answer_comes() {
     assert_eq!(cluster.node(leader).needs_snapshot, [away]);
     cluster.ticks(10);
     assert_eq!(cluster.node(leader).needs_snapshot, [away, away]);
-    // No answer is one, too.
+    // Reporting a failure also counts as a response.
     cluster.node(leader).driver.report_snapshot(away, false);
     cluster.ticks(2);
     assert_eq!(cluster.node(leader).needs_snapshot.len(), 3);
@@ -157,7 +157,7 @@ fn a_member_behind_the_log_is_named_until_an_answer_comes() {
     assert_eq!(cluster.data().len(), 4);
 }
 
-/// It is said once: a leader that did not listen would wait for it for good.
+/// The result is reported only once: a leader that missed it would wait forever.
 #[test]
 fn what_became_of_a_snapshot_is_heard_while_the_disk_is_slow() {
     let (mut cluster, leader, away) = behind(3);
@@ -259,8 +259,8 @@ fn a_crash_at_each_step_loses_nothing() {
     }
 }
 
-/// It ended before its leader heard that it had the snapshot: the leader sends entries, and not all keys
-/// once more.
+/// The member crashed before its leader learned that it had the snapshot. The leader sends entries, and not a second
+/// snapshot.
 #[test]
 fn a_snapshot_whose_acknowledgement_was_lost_does_not_come_again() {
     let (mut cluster, leader, away) = behind(5);
@@ -337,7 +337,7 @@ fn a_member_that_installs_follows_and_votes_and_does_not_stand_for_election() {
 }
 
 #[test]
-fn a_snapshot_that_nobody_has_polled_keeps_its_member_from_standing() {
+fn an_unpolled_snapshot_keeps_its_member_from_campaigning() {
     let (mut cluster, leader, away) = behind(3);
     cluster.cut_off.clear();
     let snapshot = intercept(&mut cluster, away);
@@ -582,13 +582,13 @@ fn leadership_changes_while_a_snapshot_is_in_flight() {
     cluster.node(old).driver.transfer_leader(new);
     cluster.ticks(3);
     assert_eq!(cluster.leader(), new);
-    // The old leader's comes when the new term is known, and is nothing any more.
+    // The old leader's snapshot arrives after the new term is known, and is ignored.
     cluster.step(late.clone());
     cluster.settle();
     assert_eq!(cluster.node(away).driver.installing(), None);
     assert!(cluster.node(away).installed.is_empty());
     cluster.loses = |_| false;
-    // A report to who no longer leads, and to who leads about what it did not send.
+    // Reports to a former leader, and to the new leader about a snapshot that it did not send.
     cluster.node(old).driver.report_snapshot(away, true);
     cluster.node(new).driver.report_snapshot(away, false);
     cluster.node(new).driver.report_snapshot(77, false);
@@ -598,7 +598,7 @@ fn leadership_changes_while_a_snapshot_is_in_flight() {
     assert_eq!(cluster.node(away).installed.len(), 1);
     assert_eq!(cluster.data().len(), 3);
 
-    // The other way round: it is taken, and then the lead changes before it is durable.
+    // The reverse order: the snapshot is accepted, and the leader changes before it is durable.
     let (mut cluster, old, away) = behind(3);
     let new = 6 - old - away;
     cluster.cut_off.clear();
@@ -637,13 +637,13 @@ fn offers_that_cannot_be_sent_say_why() {
     // It has been silent for an election timeout.
     cluster.ticks(25);
     let refused = offer(&mut cluster, away, good.clone());
-    assert_eq!(problem(refused), "the member is not heard of");
+    assert_eq!(problem(refused), "the member is not active");
     cluster.cut_off.clear();
     cluster.ticks(2);
     let table = [
         (
             snapshot_of(index - 1, 1, &[1, 2, 3]),
-            "the log no longer has the entries behind it",
+            "the log no longer has the entries after it",
         ),
         (
             snapshot_of(index + 1, term, &[1, 2, 3]),
@@ -666,12 +666,12 @@ fn offers_that_cannot_be_sent_say_why() {
     // The first: only with more entries dropped than one, since the one before the log has a term.
     let table = table.into_iter().skip(1).chain([(
         snapshot_of(index - 2, 1, &[1, 2, 3]),
-        "the log no longer has the entries behind it",
+        "the log no longer has the entries after it",
     )]);
     for (snapshot, expected) in table {
         let refused = offer(&mut cluster, away, snapshot);
         assert_eq!(problem(refused), expected);
-        // Dropped, and asked for anew.
+        // Dropped, and requested again.
         cluster.node(leader).needs_snapshot.clear();
         cluster.ticks(2);
         assert_eq!(cluster.node(leader).needs_snapshot, [away], "{expected}");
@@ -679,9 +679,9 @@ fn offers_that_cannot_be_sent_say_why() {
     let refused = offer(&mut cluster, other, good.clone());
     let not_needed = "the log still has what the member needs";
     assert_eq!(problem(refused), not_needed);
-    for nobody in [leader, 77] {
-        let refused = offer(&mut cluster, nobody, good.clone());
-        assert_eq!(refused, Error::UnknownPeer(nobody));
+    for invalid_recipient in [leader, 77] {
+        let refused = offer(&mut cluster, invalid_recipient, good.clone());
+        assert_eq!(refused, Error::UnknownPeer(invalid_recipient));
     }
     let follower = &mut cluster.node(other).driver;
     let refused = follower.offer_snapshot(away, good.clone()).unwrap_err();
@@ -694,7 +694,7 @@ fn offers_that_cannot_be_sent_say_why() {
     assert_eq!(cluster.data().len(), 3);
 }
 
-/// Fetches that were on their way when the log was replaced are nobody's.
+/// Fetches that were pending when the log was replaced are ignored.
 #[test]
 fn entries_that_were_asked_for_before_a_snapshot_are_dropped() {
     let config = |id| Config {

@@ -37,13 +37,13 @@ pub(super) fn read(input: &[u8]) {
             rows += found.filter(Result::is_ok).count();
         }
     }
-    // A tree of pages that each lie in the file cannot have more rows than bytes.
+    // A tree whose pages are all in the file cannot have more rows than the file has bytes.
     assert!(rows <= input.len(), "{rows} rows");
     let engine = Arc::new(MemEngine::new());
     if state::import(&*engine, &Tables(&database)).is_err() {
         return;
     }
-    // What was taken over can be opened or is refused; what a whole file holds is without fault.
+    // An imported state either opens or is rejected. The state from an intact file must be valid.
     let opened = Machine::open(Arc::clone(&engine), machine::OPTIONS);
     if let Ok(machine) = opened
         && whole

@@ -1,4 +1,4 @@
-//! Ranges and events as servers send them, beside the messages that they stand for.
+//! Pre-encoded ranges and events, compared with the plain messages that they represent.
 
 use prost::Message;
 use proto::{
@@ -12,7 +12,7 @@ pub(super) fn decode(input: &[u8]) {
     if let (Ok(plain), Ok(framed)) = (&plain, framed::RangeResponse::decode(input)) {
         assert_eq!(framed.kvs.count(), plain.kvs.len());
         assert_eq!((framed.more, framed.count), (plain.more, plain.count));
-        // The frames keep their bytes; what they stand for is the same.
+        // The frames keep their original bytes, and decode to the same message.
         let again = etcdserverpb::RangeResponse::decode(&framed.encode_to_vec()[..]);
         assert_eq!(again.as_ref(), Ok(plain));
         assert_eq!(framed.encoded_len(), framed.encode_to_vec().len());

@@ -11,15 +11,15 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use tower::ServiceExt;
 
-/// The longest message.
+/// The maximum message size.
 const MAX_BYTES: usize = 32 << 10;
-/// A message that any call may have as its answer: an empty header.
+/// A valid response for any method: an empty header.
 const ANSWER: &[u8] = b"\0\0\0\0\x02\x0a\0";
 
 async fn answered(called: Called) -> Response {
     let frames = called.into_body().collect().await;
     let frames = frames.map(|frames| frames.to_bytes()).unwrap_or_default();
-    // What the services get is whole, and no longer than they take.
+    // The services get only complete messages within the size limit.
     let mut rest = &frames[..];
     while let Some((head, behind)) = rest.split_first_chunk::<5>() {
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
@@ -47,19 +47,19 @@ pub(super) fn call(input: &[u8]) {
         let gateway =
             Gateway::new(Router::new().fallback(answered), MAX_BYTES, |body| body).unwrap();
         let request: Request<Body> = request;
-        // A stream that is asked for nothing more ends, so none of these waits.
+        // A stream ends when its requests end, so none of these calls blocks.
         let response = gateway.router().oneshot(request).await;
         let response = response.unwrap_or_else(|never| match never {});
         let body = response.into_body().collect().await;
         let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-        // All that is said is JSON, line by line, or plain text of the HTTP library.
+        // Every response is JSON, line by line, or plain text from the HTTP library.
         if body.starts_with(b"{") {
             for line in body
                 .split(|byte| *byte == b'\n')
                 .filter(|line| !line.is_empty())
             {
-                let said = serde_json::from_slice::<serde_json::Value>(line);
-                assert!(said.is_ok(), "{:?}", String::from_utf8_lossy(line));
+                let parsed = serde_json::from_slice::<serde_json::Value>(line);
+                assert!(parsed.is_ok(), "{:?}", String::from_utf8_lossy(line));
             }
         }
     });

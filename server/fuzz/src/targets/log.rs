@@ -1,4 +1,4 @@
-//! `member/wal`: a segment as it lies on the disk, and records with checksums that fit.
+//! `member/wal`: a raw segment, and records with valid checksums.
 
 use std::{path::Path, sync::Arc};
 
@@ -19,10 +19,10 @@ const OPTIONS: Options = Options {
     segment_bytes: 4096,
     prepare_ahead: false,
 };
-/// The type of a record that only carries the sum on.
+/// The type of a record that only carries the running checksum.
 const CRC: i64 = 4;
 
-/// Opens a log at each place that its marks offer, and reads all that it has.
+/// Opens a log at each of its snapshot marks, and reads all entries.
 fn open(segment: &[u8]) {
     let dir = Path::new(DIR);
     let place = || {
@@ -36,7 +36,7 @@ fn open(segment: &[u8]) {
     };
     for at_most in [0, 3, u64::MAX] {
         let vfs = place();
-        // It may refuse what a check of the whole log finds.
+        // This may fail on errors that the full check also finds.
         let _ = Wal::metadata_of(&*vfs, dir);
         let verified = Wal::verify(&*vfs, dir, at_most);
         let opened = Wal::open(Arc::clone(&vfs), dir, at_most, OPTIONS);
@@ -51,7 +51,7 @@ fn open(segment: &[u8]) {
         assert_eq!(read.len() as u64, last + 1 - first);
         assert!(read.ends_with(&recovered.entries));
         drop(opened);
-        // What was repaired once is whole.
+        // A repaired log needs no second repair.
         let again = Wal::open(vfs, dir, at_most, OPTIONS).unwrap().1;
         assert_eq!(again.repair, None);
     }
@@ -61,8 +61,8 @@ pub(super) fn file(input: &[u8]) {
     open(input);
 }
 
-/// Each piece is a record: its type, then its data. The sums are made here, so that what is behind
-/// them is met.
+/// Each piece is a record: its type, then its data. Checksums are computed here, so that the code behind the checksum
+/// test is reached.
 pub(super) fn records(input: &[u8]) {
     let mut segment = Vec::new();
     let mut chain = 0;

@@ -1,4 +1,4 @@
-//! Committed entries: whatever may be proposed can be applied, and always with the same outcome.
+//! Committed entries: every entry that may be proposed can be applied, and always with the same outcome.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,12 +27,12 @@ pub(super) const OPTIONS: Options = Options {
     min_lease_ttl: 2,
 };
 const NOW: Duration = Duration::from_secs(100);
-/// The row that depends on how entries were batched, since it keeps the most that the store took.
+/// The row that depends on how entries were batched, because it records the store's peak size.
 const COUNTERS: &[u8] = b"cairn_store";
-/// A first byte that says that a conf change follows; any other says that a request does.
+/// The first byte of a conf change. Any other first byte marks a request.
 const CHANGE: u8 = 1;
 
-/// The entries of an input, of those that may be proposed.
+/// The entries of an input that may be proposed.
 fn entries(input: &[u8]) -> Vec<Entry> {
     let mut entries: Vec<Entry> = Vec::new();
     for piece in pieces(input) {
@@ -97,21 +97,21 @@ pub(super) fn of(input: &[u8]) -> Arc<MemEngine> {
 pub(super) fn apply(input: &[u8]) {
     let entries = entries(input);
     if entries.is_empty() {
-        // To apply nothing is to write where it ended, which nobody does.
+        // Applying an empty batch would only write the applied index. The server never does that.
         return;
     }
-    // One by one, with all replies asked for, as a member that leads.
+    // Apply one by one with all replies, as a leader does.
     let one_by_one = Arc::new(MemEngine::new());
     let mut leader = open(&one_by_one);
     for entry in &entries {
         let applied = leader.apply(std::slice::from_ref(entry), NOW, &|_| true);
         let Ok(outcome) = applied else {
-            // Attributes of a member that nobody knows end an etcd too; then they end everybody.
+            // Attributes of an unknown member are fatal in etcd too. They must then be fatal on every member.
             let mut other = open(&Arc::new(MemEngine::new()));
             assert!(other.apply(&entries, NOW, &|_| false).is_err());
             return;
         };
-        // What watchers are told has gone through the store.
+        // Events for watchers have gone through the store.
         assert!(
             outcome
                 .events
@@ -119,7 +119,7 @@ pub(super) fn apply(input: &[u8]) {
                 .all(|of| of.revision <= outcome.published.view.revision())
         );
     }
-    // All at once, with none.
+    // Apply all at once, without replies.
     let at_once = Arc::new(MemEngine::new());
     let mut follower = open(&at_once);
     follower.apply(&entries, NOW * 2, &|_| false).unwrap();
@@ -133,7 +133,7 @@ pub(super) fn apply(input: &[u8]) {
     assert_eq!(rows(&one_by_one), rows(&at_once));
     let checked = leader.published().view.check();
     assert!(checked.is_ok(), "{checked:?}");
-    // Who may read what is decided without a fault, also for ranges that make no sense.
+    // Permission checks do not panic, even for invalid ranges.
     let auth = &leader.published().auth;
     for entry in &entries {
         let data = entry.data.as_deref().unwrap_or_default();
@@ -148,7 +148,7 @@ pub(super) fn apply(input: &[u8]) {
         }
     }
     drop(leader);
-    // A restart finds the same.
+    // A restart finds the same state.
     let again = open(&one_by_one).published();
     assert_eq!(again.applied.index, entries.len() as u64);
     assert_eq!(again.view.revision(), published.view.revision());
@@ -156,7 +156,7 @@ pub(super) fn apply(input: &[u8]) {
     assert_eq!(again.alarms, published.alarms);
 }
 
-/// Requests of all kinds, with IDs that rise.
+/// Requests of all kinds, with increasing IDs.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let key = || Bytes::from_static(b"a");
     let request = |id: u64, spoil: fn(&mut InternalRaftRequest)| {

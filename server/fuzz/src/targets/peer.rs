@@ -3,7 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use ::peer::{
-    Answer, Client, Config, Decoder, Handler, ListedFile, MemberHash, OutgoingSnapshot,
+    Client, Config, Decoder, Handler, HandlerFuture, ListedFile, MemberHash, OutgoingSnapshot,
     SnapshotBody, SnapshotForm, Stream, Transport, read_content, read_list, router, write_content,
     write_list,
 };
@@ -21,11 +21,11 @@ use tower::ServiceExt;
 
 const OWN: u64 = 1;
 const CLUSTER: u64 = 0xc;
-/// Nobody is called, and nothing is waited for.
+/// Unused: the target makes no outgoing calls.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decodes the rest of the input, in pieces of the length that its first byte says, and at once:
-/// both ways give the same messages.
+/// Decodes the input both in chunks and at once. The first byte selects the stream and the chunk size. Both
+/// ways must give the same messages.
 pub(super) fn streams(input: &[u8]) {
     let (&size, frames) = input.split_first().unwrap_or((&0, &[]));
     let stream = Stream::BOTH[usize::from(size % 2)];
@@ -35,7 +35,7 @@ pub(super) fn streams(input: &[u8]) {
         for piece in frames.chunks(size) {
             match decoder.feed(piece) {
                 Ok(more) => messages.extend(more),
-                // Those of the piece itself are lost with the stream.
+                // The messages of the failing chunk are lost with the stream.
                 Err(_) => return (messages, true),
             }
         }
@@ -47,7 +47,7 @@ pub(super) fn streams(input: &[u8]) {
     assert!(bad || at_once == in_pieces);
     for message in &in_pieces {
         let _ = validate::admit_message(message);
-        // What was taken can be told on.
+        // An accepted message can be encoded and decoded again.
         let frame = Stream::of(message).encode(message);
         let mut again = Decoder::new(Stream::of(message), OWN, 2);
         let again = again.feed(&frame).unwrap();
@@ -83,7 +83,7 @@ pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
         }
         bytes
     };
-    // Entries that follow on the last frame, which only etcd sends.
+    // Entries that continue the previous frame, which only etcd sends.
     let mut entries = seed(Stream::Append, 5);
     entries.push(1);
     entries.extend(2u64.to_be_bytes());
@@ -101,7 +101,7 @@ pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Reads an engine's files, as they come for a snapshot.
+/// Parses the engine files of a snapshot.
 pub(super) fn files(mut input: &[u8]) {
     let Ok(files) = read_list(&mut input) else {
         return;
@@ -129,11 +129,11 @@ pub(super) fn file_seeds() -> Vec<Vec<u8>> {
     vec![seed]
 }
 
-/// A member that takes everything.
+/// A member that accepts everything.
 struct Taking;
 
 impl Handler for Taking {
-    fn step(&self, message: Message) -> Answer<'_, ()> {
+    fn step(&self, message: Message) -> HandlerFuture<'_, ()> {
         let _ = validate::admit_message(&message);
         Box::pin(async {})
     }
@@ -146,7 +146,7 @@ impl Handler for Taking {
         &self,
         _message: Message,
         _best: SnapshotForm,
-    ) -> Answer<'_, Result<OutgoingSnapshot, String>> {
+    ) -> HandlerFuture<'_, Result<OutgoingSnapshot, String>> {
         Box::pin(async { Err("it has none".to_owned()) })
     }
 
@@ -155,7 +155,7 @@ impl Handler for Taking {
         _message: Message,
         _form: SnapshotForm,
         mut body: SnapshotBody,
-    ) -> Answer<'_, Result<(), String>> {
+    ) -> HandlerFuture<'_, Result<(), String>> {
         Box::pin(async move {
             while let Some(piece) = body.next().await {
                 piece.map_err(|error: io::Error| error.to_string())?;
@@ -174,7 +174,11 @@ impl Handler for Taking {
         vec![Member::default()]
     }
 
-    fn promote(&self, id: u64, _token: Option<String>) -> Answer<'_, Result<Vec<Member>, Error>> {
+    fn promote(
+        &self,
+        id: u64,
+        _token: Option<String>,
+    ) -> HandlerFuture<'_, Result<Vec<Member>, Error>> {
         Box::pin(async move {
             match id {
                 1 => Ok(self.members()),
@@ -183,14 +187,14 @@ impl Handler for Taking {
         })
     }
 
-    fn renew_lease(&self, id: i64) -> Answer<'_, Result<i64, Error>> {
+    fn renew_lease(&self, id: i64) -> HandlerFuture<'_, Result<i64, Error>> {
         Box::pin(async move { Ok(id) })
     }
 
     fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
-    ) -> Answer<'_, Result<LeaseTimeToLiveResponse, Error>> {
+    ) -> HandlerFuture<'_, Result<LeaseTimeToLiveResponse, Error>> {
         Box::pin(async move {
             Ok(LeaseTimeToLiveResponse {
                 id: request.id,
@@ -199,7 +203,7 @@ impl Handler for Taking {
         })
     }
 
-    fn hash_kv(&self, revision: i64) -> Answer<'_, Result<MemberHash, Error>> {
+    fn hash_kv(&self, revision: i64) -> HandlerFuture<'_, Result<MemberHash, Error>> {
         Box::pin(async move {
             Ok(MemberHash {
                 current: revision,

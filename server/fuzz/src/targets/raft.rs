@@ -1,5 +1,5 @@
-//! Messages of other members on their way to raft: raft-rs trusts what it is given, so what could
-//! make it panic must have been refused before.
+//! Peer messages on their way to raft. raft-rs trusts its input, so messages that could make it panic must be rejected
+//! earlier.
 
 use bytes::Bytes;
 use consensus::{Boot, Config, Driver};
@@ -12,9 +12,9 @@ use proto::raftpb::{
 use super::{join, pieces};
 
 const OWN: u64 = 1;
-/// The first byte of a piece that stands for time.
+/// The first byte of a piece that advances the clock.
 const TICKS: u8 = 0xf0;
-/// Outputs after one input, at most: no input gives rise to work without end.
+/// The maximum number of outputs for one input: no input may cause endless work.
 const MAX_OUTPUTS: usize = 1000;
 
 fn change(node: u64) -> Entry {
@@ -68,8 +68,8 @@ impl Node {
         Self { driver, log }
     }
 
-    /// Does all that the driver asks for, on a disk that is fast and fails never. False when the
-    /// process would end.
+    /// Handles all outputs of the driver, with a disk that is fast and never fails. Returns false if the process would
+    /// exit.
     fn work(&mut self) -> bool {
         for _ in 0..MAX_OUTPUTS {
             let Some(output) = self.driver.poll() else {
@@ -92,7 +92,7 @@ impl Node {
             for entry in output.apply {
                 if entry.r#type == Some(EntryType::EntryConfChange as i32) {
                     let data = entry.data.clone().unwrap_or_default();
-                    // What does not decode ends a member where it is applied.
+                    // An undecodable change is fatal when it is applied.
                     let Ok(change) = ConfChange::decode(data) else {
                         return false;
                     };

@@ -1,4 +1,4 @@
-//! Requests of clients: the static checks, what a request costs, its words in the log.
+//! Client requests: static validation, the cost of a request, and its log text.
 
 use api::checks;
 use prost::Message;

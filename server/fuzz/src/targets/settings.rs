@@ -1,12 +1,12 @@
-//! What who starts the server gives: the command line and the environment, the config file, the
-//! record of the bootstrap guard; and short texts that come from members and disks.
+//! The server's configuration: the command line, the environment, the config file and the bootstrap record. Also short
+//! texts from peers and disks.
 
 use std::io;
 
 use record::{Identity, Record};
 use state::{Version, auth};
 
-/// Arguments, one a line; behind an empty line variables as `NAME=value`, one a line.
+/// One argument on each line, then an empty line, then one `NAME=value` variable on each line.
 pub(super) fn command_line(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let (arguments, variables) = text.split_once("\n\n").unwrap_or((&*text, ""));

@@ -8,7 +8,7 @@ use rcgen::{
     KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber,
 };
 
-/// A good one of each, which stand in where an input is about another.
+/// A valid file of each kind, used for the files that an input does not replace.
 struct Good {
     certificate: String,
     key: String,
@@ -50,7 +50,7 @@ static GOOD: LazyLock<Good> = LazyLock::new(|| {
     }
 });
 
-/// The first byte says which file the rest is.
+/// The first byte selects the kind of file, and the rest is its content.
 pub(super) fn load(input: &[u8]) {
     let (kind, content) = input.split_first().unwrap_or((&0, &[]));
     let good = &*GOOD;

@@ -1,4 +1,4 @@
-//! A plain store, with clients and watchers that overlap, and what they are told of it.
+//! A simple, correct store with concurrent clients and watchers, and the history that they record.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ pub(crate) fn delete(name: &str) -> Request {
     }
 }
 
-/// One state at a time, and written without a look at the checker's model.
+/// A store that keeps only its current state, written independently of the checker's model.
 #[derive(Default)]
 pub(crate) struct Store {
     pub revision: i64,
@@ -214,7 +214,7 @@ fn as_request(op: &TxnOp) -> Request {
     }
 }
 
-/// Clients that ask for all there is, in intervals that overlap; some never hear of it.
+/// Clients send overlapping requests of all kinds. Some get no response.
 pub(crate) fn run(seed: u64, operations: u64) -> History {
     let mut dice = Dice(seed);
     let mut store = Store::new();
@@ -346,8 +346,7 @@ fn request(dice: &mut Dice, store: &Store, n: u64, compacted: &mut i64) -> Reque
     }
 }
 
-/// A watcher that is told all after the run, in responses of some revisions each, and is made anew
-/// now and then.
+/// A watcher that receives all events after the run, a few revisions in each response, and is sometimes recreated.
 fn watch(dice: &mut Dice, history: &History, operations: u64) -> WatchRecord {
     let keys = match dice.below(2) {
         0 => KeyRange::all(),

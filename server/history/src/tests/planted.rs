@@ -1,4 +1,4 @@
-//! What no etcd may do, planted one by one.
+//! Injects each kind of violation into a valid history.
 
 use super::honest::{Store, delete, get, key, operation, put, run};
 use crate::{
@@ -48,7 +48,7 @@ fn a_lost_write() {
     history.operations.pop();
     history.log.pop();
     assert_found!(history, Violation::LostWrite { .. });
-    // Another write stands where it should.
+    // Another write has its revision.
     let mut history = three_puts();
     history.operations.pop();
     history.log[2].kv.value = key("other");
@@ -81,7 +81,7 @@ fn a_stale_read() {
 #[test]
 fn a_reordered_write() {
     let mut history = steps(&[put("a", "1"), put("b", "2")]);
-    // The second write was asked for and acknowledged before the first was asked for.
+    // The second write was acknowledged before the first was sent.
     (history.operations[1].start, history.operations[1].end) = (10, Some(20));
     assert_found!(history, Violation::ReorderedWrite { known: 3, .. });
 }
@@ -92,7 +92,7 @@ fn a_write_that_is_seen_before_it_is_asked_for() {
     history.operations[3].start = 210;
     history.operations[3].end = Some(220);
     assert_found!(history, Violation::VisibleEarly { .. });
-    // Nobody was told that it is done, and it is seen before it is asked for.
+    // A write without a response is seen before it is sent.
     history.operations[2].outcome = Outcome::Unknown;
     history.operations[2].end = None;
     assert_found!(history, Violation::InventedWrite { revision: 4, .. });
@@ -106,7 +106,7 @@ fn a_refused_write_that_is_there() {
 }
 
 #[test]
-fn a_write_that_nobody_asked_for() {
+fn a_write_that_no_client_sent() {
     let mut history = three_puts();
     history.operations.remove(1);
     assert_found!(history, Violation::InventedWrite { revision: 3, .. });
@@ -125,7 +125,7 @@ fn a_write_without_an_answer_that_is_done_twice() {
     assert_eq!(check(&history).unwrap().unknown_done, 2);
 }
 
-/// The wide operation is found first for what only the narrow one leaves to it.
+/// The wide operation is first matched with the narrow one's revision, and must be reassigned.
 #[test]
 fn writes_without_an_answer_change_places() {
     let wide = Request::Delete {
@@ -282,7 +282,7 @@ fn leases_end_in_time() {
     assert_eq!(check(&history).unwrap().expired, 1);
     history.operations.remove(0);
     assert_found!(history, Violation::InventedWrite { revision: 3, .. });
-    // Who made one that was there before is not known, nor when it may end.
+    // For a lease from before the base, neither its grant nor its expiry time is known.
     history.operations.remove(0);
     let before = history.log.remove(0).kv;
     history.base = Base {
@@ -309,12 +309,12 @@ fn a_lease_without_keys_takes_none_with_it() {
         grant,
         revoke,
     ]);
-    // The first one ends by itself; the second revocation is told the revision of that.
+    // The first lease expires. The response to the second revocation has the revision of that expiry.
     history.operations.remove(2);
     assert_eq!(check(&history).unwrap().expired, 1);
 }
 
-/// A watcher of all keys from revision 2 on that is told revision by revision.
+/// A watcher of all keys from revision 2 on, with one response for each revision.
 fn watched() -> History {
     let mut history = run(11, 60);
     let log = history.log.clone();
@@ -336,7 +336,7 @@ fn watched() -> History {
         responses,
         reached: last,
     }];
-    // What may be compacted may lack its previous state.
+    // An event that may be compacted may lack its previous state.
     history
         .operations
         .retain(|one| !matches!(one.request, Request::Compact { .. }));
@@ -355,7 +355,7 @@ fn events(response: &mut WatchResponse) -> &mut Vec<Event> {
     }
 }
 
-/// The place of a response with several events.
+/// The index of a response with several events.
 fn of_several(history: &mut History) -> usize {
     let found = responses(history).iter().position(
         |response| matches!(&response.report, WatchReport::Events(events) if events.len() > 1),
@@ -364,7 +364,7 @@ fn of_several(history: &mut History) -> usize {
 }
 
 #[test]
-fn an_event_told_twice() {
+fn a_duplicate_event() {
     let mut history = watched();
     let again = responses(&mut history)[4].clone();
     responses(&mut history).insert(6, again);
@@ -372,7 +372,7 @@ fn an_event_told_twice() {
 }
 
 #[test]
-fn an_event_not_told() {
+fn a_missing_event() {
     let mut history = watched();
     responses(&mut history).remove(4);
     assert_found!(history, Violation::WatchGap { .. });
@@ -395,7 +395,7 @@ fn events_out_of_order() {
 }
 
 #[test]
-fn a_revision_told_in_pieces() {
+fn a_revision_split_across_responses() {
     let mut history = watched();
     let at = of_several(&mut history);
     let mut second = responses(&mut history)[at].clone();
@@ -450,7 +450,7 @@ fn events_that_did_not_happen_or_were_not_asked_for() {
     let invented = Event {
         kind: EventKind::Delete,
         kv: KeyValue {
-            key: key("nobody"),
+            key: key("nosuch"),
             mod_revision: 5,
             ..KeyValue::default()
         },
@@ -458,7 +458,7 @@ fn events_that_did_not_happen_or_were_not_asked_for() {
     };
     events(&mut responses(&mut history)[3]).push(invented);
     assert_found!(history, Violation::WatchWrongEvent { .. });
-    // A watcher that begins later is told what was before (etcd #20221).
+    // A watcher receives events from before its start revision (etcd #20221).
     let mut history = watched();
     responses(&mut history)[0].report = WatchReport::Created { from: 4 };
     assert_found!(history, Violation::WatchUnwanted { .. });
@@ -483,7 +483,7 @@ fn a_watcher_that_goes_on_misses_nothing() {
         report: WatchReport::Created { from },
         ..ended.clone()
     };
-    // The response at place n tells of revision n + 1.
+    // The response at index n has revision n + 1.
     responses(&mut history).splice(4..4, [ended.clone(), created(5)]);
     check(&history).unwrap();
     responses(&mut history)[5] = created(4);

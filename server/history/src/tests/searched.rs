@@ -6,7 +6,7 @@ use crate::{
     Txn, TxnOp, TxnResult, Violation, check_keys,
 };
 
-/// Operations on a few keys that overlap; of some nobody hears, done or not.
+/// Overlapping operations on a few keys. Some get no response, whether or not they were applied.
 fn run(seed: u64) -> Vec<Operation> {
     let mut dice = Dice(seed);
     let mut store = Store::new();
@@ -101,7 +101,7 @@ fn a_stale_read_has_no_order() {
         operation(get("a"), 40, Some(50), read(Some(("1", 1)))),
     ];
     assert!(is_found(&operations));
-    // While the second write is under way both may be read, though not first the new one.
+    // During the second write either value may be read, but not the old one after the new one.
     operations[2].start = 25;
     check_keys(&operations).unwrap();
     operations.push(operation(get("a"), 22, Some(23), read(Some(("2", 2)))));

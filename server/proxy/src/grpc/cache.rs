@@ -1,8 +1,8 @@
-//! Answers that reads of what a member has may share.
+//! The cache for serializable reads.
 //!
-//! Owns: which answer fits which request, for how long, and what makes it old. etcd's proxy keeps
-//! answers until somebody writes through it or others push them out, for everybody alike; here they are
-//! good for a moment, and only for who may read them.
+//! Owns: which response matches which request, its TTL, and its invalidation. etcd's proxy keeps a response until a
+//! write through the proxy invalidates it or it is evicted, and shares it among all users. Here responses expire
+//! quickly, and are served only to callers with the same credentials.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -12,28 +12,27 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// How long an answer is good for: what others write, who do not come through this proxy, is seen after
-/// so long at the latest.
-const GOOD: Duration = Duration::from_secs(1);
-/// Answers that are kept, at most; as in etcd.
+/// The TTL of a cached response. Writes that bypass this proxy become visible after at most this time.
+const TTL: Duration = Duration::from_secs(1);
+/// Maximum number of cached responses, as in etcd.
 const MAX_ANSWERS: usize = 2048;
-/// The longest answer that is kept, in bytes.
+/// Maximum size of a cached response, in bytes.
 pub(crate) const MAX_ANSWER: usize = 1 << 20;
-/// Bytes of all of them.
+/// Maximum total size of cached responses, in bytes.
 const MAX_BYTES: usize = 64 << 20;
-/// Writes that are remembered for the sake of reads that are under way.
+/// Maximum number of recent writes that are remembered for reads in progress.
 const MAX_WRITES: usize = 1024;
 
-/// What an answer is good for.
+/// The key of a cached response.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Question {
-    /// Who asks.
+pub(crate) struct CacheKey {
+    /// The caller's credentials.
     pub caller: Bytes,
     /// The request.
     pub request: Bytes,
 }
 
-/// Keys from the first on, below the second: one when that is empty, all behind when it is zero.
+/// A key and an exclusive range end. An empty end means the single key; a zero byte means all keys from it on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Keys(pub Bytes, pub Bytes);
 
@@ -55,7 +54,7 @@ impl Keys {
     }
 }
 
-/// When a read began, as writes count.
+/// The number of writes before a read began.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Began(u64);
 
@@ -68,18 +67,18 @@ struct Kept {
 
 #[derive(Debug, Default)]
 struct State {
-    answers: HashMap<Question, Kept>,
-    /// In the order in which they came.
-    order: VecDeque<(Instant, Question)>,
+    answers: HashMap<CacheKey, Kept>,
+    /// In order of insertion.
+    order: VecDeque<(Instant, CacheKey)>,
     bytes: usize,
-    /// The last writes, and how many there were in all.
+    /// The most recent writes, and the total number of writes.
     writes: VecDeque<Keys>,
     written: u64,
-    /// Writes that are under way and make all old that is read meanwhile.
+    /// Writes in progress. Reads of their keys are not cached meanwhile.
     under_way: Vec<Keys>,
 }
 
-/// How the cache did, for metrics.
+/// Cache statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub answers: usize,
@@ -87,46 +86,46 @@ pub(crate) struct Counts {
     pub misses: u64,
 }
 
-/// Answers, by what was asked.
+/// Responses by caller and request.
 #[derive(Debug)]
 pub(crate) struct Cache {
-    /// How long they are good for.
-    good: Duration,
+    /// The TTL of responses.
+    ttl: Duration,
     state: Mutex<State>,
     counts: Mutex<(u64, u64)>,
 }
 
 impl Default for Cache {
     fn default() -> Self {
-        Self::new(GOOD)
+        Self::new(TTL)
     }
 }
 
 impl Cache {
-    fn new(good: Duration) -> Self {
+    fn new(ttl: Duration) -> Self {
         Self {
-            good,
+            ttl,
             state: Mutex::default(),
             counts: Mutex::default(),
         }
     }
 
-    /// A cache whose answers are good until they are said to be old.
+    /// A cache whose responses stay until they are invalidated.
     pub fn lasting() -> Self {
         Self::new(Duration::MAX)
     }
 
-    /// A read begins whose answer may be kept.
+    /// Marks the start of a read whose response may be cached.
     pub fn begin(&self) -> Began {
         Began(self.state.lock().written)
     }
 
-    /// The answer to a question, if a good one is there.
-    pub fn get(&self, question: &Question) -> Option<Bytes> {
+    /// The cached response, if it is still valid.
+    pub fn get(&self, question: &CacheKey) -> Option<Bytes> {
         let now = Instant::now();
         let state = self.state.lock();
         let kept = state.answers.get(question);
-        let kept = kept.filter(|kept| now.duration_since(kept.since) < self.good);
+        let kept = kept.filter(|kept| now.duration_since(kept.since) < self.ttl);
         let mut counts = self.counts.lock();
         match kept {
             Some(_) => counts.0 += 1,
@@ -135,8 +134,8 @@ impl Cache {
         kept.map(|kept| kept.answer.clone())
     }
 
-    /// Keeps an answer, unless something was written into its keys since the read began.
-    pub fn add(&self, question: Question, keys: Keys, answer: Bytes, began: Began) {
+    /// Caches a response, unless its keys were written since the read began.
+    pub fn add(&self, question: CacheKey, keys: Keys, answer: Bytes, began: Began) {
         let now = Instant::now();
         let mut state = self.state.lock();
         let since = usize::try_from(state.written - began.0).unwrap_or(usize::MAX);
@@ -157,16 +156,16 @@ impl Cache {
             since: now,
         };
         state.answers.insert(question, kept);
-        state.shrink(now, self.good);
+        state.shrink(now, self.ttl);
     }
 
-    /// These keys are about to be written: until [`Cache::written`] nothing is kept of them.
+    /// Marks the start of a write. These keys are not cached until [`Cache::written`].
     pub fn writing(&self, keys: &[Keys]) {
         self.state.lock().under_way.extend_from_slice(keys);
         keys.iter().for_each(|keys| self.wrote(keys.clone()));
     }
 
-    /// What was about to be written is, or is not.
+    /// Marks the end of a write, successful or not.
     pub fn written(&self, keys: Keys) {
         self.wrote(keys.clone());
         let mut state = self.state.lock();
@@ -174,14 +173,14 @@ impl Cache {
         at.map(|at| state.under_way.swap_remove(at));
     }
 
-    /// Something was written, or may have been: what is known of these keys is old.
+    /// Invalidates keys that were, or may have been, written.
     pub fn wrote(&self, keys: Keys) {
         let mut state = self.state.lock();
         let old = state
             .answers
             .iter()
             .filter(|(_, kept)| kept.keys.meet(&keys));
-        let old: Vec<Question> = old.map(|(question, _)| question.clone()).collect();
+        let old: Vec<CacheKey> = old.map(|(question, _)| question.clone()).collect();
         for question in old {
             state.forget(&question);
         }
@@ -192,7 +191,7 @@ impl Cache {
         }
     }
 
-    /// How it does.
+    /// The cache statistics.
     pub fn counts(&self) -> Counts {
         let answers = self.state.lock().answers.len();
         let (hits, misses) = *self.counts.lock();
@@ -205,20 +204,20 @@ impl Cache {
 }
 
 impl State {
-    fn forget(&mut self, question: &Question) {
+    fn forget(&mut self, question: &CacheKey) {
         if let Some(kept) = self.answers.remove(question) {
             self.bytes -= kept.answer.len();
         }
     }
 
-    /// Lets go of what is no longer good, and of the oldest beyond the bounds.
-    fn shrink(&mut self, now: Instant, good: Duration) {
+    /// Evicts expired responses, and the oldest ones while a limit is exceeded.
+    fn shrink(&mut self, now: Instant, ttl: Duration) {
         while let Some((since, question)) = self.order.front() {
             let beyond = self.order.len() > MAX_ANSWERS || self.bytes > MAX_BYTES;
-            // What was written or asked again has left its place in the order behind.
+            // A response that was invalidated or replaced leaves a stale entry in `order`.
             let current = self.answers.get(question);
             let is_left = current.is_none_or(|kept| kept.since != *since);
-            if !beyond && !is_left && now.duration_since(*since) < good {
+            if !beyond && !is_left && now.duration_since(*since) < ttl {
                 break;
             }
             let question = question.clone();
@@ -234,8 +233,8 @@ impl State {
 mod tests {
     use super::*;
 
-    fn question(request: &'static str) -> Question {
-        Question {
+    fn question(request: &'static str) -> CacheKey {
+        CacheKey {
             caller: Bytes::new(),
             request: request.into(),
         }
@@ -273,7 +272,7 @@ mod tests {
         cache.wrote(keys("a", ""));
         assert_eq!(cache.get(&question("a")), None);
         assert_eq!(cache.get(&question("b")), Some("2".into()));
-        // This read began before the write, so it may have seen nothing of it.
+        // This read began before the write, so its response may be stale.
         cache.add(question("a"), keys("a", ""), "1".into(), began);
         assert_eq!(cache.get(&question("a")), None);
         cache.add(question("a"), keys("a", ""), "3".into(), cache.begin());
@@ -290,9 +289,9 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_only_for_who_asked() {
+    fn responses_are_cached_per_caller() {
         let cache = Cache::default();
-        let of = |caller: &'static str| Question {
+        let of = |caller: &'static str| CacheKey {
             caller: caller.into(),
             request: "a".into(),
         };
@@ -306,7 +305,7 @@ mod tests {
         let cache = Cache::default();
         let answer = Bytes::from(vec![0; MAX_ANSWER]);
         for n in 0..200 {
-            let question = Question {
+            let question = CacheKey {
                 caller: Bytes::new(),
                 request: vec![n].into(),
             };

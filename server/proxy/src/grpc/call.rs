@@ -1,5 +1,5 @@
-//! Calls with one request, as nearly all of etcd's are: the request is read whole, so that it can go to
-//! the next member when the first cannot be reached; the answer goes on as it comes.
+//! Calls with a single request, as nearly all of etcd's are. The request is buffered, so that it can go to the next
+//! member if the first is unreachable. The response is streamed through.
 
 use std::{
     io::Read,
@@ -25,11 +25,11 @@ use tonic::{Code, Status};
 
 use super::cache::MAX_ANSWER;
 
-/// A message's flag and length, before it.
+/// Length of a gRPC message's prefix: the compression flag and the length.
 const PREFIX: usize = 5;
-/// The longest request that is read, as in Go's gRPC.
+/// Maximum size of a received request, as in grpc-go.
 const MAX_RECEIVED: usize = 4 << 20;
-/// Headers that are about the client's own connection, or about packing, which is not done here.
+/// Headers that concern the client's own connection, or compression, which the proxy does not use.
 const NOT_PASSED_ON: [&str; 8] = [
     "host",
     "connection",
@@ -41,22 +41,22 @@ const NOT_PASSED_ON: [&str; 8] = [
     "te",
 ];
 
-/// Bytes of requests that are held at once; more wait with their clients. Short requests do not count:
-/// nobody can hold them up.
-const ROOM: usize = 256 << 20;
+/// The memory budget for buffered requests, in bytes. Beyond it clients get backpressure. Small requests do not count,
+/// so other clients cannot block them.
+const MEMORY_BUDGET: usize = 256 << 20;
 const SHORT: usize = 64 << 10;
-/// What is counted of them: one unit for each so many bytes.
+/// Bytes per semaphore permit.
 const UNIT: usize = 1 << 10;
-/// How long a request may take to come whole.
-const WHOLE: Duration = Duration::from_secs(60);
+/// The timeout for receiving a whole request.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Room for the requests of all calls.
+/// The memory budget for the requests of all calls.
 #[derive(Clone, Debug)]
-pub(crate) struct Room(Arc<Semaphore>);
+pub(crate) struct MemoryBudget(Arc<Semaphore>);
 
-impl Default for Room {
+impl Default for MemoryBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(ROOM / UNIT)))
+        Self(Arc::new(Semaphore::new(MEMORY_BUDGET / UNIT)))
     }
 }
 
@@ -65,28 +65,36 @@ impl Default for Room {
 pub(crate) struct Call {
     path: PathAndQuery,
     headers: HeaderMap,
-    /// The request behind its prefix.
+    /// The request with its prefix.
     framed: Bytes,
-    /// What the request takes of the room, until the call ends.
+    /// The request's share of the memory budget, held until the call ends.
     _held: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl Call {
-    /// Reads a client's call. A request longer than `longest` bytes is not passed on.
+    /// Reads a client's call. A request larger than `longest` bytes is rejected.
     ///
     /// # Errors
-    /// It is too long or none, or took too long to come, or its client went away.
-    pub async fn read(request: Request<Body>, longest: usize, room: &Room) -> Result<Self, Status> {
+    /// The request is too large, missing or timed out, or its client disconnected.
+    pub async fn read(
+        request: Request<Body>,
+        longest: usize,
+        budget: &MemoryBudget,
+    ) -> Result<Self, Status> {
         let late = |_| {
             Err(Status::deadline_exceeded(
                 "the request took too long to come",
             ))
         };
-        let read = timeout(WHOLE, Self::receive(request, longest, room)).await;
+        let read = timeout(RECEIVE_TIMEOUT, Self::receive(request, longest, budget)).await;
         read.unwrap_or_else(late)
     }
 
-    async fn receive(request: Request<Body>, longest: usize, room: &Room) -> Result<Self, Status> {
+    async fn receive(
+        request: Request<Body>,
+        longest: usize,
+        budget: &MemoryBudget,
+    ) -> Result<Self, Status> {
         let (parts, mut body) = request.into_parts();
         check_encoding(&parts.headers)?;
         let mut framed = BytesMut::new();
@@ -97,25 +105,25 @@ impl Call {
                 continue;
             };
             framed.put(data);
-            if let Some((packed, length)) = prefix(&framed) {
+            if let Some((is_compressed, length)) = prefix(&framed) {
                 if length > MAX_RECEIVED {
                     return Err(too_long("grpc: received", length, MAX_RECEIVED));
                 }
                 if framed.len() > PREFIX + length {
                     return Err(Status::internal("more than one request for one answer"));
                 }
-                // What will come out of a packed one nobody knows.
-                let most = if packed { MAX_RECEIVED } else { length };
+                // The decompressed size is unknown, so assume the maximum.
+                let most = if is_compressed { MAX_RECEIVED } else { length };
                 if held.is_none() && most > SHORT {
-                    // What is not read meanwhile waits with the client. Bounded by `MAX_RECEIVED`.
+                    // The client gets backpressure while this waits. Bounded by `MAX_RECEIVED`.
                     let units = u32::try_from(most / UNIT + 1).unwrap_or(u32::MAX);
-                    let units = Arc::clone(&room.0).acquire_many_owned(units).await;
+                    let units = Arc::clone(&budget.0).acquire_many_owned(units).await;
                     held = units.ok().map(Arc::new);
                 }
             }
         }
         if let Some((true, _)) = prefix(&framed) {
-            framed = unpack(&framed)?;
+            framed = decompress(&framed)?;
         }
         match length(&framed)? {
             Some(length) if length > longest => Err(too_long("trying to send", length, longest)),
@@ -129,7 +137,7 @@ impl Call {
         }
     }
 
-    /// A call of the proxy's own, with the headers of the client for whom it is made.
+    /// A call that the proxy makes on behalf of a client, with that client's headers.
     pub fn new(path: &'static str, headers: &HeaderMap, request: &impl Message) -> Self {
         Self {
             path: PathAndQuery::from_static(path),
@@ -139,7 +147,7 @@ impl Call {
         }
     }
 
-    /// The same with another request.
+    /// Replaces the request.
     pub fn with(self, request: &impl Message) -> Self {
         Self {
             framed: framed(request),
@@ -147,10 +155,10 @@ impl Call {
         }
     }
 
-    /// What is asked.
+    /// Decodes the request.
     ///
     /// # Errors
-    /// It is no such message.
+    /// It is not a valid message of this type.
     pub fn decode<M: Message + Default>(&self) -> Result<M, Status> {
         let message = M::decode(self.framed.slice(PREFIX..));
         message.map_err(|error| {
@@ -158,17 +166,17 @@ impl Call {
         })
     }
 
-    /// Whether it changes nothing, so that it may be asked twice.
+    /// Whether the call is read-only, and so safe to retry.
     pub fn is_read(&self) -> bool {
         self.path.path() == "/etcdserverpb.KV/Range"
     }
 
-    /// What came with it.
+    /// The call's headers.
     pub fn headers(&self) -> &HeaderMap {
         &self.headers
     }
 
-    /// The call as a member gets it, who still has to be named.
+    /// The HTTP request for a member. Its URI still lacks the member's address.
     pub fn request(&self) -> Request<tonic::body::Body> {
         let mut request = Request::new(tonic::body::Body::new(Full::new(self.framed.clone())));
         *request.method_mut() = http::Method::POST;
@@ -183,14 +191,14 @@ fn path_of(uri: &Uri) -> PathAndQuery {
     path.unwrap_or_else(|| PathAndQuery::from_static("/"))
 }
 
-/// The same for what several clients share, which must not end when the time of one is over.
+/// Like [`passed_on`], without the deadline: a shared call must not end when one client times out.
 pub(crate) fn shared(headers: &HeaderMap) -> HeaderMap {
     let mut shared = passed_on(headers);
     shared.remove("grpc-timeout");
     shared
 }
 
-/// What of a client's headers members get: who it is, whether it needs a leader, how long it waits.
+/// The client's headers that members get: credentials, the leader requirement and the deadline.
 pub(crate) fn passed_on(headers: &HeaderMap) -> HeaderMap {
     let mut passed = headers.clone();
     for name in NOT_PASSED_ON {
@@ -202,7 +210,7 @@ pub(crate) fn passed_on(headers: &HeaderMap) -> HeaderMap {
     passed
 }
 
-/// Who calls, and whether they need a leader: what one is told is not for another.
+/// The caller's credentials and leader requirement. Responses are shared only if these are equal.
 pub(crate) fn caller(headers: &HeaderMap) -> Bytes {
     let names = ["token", "authorization", "hasleader"];
     let values = names.map(|name| headers.get(name).map_or(&b""[..], |value| value.as_bytes()));
@@ -213,20 +221,20 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX + length);
     framed.put_u8(0);
-    // No message is longer than Go's gRPC lets through, which is less.
+    // The length fits: grpc-go's maximum message size is smaller.
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     message.encode_raw(&mut framed);
     framed.freeze()
 }
 
-/// Whether the message that begins here is packed, and how long it is; `None` while that is not known.
+/// The compression flag and length of the message that begins here; `None` while the prefix is incomplete.
 fn prefix(framed: &[u8]) -> Option<(bool, usize)> {
     let (prefix, _) = framed.split_first_chunk::<PREFIX>()?;
-    let [packed, length @ ..] = *prefix;
-    Some((packed != 0, u32::from_be_bytes(length) as usize))
+    let [is_compressed, length @ ..] = *prefix;
+    Some((is_compressed != 0, u32::from_be_bytes(length) as usize))
 }
 
-/// How long it is, where messages have to come as they are: members are not asked for others.
+/// The length of a message that must be uncompressed. The proxy never asks members for compression.
 fn length(framed: &[u8]) -> Result<Option<usize>, Status> {
     match prefix(framed) {
         Some((true, _)) => Err(Status::internal("grpc: received a compressed message")),
@@ -234,7 +242,7 @@ fn length(framed: &[u8]) -> Result<Option<usize>, Status> {
     }
 }
 
-/// Refuses requests that are packed in a way that is not known.
+/// Rejects requests with an unknown compression.
 fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
     let encoding = headers.get("grpc-encoding").map(|of| of.to_str());
     match encoding {
@@ -246,10 +254,10 @@ fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// A whole request that its client has packed, as it was before.
-fn unpack(framed: &[u8]) -> Result<BytesMut, Status> {
+/// Decompresses a complete request.
+fn decompress(framed: &[u8]) -> Result<BytesMut, Status> {
     let mut message = Vec::new();
-    // One byte more shows that it is too long.
+    // Read one extra byte to detect a request that is too large.
     let unpacked = GzDecoder::new(framed.get(PREFIX..).unwrap_or_default())
         .take(MAX_RECEIVED as u64 + 1)
         .read_to_end(&mut message);
@@ -274,12 +282,12 @@ fn too_long(what: &str, length: usize, longest: usize) -> Status {
     ))
 }
 
-/// An answer of one message.
+/// A response with one message.
 pub(crate) fn reply(message: &impl Message) -> Response {
     answered(framed(message))
 }
 
-/// An answer of one message that is behind its prefix.
+/// A response with one message that already has its prefix.
 pub(crate) fn answered(framed: Bytes) -> Response {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
@@ -290,10 +298,10 @@ pub(crate) fn answered(framed: Bytes) -> Response {
     response
 }
 
-/// Takes a member's answer for what it is: a message, or why there is none.
+/// Decodes a member's unary response.
 ///
 /// # Errors
-/// The member's, or the answer is too long or broke off.
+/// The member's error, or the response is too large or truncated.
 pub(crate) async fn message<M: Message + Default>(
     response: http::Response<Incoming>,
     longest: usize,
@@ -334,8 +342,8 @@ fn refused(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// Passes a member's answer on as it comes. When it was good and no longer than `MAX_ANSWER`, `keep`
-/// is called with it, as [`answered`] takes it.
+/// Streams a member's response through. If it succeeded and is no larger than `MAX_ANSWER`, `keep` gets it in the form
+/// that [`answered`] takes.
 pub(crate) fn pass(
     response: http::Response<Incoming>,
     longest: usize,
@@ -356,25 +364,25 @@ pub(crate) fn pass(
     Response::from_parts(parts, Body::new(body))
 }
 
-/// What keeps an answer.
+/// A callback that caches a response.
 pub(crate) type Keep = Box<dyn FnOnce(Bytes) + Send>;
 
-/// An answer on its way.
+/// A response body that is being forwarded.
 struct Passed {
     body: Incoming,
     longest: usize,
-    /// Bytes of a message that are still to come.
+    /// Remaining bytes of the current message.
     left: usize,
-    /// What there is of the next message's prefix.
+    /// The received part of the next message's prefix.
     prefix: BytesMut,
-    /// What was passed on, while it may be kept.
+    /// A copy of the forwarded bytes, as long as the response is cacheable.
     seen: Option<(BytesMut, Keep)>,
     ended: bool,
 }
 
 impl Passed {
-    /// Looks at the lengths of messages.
-    fn look(&mut self, mut data: &[u8]) -> Result<(), Status> {
+    /// Checks the lengths of messages.
+    fn check_lengths(&mut self, mut data: &[u8]) -> Result<(), Status> {
         while !data.is_empty() {
             if self.left > 0 {
                 let passed = self.left.min(data.len());
@@ -432,12 +440,12 @@ impl HttpBody for Passed {
             return Poll::Ready(None);
         };
         if let Some(data) = frame.data_ref()
-            && let Err(status) = self.look(data)
+            && let Err(status) = self.check_lengths(data)
         {
             self.ended = true;
             self.seen = None;
             let mut trailers = HeaderMap::new();
-            // A text that is no header's value leaves the code.
+            // If the text is not a valid header value, only the code is sent.
             let _ = status.add_header(&mut trailers);
             return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         }
@@ -450,7 +458,7 @@ impl HttpBody for Passed {
     }
 
     fn size_hint(&self) -> SizeHint {
-        // Trailers may come in place of what was announced.
+        // Error trailers may replace the announced data.
         SizeHint::default()
     }
 }

@@ -1,5 +1,4 @@
-//! Proxies as members: clients that ask who there is are told of proxies, which tell each other of
-//! themselves by keys in the store.
+//! Proxies as members. A member list request returns the proxies, which find each other through keys in the store.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -23,23 +22,23 @@ use super::{
     outbox::Outbox,
 };
 
-/// Between two tries to be known, and to know others; as in etcd.
-const AGAIN: Duration = Duration::from_secs(1);
-/// A lease is renewed so many times while it lives.
+/// The retry delay for registering and for watching other proxies, as in etcd.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Number of renewals per lease TTL.
 const RENEWALS: u32 = 3;
-/// How long a call of the proxy's own may take.
-const CALL: Duration = Duration::from_secs(5);
+/// The timeout of the proxy's own calls.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What clients are told when they ask who there is.
+/// What the proxy returns as the member list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Advertised {
-    /// This proxy's address. When empty clients are told of the true members.
+    /// This proxy's address. When empty, clients get the real members.
     pub url: String,
     /// This machine's name.
     pub host: String,
-    /// Below it proxies write themselves into the store. When empty they know nothing of each other.
+    /// The key prefix under which proxies register. When empty, they do not know each other.
     pub prefix: String,
-    /// How long one that is gone stays there, in seconds.
+    /// The TTL of a registration, in seconds.
     pub ttl: i64,
 }
 
@@ -48,7 +47,7 @@ pub struct Advertised {
 pub(crate) struct Known(Mutex<BTreeMap<Bytes, Member>>);
 
 impl Proxy {
-    /// Who there is, by etcd's rules for proxies.
+    /// The member list, by etcd's rules for proxies.
     pub(super) async fn member_list(&self, call: &Call) -> Result<Response, Status> {
         let advertised = &self.advertised;
         if advertised.url.is_empty() {
@@ -65,7 +64,7 @@ impl Proxy {
         }))
     }
 
-    /// Keeps this proxy known to others, as long as it lives.
+    /// Keeps this proxy registered for as long as it runs.
     pub(super) async fn register(&self) {
         let Advertised { url, ttl, .. } = &self.advertised;
         loop {
@@ -82,11 +81,11 @@ impl Proxy {
                 }
                 Err(status) => warn!(error = status.message(), "failed to create a session"),
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Writes this proxy into the store, under a lease.
+    /// Registers this proxy in the store, under a lease.
     async fn begin_session(&self) -> Result<i64, Status> {
         let Advertised {
             url,
@@ -129,16 +128,16 @@ impl Proxy {
             sleep(ttl / RENEWALS).await;
             let headers = HeaderMap::new();
             let renewed = self.renewals.renew(&self.members, &headers, lease);
-            match timeout(CALL, renewed).await {
+            match timeout(CALL_TIMEOUT, renewed).await {
                 Ok(Ok(answer)) if answer.ttl > 0 => until = Instant::now() + ttl,
                 Ok(Ok(_)) => return,
-                // There is time for another try.
+                // There is time to retry.
                 Ok(Err(_)) | Err(_) => {}
             }
         }
     }
 
-    /// Keeps up with who else is there.
+    /// Keeps the list of registered proxies current.
     pub(super) async fn follow_proxies(&self) {
         loop {
             if let Err(status) = self.follow_once().await {
@@ -146,11 +145,11 @@ impl Proxy {
                 let error = status.message();
                 warn!(prefix, error, "failed to establish endpoint watch");
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Reads all proxies, and again when one came or went.
+    /// Reads all proxies, and again after each change.
     async fn follow_once(&self) -> Result<(), Status> {
         let (key, end) = (
             Bytes::from(format!("{}/", self.advertised.prefix)),
@@ -213,19 +212,19 @@ impl Proxy {
         }
     }
 
-    /// A call of the proxy's own.
+    /// Makes a call on the proxy's own behalf.
     pub(super) async fn own<M: prost::Message + Default>(
         &self,
         path: &'static str,
         request: &impl prost::Message,
     ) -> Result<M, Status> {
         let call = Call::new(path, &HeaderMap::new(), request);
-        let answer = timeout(CALL, self.answer(&call)).await;
+        let answer = timeout(CALL_TIMEOUT, self.answer(&call)).await;
         answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")))
     }
 }
 
-/// Takes the watcher of [`Proxy::follow_once`] out again.
+/// Removes the watcher of [`Proxy::follow_once`] when it is dropped.
 struct Leaves<'a> {
     proxy: &'a Proxy,
     interest: Arc<Interest>,
@@ -248,7 +247,7 @@ fn member(name: &str, url: &str) -> Member {
     }
 }
 
-/// What a proxy wrote of itself: its address, and its name as JSON in JSON.
+/// Parses a proxy's registration: its address, and its name as JSON nested in JSON.
 fn read_member(value: &[u8]) -> Option<Member> {
     let value: Value = serde_json::from_slice(value).ok()?;
     let name = value["Metadata"].as_str().unwrap_or_default();

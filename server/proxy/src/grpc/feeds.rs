@@ -1,6 +1,6 @@
-//! What members are watched for. Clients' watchers that want the same events share one watch, a feed,
-//! from where they have all that it has sent; one that wants older ones has a feed of its own until that
-//! has caught up. A client that does not read is left behind by itself: a feed waits for nobody.
+//! Watch coalescing. Watchers of the same events share one watch on a member, called a feed, once they have all the
+//! events that it has sent. A watcher that needs older events gets its own feed until that has caught up. A feed never
+//! waits: a slow client falls behind alone.
 
 use std::{
     collections::HashMap,
@@ -34,21 +34,21 @@ use tracing::{debug, warn};
 
 use super::{members::Members, namespace::Namespace, outbox::Outbox, watch::NO_WATCHER};
 
-/// Between two tries to watch.
-const AGAIN: Duration = Duration::from_millis(200);
-/// How long a member may take to say that it watches.
-const CREATED: Duration = Duration::from_secs(10);
-/// A client that asked for fragments gets no longer ones, unless one event is longer; as in etcd.
-const FRAGMENT: usize = 2 << 20;
+/// The delay before a watch is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The timeout for a member to confirm a watch.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a fragment, unless a single event is larger, as in etcd.
+const MAX_FRAGMENT_BYTES: usize = 2 << 20;
 
-// In etcd's words.
+// etcd's error texts.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 
-/// What a feed is about.
+/// What a feed watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Interest {
-    /// The first key, as clients know it.
+    /// The first key, without the namespace prefix.
     pub key: Bytes,
     /// The end of the range, as in requests.
     pub end: Bytes,
@@ -62,10 +62,10 @@ pub(crate) struct Interest {
 pub(crate) struct Watcher {
     /// Its client's stream; never used twice.
     pub stream: u64,
-    /// Its ID in there.
+    /// Its watch ID in that stream.
     pub id: i64,
     pub outbox: Arc<Outbox>,
-    /// What members get to know of the client.
+    /// The client's headers that are sent to members.
     pub headers: Arc<HeaderMap>,
     pub interest: Arc<Interest>,
     /// The first revision that it has not seen.
@@ -78,15 +78,15 @@ pub(crate) struct Watcher {
 
 type Key = (u64, i64);
 
-/// One watch at a member.
+/// One watch on a member.
 #[derive(Debug)]
 struct Feed {
     id: u64,
-    /// All events before this revision were sent to its watchers, none of which wants them any more.
-    /// A watch at a member begins here.
+    /// All events before this revision were sent to the feed's watchers, and none of them needs these again. A watch on
+    /// a member starts here.
     next: i64,
     watchers: HashMap<Key, Watcher>,
-    /// Asks the member how far it is. One question at a time is enough for all.
+    /// Sends progress requests to the member. One pending request serves all watchers.
     ask: Option<mpsc::Sender<WatchRequest>>,
     task: Option<AbortHandle>,
 }
@@ -102,7 +102,7 @@ impl Drop for Feed {
 /// The feeds of one interest. Nearly always one.
 type Group = Arc<Mutex<Vec<Feed>>>;
 
-/// What clients share, for metrics.
+/// Coalescing statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shared {
     /// Watchers that need no watch of their own.
@@ -123,17 +123,17 @@ pub(crate) struct Feeds {
     spared: AtomicU64,
 }
 
-/// Why a watch at a member ended.
+/// Why a watch on a member ended.
 enum Ended {
-    /// It may go on at another.
+    /// The watch can resume on another member.
     Broken(Status),
-    /// Nobody gets this.
+    /// No watcher can get these events; the response cancels them.
     For(WatchResponse),
-    /// The one in whose name it was asked may not have it.
+    /// The member rejected the watcher whose credentials were used.
     Refused(Key, String),
-    /// There is no leader, and clients want one.
+    /// There is no leader, and the clients require one.
     Leaderless(Status),
-    /// Nobody wants it any more.
+    /// No watcher is left.
     Unwanted,
 }
 
@@ -149,12 +149,12 @@ impl Feeds {
         })
     }
 
-    /// A number that nothing else has.
+    /// A unique number.
     pub fn number(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Lets a watcher have its events from now on.
+    /// Adds a watcher to a feed.
     pub fn join(self: &Arc<Self>, watcher: Watcher) {
         let mut groups = self.groups.lock();
         let interest = Arc::clone(&watcher.interest);
@@ -183,7 +183,7 @@ impl Feeds {
         });
     }
 
-    /// Takes a watcher out. Feeds that nobody wants end.
+    /// Removes a watcher. A feed without watchers ends.
     pub fn leave(&self, interest: &Interest, stream: u64, id: i64) {
         self.change(interest, |feeds| {
             for feed in feeds {
@@ -192,7 +192,7 @@ impl Feeds {
         });
     }
 
-    /// Asks members how far they are with what a watcher wants.
+    /// Sends a progress request on a watcher's feed.
     pub fn ask_progress(&self, interest: &Interest, stream: u64, id: i64) {
         self.change(interest, |feeds| {
             let with = |feed: &&mut Feed| feed.watchers.contains_key(&(stream, id));
@@ -202,7 +202,7 @@ impl Feeds {
                 .and_then(|feed| feed.ask.as_ref())
             {
                 let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-                // Without room the member is being asked already.
+                // If the channel is full, a progress request is already pending.
                 let _ = ask.try_send(WatchRequest {
                     request_union: Some(request),
                 });
@@ -210,7 +210,7 @@ impl Feeds {
         });
     }
 
-    /// What is shared now.
+    /// The current coalescing statistics.
     pub fn shared(&self) -> Shared {
         let groups = self.groups.lock();
         let spared = |group: &Group| -> usize {
@@ -224,13 +224,13 @@ impl Feeds {
         }
     }
 
-    /// Whether nobody watches anything.
+    /// Whether there are no feeds.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.groups.lock().is_empty()
     }
 
-    /// Changes the feeds of an interest, and lets go of what nobody wants.
+    /// Changes the feeds of an interest, and drops those without watchers.
     fn change(&self, interest: &Interest, change: impl FnOnce(&mut Vec<Feed>)) {
         let mut groups = self.groups.lock();
         let Some(group) = groups.get(interest) else {
@@ -246,7 +246,7 @@ impl Feeds {
         }
     }
 
-    /// Opens a watch at a member.
+    /// Opens a watch on a member.
     pub async fn open(
         &self,
         interest: &Interest,
@@ -260,7 +260,7 @@ impl Feeds {
         Status,
     > {
         let key = match &interest.key[..] {
-            // Without a key the smallest one is meant.
+            // An empty key means the smallest key.
             [] if self.namespace.is_empty() => Bytes::from_static(&[0]),
             _ => self.namespace.key(&interest.key),
         };
@@ -287,13 +287,13 @@ impl Feeds {
         );
         let client = WatchClient::new(self.members.clone());
         let mut client = client.max_decoding_message_size(self.max_recv_bytes);
-        let opened = timeout(CREATED, client.watch(request)).await;
+        let opened = timeout(CREATE_TIMEOUT, client.watch(request)).await;
         let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("no answer in time")));
         Ok((ask, opened?.into_inner()))
     }
 }
 
-/// Events of a revision of which more may come: clients get revisions whole.
+/// Events of a revision that may be incomplete. Clients get only whole revisions.
 #[derive(Debug, Default)]
 struct Held {
     events: Vec<Event>,
@@ -301,7 +301,7 @@ struct Held {
 }
 
 impl Held {
-    /// Adds what came; returns what is whole.
+    /// Adds events, and returns those of complete revisions.
     fn whole(&mut self, events: Vec<Event>, more_follows: bool) -> Vec<Event> {
         self.bytes += events.iter().map(Message::encoded_len).sum::<usize>();
         self.events.extend(events);
@@ -329,17 +329,17 @@ struct Run {
 }
 
 impl Run {
-    /// Watches until nobody wants it, at one member after the other.
+    /// Watches until no watcher is left, and fails over between members.
     async fn follow(mut self) {
-        // Somebody may have joined while the last ones left; then it goes on.
+        // A watcher may have joined while the last ones left; then the feed continues.
         while self.with(|_| ()).is_some() {
             let ended = self.watch().await;
             self.held = Held::default();
             match ended {
                 Ended::Unwanted => {}
                 Ended::Broken(status) => {
-                    debug!(error = status.message(), "a watch ended and begins anew");
-                    sleep(AGAIN).await;
+                    debug!(error = status.message(), "a watch ended; retrying");
+                    sleep(RETRY_DELAY).await;
                 }
                 Ended::Refused(key, reason) => {
                     let watcher = self.with(|feed| feed.watchers.remove(&key)).flatten();
@@ -348,7 +348,7 @@ impl Run {
                     }
                 }
                 Ended::For(response) => {
-                    // Others want nothing of what was compacted.
+                    // Watchers that do not need the compacted revisions continue.
                     let is_over = |watcher: &Watcher| match response.compact_revision {
                         0 => true,
                         compacted => watcher.next < compacted,
@@ -368,15 +368,15 @@ impl Run {
         }
     }
 
-    /// Takes watchers out, and tells them why.
-    fn dismiss(&self, is_over: impl Fn(&Watcher) -> bool, tell: impl Fn(&Watcher)) {
+    /// Removes watchers and notifies each of them.
+    fn dismiss(&self, is_over: impl Fn(&Watcher) -> bool, notify: impl Fn(&Watcher)) {
         self.with(|feed| {
             let over = feed.watchers.extract_if(|_, watcher| is_over(watcher));
-            over.for_each(|(_, watcher)| tell(&watcher));
+            over.for_each(|(_, watcher)| notify(&watcher));
         });
     }
 
-    /// Does something with the feed, if it is still there.
+    /// Runs `act` on the feed, if it still exists.
     fn with<T>(&self, act: impl FnOnce(&mut Feed) -> T) -> Option<T> {
         let group = self.group.upgrade()?;
         let mut feeds = group.lock();
@@ -389,7 +389,8 @@ impl Run {
         };
         let caller = self.with(|feed| {
             let (key, watcher) = feed.watchers.iter().next()?;
-            // What nobody wants may be compacted. Who wants it from now on needs another feed.
+            // Skip revisions that no watcher needs: they may be compacted. A later watcher that needs them gets another
+            // feed.
             let first = feed.watchers.values().map(|watcher| watcher.next).min()?;
             feed.next = feed.next.max(first);
             Some((*key, Arc::clone(&watcher.headers), feed.next))
@@ -440,19 +441,21 @@ impl Run {
             Code::Unavailable if status.message() == NO_LEADER && self.interest.needs_leader => {
                 Ended::Leaderless(status)
             }
-            Code::Unauthenticated | Code::PermissionDenied => Ended::Refused(key, said(&status)),
-            // What is said of a message that is too long. It would be as long at the next member.
+            Code::Unauthenticated | Code::PermissionDenied => {
+                Ended::Refused(key, go_error_text(&status))
+            }
+            // The code for a message that is too large. Another member would send the same message.
             Code::OutOfRange => Ended::For(too_long(ResponseHeader::default(), longest)),
             _ => Ended::Broken(status),
         }
     }
 
-    /// The member has sent everything up to a revision; false when nobody is left.
+    /// Handles a progress notification. Returns false if no watcher is left.
     fn progress(&self, asked: bool, header: ResponseHeader) -> bool {
         let next = header.revision + 1;
         self.advance(next, |feed| {
             for watcher in feed.watchers.values_mut() {
-                // Who waits for a later revision is told nothing yet, as in etcd.
+                // As in etcd, a watcher that waits for a later revision gets no notification yet.
                 if watcher.next > next {
                     continue;
                 }
@@ -470,7 +473,7 @@ impl Run {
         })
     }
 
-    /// Sends events to all who want them; false when nobody is left.
+    /// Sends events to the watchers that need them. Returns false if no watcher is left.
     fn deliver(&self, header: ResponseHeader, events: Vec<Event>) -> bool {
         let Some(feeds) = self.feeds.upgrade() else {
             return false;
@@ -482,10 +485,10 @@ impl Run {
         })
     }
 
-    /// Brings the feed up to a revision, of which `tell` tells its watchers. When another feed is just
-    /// as far, that one has them from now on: one that is behind might hang at a member that is cut
-    /// off. Returns whether this one is still wanted.
-    fn advance(&self, next: i64, tell: impl FnOnce(&mut Feed)) -> bool {
+    /// Advances the feed to a revision, and calls `notify` to notify its watchers. If another feed has reached the same
+    /// revision, the watchers move to it. They never move to a feed that is behind, which might be stuck on a
+    /// partitioned member. Returns whether this feed is still needed.
+    fn advance(&self, next: i64, notify: impl FnOnce(&mut Feed)) -> bool {
         let Some(group) = self.group.upgrade() else {
             return false;
         };
@@ -493,7 +496,7 @@ impl Run {
         let Some(at) = feeds.iter().position(|feed| feed.id == self.id) else {
             return false;
         };
-        tell(&mut feeds[at]);
+        notify(&mut feeds[at]);
         feeds[at].next = feeds[at].next.max(next);
         let next = feeds[at].next;
         let as_far = |other: &Feed| other.id != self.id && other.next == next;
@@ -506,7 +509,7 @@ impl Run {
 }
 
 impl Feed {
-    /// Sends a batch to who has not seen it; returns to how many.
+    /// Sends a batch to the watchers that have not seen it, and returns their number.
     fn send(&mut self, batch: &Batch) -> u64 {
         let mut sent = 0;
         let mut behind = Vec::new();
@@ -531,12 +534,12 @@ impl Feed {
     }
 }
 
-/// Whole revisions, encoded once for all who want all of them.
+/// Whole revisions, encoded once for all watchers that need the whole batch.
 struct Batch {
     header: ResponseHeader,
     events: Vec<Event>,
     first: i64,
-    /// The revision behind the last one.
+    /// The revision after the last one.
     next: i64,
     encoded: Events,
 }
@@ -564,7 +567,7 @@ impl Batch {
             ..WatchResponse::default()
         };
         let wants_all = !watcher.no_put && !watcher.no_delete && watcher.next <= self.first;
-        let in_one = !watcher.fragment || self.encoded.byte_len() <= FRAGMENT;
+        let in_one = !watcher.fragment || self.encoded.byte_len() <= MAX_FRAGMENT_BYTES;
         if wants_all && in_one {
             return vec![response(self.encoded.clone(), false)];
         }
@@ -593,14 +596,14 @@ impl Batch {
     }
 }
 
-/// Parts of events that are no longer than a fragment may be, but for single events.
+/// Splits events into fragments. Only a single event may exceed the fragment size.
 fn cut<'a, 'b>(mut events: &'a [&'b Event]) -> Vec<&'a [&'b Event]> {
     let mut parts = Vec::new();
     while !events.is_empty() {
         let mut bytes = 0;
         let fits = events.iter().take_while(|event| {
             bytes += event.encoded_len();
-            bytes < FRAGMENT
+            bytes < MAX_FRAGMENT_BYTES
         });
         let (part, rest) = events.split_at(fits.count().max(1));
         parts.push(part);
@@ -613,17 +616,17 @@ fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// A status in the form of Go's gRPC errors, which clients look into.
-pub(crate) fn said(status: &Status) -> String {
+/// Formats a status as a Go gRPC error, which clients parse.
+pub(crate) fn go_error_text(status: &Status) -> String {
     let code = format!("{:?}", status.code());
     format!("rpc error: code = {code} desc = {}", status.message())
 }
 
-/// Tells a watcher that a member refuses it.
+/// Notifies a watcher that a member rejected it.
 fn refuse(watcher: &Watcher, reason: String) {
     if reason.ends_with(INVALID_TOKEN) {
-        // It was good when the watcher came. Clients come back with a new one when a connection ends,
-        // and miss nothing.
+        // The token was valid when the watcher was created. After a connection error clients reconnect with a new
+        // token, and miss no event.
         watcher.outbox.end(Status::unavailable(INVALID_TOKEN));
         return;
     }
@@ -635,9 +638,9 @@ fn refuse(watcher: &Watcher, reason: String) {
     watcher.outbox.over(watcher, refused);
 }
 
-/// What it means that a member ended a watch.
+/// Classifies a member's cancellation of a watch.
 fn canceled(key: Key, response: etcdserverpb::WatchResponse) -> Ended {
-    // One whose user lost the right, too: the others who share the watch go on.
+    // This includes a watcher whose user lost the permission. The other watchers of the feed continue.
     let is_refused = response.created || response.cancel_reason.contains("PermissionDenied");
     if response.compact_revision == 0 && is_refused {
         return Ended::Refused(key, response.cancel_reason);
@@ -657,7 +660,7 @@ fn canceled(key: Key, response: etcdserverpb::WatchResponse) -> Ended {
 fn too_long(header: ResponseHeader, longest: usize) -> WatchResponse {
     warn!(
         longest,
-        "a revision is longer than --max-recv-bytes: its watchers are ended"
+        "a revision is larger than --max-recv-bytes: its watchers are canceled"
     );
     WatchResponse {
         header: Some(header),

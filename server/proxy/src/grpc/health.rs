@@ -1,4 +1,4 @@
-//! How the proxy and the members behind it do, for probes and dashboards.
+//! Health checks and metrics of the proxy and its members.
 
 use std::{fmt::Write, time::Duration};
 
@@ -15,20 +15,20 @@ use super::{
     feeds::{Interest, Shared},
 };
 
-/// How long a read may take for the members to be well, as in etcd.
-const READ: Duration = Duration::from_secs(1);
-/// How long a watch may take to begin, as in etcd.
-const WATCH: Duration = Duration::from_secs(3);
+/// The timeout of the health check's read, as in etcd.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for creating the health check's watch, as in etcd.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The key that probes read, as in etcd.
 const KEY: &str = "a";
-/// The longest page of metrics, in bytes.
+/// Maximum size of a member's metrics page, in bytes.
 const MAX_METRICS: usize = 16 << 20;
 
 impl Grpc {
-    /// Whether members answer a read.
+    /// Checks that members serve a read.
     ///
     /// # Errors
-    /// Why not, in etcd's form.
+    /// The reason, in etcd's format.
     pub async fn health(&self) -> Result<(), String> {
         let mut request = RangeRequest {
             key: KEY.into(),
@@ -36,19 +36,19 @@ impl Grpc {
         };
         self.0.namespace.range(&mut request);
         let call = Call::new("/etcdserverpb.KV/Range", &HeaderMap::new(), &request);
-        match timeout(READ, self.0.answer::<RangeResponse>(&call)).await {
+        match timeout(READ_TIMEOUT, self.0.answer::<RangeResponse>(&call)).await {
             Ok(Ok(_)) => Ok(()),
-            // Who may not read was answered all the same.
+            // A permission error still proves that the member responds.
             Ok(Err(status)) if status.code() == Code::PermissionDenied => Ok(()),
             Ok(Err(status)) => Err(format!("GET ERROR:{}", status.message())),
             Err(_) => Err("GET ERROR:context deadline exceeded".to_owned()),
         }
     }
 
-    /// Whether clients that come through the proxy can read and watch.
+    /// Checks that clients can read and watch through the proxy.
     ///
     /// # Errors
-    /// Why not, in etcd's form.
+    /// The reason, in etcd's format.
     pub async fn proxy_health(&self) -> Result<(), String> {
         if self.0.advertised.url.is_empty() {
             return Err("no connection to proxy".to_owned());
@@ -65,7 +65,7 @@ impl Grpc {
             let (_ask, mut responses) = self.0.feeds.open(&interest, 0, &headers).await?;
             responses.message().await
         };
-        match timeout(WATCH, watch).await {
+        match timeout(WATCH_TIMEOUT, watch).await {
             Ok(Ok(Some(_))) => Ok(()),
             _ => Err("WATCH TIMEOUT".to_owned()),
         }
@@ -74,7 +74,7 @@ impl Grpc {
     /// The metrics of one member, for a client that sent the headers `asked`.
     ///
     /// # Errors
-    /// No member can be reached, or what it says is none.
+    /// No member is reachable, or its response is invalid.
     pub async fn member_metrics(&self, asked: &HeaderMap) -> Result<bytes::Bytes, Status> {
         let response = self.0.members.page("/metrics", asked).await?;
         let page = Limited::new(response.into_body(), MAX_METRICS)
@@ -130,7 +130,7 @@ impl Grpc {
 }
 
 impl Proxy {
-    /// Asks again and again who the members are, and takes those that vote and have begun.
+    /// Refreshes the endpoints periodically from the member list. Only voters that have started are used.
     pub(super) async fn sync_members(&self, interval: Duration) {
         loop {
             sleep(interval).await;
@@ -140,7 +140,7 @@ impl Proxy {
                 &HeaderMap::new(),
                 &request,
             );
-            match timeout(WATCH, self.answer::<MemberListResponse>(&call)).await {
+            match timeout(WATCH_TIMEOUT, self.answer::<MemberListResponse>(&call)).await {
                 Ok(Ok(list)) => {
                     let members = list.members.into_iter();
                     let members = members.filter(|of| !of.name.is_empty() && !of.is_learner);

@@ -1,5 +1,4 @@
-//! The KV service: reads of what a member has are answered from others' answers where that is good
-//! enough, and keys get their prefix.
+//! The KV service. Serializable reads are served from the cache where possible, and keys get the namespace prefix.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -15,23 +14,23 @@ use tonic::Status;
 
 use super::{
     Proxy,
-    cache::{Cache, Keys, MAX_ANSWER, Question},
+    cache::{Cache, CacheKey, Keys, MAX_ANSWER},
     call::{self, Call, caller},
 };
 
-/// In etcd's words: in a namespace the prefix alone would be a key.
+/// etcd's error text. The proxy checks this itself, because with a namespace the prefix alone would be a valid key.
 const EMPTY_KEY: &str = "etcdserver: key is not provided";
 
-/// In the words of etcd's client, which tries members in turn too.
+/// The error text of etcd's client, which also tries members in turn.
 const BEHIND: &str = "etcdclient: no cluster members have a revision higher than the previously \
                       received revision";
 pub(super) const ANOTHER: &str = "the answer is to something else";
 const NO_STREAM: &str = "RangeStream is not supported by the gRPC proxy";
-/// How often members are asked for what clients have seen before.
-const TRIES: usize = 10;
+/// Maximum number of attempts to find a member that has the revision that clients have seen.
+const MAX_ATTEMPTS: usize = 10;
 
-/// Keys that a call writes: what is known of them is old when it ends, however it does. A member begins
-/// to answer when it has written.
+/// The keys that a call writes. They are invalidated when the call ends, whatever its outcome. A member starts its
+/// response only after it has written.
 struct Writes<'a> {
     cache: &'a Cache,
     keys: Vec<Keys>,
@@ -51,7 +50,7 @@ impl Proxy {
             return Ok(call::answered(answer));
         }
         let question = question(&call, &request);
-        // What was read before may be older than what clients have seen since.
+        // With ordering, a cached response may be older than what clients have seen since.
         let may_be_old = request.serializable && !self.ordering;
         if may_be_old && let Some(answer) = self.cache.get(&question) {
             return Ok(call::answered(answer));
@@ -74,21 +73,20 @@ impl Proxy {
         Ok(call::answered(answer))
     }
 
-    /// Asks one member after the other until one has what clients have seen before, if they are to have
-    /// that.
+    /// Reads from a member. With ordering, tries members in turn until one has the revision that clients have seen.
     async fn read(&self, call: &Call) -> Result<RangeResponse, Status> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             let seen = self.seen.load(Ordering::Relaxed);
             let answer: RangeResponse = self.answer(call).await?;
-            if !self.ordering || self.sees(answer.header.as_ref()) >= seen {
+            if !self.ordering || self.record_revision(answer.header.as_ref()) >= seen {
                 return Ok(answer);
             }
         }
         Err(Status::unavailable(BEHIND))
     }
 
-    /// A range in pieces, passed on as they come. Those of a namespace would have to be taken apart, so
-    /// there it is refused, as etcd's proxy refuses it everywhere.
+    /// Forwards a range stream. With a namespace its pieces would have to be rewritten, so it is rejected. etcd's proxy
+    /// always rejects it.
     pub(super) async fn range_stream(&self, call: Call) -> Result<Response, Status> {
         if self.namespace.is_empty() {
             self.forward(&call).await
@@ -115,7 +113,7 @@ impl Proxy {
         }
         self.namespace.put(&mut request);
         let mut answer: PutResponse = self.answer(&call.with(&request)).await?;
-        self.sees(answer.header.as_ref());
+        self.record_revision(answer.header.as_ref());
         self.namespace.was_put(&mut answer);
         Ok(call::reply(&answer))
     }
@@ -139,7 +137,7 @@ impl Proxy {
         }
         self.namespace.delete(&mut request);
         let mut answer: DeleteRangeResponse = self.answer(&call.with(&request)).await?;
-        self.sees(answer.header.as_ref());
+        self.record_revision(answer.header.as_ref());
         self.namespace.deleted(&mut answer);
         Ok(call::reply(&answer))
     }
@@ -149,7 +147,7 @@ impl Proxy {
         let mut keys = Vec::new();
         match &request {
             Ok(request) => written(request, &mut keys),
-            // Nested deeper than is read here, and perhaps not than members do.
+            // It may be nested too deeply for this decoder, but not for members.
             Err(_) => keys.push(Keys::all()),
         }
         let writes = !keys.is_empty();
@@ -164,24 +162,24 @@ impl Proxy {
         let mut request = request?;
         self.namespace.txn(&mut request);
         let mut answer: TxnResponse = self.answer(&call.with(&request)).await?;
-        self.sees(answer.header.as_ref());
+        self.record_revision(answer.header.as_ref());
         self.namespace.txn_done(&mut answer);
         Ok(call::reply(&answer))
     }
 
     pub(super) async fn compact(&self, call: Call) -> Result<Response, Status> {
-        // Old revisions of any key may be known.
+        // Old revisions of any key may be cached.
         let _writes = self.writes(vec![Keys::all()]);
         self.forward(&call).await
     }
 
-    /// Whether answers can be passed on without a look at them.
+    /// Whether responses can be forwarded without decoding.
     fn is_plain(&self) -> bool {
         self.namespace.is_empty() && !self.ordering
     }
 
-    /// Notes up to where clients have seen the store; returns the revision.
-    pub(super) fn sees(&self, header: Option<&ResponseHeader>) -> i64 {
+    /// Records the revision that clients have seen, and returns it.
+    pub(super) fn record_revision(&self, header: Option<&ResponseHeader>) -> i64 {
         let revision = header.map_or(0, |header| header.revision);
         self.seen.fetch_max(revision, Ordering::Relaxed);
         revision
@@ -203,20 +201,19 @@ impl Proxy {
     }
 }
 
-/// What a read asks, and who does. A linearizable read's answer is good for one that is not, as in
-/// etcd.
-pub(super) fn question(call: &Call, request: &RangeRequest) -> Question {
+/// The cache key of a read. As in etcd, the response to a linearizable read also serves a serializable one.
+pub(super) fn question(call: &Call, request: &RangeRequest) -> CacheKey {
     let request = RangeRequest {
         serializable: true,
         ..request.clone()
     };
-    Question {
+    CacheKey {
         caller: caller(call.headers()),
         request: request.encode_to_vec().into(),
     }
 }
 
-/// What a transaction may write, whichever way it goes.
+/// Collects the keys that either branch of a transaction may write.
 pub(super) fn written(request: &TxnRequest, keys: &mut Vec<Keys>) {
     for RequestOp { request } in request.success.iter().chain(&request.failure) {
         match request {

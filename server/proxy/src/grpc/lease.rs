@@ -1,5 +1,5 @@
-//! Leases. Renewals of all clients go to a member on one stream; those of one lease that come while one
-//! is under way are one.
+//! The Lease service. The renewals of all clients go to a member on one stream. Concurrent renewals of the same lease
+//! are coalesced.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -29,43 +29,43 @@ use super::{
     members::Members,
 };
 
-/// Renewals of one client that are under way at once.
-const OF_CLIENT: usize = 64;
-/// Leases that are renewed at once on one stream; more clients wait.
-const UNDER_WAY: usize = 1024;
-/// Streams that may break one after the other without an answer before clients are told.
-const TRIES: usize = 3;
-/// A stream that nobody uses for so long ends.
-const IDLE: Duration = Duration::from_secs(60);
-/// How long a member may take for a renewal, which may have to reach the leader.
-const ANSWER: Duration = Duration::from_secs(10);
+/// Maximum number of pending renewals per client.
+const MAX_PENDING_PER_CLIENT: usize = 64;
+/// Maximum number of leases with a pending renewal on one stream. Further clients wait.
+const MAX_PENDING: usize = 1024;
+/// Number of consecutive streams that may fail without a response before clients get the error.
+const MAX_ATTEMPTS: usize = 3;
+/// A stream that is idle for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a renewal, which the member may have to forward to the leader.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Answer = Result<LeaseKeepAliveResponse, Status>;
+type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 
-struct Ask {
+struct Renewal {
     id: i64,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<RenewalResult>,
 }
 
-/// The streams on which leases are renewed: one for each kind of caller.
+/// The keepalive streams: one for each distinct set of caller credentials.
 #[derive(Debug, Default)]
 pub(crate) struct Renewals {
-    lines: Mutex<HashMap<Bytes, mpsc::Sender<Ask>>>,
+    lines: Mutex<HashMap<Bytes, mpsc::Sender<Renewal>>>,
 }
 
 impl Renewals {
     /// Renews a lease.
     ///
     /// # Errors
-    /// No member did.
-    pub async fn renew(&self, members: &Members, headers: &HeaderMap, id: i64) -> Answer {
+    /// No member renewed it.
+    pub async fn renew(&self, members: &Members, headers: &HeaderMap, id: i64) -> RenewalResult {
         let (answer, answered) = oneshot::channel();
-        let mut ask = Ask { id, answer };
+        let mut ask = Renewal { id, answer };
         loop {
             let line = self.line(members, headers);
             match line.send(ask).await {
                 Ok(()) => break,
-                // It ended for want of work in this very moment.
+                // The stream has just closed because it was idle.
                 Err(unsent) => ask = unsent.0,
             }
         }
@@ -73,7 +73,7 @@ impl Renewals {
         answered.await.unwrap_or_else(lost)
     }
 
-    fn line(&self, members: &Members, headers: &HeaderMap) -> mpsc::Sender<Ask> {
+    fn line(&self, members: &Members, headers: &HeaderMap) -> mpsc::Sender<Renewal> {
         let mut lines = self.lines.lock();
         let caller = caller(headers);
         if let Some(line) = lines.get(&caller)
@@ -83,7 +83,7 @@ impl Renewals {
         }
         lines.retain(|_, line| !line.is_closed());
         let (line, asks) = mpsc::channel(1);
-        let line_task = Line {
+        let line_task = RenewalStream {
             members: members.clone(),
             headers: headers.clone(),
             waiting: HashMap::new(),
@@ -95,35 +95,35 @@ impl Renewals {
     }
 }
 
-/// One stream, to one member after the other.
-struct Line {
+/// One keepalive stream, which fails over between members.
+struct RenewalStream {
     members: Members,
     headers: HeaderMap,
-    /// Who waits for which lease.
-    waiting: HashMap<i64, Vec<oneshot::Sender<Answer>>>,
-    /// Streams that broke since the last answer.
+    /// The waiting clients, by lease ID.
+    waiting: HashMap<i64, Vec<oneshot::Sender<RenewalResult>>>,
+    /// Number of streams that failed since the last response.
     broken: usize,
 }
 
-impl Line {
-    /// Renews what is asked for until nobody has asked for long.
-    async fn run(mut self, mut asks: mpsc::Receiver<Ask>) {
+impl RenewalStream {
+    /// Serves renewals until the stream has been idle for too long.
+    async fn run(mut self, mut asks: mpsc::Receiver<Renewal>) {
         loop {
-            match timeout(IDLE, asks.recv()).await {
+            match timeout(IDLE_TIMEOUT, asks.recv()).await {
                 Ok(Some(ask)) => self.add(ask),
                 Ok(None) => return,
                 Err(_) => {
-                    // What came in this moment is still taken.
+                    // Renewals that have just arrived are still served.
                     asks.close();
                     continue;
                 }
             };
             while let Err(status) = self.exchange(&mut asks).await {
                 self.broken += 1;
-                if status.code() != Code::Unavailable || self.broken > TRIES {
+                if status.code() != Code::Unavailable || self.broken > MAX_ATTEMPTS {
                     let waiting = self.waiting.drain().flat_map(|(_, waiting)| waiting);
                     for answer in waiting {
-                        // A client that is gone needs no answer.
+                        // The send fails only if the client has disconnected.
                         let _ = answer.send(Err(status.clone()));
                     }
                     self.broken = 0;
@@ -133,17 +133,17 @@ impl Line {
         }
     }
 
-    /// Returns whether the lease has to be asked for: nobody waits for it yet.
-    fn add(&mut self, ask: Ask) -> bool {
+    /// Returns whether a renewal must be sent, because none is pending for this lease.
+    fn add(&mut self, ask: Renewal) -> bool {
         let waiting = self.waiting.entry(ask.id).or_default();
         waiting.push(ask.answer);
         waiting.len() == 1
     }
 
-    /// Asks one member on one stream until nothing is to be done for long.
-    async fn exchange(&mut self, asks: &mut mpsc::Receiver<Ask>) -> Result<(), Status> {
-        // Room for all: what is sent never waits.
-        let (requests, receiver) = mpsc::channel(UNDER_WAY);
+    /// Renews leases on one stream to one member, until it has been idle for too long.
+    async fn exchange(&mut self, asks: &mut mpsc::Receiver<Renewal>) -> Result<(), Status> {
+        // The channel holds all pending renewals, so sending never waits.
+        let (requests, receiver) = mpsc::channel(MAX_PENDING);
         let send = |id| {
             let sent = requests.try_send(LeaseKeepAliveRequest { id });
             sent.map_err(|_| Status::unavailable("the member takes no renewals"))
@@ -158,41 +158,41 @@ impl Line {
         );
         let mut client = LeaseClient::new(self.members.clone());
         let late = |_| Status::unavailable("the member does not answer renewals");
-        let opened = timeout(ANSWER, client.lease_keep_alive(request)).await;
+        let opened = timeout(RENEWAL_TIMEOUT, client.lease_keep_alive(request)).await;
         let mut answers = opened.map_err(late)??.into_inner();
         loop {
             let (limit, is_idle) = if self.waiting.is_empty() {
-                (IDLE, true)
+                (IDLE_TIMEOUT, true)
             } else {
-                (ANSWER, false)
+                (RENEWAL_TIMEOUT, false)
             };
             let next = async {
                 tokio::select! {
-                    ask = asks.recv(), if self.waiting.len() < UNDER_WAY => Next::Ask(ask),
-                    answer = answers.message() => Next::Answer(answer),
+                    ask = asks.recv(), if self.waiting.len() < MAX_PENDING => Next::Renewal(ask),
+                    answer = answers.message() => Next::RenewalResult(answer),
                 }
             };
             match timeout(limit, next).await {
-                Ok(Next::Ask(Some(ask))) => {
+                Ok(Next::Renewal(Some(ask))) => {
                     let id = ask.id;
                     if self.add(ask) {
                         send(id)?;
                     }
                 }
-                Ok(Next::Answer(Ok(Some(answer)))) => {
+                Ok(Next::RenewalResult(Ok(Some(answer)))) => {
                     self.broken = 0;
                     for waiting in self.waiting.remove(&answer.id).into_iter().flatten() {
-                        // A client that is gone needs no answer.
+                        // The send fails only if the client has disconnected.
                         let _ = waiting.send(Ok(answer));
                     }
                 }
-                Ok(Next::Answer(Ok(None))) => {
+                Ok(Next::RenewalResult(Ok(None))) => {
                     return Err(Status::unavailable(
                         "the member ended the stream of renewals",
                     ));
                 }
-                Ok(Next::Answer(Err(status))) => return Err(status),
-                Ok(Next::Ask(None)) => return Ok(()),
+                Ok(Next::RenewalResult(Err(status))) => return Err(status),
+                Ok(Next::Renewal(None)) => return Ok(()),
                 Err(_) if is_idle => return Ok(()),
                 Err(elapsed) => return Err(late(elapsed)),
             }
@@ -201,8 +201,8 @@ impl Line {
 }
 
 enum Next {
-    Ask(Option<Ask>),
-    Answer(Result<Option<LeaseKeepAliveResponse>, Status>),
+    Renewal(Option<Renewal>),
+    RenewalResult(Result<Option<LeaseKeepAliveResponse>, Status>),
 }
 
 impl Proxy {
@@ -218,12 +218,12 @@ impl Proxy {
         response.map(Body::new)
     }
 
-    /// The answers to a client's renewals, in their order.
+    /// The responses to a client's renewals, in request order.
     fn renewed(
         self: Arc<Self>,
         headers: Arc<HeaderMap>,
         requests: Streaming<LeaseKeepAliveRequest>,
-    ) -> impl Stream<Item = Answer> + Send + 'static {
+    ) -> impl Stream<Item = RenewalResult> + Send + 'static {
         let renew = move |request: Result<LeaseKeepAliveRequest, Status>| {
             let (proxy, headers) = (Arc::clone(&self), Arc::clone(&headers));
             async move {
@@ -233,10 +233,10 @@ impl Proxy {
                     .await
             }
         };
-        requests.map(renew).buffered(OF_CLIENT)
+        requests.map(renew).buffered(MAX_PENDING_PER_CLIENT)
     }
 
-    /// What is left of a lease; of its keys those that clients know.
+    /// The remaining TTL of a lease, with only those of its keys that are in the namespace.
     pub(super) async fn time_to_live(&self, call: Call) -> Result<Response, Status> {
         if self.namespace.is_empty() {
             return self.forward(&call).await;

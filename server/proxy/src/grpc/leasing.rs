@@ -1,9 +1,9 @@
-//! Keys that this proxy owns: their reads are answered here, and who wants to write one asks for it first.
-//! By the protocol of etcd's own package for it, so that its clients and other proxies may have the same
-//! prefix. Who writes past the protocol is not noticed, as in etcd.
+//! Leasing: the proxy serves reads of the keys that it owns, and a writer must first revoke the ownership. The protocol
+//! is that of etcd's `leasing` package, so its clients and other proxies can share the prefix. As in etcd, writes that
+//! bypass the protocol are not noticed.
 //!
-//! A key's owner is whose lease holds the key of that name behind the prefix. Who else wants to write it
-//! writes `REVOKE` there, and waits until that is gone.
+//! A key's owner key is its name under the prefix, attached to the owner's lease. Another writer puts `REVOKE` into the
+//! owner key, and waits until that key is deleted.
 
 use std::{
     collections::HashMap,
@@ -37,27 +37,27 @@ use super::{
     namespace::Namespace,
 };
 
-/// How long keys are owned by a proxy that is gone, in seconds; as in etcd.
+/// The TTL in seconds of the lease that holds the owner keys, as in etcd.
 const TTL: u32 = 60;
-/// The lease is renewed so many times while it lives.
+/// Number of renewals per lease TTL.
 const RENEWALS: u32 = 3;
-/// Between two tries to get one.
-const AGAIN: Duration = Duration::from_secs(1);
-/// How long a renewal may take.
-const CALL: Duration = Duration::from_secs(5);
-/// What others write where they want a key.
+/// The delay before a lease grant is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The timeout of a renewal.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The value that other writers put into an owner key.
 const REVOKE: &[u8] = b"REVOKE";
-/// A key that others wanted is left to them for so long; as in etcd.
-const REST: Duration = Duration::from_secs(2);
-/// Keys that are owned at once.
+/// A revoked key is not acquired again for this long, as in etcd.
+const REACQUIRE_DELAY: Duration = Duration::from_secs(2);
+/// Maximum number of owned keys.
 const MAX_OWNED: usize = 10_000;
-/// Between two looks whether another owner has let go: the first time, and at most.
-const LOOK: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(500));
+/// The first and the maximum interval for polling whether another owner has released a key.
+const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(500));
 
-/// What this proxy owns, and knows of it.
+/// The keys that this proxy owns, and their cached responses.
 #[derive(Debug)]
 pub(crate) struct Leasing {
-    /// Stands before the names of keys where their owners do.
+    /// The prefix of owner keys.
     prefix: Namespace,
     answers: Cache,
     state: Mutex<State>,
@@ -67,38 +67,38 @@ pub(crate) struct Leasing {
 struct State {
     session: Option<Session>,
     owned: HashMap<Bytes, Claim>,
-    /// How many keys were tried to take.
+    /// Number of attempts to acquire a key.
     tries: u64,
-    /// When others wanted a key.
+    /// When each key was last revoked.
     wanted: HashMap<Bytes, Instant>,
 }
 
-/// How far a key is this proxy's.
+/// The state of this proxy's ownership of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Claim {
-    /// It is being taken, by this try: one that is answered late must not pass for a later one.
+    /// This attempt is acquiring the key. The number stops a late response from being mistaken for a later attempt's.
     Tried(u64),
-    /// It is owned since a revision.
+    /// The key is owned since this revision.
     Since(i64),
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Session {
     lease: i64,
-    /// Members may forget it later, not sooner.
+    /// The lease expires on members no earlier than this.
     until: Instant,
 }
 
-/// What a read of a key is to this proxy.
-enum Standing {
+/// The ownership of a key that is being read.
+enum Ownership {
     Owned,
-    /// Nobody's, as far as is known; this lease may take it, by this try.
+    /// No owner is known. The proxy may acquire the key with this lease and attempt number.
     Free(i64, u64),
     Others,
 }
 
 impl Leasing {
-    /// Nothing is owned yet. `None` without a prefix.
+    /// Starts without owned keys. `None` without a prefix.
     pub fn new(prefix: &str) -> Option<Self> {
         (!prefix.is_empty()).then(|| Self {
             prefix: Namespace::new(prefix),
@@ -107,28 +107,28 @@ impl Leasing {
         })
     }
 
-    fn standing(&self, key: &Bytes) -> Standing {
+    fn ownership(&self, key: &Bytes) -> Ownership {
         let now = Instant::now();
         let mut state = self.state.lock();
         let Some(session) = state.session.filter(|session| session.until > now) else {
-            return Standing::Others;
+            return Ownership::Others;
         };
         let wanted = state.wanted.get(key);
         match state.owned.get(key) {
-            Some(Claim::Since(_)) => Standing::Owned,
-            Some(Claim::Tried(_)) => Standing::Others,
-            None if wanted.is_some_and(|at| now - *at < REST) => Standing::Others,
-            None if state.owned.len() >= MAX_OWNED => Standing::Others,
+            Some(Claim::Since(_)) => Ownership::Owned,
+            Some(Claim::Tried(_)) => Ownership::Others,
+            None if wanted.is_some_and(|at| now - *at < REACQUIRE_DELAY) => Ownership::Others,
+            None if state.owned.len() >= MAX_OWNED => Ownership::Others,
             None => {
                 state.tries += 1;
                 let tried = state.tries;
                 state.owned.insert(key.clone(), Claim::Tried(tried));
-                Standing::Free(session.lease, tried)
+                Ownership::Free(session.lease, tried)
             }
         }
     }
 
-    /// Since when a key is owned; 0 when it is not.
+    /// The revision since which a key is owned; 0 if it is not owned.
     fn since(&self, key: &Bytes) -> i64 {
         match self.state.lock().owned.get(key) {
             Some(Claim::Since(revision)) => *revision,
@@ -136,14 +136,14 @@ impl Leasing {
         }
     }
 
-    /// Lets go of a key, unless it was taken again since a revision.
+    /// Releases a key, unless it was acquired again since `revision`.
     fn release(&self, key: &Bytes, revision: i64) {
         let mut state = self.state.lock();
         let is_older = |claim: &Claim| !matches!(claim, Claim::Since(since) if *since >= revision);
         if state.owned.get(key).is_some_and(is_older) {
             let now = Instant::now();
             state.owned.remove(key);
-            state.wanted.retain(|_, at| now - *at < REST);
+            state.wanted.retain(|_, at| now - *at < REACQUIRE_DELAY);
             state.wanted.insert(key.clone(), now);
         }
         drop(state);
@@ -161,7 +161,7 @@ impl Leasing {
     }
 }
 
-/// A key that is being taken. Unless that is done the key is nobody's when this is dropped.
+/// An attempt to acquire a key. Dropping it before `done` leaves the key unowned.
 struct Taking<'a> {
     leasing: &'a Leasing,
     key: &'a Bytes,
@@ -169,7 +169,7 @@ struct Taking<'a> {
 }
 
 impl Taking<'_> {
-    /// It is owned since a revision, if it was not wanted since.
+    /// Marks the key as owned since `revision`, unless it was revoked meanwhile.
     fn done(&self, revision: i64) {
         let mut state = self.leasing.state.lock();
         let claim = state.owned.get_mut(self.key);
@@ -188,7 +188,7 @@ impl Drop for Taking<'_> {
     }
 }
 
-/// While it is there nothing is kept of what it names, since that is being written.
+/// A write in progress. Its keys are not cached until it is dropped.
 struct Writing<'a> {
     leasing: &'a Leasing,
     keys: Vec<Keys>,
@@ -202,8 +202,8 @@ impl Drop for Writing<'_> {
 }
 
 impl Proxy {
-    /// Answers a read by what is owned here, and takes what nobody owns. `None` when members have to be
-    /// asked.
+    /// Serves a read of an owned key, or acquires the key if it has no owner. `None` means that the read must be
+    /// forwarded.
     pub(super) async fn read_owned(
         &self,
         call: &Call,
@@ -212,7 +212,7 @@ impl Proxy {
         let Some(leasing) = &self.leasing else {
             return Ok(None);
         };
-        // What somebody may read need not be for others, nor for him for ever.
+        // Only anonymous reads are served here: permissions differ between users and can be revoked.
         let asks_for_all = caller(call.headers()) == caller(&HeaderMap::new());
         let is_now = r.range_end.is_empty() && r.revision == 0 && !r.serializable;
         if !asks_for_all || !is_now || r.key.is_empty() {
@@ -220,9 +220,9 @@ impl Proxy {
         }
         let question = kv::question(call, r);
         let began = leasing.answers.begin();
-        let answer = match leasing.standing(&r.key) {
-            Standing::Others => return Ok(None),
-            Standing::Owned => {
+        let answer = match leasing.ownership(&r.key) {
+            Ownership::Others => return Ok(None),
+            Ownership::Owned => {
                 if let Some(answer) = leasing.answers.get(&question) {
                     return Ok(Some(answer));
                 }
@@ -232,7 +232,7 @@ impl Proxy {
                 };
                 first_range(self.own_txn(call.headers(), txn).await?)?
             }
-            Standing::Free(lease, tried) => {
+            Ownership::Free(lease, tried) => {
                 let taking = Taking {
                     leasing,
                     key: &r.key,
@@ -241,17 +241,16 @@ impl Proxy {
                 self.take(taking, call, r, lease).await?
             }
         };
-        let may_go = may_go(&answer);
+        let may_expire = may_expire(&answer);
         let answer = call::framed(&answer);
-        if !may_go && leasing.since(&r.key) > 0 && answer.len() <= MAX_ANSWER {
+        if !may_expire && leasing.since(&r.key) > 0 && answer.len() <= MAX_ANSWER {
             let keys = Keys(r.key.clone(), Bytes::new());
             leasing.answers.add(question, keys, answer.clone(), began);
         }
         Ok(Some(answer))
     }
 
-    /// Reads a key, and takes it if it is nobody's. One under a lease may go by itself, and is never
-    /// taken.
+    /// Reads a key, and acquires it if it has no owner. A key with a lease can expire, so it is never acquired.
     async fn take(
         &self,
         taking: Taking<'_>,
@@ -289,7 +288,7 @@ impl Proxy {
         }
         let mut ranges = ranges(answer);
         let found = ranges.next();
-        // An earlier try took it, and nobody was there any more to hear of that.
+        // An earlier attempt acquired the key, but was dropped before its response arrived.
         let owner = ranges.next().and_then(|owner| owner.kvs.into_iter().next());
         if let Some(owner) = owner.filter(|owner| owner.lease == lease && owner.value != REVOKE) {
             taking.done(owner.create_revision);
@@ -297,7 +296,7 @@ impl Proxy {
         found.ok_or_else(|| Status::internal(kv::ANOTHER))
     }
 
-    /// Does a transaction when nobody else owns what it writes.
+    /// Runs a transaction once no other proxy or client owns the keys that it writes.
     pub(super) async fn write_owned(
         &self,
         leasing: &Leasing,
@@ -308,9 +307,9 @@ impl Proxy {
         kv::written(&txn, &mut keys);
         leasing.answers.writing(&keys);
         let writing = Writing { leasing, keys };
-        let mut look = LOOK.0;
+        let mut look = POLL_BACKOFF.0;
         loop {
-            // Of ranges this proxy lets go too: what is in them is read less often than it is written.
+            // For ranges this proxy releases its own keys too: they are written more often than they are read.
             let (compare, failure) = writing
                 .keys
                 .iter()
@@ -348,14 +347,14 @@ impl Proxy {
                 });
             }
             for owner in ranges(answer).flat_map(|range| range.kvs) {
-                self.want(call.headers(), owner).await?;
+                self.request_release(call.headers(), owner).await?;
             }
             sleep(look).await;
-            look = (look * 2).min(LOOK.1);
+            look = (look * 2).min(POLL_BACKOFF.1);
         }
     }
 
-    /// The same of one write; returns its answer, with its header beside.
+    /// Like [`Proxy::write_owned`], for a single write. Returns its response and the header.
     pub(super) async fn write_one(
         &self,
         leasing: &Leasing,
@@ -371,8 +370,8 @@ impl Proxy {
         Ok((done.header, answer))
     }
 
-    /// Asks an owner to let go.
-    async fn want(&self, headers: &HeaderMap, owner: KeyValue) -> Result<(), Status> {
+    /// Asks an owner to release a key.
+    async fn request_release(&self, headers: &HeaderMap, owner: KeyValue) -> Result<(), Status> {
         if owner.value == REVOKE {
             return Ok(());
         }
@@ -390,21 +389,21 @@ impl Proxy {
         self.own_txn(headers, txn).await.map(|_| ())
     }
 
-    /// Owns keys, as long as this proxy lives.
+    /// Maintains key ownership for as long as this proxy runs.
     pub(super) async fn own_keys(&self, leasing: &Leasing) {
         loop {
             if let Err(status) = self.own_keys_once(leasing).await {
                 warn!(
                     error = status.message(),
-                    "keys are owned no more; reads go to members until there is another lease"
+                    "lost the ownership of keys; forwarding reads to members until a new lease is granted"
                 );
             }
             leasing.release_all();
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// The same under one lease, until it is gone or nobody hears what others want.
+    /// Owns keys under one lease, until the lease is lost or the watch for revocations fails.
     async fn own_keys_once(&self, leasing: &Leasing) -> Result<(), Status> {
         let asked = Instant::now();
         let grant = LeaseGrantRequest {
@@ -420,15 +419,15 @@ impl Proxy {
             needs_leader: false,
         };
         let from = granted.header.map_or(0, |header| header.revision) + 1;
-        let (_asks, mut wishes) = self.feeds.open(&interest, from, &HeaderMap::new()).await?;
+        let (_asks, mut revocations) = self.feeds.open(&interest, from, &HeaderMap::new()).await?;
         let lease = granted.id;
         leasing.state.lock().session = Some(Session {
             lease,
             until: asked + ttl(),
         });
         let listen = async {
-            while let Some(told) = wishes.message().await? {
-                self.hear(leasing, lease, told).await?;
+            while let Some(response) = revocations.message().await? {
+                self.handle_revocations(leasing, lease, response).await?;
             }
             Err(Status::unavailable("the watch ended"))
         };
@@ -437,7 +436,7 @@ impl Proxy {
             ended = self.renew_until_lost(leasing, lease) => Err(ended),
         };
         leasing.release_all();
-        // Or others would wait for its end.
+        // Otherwise writers would wait for the lease to expire.
         let revoke = LeaseRevokeRequest { id: lease };
         let _: Result<LeaseRevokeResponse, _> =
             self.own("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
@@ -450,7 +449,7 @@ impl Proxy {
             sleep(ttl() / RENEWALS).await;
             let asked = Instant::now();
             let renewed = self.renewals.renew(&self.members, &headers, lease);
-            let renewed = timeout(CALL, renewed).await;
+            let renewed = timeout(CALL_TIMEOUT, renewed).await;
             let mut state = leasing.state.lock();
             let Some(session) = &mut state.session else {
                 return Status::internal("there is no lease to renew");
@@ -458,19 +457,24 @@ impl Proxy {
             match renewed {
                 Ok(Ok(answer)) if answer.ttl > 0 => session.until = asked + ttl(),
                 Ok(Ok(_)) => return Status::not_found("the lease is gone"),
-                // There is time for another try.
+                // There is time to retry.
                 _ if session.until > Instant::now() => {}
                 _ => return Status::unavailable("the lease was not renewed in time"),
             }
         }
     }
 
-    /// Lets go of what others want.
-    async fn hear(&self, leasing: &Leasing, lease: i64, told: WatchResponse) -> Result<(), Status> {
-        if told.canceled {
-            return Err(Status::aborted(told.cancel_reason));
+    /// Releases the keys that other writers have revoked.
+    async fn handle_revocations(
+        &self,
+        leasing: &Leasing,
+        lease: i64,
+        response: WatchResponse,
+    ) -> Result<(), Status> {
+        if response.canceled {
+            return Err(Status::aborted(response.cancel_reason));
         }
-        for event in told.events {
+        for event in response.events {
             let is_gone = event.r#type() == EventType::Delete;
             let Some(mut owner) = event.kv else { continue };
             self.namespace.strip_all([&mut owner]);
@@ -496,7 +500,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// A transaction of the proxy's own, in somebody's name.
+    /// Runs a transaction of the proxy with a client's credentials.
     async fn own_txn(
         &self,
         headers: &HeaderMap,
@@ -505,7 +509,7 @@ impl Proxy {
         self.namespace.txn(&mut txn);
         let call = Call::new("/etcdserverpb.KV/Txn", headers, &txn);
         let mut answer: TxnResponse = self.answer(&call).await?;
-        self.sees(answer.header.as_ref());
+        self.record_revision(answer.header.as_ref());
         self.namespace.txn_done(&mut answer);
         Ok(answer)
     }
@@ -521,7 +525,7 @@ fn op(request: Request) -> RequestOp {
     }
 }
 
-/// Whether all owners of these keys, if there are any, became it before a revision.
+/// A comparison that holds if all owner keys in the range, if any, were created before `revision`.
 fn owned_before(key: Bytes, range_end: Bytes, revision: i64) -> Compare {
     Compare {
         key,
@@ -532,7 +536,7 @@ fn owned_before(key: Bytes, range_end: Bytes, revision: i64) -> Compare {
     }
 }
 
-/// Whether this owner is still it.
+/// A comparison that holds if the key still has this owner.
 fn owned_since(owner: &KeyValue) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -551,8 +555,8 @@ fn ranges(answer: TxnResponse) -> impl Iterator<Item = RangeResponse> {
         })
 }
 
-/// Whether what was found may go by itself, with a lease. Nobody would ask its owner for it.
-fn may_go(answer: &RangeResponse) -> bool {
+/// Whether a returned key has a lease. It would expire without any revocation of its ownership.
+fn may_expire(answer: &RangeResponse) -> bool {
     let is_shown = answer.count == answer.kvs.len() as i64;
     !is_shown || answer.kvs.iter().any(|kv| kv.lease != 0)
 }

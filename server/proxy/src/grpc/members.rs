@@ -1,5 +1,5 @@
-//! The members that are asked, one after the other in turn, each by one HTTP/2 connection that all
-//! calls share and that is made anew when it breaks.
+//! Connections to members, used round-robin. All calls to a member share one HTTP/2 connection, which is reopened when
+//! it breaks.
 
 use std::{
     error::Error,
@@ -35,52 +35,51 @@ use tracing::{error, warn};
 
 use super::call::Call;
 
-/// How long a connection may take to be made, with its handshake; as in etcd.
-const CONNECT: Duration = Duration::from_secs(5);
-/// A member that could not be reached is the last to be asked for so long.
-const REST: Duration = Duration::from_secs(1);
-/// Bytes that a member may send ahead on one call: what a client that does not read costs here.
+/// The timeout for connecting, including the handshake, as in etcd.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// An unreachable member is tried last for this long.
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(1);
+/// The flow-control window of one call, in bytes. This is the memory that a slow client costs.
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Bytes that it may send ahead on all calls together: the most there can be, so that those who do not
-/// read hold up nobody else.
+/// The flow-control window of a connection. It is the maximum, so that slow clients do not block others.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
-/// gRPC's servers cut off who asks an idle connection more often, whatever flags say.
-const SHORTEST_KEEPALIVE: Duration = Duration::from_secs(10);
+/// gRPC servers disconnect a client that pings an idle connection more often, whatever their flags say.
+const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// Calls with one answer that members are asked at once; more wait. Endpoints that lead back here through a
-/// proxy of another kind, which passes no headers on, come to an end by it.
+/// Maximum number of concurrent unary calls to members; more wait. This also bounds a loop through another kind of
+/// proxy that does not forward headers.
 const MAX_CALLS: usize = 10_000;
 
-const NOBODY: &str = "there are no members to ask";
-/// The header by which proxies know calls that they have passed on themselves: an ID of each, in order.
+const NO_MEMBERS: &str = "there are no members to ask";
+/// The header that detects loops: the IDs of the proxies that forwarded the call, in order.
 const PASSED_BY: &str = "cairn-proxies";
-/// The header of answers that say so.
+/// The response header that reports a loop.
 const LOOP: &str = "cairn-proxy-loop";
 const LEADS_BACK: &str =
     "the endpoints of this proxy lead back to it: give those of members in --endpoints";
 
-/// How members are reached.
+/// How to connect to members.
 #[derive(Clone, Debug)]
 pub struct Calls {
-    /// Members, as `host:port`, with http:// or https:// in front or nothing. At least one.
+    /// Members, as `host:port` with an optional http:// or https://. At least one.
     pub endpoints: Vec<String>,
-    /// Whether those without a scheme speak TLS.
+    /// Whether endpoints without a scheme use TLS.
     pub secure: bool,
-    /// How connections are secured.
+    /// The TLS configuration.
     pub tls: Arc<Tls>,
-    /// After so long without a frame a member is asked whether it lives; `None` for never.
+    /// Idle time before a member is pinged; `None` for never.
     pub keepalive_time: Option<Duration>,
-    /// How long it has to answer.
+    /// The keepalive response timeout.
     pub keepalive_timeout: Duration,
-    /// Whether it is asked while no call is under way.
+    /// Whether to ping while no call is active.
     pub keepalive_while_idle: bool,
-    /// The longest request, in bytes.
+    /// Maximum size of a request, in bytes.
     pub max_send_bytes: usize,
-    /// The longest answer, in bytes.
+    /// Maximum size of a response, in bytes.
     pub max_recv_bytes: usize,
 }
 
-/// An endpoint that names no member.
+/// An invalid endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadEndpoint(String);
 
@@ -90,21 +89,21 @@ impl fmt::Display for BadEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the endpoint {:?} is none: give host:port, with http:// or https:// in front or nothing, or \
+            "the endpoint {:?} is invalid: give host:port with an optional http:// or https://, or \
              unix:///path",
             self.0
         )
     }
 }
 
-/// A member, by where it is.
+/// A member's endpoint.
 #[derive(Debug)]
 struct Member {
     scheme: Scheme,
     authority: Authority,
-    /// When it could last not be reached.
+    /// When it was last unreachable.
     missed: Mutex<Option<Instant>>,
-    /// Whether it led back here when it was last asked.
+    /// Whether its last call looped back to this proxy.
     leads_back: AtomicBool,
 }
 
@@ -114,13 +113,13 @@ impl Member {
         parts.scheme = Some(self.scheme.clone());
         parts.authority = Some(self.authority.clone());
         parts.path_and_query = Some(path);
-        // All three parts are there, so this is a URI.
+        // All three parts are set, so this cannot fail.
         Uri::from_parts(parts).unwrap_or_default()
     }
 }
 
 impl Member {
-    /// Whether an answer says that the question came back to a proxy that had passed it on.
+    /// Whether a response reports that the call looped back to a proxy.
     fn led_back<B>(&self, response: &Response<B>) -> bool {
         let leads_back = response.headers().contains_key(LOOP);
         let is_known = self.leads_back.swap(leads_back, Ordering::Relaxed);
@@ -134,14 +133,14 @@ impl Member {
     }
 }
 
-/// Why a member has not answered.
+/// Why a call to a member failed.
 struct Missed {
     status: Status,
-    /// Whether it has not seen the call, so that another may be asked.
+    /// Whether the member never received the call, so that it is safe to try another.
     is_unseen: bool,
 }
 
-/// What is said to a call that this proxy has passed on before.
+/// The status for a call that this proxy has already forwarded.
 pub(crate) fn came_back() -> Status {
     let mut status = Status::failed_precondition(LEADS_BACK);
     let mark = MetadataValue::from_static("true");
@@ -154,11 +153,11 @@ pub(crate) fn came_back() -> Status {
 pub(crate) struct Members(Arc<Inner>);
 
 struct Inner {
-    /// What this proxy is called in [`PASSED_BY`].
+    /// This proxy's ID in [`PASSED_BY`].
     id: HeaderValue,
     calls: Semaphore,
     client: Client<Connector, Body>,
-    /// For what members say over HTTP alone.
+    /// The client for members' HTTP endpoints.
     pages: Client<Connector, Body>,
     secure: bool,
     known: ArcSwap<Vec<Arc<Member>>>,
@@ -173,7 +172,7 @@ impl fmt::Debug for Members {
 
 impl Members {
     /// # Errors
-    /// An endpoint that names no member.
+    /// An endpoint is invalid.
     pub fn new(calls: &Calls) -> Result<Self, BadEndpoint> {
         let known = parse(&calls.endpoints, calls.secure)?;
         let keepalive = calls.keepalive_time;
@@ -183,14 +182,14 @@ impl Members {
             .http2_only(true)
             .http2_initial_stream_window_size(STREAM_WINDOW)
             .http2_initial_connection_window_size(CONNECTION_WINDOW)
-            .http2_keep_alive_interval(keepalive.map(|time| time.max(SHORTEST_KEEPALIVE)))
+            .http2_keep_alive_interval(keepalive.map(|time| time.max(MIN_KEEPALIVE)))
             .http2_keep_alive_timeout(calls.keepalive_timeout)
             .http2_keep_alive_while_idle(calls.keepalive_while_idle)
             .build(Connector::new(Arc::clone(&calls.tls), b"h2"));
         let pages = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .build(Connector::new(Arc::clone(&calls.tls), b"http/1.1"));
-        // Letters and digits always are a header.
+        // Letters and digits are always a valid header value.
         let id = HeaderValue::from_str(&format!("{:x}", rand::random::<u64>()));
         Ok(Self(Arc::new(Inner {
             id: id.unwrap_or_else(|_| HeaderValue::from_static("proxy")),
@@ -203,8 +202,7 @@ impl Members {
         })))
     }
 
-    /// From now on these are the members. What cannot be one is told and left out; when nothing is
-    /// left, nothing changes.
+    /// Replaces the endpoints. Invalid ones are logged and skipped. If none is valid, nothing changes.
     pub fn replace(&self, endpoints: &[String]) {
         let parsed = |endpoint: &String| match parse(std::slice::from_ref(endpoint), self.0.secure)
         {
@@ -220,21 +218,21 @@ impl Members {
         }
     }
 
-    /// Whether a request was passed on by this proxy before: its endpoints lead back to it.
+    /// Whether this proxy has already forwarded a request, which means that its endpoints form a loop.
     pub fn has_passed(&self, headers: &HeaderMap) -> bool {
         headers.get_all(PASSED_BY).iter().any(|id| *id == self.0.id)
     }
 
-    /// A member's answer to a GET of `path`, for a client that sent the headers `asked`.
+    /// A member's response to a GET of `path`, for a client that sent the headers `asked`.
     ///
     /// # Errors
-    /// Nobody can be reached.
+    /// No member is reachable.
     pub async fn page(
         &self,
         path: &'static str,
         asked: &HeaderMap,
     ) -> Result<Response<Incoming>, Status> {
-        let mut missed = Status::unavailable(NOBODY);
+        let mut missed = Status::unavailable(NO_MEMBERS);
         for member in self.in_turn() {
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = member.uri(PathAndQuery::from_static(path));
@@ -257,14 +255,14 @@ impl Members {
         Err(missed)
     }
 
-    /// Makes a call. Who cannot be reached has not seen it, so the next one is asked; a read may be seen
-    /// by two.
+    /// Sends a call. If a member is unreachable, it has not received the call, so the next one is tried. A read may
+    /// reach two members.
     ///
     /// # Errors
-    /// Nobody can be reached, or the connection broke; then the member may have done what was asked.
+    /// No member is reachable, or the connection broke. In the second case the member may have executed the call.
     pub async fn ask(&self, call: &Call) -> Result<Response<Incoming>, Status> {
         let _turn = self.0.calls.acquire().await;
-        let mut missed = Status::unavailable(NOBODY);
+        let mut missed = Status::unavailable(NO_MEMBERS);
         for member in self.in_turn() {
             match self.send(&member, call.request()).await {
                 Ok(response) => return Ok(response),
@@ -303,7 +301,7 @@ impl Members {
         sent
     }
 
-    /// All members, beginning with another one each time; those that could not be reached come last.
+    /// All members in round-robin order. Those that were unreachable come last.
     fn in_turn(&self) -> Vec<Arc<Member>> {
         let known = self.0.known.load();
         let first = self.0.turn.fetch_add(1, Ordering::Relaxed) % known.len().max(1);
@@ -311,13 +309,13 @@ impl Members {
         let mut members: Vec<Arc<Member>> = ahead.iter().chain(behind).cloned().collect();
         members.sort_by_key(|member| {
             let missed = *member.missed.lock();
-            missed.is_some_and(|at| at.elapsed() < REST)
+            missed.is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF)
         });
         members
     }
 }
 
-/// For clients that tonic makes: each call goes to one member.
+/// For tonic's generated clients. Each call goes to one member.
 impl Service<Request<Body>> for Members {
     type Response = Response<Incoming>;
     type Error = Status;
@@ -331,7 +329,7 @@ impl Service<Request<Body>> for Members {
         let members = self.clone();
         Box::pin(async move {
             let Some(member) = members.in_turn().into_iter().next() else {
-                return Err(Status::unavailable(NOBODY));
+                return Err(Status::unavailable(NO_MEMBERS));
             };
             let sent = members.send(&member, request).await;
             sent.map_err(|missed| missed.status)
@@ -372,7 +370,7 @@ fn parse(endpoints: &[String], secure: bool) -> Result<Vec<Arc<Member>>, BadEndp
     endpoints.iter().map(member).collect()
 }
 
-/// The innermost reason, which says what the system said.
+/// The root cause of an error, which has the system's message.
 fn reason(error: &dyn Error) -> String {
     let mut reason = error;
     while let Some(source) = reason.source() {
@@ -381,7 +379,7 @@ fn reason(error: &dyn Error) -> String {
     reason.to_string()
 }
 
-/// Nobody has seen the call. In the words of Go's gRPC.
+/// The status of a call that no member received, with grpc-go's text.
 fn unreached(error: &dyn Error) -> Status {
     let reason = reason(error);
     Status::unavailable(format!(
@@ -389,24 +387,24 @@ fn unreached(error: &dyn Error) -> Status {
     ))
 }
 
-/// The connection broke under the call.
+/// The status of a call whose connection broke.
 fn unavailable(error: &dyn Error) -> Status {
     Status::unavailable(format!("error reading from server: {}", reason(error)))
 }
 
-/// Makes connections with the certificates of now.
+/// Connects with the current certificates.
 #[derive(Clone)]
 struct Connector {
     plain: address::Connector,
     tls: Arc<Tls>,
-    /// What is spoken above TLS: servers want it named.
+    /// The ALPN protocol, which servers require.
     protocol: &'static [u8],
 }
 
 impl Connector {
     fn new(tls: Arc<Tls>, protocol: &'static [u8]) -> Self {
         let plain = address::Connector::new(Dial {
-            timeout: CONNECT,
+            timeout: CONNECT_TIMEOUT,
             local: None,
             write_timeout: None,
         });
@@ -438,7 +436,7 @@ impl Service<Uri> for Connector {
             config.alpn_protocols = vec![protocol.to_vec()];
             let name = |uri: &Uri| ServerName::try_from(server_name(uri));
             let connecting = HttpsConnector::new(plain, config, true, Arc::new(name)).call(uri);
-            match timeout(CONNECT, tls::explained(connecting)).await {
+            match timeout(CONNECT_TIMEOUT, tls::explained(connecting)).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the TLS handshake took too long".into()),
             }

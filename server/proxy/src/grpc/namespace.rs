@@ -1,5 +1,5 @@
-//! Keys of clients stand in the store behind a prefix. What goes to members gets it, what comes back
-//! loses it, by the rules of etcd's own package for it.
+//! Namespaces: the prefix is added to keys in requests and removed in responses, by the rules of etcd's `namespace`
+//! package.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proto::{
@@ -24,7 +24,7 @@ impl Namespace {
         self.0.is_empty()
     }
 
-    /// The key as the store has it.
+    /// Adds the prefix to a key.
     pub fn key(&self, key: &Bytes) -> Bytes {
         if self.is_empty() {
             return key.clone();
@@ -35,7 +35,7 @@ impl Namespace {
         whole.freeze()
     }
 
-    /// The end of a range as the store has it. The end of all keys becomes that of the prefix.
+    /// Adds the prefix to a range end. The end of all keys becomes the end of the prefix.
     pub fn end(&self, end: &Bytes) -> Bytes {
         match &end[..] {
             _ if self.is_empty() => end.clone(),
@@ -45,7 +45,7 @@ impl Namespace {
         }
     }
 
-    /// The first key behind all that begin with the prefix; zero when there is none.
+    /// The first key after all keys with the prefix; a zero byte if there is none.
     fn behind(&self) -> Bytes {
         let last = self.0.iter().rposition(|byte| *byte != u8::MAX);
         let Some(last) = last else {
@@ -53,12 +53,12 @@ impl Namespace {
         };
         let mut end = self.0[..=last].to_vec();
         end[last] += 1;
-        // As in etcd's package the bytes behind stay, as zeros.
+        // As in etcd's package, the trailing bytes stay, as zeros.
         end.resize(self.0.len(), 0);
         end.into()
     }
 
-    /// A client's key of one in the store; `None` when it is not in the namespace.
+    /// Removes the prefix from a key; `None` if the key is not in the namespace.
     pub fn strip(&self, key: &Bytes) -> Option<Bytes> {
         let inside = key.starts_with(&self.0);
         inside.then(|| key.slice(self.0.len()..))
@@ -70,7 +70,7 @@ impl Namespace {
         }
     }
 
-    /// The same of keys that come from the namespace alone.
+    /// Removes the prefix from keys that are known to be in the namespace.
     pub fn strip_all<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
         kvs.into_iter().for_each(|kv| self.strip_kv(kv));
     }
@@ -87,7 +87,7 @@ impl Namespace {
         (r.key, r.range_end) = (self.key(&r.key), self.end(&r.range_end));
     }
 
-    /// As deep as it was read, which is bounded.
+    /// The decoder's depth limit bounds the recursion.
     pub fn txn(&self, r: &mut TxnRequest) {
         for Compare { key, range_end, .. } in &mut r.compare {
             (*key, *range_end) = (self.key(key), self.end(range_end));

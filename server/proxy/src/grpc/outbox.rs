@@ -1,4 +1,5 @@
-//! What waits for one client's watch stream: bounded, whoever fills it and however slowly it is read.
+//! The response buffer of one client's watch stream. It stays bounded however many feeds fill it and however slowly it
+//! is read.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -18,45 +19,47 @@ use super::{
     watch::NO_WATCHER,
 };
 
-/// Bytes of events that may wait; one batch more may, since it is looked at before.
+/// Maximum size of buffered events, in bytes. One batch may exceed it, because the check comes first.
 const MAX_BYTES: usize = 4 << 20;
-/// Responses that may wait. Beyond that a client is asked for nothing more, and gets no progress.
+/// Maximum number of buffered responses. Beyond it the client's requests are not read, and it gets no progress
+/// notifications.
 const MAX_RESPONSES: usize = 10_000;
 
 #[derive(Debug, Default)]
 struct Waiting {
     responses: VecDeque<WatchResponse>,
     bytes: usize,
-    /// Watchers that members ended, by what they wanted.
+    /// Watchers that members canceled, with their interests.
     over: Vec<(i64, Arc<Interest>)>,
-    /// Watchers for whose events there was no room. They go on when all has left.
+    /// Watchers whose events did not fit. They resume when the buffer is drained.
     behind: Vec<Watcher>,
-    /// Watchers that have not yet said up to where they have all, since the client asked for progress.
-    unsaid: HashSet<i64>,
-    /// Up to where those have all that did.
-    said: Option<ResponseHeader>,
+    /// Watchers that have not reported progress since the client's progress request.
+    unreported: HashSet<i64>,
+    /// The progress of the watchers that have reported.
+    reported: Option<ResponseHeader>,
     ended: Option<Status>,
 }
 
 impl Waiting {
-    /// Who is behind has not all: as in etcd the client gets no answer then, and asks again.
-    fn unask(&mut self) {
-        self.unsaid.clear();
-        self.said = None;
+    /// Drops the pending progress request, because a watcher is behind. As in etcd, the client gets no response and
+    /// asks again.
+    fn drop_progress_request(&mut self) {
+        self.unreported.clear();
+        self.reported = None;
     }
 
-    /// A watcher has said up to where it has everything, or is gone.
-    fn said_by(&mut self, id: i64, header: Option<ResponseHeader>) {
-        if !self.unsaid.remove(&id) {
+    /// Records that a watcher has reported progress, or is gone.
+    fn record_progress(&mut self, id: i64, header: Option<ResponseHeader>) {
+        if !self.unreported.remove(&id) {
             return;
         }
-        let both = self.said.into_iter().chain(header);
-        self.said = both.min_by_key(|header| header.revision);
-        if self.unsaid.is_empty()
-            && let Some(said) = self.said.take()
+        let both = self.reported.into_iter().chain(header);
+        self.reported = both.min_by_key(|header| header.revision);
+        if self.unreported.is_empty()
+            && let Some(reported) = self.reported.take()
         {
             self.responses.push_back(WatchResponse {
-                header: Some(said),
+                header: Some(reported),
                 watch_id: NO_WATCHER,
                 ..WatchResponse::default()
             });
@@ -64,27 +67,27 @@ impl Waiting {
     }
 }
 
-/// What a stream takes at once.
+/// What a stream takes from the buffer at once.
 #[derive(Debug)]
 pub(crate) struct Taken {
-    /// In this order.
+    /// The responses, in order.
     pub responses: Vec<WatchResponse>,
-    /// Watchers that are told in there that they are over.
+    /// Watchers whose cancellation is among the responses.
     pub over: Vec<(i64, Arc<Interest>)>,
-    /// Watchers that have to be let in again, behind all that.
+    /// Watchers that must rejoin a feed after these responses.
     pub behind: Vec<Watcher>,
 }
 
-/// The queue.
+/// The response buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     waiting: Mutex<Waiting>,
-    /// Somebody put something in.
+    /// Notified when something is added.
     filled: Notify,
 }
 
 impl Outbox {
-    /// Adds events, in one response or in several; false when there is no room.
+    /// Adds events, in one or more responses. Returns false if the buffer is full.
     pub fn events(&self, responses: Vec<WatchResponse>) -> bool {
         let mut waiting = self.waiting.lock();
         if waiting.bytes >= MAX_BYTES || waiting.responses.len() >= MAX_RESPONSES {
@@ -98,13 +101,13 @@ impl Outbox {
         true
     }
 
-    /// Adds an answer. Who asks looks at [`Outbox::has_room`] before.
+    /// Adds the response to a request. Check [`Outbox::has_room`] before reading the request.
     pub fn answer(&self, response: WatchResponse) {
         self.waiting.lock().responses.push_back(response);
         self.filled.notify_one();
     }
 
-    /// Tells a watcher that it is over, since members say so.
+    /// Reports that a member canceled a watcher.
     pub fn over(&self, watcher: &Watcher, response: WatchResponse) {
         let mut waiting = self.waiting.lock();
         waiting.responses.push_back(WatchResponse {
@@ -114,71 +117,71 @@ impl Outbox {
         });
         let over = (watcher.id, Arc::clone(&watcher.interest));
         waiting.over.push(over);
-        waiting.said_by(watcher.id, None);
+        waiting.record_progress(watcher.id, None);
         drop(waiting);
         self.filled.notify_one();
     }
 
-    /// Whether the client may ask for more.
+    /// Whether the client may send more requests.
     pub fn has_room(&self) -> bool {
         self.waiting.lock().responses.len() < MAX_RESPONSES
     }
 
-    /// Puts a watcher aside until there is room again.
+    /// Parks a watcher until the buffer is drained.
     pub fn fell_behind(&self, watcher: Watcher) {
         let mut waiting = self.waiting.lock();
-        waiting.unask();
+        waiting.drop_progress_request();
         waiting.behind.push(watcher);
         drop(waiting);
         self.filled.notify_one();
     }
 
-    /// Lets go of a watcher that is in no feed any more.
+    /// Forgets a watcher that has left its feed.
     pub fn forget(&self, id: i64) {
         let mut waiting = self.waiting.lock();
         waiting.behind.retain(|watcher| watcher.id != id);
-        waiting.said_by(id, None);
+        waiting.record_progress(id, None);
         drop(waiting);
         self.filled.notify_one();
     }
 
-    /// The client asks up to where these watchers, which are all it has, have everything.
+    /// Starts a progress request for all of the client's watchers.
     pub fn ask_progress(&self, watchers: impl IntoIterator<Item = i64>) {
         let mut waiting = self.waiting.lock();
-        waiting.unask();
+        waiting.drop_progress_request();
         if waiting.behind.is_empty() {
-            waiting.unsaid.extend(watchers);
+            waiting.unreported.extend(watchers);
         }
     }
 
-    /// The client has one more watcher. What the others say is not true of it.
-    pub fn unask_progress(&self) {
-        self.waiting.lock().unask();
+    /// Drops the pending progress request after a watcher was added: the others' progress does not hold for it.
+    pub fn cancel_progress_request(&self) {
+        self.waiting.lock().drop_progress_request();
     }
 
-    /// A watcher has everything up to a revision. The client is told when all have said so.
+    /// Records a watcher's progress. The client gets its response when all watchers have reported.
     pub fn progress(&self, id: i64, header: ResponseHeader) {
-        self.waiting.lock().said_by(id, Some(header));
+        self.waiting.lock().record_progress(id, Some(header));
         self.filled.notify_one();
     }
 
-    /// Ends the stream, after what waits.
+    /// Ends the stream after the buffered responses.
     pub fn end(&self, status: Status) {
         self.waiting.lock().ended = Some(status);
         self.filled.notify_one();
     }
 
-    /// Lets go of all that waits, once its watchers are in no feed any more: those that are behind hold
-    /// the queue that holds them.
+    /// Clears the buffer once its watchers have left their feeds. This breaks the reference cycle between the buffer
+    /// and its parked watchers.
     pub fn close(&self) {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         drop(waiting);
     }
 
-    /// Waits for something, and takes all. Loses nothing when it is dropped.
+    /// Waits until the buffer is not empty, and takes its content. Cancel-safe.
     ///
     /// # Errors
-    /// Why the stream ends.
+    /// The status that ends the stream.
     pub async fn take(&self) -> Result<Taken, Status> {
         loop {
             {
@@ -215,8 +218,8 @@ mod tests {
         }
     }
 
-    /// Up to where the client was told that it has everything.
-    fn told(outbox: &Outbox) -> Vec<i64> {
+    /// The revisions of the progress responses that the client got.
+    fn take_progress(outbox: &Outbox) -> Vec<i64> {
         let responses = std::mem::take(&mut outbox.waiting.lock().responses);
         let headers = responses.into_iter().filter_map(|response| response.header);
         headers.map(|header| header.revision).collect()
@@ -226,21 +229,33 @@ mod tests {
     fn progress_is_up_to_where_all_watchers_have_everything() {
         let outbox = Outbox::default();
         outbox.progress(1, header(3));
-        assert_eq!(told(&outbox), [0; 0], "nobody asked");
+        assert_eq!(take_progress(&outbox), [0; 0], "no progress was requested");
         outbox.ask_progress([1, 2, 3]);
         outbox.progress(1, header(5));
         outbox.progress(2, header(4));
         outbox.progress(2, header(6));
-        assert_eq!(told(&outbox), [0; 0], "one has not said so");
+        assert_eq!(
+            take_progress(&outbox),
+            [0; 0],
+            "one watcher has not reported"
+        );
         outbox.progress(3, header(7));
-        assert_eq!(told(&outbox), [4]);
+        assert_eq!(take_progress(&outbox), [4]);
         outbox.ask_progress([1, 2]);
         outbox.progress(1, header(8));
         outbox.forget(2);
-        assert_eq!(told(&outbox), [8], "who is gone is not waited for");
+        assert_eq!(
+            take_progress(&outbox),
+            [8],
+            "a canceled watcher is not waited for"
+        );
         outbox.ask_progress([1]);
-        outbox.unask_progress();
+        outbox.cancel_progress_request();
         outbox.progress(1, header(9));
-        assert_eq!(told(&outbox), [0; 0], "a new watcher may have less");
+        assert_eq!(
+            take_progress(&outbox),
+            [0; 0],
+            "a new watcher may have less"
+        );
     }
 }

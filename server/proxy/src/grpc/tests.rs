@@ -1,4 +1,4 @@
-//! The proxy between true clients and a member that says what the test wants.
+//! The proxy between real clients and a fake member.
 
 use std::{
     net::SocketAddr,
@@ -37,15 +37,15 @@ use super::{Advertised, Calls, Grpc, GrpcOptions, call, watch::NO_WATCHER};
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A member whose revisions have one event each, of a value this long.
+/// A fake member. Each revision has one event, with a value of a given length.
 struct Member {
     value: usize,
     /// Its revision. Watches break when `breaks` changes.
     revision: watch::Sender<i64>,
     breaks: watch::Sender<()>,
-    /// What was before is gone.
+    /// The compact revision.
     compacted: AtomicI64,
-    /// Watches that were asked for.
+    /// Number of watches requested.
     watches: AtomicUsize,
 }
 
@@ -146,7 +146,7 @@ impl Member {
                 _ = breaks.changed() => {
                     let _ = responses.send(Err(Status::unavailable("the member ends"))).await;
                 }
-                // Whoever is asked for more keeps the stream.
+                // Keep reading requests, so that the stream stays open.
                 _ = requests.message() => {}
             }
         });
@@ -161,7 +161,7 @@ async fn listen(router: Router, tasks: &mut JoinSet<()>) -> SocketAddr {
     address
 }
 
-/// A proxy before a member, and where clients reach it.
+/// Starts a proxy in front of a member, and returns its endpoint too.
 async fn start(member: &Arc<Member>) -> (Grpc, Endpoint, JoinSet<()>) {
     let mut tasks = JoinSet::new();
     let served = Arc::clone(member);
@@ -200,7 +200,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// On a connection of its own, since who does not read holds up a whole connection.
+    /// Uses its own connection, because a client that does not read blocks a whole connection.
     async fn new(proxy: &Endpoint, start_revision: i64) -> Self {
         let (asking, asked) = mpsc::channel(1);
         let create = WatchCreateRequest {
@@ -232,7 +232,7 @@ impl Watcher {
         next.unwrap().unwrap().unwrap()
     }
 
-    /// Takes events until this revision, which must come one after the other from `from` on.
+    /// Expects the events of all revisions from `from` to `until`, in order.
     async fn expect(&mut self, from: i64, until: i64) {
         let mut next = from;
         while next <= until {
@@ -257,7 +257,7 @@ async fn watchers_of_one_key_share_a_watch_from_wherever_they_begin() {
     for watcher in &mut watchers {
         watcher.expect(2, 100).await;
     }
-    // One that wants the past has a watch of its own until it has caught up.
+    // A watcher that starts in the past has its own watch until it has caught up.
     let mut late = Watcher::new(&proxy, 50).await;
     late.expect(50, 100).await;
     assert_eq!(member.watches.load(Ordering::Relaxed), 2);
@@ -279,7 +279,7 @@ async fn watchers_of_one_key_share_a_watch_from_wherever_they_begin() {
     };
     timeout(LIMIT, gone)
         .await
-        .expect("who is gone is watched for by nobody");
+        .expect("feeds end when their clients disconnect");
 }
 
 #[tokio::test]
@@ -311,9 +311,9 @@ async fn a_watch_that_breaks_goes_on_where_it_was() {
     assert!(member.watches.load(Ordering::Relaxed) > 1);
 }
 
-/// A watch that begins anew begins with what its watchers still want.
+/// A restarted watch begins at the oldest revision that its watchers still need.
 #[tokio::test]
-async fn who_wants_nothing_of_what_is_gone_goes_on() {
+async fn watchers_past_the_compact_revision_continue() {
     let member = Member::new(1);
     let (_grpc, proxy, _tasks) = start(&member).await;
     let mut early = Watcher::new(&proxy, 10).await;
@@ -377,7 +377,7 @@ fn answers_are_one_message_behind_its_prefix() {
     assert_eq!(call.decode::<RangeResponse>().unwrap().encode_to_vec(), b"");
 }
 
-/// Two proxies that have each other for an endpoint, and perhaps a member.
+/// Two proxies that have each other as an endpoint, with or without a member.
 #[tokio::test]
 async fn calls_that_come_back_are_refused_or_go_to_a_member() {
     let mut tasks = JoinSet::new();

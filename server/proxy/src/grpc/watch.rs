@@ -22,7 +22,7 @@ use tower::service_fn;
 use super::{
     Proxy,
     call::{Call, shared},
-    feeds::{Interest, NO_LEADER, Watcher, said},
+    feeds::{Interest, NO_LEADER, Watcher, go_error_text},
     outbox::Outbox,
 };
 
@@ -30,10 +30,10 @@ use super::{
 pub(crate) const NO_WATCHER: i64 = -1;
 /// Batches between the queue and the connection.
 const WAITING_BATCHES: usize = 1;
-/// Between two tries to reach a member for a new watcher.
-const AGAIN: Duration = Duration::from_millis(200);
+/// The retry delay for reaching a member for a new watcher.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-// In etcd's words.
+// etcd's error texts.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -71,7 +71,7 @@ struct Client {
     outbox: Arc<Outbox>,
     watchers: HashMap<i64, Arc<Interest>>,
     next_id: i64,
-    /// Who answered last, and at which revision.
+    /// The header of the latest response from a member.
     header: ResponseHeader,
 }
 
@@ -103,49 +103,49 @@ impl Client {
             ended = self.exchange(requests, &batches) => ended,
             () = gone.closed() => Ok(()),
         };
-        // Whoever takes its time to read why gets nothing more.
+        // Release the watchers first: the client may be slow to read the status.
         drop(self);
         if let Err(status) = ended {
-            // A client that is gone needs no reason.
+            // The send fails only if the client has disconnected.
             let _ = batches.send(Err(status)).await;
         }
     }
 
-    /// Takes requests and sends what waits until one side ends it.
+    /// Handles requests and sends buffered responses until either side ends the stream.
     async fn exchange(
         &mut self,
         mut requests: Streaming<WatchRequest>,
         batches: &mpsc::Sender<Batch>,
     ) -> Result<(), Status> {
-        // As in etcd a stream goes on when nothing more is asked of it.
+        // As in etcd, the stream continues after the client closes its sending side.
         let mut asked = true;
         loop {
             let outbox = Arc::clone(&self.outbox);
             let next = async {
-                // The room first: what has been taken must be sent.
-                let room = batches.reserve().await;
-                (room, outbox.take().await)
+                // Reserve channel space first: responses taken from the outbox must be sent.
+                let slot = batches.reserve().await;
+                (slot, outbox.take().await)
             };
             tokio::select! {
                 request = requests.message(), if asked && outbox.has_room() => match request? {
                     Some(request) => self.handle(request).await?,
                     None => asked = false,
                 },
-                (room, taken) = next => {
+                (slot, taken) = next => {
                     let taken = taken?;
-                    let Ok(room) = room else {
+                    let Ok(slot) = slot else {
                         return Ok(());
                     };
                     let headers = taken.responses.iter().filter_map(|response| response.header);
                     self.header = headers.fold(self.header, newer);
                     for (id, interest) in &taken.over {
-                        // Its ID may be another's by now.
+                        // The ID may belong to another watcher by now.
                         let known = self.watchers.get(id);
                         if known.is_some_and(|known| Arc::ptr_eq(known, interest)) {
                             self.watchers.remove(id);
                         }
                     }
-                    room.send(Ok(taken.responses));
+                    slot.send(Ok(taken.responses));
                     for watcher in taken.behind {
                         self.proxy.feeds.join(watcher);
                     }
@@ -154,7 +154,7 @@ impl Client {
         }
     }
 
-    /// A request that is none of these is ignored, as in etcd.
+    /// A request of an unknown type is ignored, as in etcd.
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(r)) => self.create(r).await?,
@@ -210,7 +210,7 @@ impl Client {
                 .is_some_and(|value| value == "true"),
         });
         self.watchers.insert(id, Arc::clone(&interest));
-        self.outbox.unask_progress();
+        self.outbox.cancel_progress_request();
         self.proxy.feeds.join(Watcher {
             stream: self.stream,
             id,
@@ -237,11 +237,11 @@ impl Client {
         self.next_id - 1
     }
 
-    /// Asks a member whether the client may read what it wants to watch, and where the store is now.
-    /// While no member can be reached the client waits, as it would with a member that is away.
+    /// Asks a member whether the client may read the watched range, and for the current revision. While no member is
+    /// reachable the client waits, as it would for a member that is down.
     ///
     /// # Errors
-    /// There is no leader, and the client wants one. `Ok(Err(_))` is why it may not watch.
+    /// There is no leader, and the client requires one. `Ok(Err(_))` is the reason why it may not watch.
     async fn check(
         &self,
         r: &WatchCreateRequest,
@@ -265,8 +265,8 @@ impl Client {
             match answer {
                 Ok(answer) => return Ok(Ok(answer.header.unwrap_or_default())),
                 Err(status) if status.message() == NO_LEADER => return Err(status),
-                Err(status) if status.code() == Code::Unavailable => sleep(AGAIN).await,
-                Err(status) => return Ok(Err(said(&status))),
+                Err(status) if status.code() == Code::Unavailable => sleep(RETRY_DELAY).await,
+                Err(status) => return Ok(Err(go_error_text(&status))),
             }
         }
     }
@@ -276,7 +276,7 @@ impl Client {
         let Some(interest) = self.watchers.remove(&id) else {
             return;
         };
-        // In this order: a feed may just be putting it aside.
+        // Keep this order: a feed may be parking the watcher right now.
         self.proxy.feeds.leave(&interest, self.stream, id);
         self.outbox.forget(id);
         self.outbox.answer(WatchResponse {
@@ -287,7 +287,7 @@ impl Client {
         });
     }
 
-    /// The client is told when all its watchers have everything up to now.
+    /// Requests a progress response, which is sent once all watchers have caught up.
     fn progress(&self) {
         self.outbox.ask_progress(self.watchers.keys().copied());
         for (id, interest) in &self.watchers {

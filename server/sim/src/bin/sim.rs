@@ -1,5 +1,5 @@
-//! Lives through many worlds, on all cores: `make sim SEEDS=1000`. One that fails is said with how
-//! to see it again: `make sim SEED=17`.
+//! Simulates many worlds on all cores: `make sim SEEDS=1000`. A failure prints the command that repeats it, such as
+//! `make sim SEED=17`.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ use sim::{Report, Settings, World};
 
 const USAGE: &str = "usage: sim [--seed FIRST] [--seeds COUNT] [--seconds OF-EACH-WORLD]";
 /// Worlds between two lines of progress.
-const TELL_EVERY: u64 = 100;
+const REPORT_EVERY: u64 = 100;
 
 /// What all threads share.
 struct Runs {
@@ -66,7 +66,7 @@ fn main() -> ExitCode {
 fn parse(mut args: impl Iterator<Item = String>) -> Result<Runs, String> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     let mut runs = Runs {
-        // Others each time.
+        // Different seeds in each run.
         first: since.map_or(0, |since| since.as_secs() << 20),
         count: 1,
         settings: Settings::default(),
@@ -91,7 +91,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Runs, String> {
 
 impl Runs {
     fn work(&self) {
-        let mut told = cpu_time();
+        let mut last_cpu_time = cpu_time();
         while !self.failed.load(Ordering::Relaxed) {
             let nth = self.next.fetch_add(1, Ordering::Relaxed);
             if nth >= self.count {
@@ -107,16 +107,16 @@ impl Runs {
             let now = cpu_time();
             let mut sum = self.sum.lock().unwrap_or_else(PoisonError::into_inner);
             sum.0.add(&report);
-            sum.1 += now - told;
-            told = now;
-            if (nth + 1).is_multiple_of(TELL_EVERY) {
+            sum.1 += now - last_cpu_time;
+            last_cpu_time = now;
+            if (nth + 1).is_multiple_of(REPORT_EVERY) {
                 println!("{} worlds, {} events", nth + 1, sum.0.events);
             }
         }
     }
 }
 
-/// What this thread has used, in nanoseconds; 0 where the system does not say.
+/// The CPU time of this thread in nanoseconds; 0 if the system does not report it.
 fn cpu_time() -> u64 {
     let stat = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let first = stat.split(' ').next().unwrap_or_default();

@@ -1,6 +1,8 @@
-//! gofail's protocol: `GET /` lists what is told as lines of `name=terms`, `GET /name` shows one
-//! point, `GET /name/count` how often it acted, `PUT /name` tells it something, `PUT /failpoints`
-//! several, `DELETE /name` ends it.
+//! gofail's HTTP protocol:
+//! - `GET /` lists all failpoints as lines of `name=terms`.
+//! - `GET /name` shows one failpoint, and `GET /name/count` how often it fired.
+//! - `PUT /name` sets one failpoint, and `PUT /failpoints` several.
+//! - `DELETE /name` disables one.
 
 use std::{cell::Cell, convert::Infallible, io, net::TcpListener, rc::Rc, thread, time::Duration};
 
@@ -16,12 +18,12 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpStream, runtime, task::LocalSet};
 
-/// The longest body that is read.
+/// Maximum size of a request body.
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// How long a connection may take; one request each.
-const CONNECTION: Duration = Duration::from_secs(10);
+/// Timeout of a connection. Each carries one request.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves on a thread of its own, since points make those of the server wait.
+/// Serves on its own thread, because failpoints block the threads of the server.
 pub(crate) fn serve(address: &str) -> io::Result<()> {
     let listener = TcpListener::bind(address)?;
     listener.set_nonblocking(true)?;
@@ -31,9 +33,9 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
     let accept = async move {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         loop {
-            // A connection that broke before it was taken is nobody's loss.
+            // Ignore a connection that broke before it was accepted.
             if let Ok((stream, _)) = listener.accept().await {
-                tokio::task::spawn_local(tokio::time::timeout(CONNECTION, answer(stream)));
+                tokio::task::spawn_local(tokio::time::timeout(CONNECTION_TIMEOUT, answer(stream)));
             }
         }
     };
@@ -42,14 +44,14 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
         .spawn(move || {
             let ended: io::Result<()> = LocalSet::new().block_on(&runtime, accept);
             if let Err(error) = ended {
-                eprintln!("failpoints cannot be told anything any more: {error}");
+                eprintln!("the failpoint HTTP server stopped: {error}");
             }
         })?;
     Ok(())
 }
 
 async fn answer(stream: TcpStream) {
-    // Held until the answer has left: what it tells a point may end the process at once.
+    // Held until the response is sent: the failpoint that it sets may kill the process at once.
     let answering = Rc::new(Cell::new(None));
     let service = service_fn(|request| {
         let answering = Rc::clone(&answering);
@@ -63,39 +65,42 @@ async fn answer(stream: TcpStream) {
         }
     });
     let mut server = http1::Builder::new();
-    // Whoever is gone needs no answer.
+    // A client that has disconnected needs no response.
     let _ = server
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service)
         .await;
 }
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
-async fn read(request: Request<Incoming>) -> Result<(Method, String, String), Answer> {
+async fn read(request: Request<Incoming>) -> Result<(Method, String, String), HttpResponse> {
     let (head, body) = request.into_parts();
     let name = head.uri.path().trim_start_matches('/').to_owned();
     let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
     let body = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
     match body {
         Ok(body) => Ok((head.method, name, body)),
-        Err(_) => Err(refused(StatusCode::BAD_REQUEST, "failed ReadAll in PUT")),
+        Err(_) => Err(error_response(
+            StatusCode::BAD_REQUEST,
+            "failed ReadAll in PUT",
+        )),
     }
 }
 
-fn handle(method: &Method, name: &str, body: &str) -> Answer {
+fn handle(method: &Method, name: &str, body: &str) -> HttpResponse {
     match *method {
         Method::PUT => put(name, body),
         Method::GET => get(name),
-        Method::DELETE => match failpoint::forget(name) {
-            Ok(()) => said(StatusCode::NO_CONTENT, String::new()),
-            Err(error) => refused(
+        Method::DELETE => match failpoint::clear_terms(name) {
+            Ok(()) => text_response(StatusCode::NO_CONTENT, String::new()),
+            Err(error) => error_response(
                 StatusCode::BAD_REQUEST,
                 &format!("failed to delete failpoint {error}"),
             ),
         },
         _ => {
-            let mut answer = refused(StatusCode::METHOD_NOT_ALLOWED, "Method not allowed");
+            let mut answer = error_response(StatusCode::METHOD_NOT_ALLOWED, "Method not allowed");
             let allowed = hyper::header::HeaderValue::from_static("GET, PUT, DELETE");
             answer.headers_mut().insert(ALLOW, allowed);
             answer
@@ -103,7 +108,7 @@ fn handle(method: &Method, name: &str, body: &str) -> Answer {
     }
 }
 
-fn put(name: &str, body: &str) -> Answer {
+fn put(name: &str, body: &str) -> HttpResponse {
     let pairs = if name.eq_ignore_ascii_case("failpoints") {
         failpoint::split(body)
     } else {
@@ -113,20 +118,20 @@ fn put(name: &str, body: &str) -> Answer {
         Ok(pairs) => pairs,
         Err(part) => {
             let text = format!("fail to parse failpoint: bad failpoint {part:?}");
-            return refused(StatusCode::BAD_REQUEST, &text);
+            return error_response(StatusCode::BAD_REQUEST, &text);
         }
     };
     for (name, terms) in pairs {
-        if let Err(error) = failpoint::tell(name, terms) {
+        if let Err(error) = failpoint::set_terms(name, terms) {
             let text = format!("fail to set failpoint: {error}");
-            return refused(StatusCode::BAD_REQUEST, &text);
+            return error_response(StatusCode::BAD_REQUEST, &text);
         }
     }
-    said(StatusCode::NO_CONTENT, String::new())
+    text_response(StatusCode::NO_CONTENT, String::new())
 }
 
-fn get(name: &str) -> Answer {
-    let refuse = |code, error: Error| refused(code, &format!("failed to GET: {error}"));
+fn get(name: &str) -> HttpResponse {
+    let refuse = |code, error: Error| error_response(code, &format!("failed to GET: {error}"));
     if name.is_empty() {
         let mut names: Vec<_> = failpoint::ALL.iter().map(|point| point.name()).collect();
         names.sort_unstable();
@@ -134,28 +139,28 @@ fn get(name: &str) -> Answer {
             let terms = failpoint::status(name).map_or(String::new(), |(terms, _)| terms);
             format!("{name}={terms}\n")
         };
-        return said(StatusCode::OK, names.into_iter().map(line).collect());
+        return text_response(StatusCode::OK, names.into_iter().map(line).collect());
     }
     if let Some(name) = name.strip_suffix("/count") {
         return match failpoint::status(name) {
-            Ok((_, count)) => said(StatusCode::OK, count.to_string()),
+            Ok((_, count)) => text_response(StatusCode::OK, count.to_string()),
             Err(error @ Error::NotFound) => refuse(StatusCode::NOT_FOUND, error),
             Err(error) => refuse(StatusCode::INTERNAL_SERVER_ERROR, error),
         };
     }
     match failpoint::status(name) {
-        Ok((terms, _)) => said(StatusCode::OK, format!("{terms}\n")),
+        Ok((terms, _)) => text_response(StatusCode::OK, format!("{terms}\n")),
         Err(error) => refuse(StatusCode::NOT_FOUND, error),
     }
 }
 
-fn said(code: StatusCode, text: String) -> Answer {
+fn text_response(code: StatusCode, text: String) -> HttpResponse {
     let mut answer = Response::new(Full::from(text));
     *answer.status_mut() = code;
     answer
 }
 
-/// As Go's `http.Error` says it.
-fn refused(code: StatusCode, text: &str) -> Answer {
-    said(code, format!("{text}\n"))
+/// An error response in the format of Go's `http.Error`.
+fn error_response(code: StatusCode, text: &str) -> HttpResponse {
+    text_response(code, format!("{text}\n"))
 }

@@ -1,8 +1,8 @@
-//! The same server with its failpoints switched on, for tests. Never ship it: who reaches the port
-//! that `GOFAIL_HTTP` names can end it.
+//! The server with failpoints enabled, for tests. Never ship it: any client that reaches the port in `GOFAIL_HTTP` can
+//! kill it.
 //!
-//! As in a build of etcd with gofail: `GOFAIL_FAILPOINTS` holds `name=terms;name=terms` to begin
-//! with, `GOFAIL_HTTP` the address where points are told what to do.
+//! As in a gofail build of etcd, `GOFAIL_FAILPOINTS` has the initial settings as `name=terms;name=terms`. `GOFAIL_HTTP`
+//! is the address for setting failpoints at run time.
 
 mod http;
 
@@ -10,17 +10,17 @@ use std::process::ExitCode;
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-/// gofail's exit code for what it does not understand.
+/// gofail's exit code for invalid settings.
 const FAILED: u8 = 1;
 
 fn main() -> ExitCode {
     failpoint::enable();
-    // A point that ends the process is no bug whose memory somebody wants to look at.
+    // A failpoint that kills the process is not a bug, so a core dump is useless.
     let no_core = Rlimit {
         current: Some(0),
         maximum: Some(0),
     };
-    // Without it a core file may be left, nothing more.
+    // A failure at worst leaves a core file.
     let _ = setrlimit(Resource::Core, no_core);
     if let Err(problem) = listen() {
         eprintln!("cairn-failpoints cannot start: {problem}");
@@ -29,14 +29,14 @@ fn main() -> ExitCode {
     cairn::main()
 }
 
-/// Does what the environment says.
+/// Applies the `GOFAIL_*` environment variables.
 fn listen() -> Result<(), String> {
     if let Ok(text) = std::env::var("GOFAIL_FAILPOINTS") {
         let pairs = failpoint::split(&text);
         let pairs = pairs.map_err(|part| format!("GOFAIL_FAILPOINTS: bad failpoint {part:?}"))?;
         for (name, terms) in pairs {
-            let told = failpoint::tell(name, terms);
-            told.map_err(|error| format!("GOFAIL_FAILPOINTS: {name}={terms}: {error}"))?;
+            let result = failpoint::set_terms(name, terms);
+            result.map_err(|error| format!("GOFAIL_FAILPOINTS: {name}={terms}: {error}"))?;
         }
     }
     match std::env::var("GOFAIL_HTTP") {

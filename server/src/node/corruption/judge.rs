@@ -1,14 +1,14 @@
-//! What follows from the hashes of members: who differs, by etcd's rules. Pure.
+//! Pure functions that decide from hashes which members differ, by etcd's rules.
 
 use std::collections::BTreeMap;
 
 use mvcc::KeyValueHash;
 use peer::{HashError, MemberHash};
 
-/// The ID under which the alarm is raised when nobody can say which members are wrong.
+/// The member ID of the alarm when the corrupt members cannot be identified.
 pub(super) const WHOLE_CLUSTER: u64 = 0;
 
-/// Another member, and what it answered.
+/// A peer and its response.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub id: u64,
@@ -16,7 +16,7 @@ pub(super) struct Peer {
     pub answer: Result<MemberHash, HashError>,
 }
 
-/// This member's own hash and its revision then.
+/// This member's hash, and its current revision at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Own {
     pub hash: KeyValueHash,
@@ -36,25 +36,25 @@ impl Own {
     }
 }
 
-/// What a member that starts finds at another one.
+/// The result of the initial check against one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Initial {
     Equal,
-    /// The same history with other contents: one of the two is wrong.
+    /// The same history with different contents: one of the two is corrupt.
     Differs,
-    /// They have compacted at different revisions, and so cannot be compared.
+    /// The compact revisions differ, so the hashes cannot be compared.
     OtherCompaction,
-    /// The other one has not come so far.
+    /// The peer has not reached the revision.
     Slow,
-    /// The other one has compacted what this one would compare.
+    /// The peer has compacted the revision.
     Ahead,
-    /// It belongs to another cluster.
+    /// The peer belongs to another cluster.
     Foreign,
-    /// It does not answer.
+    /// The peer does not respond.
     Silent,
 }
 
-/// Compares a member that starts with another.
+/// Compares a starting member with a peer.
 pub(super) fn initial(own: &KeyValueHash, peer: &Peer) -> Initial {
     match &peer.answer {
         Ok(other) if other.hash == own.hash => Initial::Equal,
@@ -67,10 +67,10 @@ pub(super) fn initial(own: &KeyValueHash, peer: &Peer) -> Initial {
     }
 }
 
-/// What a leader finds that cannot be when all is well.
+/// An inconsistency that the leader found. A healthy cluster has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
-    /// Its own hash is another one than a moment ago, of the same revisions.
+    /// The leader's own hash changed for the same revisions.
     OwnChanged {
         member: u64,
         before: KeyValueHash,
@@ -78,9 +78,9 @@ pub(super) enum Finding {
     },
     /// A member has revisions that the leader never made.
     Ahead { member: u64, own: i64, other: i64 },
-    /// A member has compacted what the leader has not.
+    /// A member has compacted further than the leader.
     CompactedAhead { member: u64, own: i64, other: i64 },
-    /// A member has other contents.
+    /// A member has different contents.
     Differs {
         member: u64,
         own: KeyValueHash,
@@ -89,7 +89,7 @@ pub(super) enum Finding {
 }
 
 impl Finding {
-    /// Whose alarm it raises.
+    /// The member to raise the alarm for.
     pub fn member(&self) -> u64 {
         match self {
             Self::OwnChanged { member, .. }
@@ -100,8 +100,8 @@ impl Finding {
     }
 }
 
-/// Judges what a leader has of its members: `before` is its own hash when it asked them, `after`
-/// the one when all that had been committed by then was applied here.
+/// Evaluates the leader's check of all keys. `before` is its own hash when it queried the peers. `after` is its hash
+/// after it applied all entries committed by then.
 pub(super) fn keys(leader: u64, before: &Own, after: &Own, peers: &[Peer]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let (old, new) = (before.hash, after.hash);
@@ -143,23 +143,23 @@ pub(super) fn keys(leader: u64, before: &Own, after: &Own, peers: &[Peer]) -> Ve
     findings
 }
 
-/// What a leader finds of one compaction.
+/// The result of checking one compaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Compacted {
     /// All members have the same hash.
     Agreed,
-    /// Those that could be compared have, and others could not.
+    /// The compared members agree, but some members could not be compared.
     Incomplete { compared: usize },
-    /// They differ.
+    /// The hashes differ.
     Differ {
-        /// Whose alarms are raised: all that are not of the majority, or [`WHOLE_CLUSTER`].
+        /// The members to raise alarms for: all outside the majority, or [`WHOLE_CLUSTER`].
         alarms: Vec<u64>,
-        /// The hashes that are not the majority's, and who has them.
+        /// The hashes that differ from the majority's, with their members.
         groups: Vec<(u32, Vec<u64>)>,
     },
 }
 
-/// Judges the hashes that members keep of one compaction.
+/// Evaluates the members' stored hashes of one compaction.
 pub(super) fn compaction(leader: u64, own: &KeyValueHash, peers: &[Peer]) -> Compacted {
     let mut groups = BTreeMap::from([(own.hash, vec![leader])]);
     let mut compared = 0;
@@ -167,7 +167,7 @@ pub(super) fn compaction(leader: u64, own: &KeyValueHash, peers: &[Peer]) -> Com
         let Ok(answer) = peer.answer else {
             continue;
         };
-        // Hashed from where another compaction left off, they say nothing of each other.
+        // Hashes that start at different compact revisions are not comparable.
         if answer.compact_revision == own.compact_revision {
             compared += 1;
             groups.entry(answer.hash).or_default().push(peer.id);
@@ -243,7 +243,7 @@ mod tests {
         let own = hash(7, 5, 10);
         let check = |peer: Peer, expected| assert_eq!(initial(&own, &peer), expected, "{peer:?}");
         check(answer(2, 7, 5, 12), Initial::Equal);
-        // As in etcd an equal hash is equal whatever was compacted.
+        // As in etcd, equal hashes pass even if the compact revisions differ.
         check(answer(2, 7, 6, 12), Initial::Equal);
         check(answer(2, 8, 5, 12), Initial::Differs);
         check(answer(2, 8, 6, 12), Initial::OtherCompaction);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_members_that_are_well_raise_nothing() {
+    fn healthy_members_raise_no_alarm() {
         let before = own(hash(7, 5, 10), 10);
         // Requests and a compaction came in between.
         let after = own(hash(9, 6, 14), 14);
@@ -283,7 +283,7 @@ mod tests {
         assert_eq!(found(before, &[answer(2, 8, 5, 10)]), [2]);
         assert_eq!(found(before, &[answer(2, 7, 5, 11)]), [2]);
         assert_eq!(found(before, &[answer(2, 8, 6, 10)]), [2]);
-        // Its own first, and all that a member has.
+        // The leader's own finding comes first, then all findings of each member.
         let changed = own(hash(8, 5, 10), 10);
         let peers = [answer(2, 7, 5, 10), answer(3, 9, 5, 11)];
         assert_eq!(found(changed, &peers), [LEADER, 3, 3]);
@@ -296,7 +296,7 @@ mod tests {
         let good = |id| answer(id, 7, 5, 12);
         let judge = |peers: &[Peer]| compaction(LEADER, &own, peers);
         assert_eq!(judge(&[good(2), good(3)]), Compacted::Agreed);
-        // One that compacted elsewhere before, one that does not answer.
+        // One member has another compact revision, and one returns no hash.
         let other = answer(2, 9, 4, 12);
         let none = silent(3, HashError::Compacted);
         let incomplete = Compacted::Incomplete { compared: 0 };
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_says_who_is_wrong() {
+    fn a_majority_identifies_the_corrupt_members() {
         let own = hash(7, 5, 10);
         let check = |peers: &[Peer], expected: &[u64], hashes: &[u32]| {
             let Compacted::Differ { alarms, groups } = compaction(LEADER, &own, peers) else {

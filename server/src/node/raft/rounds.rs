@@ -1,5 +1,4 @@
-//! Linearizable reads that wait for a leader's word, in rounds: one question for all that came since
-//! the last one.
+//! Batches linearizable reads in rounds: one ReadIndex request serves all reads since the previous one.
 
 use std::{
     collections::HashMap,
@@ -8,26 +7,26 @@ use std::{
 
 use tokio::sync::oneshot;
 
-/// A question without an answer is asked again after so long: it or the answer was lost.
-pub(super) const ASK_AGAIN: Duration = Duration::from_millis(500);
+/// A request without a response is retried after this time, because one of the two was lost.
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Who waits for an index.
+/// A read that waits for its index.
 pub(super) type Reader = oneshot::Sender<u64>;
 
-/// The rounds without an answer, by the numbers of their questions.
+/// The pending rounds, by request ID.
 #[derive(Default)]
 pub(super) struct Rounds(HashMap<u64, Round>);
 
 struct Round {
     began: Instant,
     asked: Instant,
-    /// The leader that was asked. 0 when there was none: the driver holds the question for the next one.
+    /// The leader that got the request. 0 if there was none: the driver then holds the request for the next leader.
     leader: u64,
     readers: Vec<Reader>,
 }
 
 impl Rounds {
-    /// Notes a question that is being asked.
+    /// Records a request that is being sent.
     pub fn begin(&mut self, number: u64, readers: Vec<Reader>, leader: u64, now: Instant) {
         let round = Round {
             began: now,
@@ -38,19 +37,19 @@ impl Rounds {
         self.0.insert(number, round);
     }
 
-    /// Takes a round that has its answer, with when it began.
+    /// Removes an answered round. Returns its start time and its readers.
     pub fn answered(&mut self, number: u64) -> Option<(Instant, Vec<Reader>)> {
         let round = self.0.remove(&number)?;
         Some((round.began, round.readers))
     }
 
-    /// The questions that are to be asked again since nothing came for too long, and how many readers wait
-    /// for them. Forgets those that nobody waits for any more.
+    /// Returns the timed-out requests to retry, and the number of their readers. Drops rounds that have no readers
+    /// left.
     pub fn overdue(&mut self, leader: u64, now: Instant) -> (Vec<u64>, usize) {
         let (mut numbers, mut readers) = (Vec::new(), 0);
         self.0.retain(|number, round| {
             round.readers.retain(|reader| !reader.is_closed());
-            if !round.readers.is_empty() && now.duration_since(round.asked) >= ASK_AGAIN {
+            if !round.readers.is_empty() && now.duration_since(round.asked) >= RETRY_TIMEOUT {
                 readers += round.readers.len();
                 round.asked = now;
                 if round.leader != 0 || leader != 0 {
@@ -63,8 +62,7 @@ impl Rounds {
         (numbers, readers)
     }
 
-    /// The questions that are to be asked again at once, since there is another leader: the one before took
-    /// them with it.
+    /// Returns the requests to retry at once after a leader change. The previous leader will not answer them.
     pub fn led_by(&mut self, leader: u64, now: Instant) -> Vec<u64> {
         let mut numbers = Vec::new();
         for (number, round) in &mut self.0 {
@@ -93,8 +91,8 @@ mod tests {
         now += MOMENT;
         assert_eq!(rounds.overdue(7, now), (vec![], 0));
         assert_eq!(rounds.led_by(8, now), vec![1_u64]);
-        // And once: from then on the usual time counts.
-        now += ASK_AGAIN - MOMENT;
+        // Only once: afterwards the usual timeout applies.
+        now += RETRY_TIMEOUT - MOMENT;
         assert_eq!(rounds.overdue(8, now), (vec![], 0));
         now += MOMENT;
         assert_eq!(rounds.overdue(8, now), (vec![1], 1));
@@ -109,26 +107,26 @@ mod tests {
         let mut now = Instant::now();
         rounds.begin(1, vec![early], 7, now);
         rounds.begin(2, vec![late], 0, now);
-        now += ASK_AGAIN;
-        // The first one went to a leader that is gone; the other is held already.
+        now += RETRY_TIMEOUT;
+        // The first request went to a leader that is gone. The driver already holds the other.
         assert_eq!(rounds.overdue(0, now), (vec![1], 2));
-        now += ASK_AGAIN;
+        now += RETRY_TIMEOUT;
         assert_eq!(rounds.overdue(0, now), (vec![], 2));
         assert!(rounds.led_by(8, now).is_empty());
-        // Should that leader go, too, both are asked again.
+        // After another leader change, both are retried.
         let mut again = rounds.led_by(9, now);
         again.sort_unstable();
         assert_eq!(again, vec![1_u64, 2]);
     }
 
     #[test]
-    fn nothing_is_asked_for_who_is_gone() {
+    fn a_round_without_readers_is_not_retried() {
         let mut rounds = Rounds::default();
         let (reader, waits) = oneshot::channel();
         let now = Instant::now();
         rounds.begin(1, vec![reader], 7, now);
         drop(waits);
-        assert_eq!(rounds.overdue(7, now + ASK_AGAIN), (vec![], 0));
+        assert_eq!(rounds.overdue(7, now + RETRY_TIMEOUT), (vec![], 0));
         assert!(rounds.answered(1).is_none());
     }
 }

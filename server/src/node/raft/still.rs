@@ -1,4 +1,4 @@
-//! Whether the thread that applies entries stands still, since the disk under it does.
+//! Detects that the apply thread is stalled on a hung disk.
 
 use std::{fs, path::PathBuf};
 
@@ -7,38 +7,38 @@ const APPLY: &str = "apply";
 /// The threads of this process.
 const THREADS: &str = "/proc/self/task";
 
-/// Follows the apply thread.
+/// Monitors the apply thread.
 ///
-/// An entry may take long, and there is no telling how long. But a thread that computes is running, and one
-/// that reads or waits for a lock goes to sleep and wakes up again and again: only a thread that waits for one
-/// and the same thing does neither.
+/// An entry can take arbitrarily long, so a timeout does not work. A thread that computes is running. A thread that
+/// reads, or waits for locks, keeps sleeping and waking up. Only a thread that is blocked on a single operation does
+/// neither.
 #[derive(Debug, Default)]
-pub(crate) struct Still {
-    /// Its folder in `/proc`, once it was looked for.
+pub(crate) struct StallDetector {
+    /// Its folder in `/proc`, after the first lookup.
     thread: Option<PathBuf>,
-    /// How often it had gone to sleep at the last look.
+    /// Its number of context switches at the last sample.
     slept: Option<u64>,
-    /// Looks in a row that found it so.
-    looks: u32,
+    /// Consecutive samples with that same number.
+    stalled_samples: u32,
 }
 
-impl Still {
-    /// Looks at the thread, and says in how many looks in a row it has not moved. They count, and not the
-    /// time between them: a process that was stopped finds all of its threads as they were.
-    pub fn look(&mut self) -> u32 {
+impl StallDetector {
+    /// Samples the thread, and returns the number of consecutive samples without progress. It counts samples, not time:
+    /// after a pause of the whole process, every thread would seem stalled.
+    pub fn sample(&mut self) -> u32 {
         let thread = self.thread.get_or_insert_with(find);
         let status = fs::read_to_string(thread.join("status")).unwrap_or_default();
         let slept = sleeps(&status);
-        self.looks = if slept.is_some() && slept == self.slept {
-            self.looks.saturating_add(1)
+        self.stalled_samples = if slept.is_some() && slept == self.slept {
+            self.stalled_samples.saturating_add(1)
         } else {
             0
         };
         self.slept = slept;
-        self.looks
+        self.stalled_samples
     }
 
-    /// It has nothing to do, or is looked at anew.
+    /// Restarts the detection, for example when the thread is idle.
     pub fn reset(&mut self) {
         self.slept = None;
     }
@@ -55,7 +55,7 @@ fn find() -> PathBuf {
     threads.find(is_it).unwrap_or_default()
 }
 
-/// How often a thread has stopped running, of itself or not; `None` when it runs.
+/// The context switches of a thread, voluntary or not. `None` while it is running.
 fn sleeps(status: &str) -> Option<u64> {
     let field = |name: &str| {
         let mut lines = status.lines();
@@ -76,25 +76,25 @@ mod tests {
 
     use super::*;
 
-    /// Looks 50 times at a thread that does this until it is told to end; returns what the longest row was.
+    /// Samples a thread that runs `work` 50 times. Returns the longest run of samples without progress.
     fn longest(work: impl Fn(&mpsc::Receiver<()>) + Send + 'static) -> u32 {
         let (end, ended) = mpsc::channel();
         let thread = thread::Builder::new().name(APPLY.to_owned());
         let thread = thread.spawn(move || work(&ended)).unwrap();
         thread::sleep(Duration::from_millis(100));
-        let mut still = Still::default();
-        let look = |_| {
+        let mut still = StallDetector::default();
+        let sample = |_| {
             thread::sleep(Duration::from_millis(10));
-            still.look()
+            still.sample()
         };
-        let longest = (0..50).map(look).max().unwrap();
+        let longest = (0..50).map(sample).max().unwrap();
         drop(end);
         thread.join().unwrap();
         longest
     }
 
     #[test]
-    fn only_who_waits_for_one_thing_stands_still() {
+    fn only_a_blocked_thread_counts_as_stalled() {
         let ended =
             |end: &mpsc::Receiver<()>| end.try_recv() == Err(mpsc::TryRecvError::Disconnected);
         let waits = longest(|end| {

@@ -1,8 +1,8 @@
-//! What every process shows to Prometheus; nothing where the system does not tell.
+//! The standard process metrics of Prometheus, read from `/proc` where available.
 
 use super::text::Text;
 
-/// Fields of `/proc/self/stat` behind the name, by proc(5)'s numbers less three.
+/// Indexes of the fields after the name in `/proc/self/stat`: the numbers in proc(5) minus three.
 const USER_TIME: usize = 11;
 const SYSTEM_TIME: usize = 12;
 const START_TIME: usize = 19;
@@ -72,14 +72,14 @@ fn stat(text: &mut Text) {
     }
 }
 
-/// When the system began, in seconds of the epoch.
+/// The boot time, in seconds since the epoch.
 fn boot_time() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/stat").ok()?;
     let line = stat.lines().find_map(|line| line.strip_prefix("btime "))?;
     line.trim().parse().ok()
 }
 
-/// A soft limit; one that is unlimited is the largest number, as Go shows it.
+/// A soft limit. As in Go, unlimited is the largest number.
 fn limit(name: &str) -> f64 {
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix(name));
@@ -90,7 +90,7 @@ fn limit(name: &str) -> f64 {
     }
 }
 
-/// Bytes of all connections of the network namespace, as Go's collector has them.
+/// Traffic of the whole network namespace, as in Go's collector.
 fn network(text: &mut Text) {
     let Ok(netstat) = std::fs::read_to_string("/proc/self/net/netstat") else {
         return;

@@ -1,5 +1,4 @@
-//! What is measured of snapshots, and of the way to other members: one series for each of them,
-//! which appears, as in etcd, when there is something to say.
+//! Metrics of snapshots and peer round trips. As in etcd, a peer's series appears with its first event.
 
 use std::{
     collections::BTreeMap,
@@ -11,19 +10,19 @@ use parking_lot::Mutex;
 
 use super::text::{Histogram, Text};
 
-/// Snapshots to a member, or from one.
+/// Snapshot transfers to one member, or from one.
 #[derive(Debug, Default)]
-struct Way {
-    /// Begin of those that are on their way.
+struct Transfers {
+    /// Start times of the transfers in progress.
     under_way: Vec<Instant>,
     successes: u64,
     failures: u64,
     time: Option<Histogram<10>>,
 }
 
-impl Way {
-    fn ended(&mut self, began: Option<Instant>, well: bool) {
-        if !well {
+impl Transfers {
+    fn ended(&mut self, began: Option<Instant>, success: bool) {
+        if !success {
             self.failures += 1;
             return;
         }
@@ -35,19 +34,19 @@ impl Way {
     }
 }
 
-/// Ways by the other member's ID.
-type Ways = Mutex<BTreeMap<u64, Way>>;
+/// Transfers by the peer's ID.
+type TransfersByPeer = Mutex<BTreeMap<u64, Transfers>>;
 
-/// What is counted as it happens.
+/// Counters and histograms of snapshots and probes.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     made: Histogram<17>,
     synced: Histogram<14>,
     saved: Histogram<10>,
-    /// Snapshots that take the place of the state now: at most one.
+    /// 1 while a snapshot is being installed, otherwise 0.
     pub installing: AtomicU64,
-    sends: Ways,
-    receives: Ways,
+    sends: TransfersByPeer,
+    receives: TransfersByPeer,
     round_trips: Mutex<BTreeMap<u64, Histogram<16>>>,
 }
 
@@ -58,41 +57,41 @@ impl Default for Snapshots {
             synced: Histogram::seconds(),
             saved: Histogram::new(0.1, 2.0),
             installing: AtomicU64::new(0),
-            sends: Ways::default(),
-            receives: Ways::default(),
+            sends: TransfersByPeer::default(),
+            receives: TransfersByPeer::default(),
             round_trips: Mutex::default(),
         }
     }
 }
 
 impl Snapshots {
-    /// A database file was made of the state, for whomever.
+    /// Records a snapshot that was created for a client or a member.
     pub fn made(&self, time: Duration) {
         self.made.observe_seconds(time);
     }
 
-    /// One that came was saved; its sync took a part of the time.
+    /// Records a received snapshot. `sync` is a part of `time`.
     pub fn saved(&self, time: Duration, sync: Duration) {
         self.saved.observe_seconds(time);
         self.synced.observe_seconds(sync);
     }
 
-    /// Sending to a member begins.
+    /// Records the start of a transfer to a member.
     pub fn send_began(&self, to: u64) {
         let mut sends = self.sends.lock();
         sends.entry(to).or_default().under_way.push(Instant::now());
     }
 
-    /// Sending to a member ended, which may have failed before it began.
-    pub fn send_ended(&self, to: u64, well: bool) {
+    /// Records the end of a transfer to a member. It may have failed before it started.
+    pub fn send_ended(&self, to: u64, success: bool) {
         let mut sends = self.sends.lock();
-        let way = sends.entry(to).or_default();
-        let began = way.under_way.pop();
-        way.ended(began, well);
+        let transfers = sends.entry(to).or_default();
+        let began = transfers.under_way.pop();
+        transfers.ended(began, success);
     }
 
-    /// Counts a snapshot from a member as being under way until what this returns is dropped, then
-    /// as a failure unless it was told otherwise.
+    /// Counts an incoming snapshot as in progress until the guard is dropped. It then counts as a failure, unless
+    /// `success` was set.
     pub fn receive(&self, from: u64) -> Receiving<'_> {
         let began = Instant::now();
         let mut receives = self.receives.lock();
@@ -101,18 +100,18 @@ impl Snapshots {
             of: self,
             from,
             began,
-            well: false,
+            success: false,
         }
     }
 
-    /// A member was removed: what was on its way to it breaks off. As in etcd its series stay.
+    /// Clears the transfers to a removed member. As in etcd, its series stay.
     pub fn removed_peer(&self, id: u64) {
-        if let Some(way) = self.sends.lock().get_mut(&id) {
-            way.under_way.clear();
+        if let Some(transfers) = self.sends.lock().get_mut(&id) {
+            transfers.under_way.clear();
         }
     }
 
-    /// A member answered a probe.
+    /// Records the round-trip time of a probe.
     pub fn round_trip(&self, to: u64, time: Duration) {
         let mut all = self.round_trips.lock();
         let of = all.entry(to).or_insert_with(|| Histogram::new(0.0001, 2.0));
@@ -120,25 +119,25 @@ impl Snapshots {
     }
 }
 
-/// A snapshot that comes.
+/// A guard for a snapshot that is being received.
 pub(crate) struct Receiving<'a> {
     of: &'a Snapshots,
     from: u64,
     began: Instant,
-    /// Whether it was taken.
-    pub well: bool,
+    /// Whether the snapshot was accepted.
+    pub success: bool,
 }
 
 impl Drop for Receiving<'_> {
     fn drop(&mut self) {
         let mut receives = self.of.receives.lock();
-        let way = receives.entry(self.from).or_default();
-        way.under_way.retain(|began| *began != self.began);
-        way.ended(Some(self.began), self.well);
+        let transfers = receives.entry(self.from).or_default();
+        transfers.under_way.retain(|began| *began != self.began);
+        transfers.ended(Some(self.began), self.success);
     }
 }
 
-/// Writes them all.
+/// Writes the metrics of snapshots and probes.
 pub(crate) fn write(snapshots: &Snapshots, text: &mut Text) {
     text.histogram(
         "etcd_disk_backend_snapshot_duration_seconds",
@@ -160,8 +159,8 @@ pub(crate) fn write(snapshots: &Snapshots, text: &mut Text) {
         "1 if the server is applying the incoming snapshot. 0 if none.",
         snapshots.installing.load(Relaxed) as f64,
     );
-    ways(&snapshots.sends, "send", "To", "sends", text);
-    ways(&snapshots.receives, "receive", "From", "receives", text);
+    write_transfers(&snapshots.sends, "send", "To", "sends", text);
+    write_transfers(&snapshots.receives, "receive", "From", "receives", text);
     let round_trips = snapshots.round_trips.lock();
     if !round_trips.is_empty() {
         let name = "etcd_network_peer_round_trip_time_seconds";
@@ -172,11 +171,19 @@ pub(crate) fn write(snapshots: &Snapshots, text: &mut Text) {
     }
 }
 
-fn ways(ways: &Ways, verb: &str, label: &str, verbs: &str, text: &mut Text) {
-    let ways = ways.lock();
+fn write_transfers(
+    by_peer: &TransfersByPeer,
+    verb: &str,
+    label: &str,
+    verbs: &str,
+    text: &mut Text,
+) {
+    let by_peer = by_peer.lock();
     let of = |id: &u64| format!("{label}=\"{id:x}\"");
-    let mut family = |end: &str, kind: &str, help: &str, value: fn(&Way) -> Option<f64>| {
-        let values = ways.iter().filter_map(|(id, way)| Some((id, value(way)?)));
+    let mut family = |end: &str, kind: &str, help: &str, value: fn(&Transfers) -> Option<f64>| {
+        let values = by_peer
+            .iter()
+            .filter_map(|(id, transfers)| Some((id, value(transfers)?)));
         let values: Vec<(&u64, f64)> = values.collect();
         if values.is_empty() {
             return;
@@ -191,23 +198,23 @@ fn ways(ways: &Ways, verb: &str, label: &str, verbs: &str, text: &mut Text) {
         "success",
         "counter",
         &format!("Total number of successful snapshot {verbs}"),
-        |way| (way.successes > 0).then_some(way.successes as f64),
+        |transfers| (transfers.successes > 0).then_some(transfers.successes as f64),
     );
     family(
         "failures",
         "counter",
         &format!("Total number of snapshot {verb} failures"),
-        |way| (way.failures > 0).then_some(way.failures as f64),
+        |transfers| (transfers.failures > 0).then_some(transfers.failures as f64),
     );
     family(
         "inflights_total",
         "gauge",
         &format!("Total number of inflight snapshot {verbs}"),
-        |way| Some(way.under_way.len() as f64),
+        |transfers| Some(transfers.under_way.len() as f64),
     );
-    let timed: Vec<(&u64, &Histogram<10>)> = ways
+    let timed: Vec<(&u64, &Histogram<10>)> = by_peer
         .iter()
-        .filter_map(|(id, way)| Some((id, way.time.as_ref()?)))
+        .filter_map(|(id, transfers)| Some((id, transfers.time.as_ref()?)))
         .collect();
     if !timed.is_empty() {
         let name = format!("etcd_network_snapshot_{verb}_total_duration_seconds");

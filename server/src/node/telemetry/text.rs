@@ -1,4 +1,4 @@
-//! Prometheus' text form.
+//! The Prometheus text format.
 
 use std::{
     fmt::Write,
@@ -11,12 +11,12 @@ use std::{
 pub(crate) struct Text(pub String);
 
 impl Text {
-    /// Begins a family: what follows are its values.
+    /// Writes the header of a metric family.
     pub fn family(&mut self, name: &str, kind: &str, help: &str) {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    /// A value of a family; `labels` as they stand between the braces, or nothing.
+    /// Writes one sample. `labels` is the text between the braces, and may be empty.
     pub fn value(&mut self, name: &str, labels: &str, value: f64) {
         let _ = match labels {
             "" => writeln!(self.0, "{name} {value}"),
@@ -62,7 +62,7 @@ impl Text {
     }
 }
 
-/// How often, and how much: `N` buckets, each bound `factor` times the one before.
+/// A histogram with `N` exponential buckets. Each bound is `factor` times the previous one.
 #[derive(Debug)]
 pub(crate) struct Histogram<const N: usize> {
     first: f64,
@@ -85,14 +85,14 @@ impl<const N: usize> Histogram<N> {
         }
     }
 
-    /// Etcd's usual one for time, in seconds.
+    /// etcd's usual buckets for durations, in seconds.
     pub fn seconds() -> Self {
         Self::new(0.001, 2.0)
     }
 
     fn bounds(&self) -> impl Iterator<Item = f64> + use<N> {
         let (first, factor) = (self.first, self.factor);
-        // Multiplied one after the other, as Go does: the bounds are part of the series' names.
+        // Multiply step by step, as Go does. The exact bounds are labels of the series.
         std::iter::successors(Some(first), move |bound| Some(bound * factor)).take(N)
     }
 
@@ -100,13 +100,13 @@ impl<const N: usize> Histogram<N> {
         self.observe_times(value, 1);
     }
 
-    /// The same value several times.
+    /// Records the same value several times.
     pub fn observe_times(&self, value: f64, times: u64) {
         let at = self.bounds().position(|bound| value <= bound);
         let bucket = at.map_or(&self.beyond, |at| &self.buckets[at]);
         bucket.fetch_add(times, Relaxed);
         let add = |sum| Some((f64::from_bits(sum) + value * times as f64).to_bits());
-        // The closure never refuses.
+        // The closure never returns `None`.
         let _ = self.sum.fetch_update(Relaxed, Relaxed, add);
     }
 

@@ -1,4 +1,4 @@
-//! Which certificates and CAs are in use: the proof that new files were taken.
+//! Metrics of the certificates and CA bundles in use. They show whether new files were loaded.
 
 use std::sync::Arc;
 
@@ -7,8 +7,7 @@ use tls::{Standing, Tls};
 use super::text::Text;
 use crate::listen;
 
-/// Writes the metrics of all listeners. Who listens without TLS and calls nobody with it has only
-/// its clients to show.
+/// Writes the metrics of all listeners. A member without any TLS reports only its client connections.
 pub(crate) fn write(all: &[Arc<Tls>], text: &mut Text) {
     let standings: Vec<Arc<Standing>> = all.iter().map(|tls| tls.standing()).collect();
     let used =
@@ -45,7 +44,7 @@ pub(crate) fn write(all: &[Arc<Tls>], text: &mut Text) {
         text,
         "cairn_tls_certificate_not_after_seconds",
         "gauge",
-        "Until when the certificate in use is good, in seconds since 1970.",
+        "Expiry time of the certificate in use, in seconds since 1970.",
         not_after,
     );
     family(

@@ -1,5 +1,4 @@
-//! Whether a user may do what a request asks for, in etcd's order of checks: members must come
-//! to the same answer, and clients are told the first reason.
+//! Permission checks, in etcd's order: all members must reach the same result, and clients get the first reason.
 
 use bytes::Bytes;
 use proto::etcdserverpb::{
@@ -13,15 +12,15 @@ use crate::error::Error;
 pub type LeaseKeys<'a> = &'a dyn Fn(i64) -> Vec<Bytes>;
 
 impl Auth {
-    /// Whether a committed request may be carried out, as far as its user decides it. What asks
-    /// for root's rights is seen to by [`Auth::check_admin_request`], before anything else.
+    /// Checks the user's permissions for a committed request. Requests that need the root role are checked first, by
+    /// [`Auth::check_admin_request`].
     pub(crate) fn check(
         &self,
         by: &AuthInfo,
         r: &InternalRaftRequest,
         leases: LeaseKeys<'_>,
     ) -> Result<(), Error> {
-        // The order in which etcd tells requests apart.
+        // The order in which etcd tests for request types.
         if let Some(r) = &r.range {
             self.check_read(by, &r.key, &r.range_end)
         } else if let Some(r) = &r.put {
@@ -46,7 +45,7 @@ impl Auth {
         }
     }
 
-    /// Whether a request that needs root's rights has them.
+    /// Checks that a request that needs the root role has it.
     pub(crate) fn check_admin_request(
         &self,
         by: &AuthInfo,
@@ -68,10 +67,10 @@ impl Auth {
         if needed { self.check_admin(by) } else { Ok(()) }
     }
 
-    /// Whether a transaction may be carried out, with all that is in it, whichever branch is taken.
+    /// Checks the permissions for everything in a transaction, whichever branch is taken.
     ///
     /// # Errors
-    /// What the caller is told.
+    /// The error for the client.
     pub fn check_txn(
         &self,
         by: &AuthInfo,
@@ -104,7 +103,7 @@ impl Auth {
 
     fn check_put(&self, by: &AuthInfo, r: &PutRequest, leases: LeaseKeys<'_>) -> Result<(), Error> {
         self.check_write(by, &r.key, b"")?;
-        // Who may not revoke a lease may not tie a key to it either.
+        // A user that may not revoke a lease may not attach a key to it either.
         self.check_lease(by, r.lease, leases)?;
         if r.prev_kv {
             self.check_read(by, &r.key, b"")
@@ -113,7 +112,7 @@ impl Auth {
         }
     }
 
-    /// What a delete shows of the keys has to be readable.
+    /// A delete that returns the previous values needs read permission.
     fn check_previous(&self, by: &AuthInfo, r: &DeleteRangeRequest) -> Result<(), Error> {
         if r.prev_kv {
             self.check_read(by, &r.key, &r.range_end)
@@ -135,7 +134,7 @@ impl Auth {
     /// Whether all of a range may be read; without an end it is the one key.
     ///
     /// # Errors
-    /// What the caller is told.
+    /// The error for the client.
     pub fn check_read(&self, by: &AuthInfo, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         self.check_keys(by, key, range_end, Access::Read)
     }
@@ -143,7 +142,7 @@ impl Auth {
     /// Whether all of a range may be written; without an end it is the one key.
     ///
     /// # Errors
-    /// What the caller is told.
+    /// The error for the client.
     pub fn check_write(&self, by: &AuthInfo, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         self.check_keys(by, key, range_end, Access::Write)
     }
@@ -176,10 +175,10 @@ impl Auth {
         }
     }
 
-    /// Whether a user has root's rights. How old its information is does not matter here.
+    /// Checks that a user has the root role. The auth revision of `by` does not matter here.
     ///
     /// # Errors
-    /// What the caller is told.
+    /// The error for the client.
     pub fn check_admin(&self, by: &AuthInfo) -> Result<(), Error> {
         if !self.enabled {
             return Ok(());

@@ -1,8 +1,8 @@
-//! Users, roles and what they may do: etcd's auth store. All of it is in memory, and each change
-//! goes to etcd's buckets `auth`, `authUsers` and `authRoles`.
+//! Users, roles and permissions: etcd's auth store. All of it is in memory, and each change is written to etcd's
+//! buckets `auth`, `authUsers` and `authRoles`.
 //!
-//! Who a caller is, is found out at the edge: by a token or by a certificate. Entries carry the
-//! name and the revision of the store at that time, and apply decides by them alone.
+//! The API layer identifies a caller, by a token or a certificate. Entries carry the user name and the auth revision at
+//! that time, and apply decides by these alone.
 
 mod check;
 mod order;
@@ -42,10 +42,10 @@ pub(crate) const FIRST_REVISION: u64 = 1;
 /// The values of the row [`ENABLED`].
 const ON: &[u8] = &[1];
 const OFF: &[u8] = &[0];
-/// The user without whom authentication cannot be switched on, and the role that may do all.
+/// The user that must exist before authentication can be enabled, and the role that may do everything.
 pub const ROOT: &str = "root";
 
-/// Who asks, as a request's header says it.
+/// The caller, from a request's header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthInfo {
     /// The user; empty when there is none.
@@ -54,14 +54,14 @@ pub struct AuthInfo {
     pub revision: u64,
 }
 
-/// What an auth request is answered.
+/// The reply to an auth request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AuthReply {
     /// It is done.
     Done(Option<ResponseHeader>),
     /// Whether authentication is on.
     Status(AuthStatusResponse),
-    /// A token, and the revision of the auth store that it is given at.
+    /// A token, and the auth revision at which it was issued.
     Authenticated(AuthenticateResponse, u64),
     /// The roles of a user.
     User(AuthUserGetResponse),
@@ -76,14 +76,14 @@ pub enum AuthReply {
 /// A row to be written, or without a value to be deleted.
 pub(crate) type RowChange = (Family, Bytes, Option<Bytes>);
 
-/// Users, roles, and whether they count.
+/// Users, roles, and whether authentication is enabled.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Auth {
     enabled: bool,
     revision: u64,
     users: BTreeMap<Bytes, User>,
     roles: BTreeMap<Bytes, Role>,
-    /// What follows from the roles of each user.
+    /// Each user's permissions, merged from the user's roles.
     grants: HashMap<Bytes, Grants>,
 }
 
@@ -119,7 +119,7 @@ impl Auth {
         Ok(loaded)
     }
 
-    /// Whether who may do what is asked at all.
+    /// Whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
@@ -129,10 +129,10 @@ impl Auth {
         self.revision
     }
 
-    /// The hash by which a user's password is checked, with the revision that it is of.
+    /// A user's password hash, with the current auth revision.
     ///
     /// # Errors
-    /// What who asks for a token is told.
+    /// The error for the client that requests a token.
     pub fn password_of(&self, user: &str) -> Result<(Bytes, u64), Error> {
         if !self.enabled {
             return Err(Error::AuthNotEnabled);
@@ -145,9 +145,9 @@ impl Auth {
         }
     }
 
-    /// Some user's hash, to be checked for a name that has none, so that the answer takes as long. `None`
-    /// when nobody has a password. A name always gets the same one: where hashes differ in their cost,
-    /// names without a user differ as those of users do.
+    /// Some user's password hash, to check against for a name that has none, so that the response takes equally long.
+    /// `None` when no user has a password. A name always gets the same hash: if hashes differ in cost, unknown names
+    /// vary in timing just as real ones do.
     pub fn decoy_of(&self, name: &str) -> Option<Bytes> {
         let with_password = || self.users.values().filter(|user| !user.password.is_empty());
         let mut hasher = DefaultHasher::new();
@@ -159,7 +159,7 @@ impl Auth {
         Some(user.password.clone())
     }
 
-    /// What the roles of each user permit together.
+    /// Recomputes each user's permissions from the user's roles.
     fn refresh(&mut self) {
         let of = |user: &User| {
             let roles = user.roles.iter();
@@ -171,7 +171,7 @@ impl Auth {
     }
 }
 
-/// Looks whether a row is one that [`Auth::load`] takes.
+/// Checks that [`Auth::load`] accepts a row.
 ///
 /// # Errors
 /// What is wrong with it.
@@ -190,7 +190,7 @@ fn decode<M: Message + Default>(bucket: &str, row: Bytes) -> Result<M, String> {
     M::decode(row).map_err(|error| format!("a row of bucket {bucket}: {error}"))
 }
 
-/// Roles are in order, and looked for by halves as in etcd.
+/// Roles are sorted, and found by binary search as in etcd.
 fn has_root_role(user: &User) -> bool {
     let by_name = |role: &String| role.as_str().cmp(ROOT);
     user.roles.binary_search_by(by_name).is_ok()

@@ -1,18 +1,18 @@
-//! The order in which Go's `sort.Sort` leaves permissions of equal keys. It is not stable, etcd
-//! stores what it leaves, and a grant replaces the first permission of its key: members that order
-//! them in another way would permit other things.
+//! The order in which Go's `sort.Sort` leaves permissions with equal keys. That sort is not stable, etcd stores its
+//! result, and a grant replaces the first permission with its key. Members that sorted differently would grant
+//! different permissions.
 //!
-//! The algorithm is pattern-defeating quicksort with Go's constants, which decide about the result.
+//! The algorithm is pattern-defeating quicksort with Go's constants, which determine the result.
 
 use proto::authpb::Permission;
 
-/// Up to so many are sorted by insertion.
+/// Slices up to this length are sorted by insertion.
 const INSERTION: usize = 12;
-/// From so many on elements out of place are shifted, and pivots are medians of medians.
+/// From this length on, misplaced elements are shifted, and pivots are medians of medians.
 const LONG: usize = 50;
-/// Elements out of place that are shifted, at most.
+/// Maximum number of misplaced elements that are shifted.
 const SHIFTS: usize = 5;
-/// Swaps of a choice of pivots in falling order.
+/// The number of swaps when the pivot candidates are in descending order.
 const ALL_SWAPPED: usize = 12;
 
 /// Sorts permissions by their keys as Go does.
@@ -180,7 +180,8 @@ impl Sort<'_> {
         false
     }
 
-    /// Puts what is less than the pivot in front of it. Returns its place, and whether that was so.
+    /// Moves the elements less than the pivot in front of it. Returns the pivot's position, and whether they already
+    /// were in front.
     fn split(&mut self, from: usize, to: usize, pivot: usize) -> (usize, bool) {
         self.0.swap(from, pivot);
         let (mut left, mut right) = (from + 1, to - 1);

@@ -106,7 +106,7 @@ impl Ranges {
     }
 
     fn contain(&self, key: &[u8], end: End<'_>) -> bool {
-        // etcd takes an empty bound as the greatest one, so no range holds the empty key.
+        // etcd treats an empty bound as the greatest one, so no range holds the empty key.
         if key.is_empty() {
             return false;
         }
@@ -116,7 +116,7 @@ impl Ranges {
         };
         let last = End::of(last.as_ref());
         let holds = End::Before(key) < last && end <= last;
-        // Nobody asks for such a range but by mistake, so the tree is made for each.
+        // Clients send a reversed range only by mistake, so the tree is built for each such request.
         holds && (end > End::Before(key) || Tree::of(&self.given).finds(key, end))
     }
 }
@@ -130,7 +130,7 @@ fn range_of(permission: &Permission) -> (Bytes, Option<Bytes>) {
     (permission.key.clone(), end)
 }
 
-/// The first key behind `key`.
+/// The first key after `key`.
 fn after(key: &[u8]) -> Bytes {
     [key, OPEN].concat().into()
 }

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::error::Error;
 
-/// Go's form of base64: with padding, and blind to what the last letter has too much.
+/// Go's base64: padded, and tolerant of trailing bits in the last character.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
@@ -36,11 +36,11 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// What an auth request means for tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum TokenChange {
-    /// Tokens are given, or all end.
+    /// Authentication was enabled or disabled. Disabling it invalidates all tokens.
     Enabled(bool),
-    /// A user gets one.
+    /// A user gets a token.
     Assign { token: String, user: String },
-    /// Those of a user end.
+    /// A user's tokens become invalid.
     Invalidate(String),
 }
 
@@ -54,14 +54,14 @@ pub(crate) struct Done {
 
 /// Carries out one request.
 struct Apply<'a> {
-    /// Copied only by what changes it.
+    /// Copied on write.
     auth: &'a mut Arc<Auth>,
     rows: Vec<RowChange>,
     tokens: Option<TokenChange>,
 }
 
-/// Whether a request holds a password that is not hashed: etcd before 3.5 wrote such. Each member
-/// would hash it for itself, with other salt.
+/// Whether a request holds an unhashed password, as etcd before 3.5 wrote them. Each member would hash it with a
+/// different salt.
 pub(crate) fn has_clear_password(r: &InternalRaftRequest) -> bool {
     let clear = |password: &str, hash: &str| !password.is_empty() && hash.is_empty();
     let adds = r.auth_user_add.as_ref().is_some_and(|r| {
@@ -93,8 +93,8 @@ pub(crate) fn is_auth(r: &InternalRaftRequest) -> bool {
         || r.auth_role_list.is_some()
 }
 
-/// Carries out an auth request (see [`is_auth`]) of the entry `index`. What it answers bears
-/// `header`. A refused one changes nothing.
+/// Applies an auth request (see [`is_auth`]) of the entry `index`. Its reply has `header`. A rejected request changes
+/// nothing.
 pub(crate) fn apply(
     auth: &mut Arc<Auth>,
     r: &InternalRaftRequest,
@@ -115,7 +115,7 @@ pub(crate) fn apply(
 }
 
 impl Apply<'_> {
-    /// In the order in which etcd tells requests apart.
+    /// In the order in which etcd tests for request types.
     fn dispatch(
         &mut self,
         r: &InternalRaftRequest,
@@ -195,7 +195,7 @@ impl Apply<'_> {
         if has_no_password(user.ok_or(Error::AuthFailed)?) {
             return Err(Error::AuthFailed);
         }
-        // Where tokens are signed there is none to be known.
+        // With signed tokens, the entry carries no simple token to store.
         let token = if r.simple_token.is_empty() {
             String::new()
         } else {
@@ -411,7 +411,7 @@ impl Apply<'_> {
         self.auth_mut().roles.insert(key, role);
     }
 
-    /// Ends each change of users and roles.
+    /// Called after each change of users and roles.
     fn changed(&mut self) {
         self.raise_revision();
         self.auth_mut().refresh();
@@ -427,7 +427,7 @@ impl Apply<'_> {
 
 /// A password's hash as it goes through the log.
 fn decode_password(hashed: &str) -> Result<Bytes, Error> {
-    // Go passes over the ends of lines.
+    // Go ignores line breaks.
     let hashed: String = hashed
         .chars()
         .filter(|c| !matches!(c, '\r' | '\n'))

@@ -1,15 +1,14 @@
-//! Simple tokens: random letters that stand for a user until they are not used for a while. They
-//! are made by entries, so each member knows them, and lie in memory only: each member's own clock
-//! ends them.
+//! Simple tokens: random letters that identify a user until they have been unused for a while. Log entries create them,
+//! so every member knows them. They are kept only in memory, and each member expires them by its own clock.
 
 use std::{collections::HashMap, time::Duration};
 
-/// How long an unused token is good for, unless set otherwise.
+/// How long an unused token stays valid by default.
 pub const TOKEN_TTL: Duration = Duration::from_secs(300);
-/// How often tokens that have ended are thrown away, at most.
+/// Minimum interval between two removals of expired tokens.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// The tokens that are good. `now` is time since any fixed origin, always the same one.
+/// The valid tokens. `now` is the time since any fixed origin, always the same one.
 pub struct Tokens {
     ttl: Duration,
     enabled: bool,
@@ -19,7 +18,7 @@ pub struct Tokens {
 
 struct Token {
     user: String,
-    /// The last moment at which it is good.
+    /// The last moment at which it is valid.
     until: Duration,
 }
 
@@ -39,7 +38,7 @@ impl Tokens {
         }
     }
 
-    /// Sets how long an unused token is good for; tokens that are there keep their time.
+    /// Sets how long an unused token stays valid. Existing tokens keep their expiry.
     pub fn set_ttl(&mut self, ttl: Duration) {
         self.ttl = ttl;
     }
@@ -71,7 +70,7 @@ impl Tokens {
         }
     }
 
-    /// Who a token stands for; its time begins anew.
+    /// Returns the user of a token, and renews the token.
     pub fn user_of(&mut self, token: &str, now: Duration) -> Option<String> {
         let ttl = self.ttl;
         let token = self.tokens.get_mut(token).filter(|t| t.until >= now)?;
@@ -79,12 +78,12 @@ impl Tokens {
         Some(token.user.clone())
     }
 
-    /// Ends all tokens of a user.
+    /// Invalidates all tokens of a user.
     pub(crate) fn invalidate(&mut self, user: &str) {
         self.tokens.retain(|_, token| token.user != user);
     }
 
-    /// How many there are, also such that have ended a moment ago.
+    /// The number of tokens, including expired ones that are not yet removed.
     pub fn len(&self) -> usize {
         self.tokens.len()
     }
@@ -95,7 +94,7 @@ impl Tokens {
     }
 }
 
-/// The entry that made a simple token; `None` for what cannot be one. A member that has not yet
+/// The index of the entry that created a simple token; `None` if it is not a simple token. A member that has not yet
 /// applied that entry cannot know the token.
 pub fn token_index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;

@@ -1,5 +1,5 @@
-//! The shape of etcd's interval tree. What a range that ends before it begins may touch depends on
-//! it, and members of both kinds must decide alike, also about what makes no sense.
+//! The shape of etcd's interval tree. It determines what a reversed range (one that ends before it begins) may access.
+//! Cairn and etcd members must decide alike, even on such senseless requests.
 
 use bytes::Bytes;
 
@@ -27,7 +27,7 @@ struct Node<'a> {
 }
 
 impl<'a> Tree<'a> {
-    /// Ranges one by one, as a textbook has it. Their order decides about the shape.
+    /// Inserts the ranges one by one, with the textbook algorithm. Their order determines the shape.
     pub fn of(ranges: &'a [(Bytes, Option<Bytes>)]) -> Self {
         let mut tree = Self {
             nodes: Vec::with_capacity(ranges.len()),
@@ -125,8 +125,7 @@ impl<'a> Tree<'a> {
         Some(greatest)
     }
 
-    /// Whether a walk for `[key, end)`, which ends before it begins, comes to a range that holds
-    /// its key.
+    /// Whether a search for the reversed range `[key, end)` reaches a range that holds `key`.
     pub fn finds(&self, key: &[u8], end: End<'_>) -> bool {
         self.walk(self.root, key, end)
     }
@@ -142,7 +141,7 @@ impl<'a> Tree<'a> {
         } else if End::Before(key) < node.end {
             true
         } else if node.greatest <= End::Before(key) || begin >= end {
-            // Where a range in its order would find nothing below.
+            // A search for a well-ordered range would find nothing in this subtree.
             false
         } else {
             self.walk(left, key, end) || self.walk(right, key, end)

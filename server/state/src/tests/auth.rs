@@ -65,7 +65,7 @@ impl World {
         self.engine.get(family, key.as_bytes()).unwrap()
     }
 
-    /// Auth is on: root, and ann, who may write `[a, c)` and read `[b, d)`.
+    /// Enables auth, with the users root and ann. ann may write `[a, c)` and read `[b, d)`.
     fn enabled() -> Self {
         let mut world = Self::new();
         for request in [
@@ -477,7 +477,7 @@ fn requests_of_an_older_auth_store_are_refused() {
 }
 
 #[test]
-fn leases_belong_to_who_may_write_all_their_keys() {
+fn a_lease_needs_write_permission_for_all_its_keys() {
     let mut world = World::enabled();
     let lease = |id| Inner {
         lease_grant: Some(LeaseGrantRequest { id, ttl: 60 }),
@@ -597,7 +597,7 @@ fn a_name_without_a_password_gets_the_same_decoy_each_time() {
     let auth = |world: &World| Arc::clone(&world.machine.published().auth);
     let hashes = ["root", "ann"].map(|name| auth(&world).password_of(name).unwrap().0);
     assert_ne!(hashes[0], hashes[1]);
-    let names: Vec<String> = (0..100).map(|n| format!("nobody{n}")).collect();
+    let names: Vec<String> = (0..100).map(|n| format!("absent{n}")).collect();
     let decoys: Vec<Bytes> = names
         .iter()
         .map(|name| auth(&world).decoy_of(name).unwrap())

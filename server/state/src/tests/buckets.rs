@@ -253,7 +253,7 @@ fn random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
     }
 }
 
-/// What readers can be told of a state.
+/// Everything that readers can observe of a state.
 fn answers(view: &View<MemSnapshot>) -> Vec<String> {
     let mut answers = Vec::new();
     for at in view.compact_revision().max(1)..=view.revision() {
@@ -345,8 +345,8 @@ fn a_state_goes_through_the_buckets_and_goes_on_alike() {
         for _ in 0..30 {
             let revision = leader.published().view.revision();
             random_entry(&mut log, &mut rng, revision);
-            let told = run(&mut leader, &log);
-            assert_eq!(run(&mut follower, &log), told);
+            let leader_replies = run(&mut leader, &log);
+            assert_eq!(run(&mut follower, &log), leader_replies);
         }
         finish_compaction(&mut leader);
         finish_compaction(&mut follower);

@@ -1,4 +1,4 @@
-//! Backups: the state of any moment comes of an earlier one and the entries between them, as the journal shows them.
+//! Backups: the state at any moment results from an earlier state and the journal's entries between them.
 
 use proptest::prelude::*;
 use proto::{
@@ -30,7 +30,7 @@ fn kept(machine: &Machine<MemEngine>) -> Buckets {
     buckets
 }
 
-/// All leases with their keys' worth: what clients can ask of them.
+/// The IDs and granted TTLs of all leases.
 fn leases(machine: &Machine<MemEngine>) -> Vec<(i64, i64)> {
     let lessor = machine.lessor();
     let lessor = lessor.lock().unwrap();
@@ -165,7 +165,7 @@ proptest! {
         for change in members::found(&[member(1), member(2)]) {
             log.change(change);
         }
-        // Whoever switches authentication on needs these.
+        // Enabling authentication requires these.
         log.request(InternalRaftRequest {
             auth_user_add: Some(AuthUserAddRequest {
                 name: "root".to_owned(),
@@ -190,9 +190,10 @@ proptest! {
             let auth = &live.published().auth;
             let header = RequestHeader {
                 id: 1000 + n as u64,
-                username: match auth.is_enabled() && numbers[3] % 4 > 0 {
-                    true => "root".to_owned(),
-                    false => String::new(),
+                username: if auth.is_enabled() && numbers[3] % 4 > 0 {
+                    "root".to_owned()
+                } else {
+                    String::new()
                 },
                 auth_revision: auth.revision(),
             };

@@ -1,5 +1,4 @@
-//! Certificates that libraries make no more, out of those that they make. The tests of the whole tree have this file
-//! too.
+//! Forges certificates that libraries no longer create, from ones that they do. The end-to-end tests use this file too.
 
 use rcgen::{KeyPair, SigningKey};
 
@@ -30,8 +29,7 @@ fn first(bytes: &[u8]) -> (&[u8], usize) {
     (&bytes[start..start + length], start + length)
 }
 
-/// The parts of what a certificate's signature is over: version, serial number, algorithm, issuer, validity, subject, key
-/// and extensions.
+/// The signed parts of a certificate: version, serial number, algorithm, issuer, validity, subject, key and extensions.
 pub fn parts(certificate: &[u8]) -> Vec<Vec<u8>> {
     let (outer, _) = first(certificate);
     let (mut rest, _) = first(outer);
@@ -44,7 +42,7 @@ pub fn parts(certificate: &[u8]) -> Vec<Vec<u8>> {
     parts
 }
 
-/// A certificate of other parts. The algorithm is the one with which `key` signed the certificate that they are of.
+/// Signs modified parts. `algorithm` is the one with which `key` signed the original certificate.
 pub fn sign(parts: &[Vec<u8>], algorithm: &[u8], key: &KeyPair) -> Vec<u8> {
     let inner = value(SEQUENCE, &parts.concat());
     let signature = [&[0], key.sign(&inner).unwrap().as_slice()].concat();

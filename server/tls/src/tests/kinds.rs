@@ -1,4 +1,4 @@
-//! Certificates that Go takes and others refuse, and the other way round.
+//! Certificates that Go accepts and other libraries reject, and the reverse.
 
 use rcgen::{CidrSubnet, CustomExtension, GeneralSubtree, NameConstraints};
 use rustls_pki_types::{CertificateDer, UnixTime};
@@ -38,7 +38,7 @@ fn of(ca: &Ca) -> CertificateDer<'static> {
     ca.0.as_ref().der().clone()
 }
 
-/// What both ends say of certificates, the first being the one that is shown.
+/// The verdicts of both ends on a chain that begins with the leaf.
 fn verdicts(
     trusted: &[CertificateDer<'static>],
     sent: &[CertificateDer<'static>],
@@ -74,7 +74,7 @@ fn taken(what: &str, trusted: &[CertificateDer<'static>], sent: &[CertificateDer
     assert_eq!(verdicts(trusted, sent), [Ok(()), Ok(())], "{what}");
 }
 
-/// Both must refuse it, and say why.
+/// Both ends must reject it with this reason.
 fn not_taken(why: &str, trusted: &[CertificateDer<'static>], sent: &[CertificateDer<'static>]) {
     for verdict in verdicts(trusted, sent) {
         let refused = verdict.expect_err(why);
@@ -115,7 +115,7 @@ fn cas_of_a_bundle_count_while_they_are_valid() {
         &[of(&expired), renewed],
         &[leaf(&expired, |_| {})],
     );
-    // One in between that expired is as bad, and so is a certificate that itself stands in the file.
+    // An expired intermediate is rejected too, and so is an expired leaf that is itself in the bundle.
     let between = ca("between", Some(&good), past);
     let sent = [leaf(&between, |_| {}), of(&between)];
     not_taken("has expired", &[of(&good)], &sent);
@@ -131,7 +131,8 @@ fn cas_of_a_bundle_count_while_they_are_valid() {
 fn old_and_odd_certificates_are_read() {
     let root = ca("root", None, |_| {});
     let odd = leaf(&root, |params| {
-        // 24 octets, a leaf that is a CA, for any purpose, with an extension that nobody has to know.
+        // A serial number of 24 octets, a leaf that is a CA, any key usage, and an unknown extension that is not
+        // critical.
         params.serial_number = Some(SerialNumber::from_slice(&[0x7f; 24]));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
@@ -141,12 +142,12 @@ fn old_and_odd_certificates_are_read() {
     assert_eq!(read.serial(), [0x7f; 24]);
     assert_eq!(read.common_name().as_deref(), Some("member"));
     taken("an odd one", &[of(&root)], &[odd]);
-    // Version 1 has no names of hosts, so it is for clients alone.
+    // Version 1 has no SANs, so it works only for clients.
     let old = version_1(&leaf(&root, |_| {}), root.0.key());
     let [client, server] = verdicts(&[of(&root)], &[old.into()]);
     assert_eq!(client, Ok(()));
     assert!(server.unwrap_err().contains("not valid for any names"));
-    // So old may a CA be that is trusted, but not one that a stranger sends.
+    // A trusted root may be of version 1, but an intermediate from the peer may not.
     let own = version_1(&of(&root), root.0.key());
     taken("a CA of version 1", &[own.into()], &[leaf(&root, |_| {})]);
     let between = ca("between", Some(&root), |_| {});
@@ -271,7 +272,7 @@ fn cas_sign_what_they_may() {
     let why = "parent certificate cannot sign this kind of certificate";
     let no_ca = ca("root", None, |params| params.is_ca = IsCa::ExplicitNoCa);
     not_taken(why, &[of(&no_ca)], &[leaf(&no_ca, |_| {})]);
-    // As etcd makes them with --auto-tls: a CA whose key is for other things.
+    // As etcd creates them with --auto-tls: a CA whose key usage does not allow signing certificates.
     let only_lists = ca("root", None, |params| {
         params.key_usages = vec![KeyUsagePurpose::CrlSign]
     });
@@ -337,14 +338,14 @@ fn chains_go_through_those_that_were_sent() {
         &[of(&false_root)],
         &whole,
     );
-    // CAs that signed each other lead nowhere, and soon.
+    // CAs that signed each other form a cycle, which is detected quickly.
     let circle = Ca::params("upper")
         .signed_by(upper.0.key(), &lower.0)
         .unwrap();
     let sent = [own, circle.der().clone(), of(&lower), upper_one];
     taken("in a circle", &[of(&root)], &sent);
     not_taken(why, &[of(&ca("other", None, |_| {}))], &sent);
-    // Many with one name are given up.
+    // Too many CAs with one name exceed the limit on candidates.
     let same: Vec<_> = (0..101).map(|_| of(&ca("root", None, |_| {}))).collect();
     let why = "signature check attempts limit reached";
     not_taken(why, &same, &[leaf(&root, |_| {})]);
@@ -385,7 +386,7 @@ fn cas_sign_for_the_names_they_may() {
     }
 }
 
-/// The keys of such certificates are looked at by the TLS library, too, in both of its versions.
+/// The TLS library also checks the keys of such certificates, in both TLS versions.
 #[tokio::test]
 async fn handshakes_are_made_with_old_and_odd_certificates() {
     let (folder, root, mut options) = mutual();
@@ -428,7 +429,7 @@ async fn handshakes_are_made_with_old_and_odd_certificates() {
             assert_eq!(user.as_deref(), Some("member"), "{what}");
         }
     }
-    // It is also what others may show to the operator.
+    // The in-memory checks that the operator uses accept it too.
     let own = fs::read_to_string(&options.certificate.as_ref().unwrap().certificate).unwrap();
     let key = fs::read_to_string(&options.certificate.unwrap().key).unwrap();
     assert_eq!(

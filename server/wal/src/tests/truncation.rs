@@ -1,4 +1,4 @@
-//! Segments dropped, logs begun anew, and what a cut at any of their steps leaves.
+//! Deleting segments, restarting the log at a snapshot, and what a power cut at any of their steps leaves.
 
 use std::{
     collections::BTreeSet,
@@ -83,7 +83,7 @@ fn a_cut_at_any_step_of_a_truncation_leaves_a_log_that_continues_the_state() {
             assert!(last >= 40, "{last}");
             assert_eq!(recovered.entries, written[start as usize..last as usize]);
             fewer.insert(all - segments(&*vfs).len());
-            // A second life on what the first one left, which nobody may have synced.
+            // A second run on what the first one left, which may not have been synced.
             wal.append(&[entry(last + 1, 2, 100)], None, true).unwrap();
             drop(wal);
             let vfs = Arc::new(vfs.crash(dice.roll()));
@@ -178,7 +178,7 @@ fn whatever_was_done_a_cut_loses_nothing_that_was_synced() {
         let mut dice = Dice(seed);
         let mut vfs = Arc::new(MemVfs::new());
         let mut wal = create(&vfs, Path::new(DIR), SMALL);
-        // All entries since the last new beginning at `base`.
+        // All entries since the last restart at `base`.
         let (mut base, mut written, mut synced) = (0, Vec::<Entry>::new(), 0);
         let (mut term, mut applied, mut newest) = (1, 0, SnapshotMark::default());
         for _ in 0..5 {
@@ -278,7 +278,7 @@ fn a_state_behind_the_newest_record_finds_an_older_one() {
                 .collect::<Vec<_>>()
         );
     }
-    // A state that raft handed over before it was told of the snapshot is written after it.
+    // A hard state that raft handed out before it learned of the snapshot is written after it.
     let (mut wal, _) = open_at(&vfs, 60).unwrap();
     wal.append(&[], Some(&state(1, 31)), true).unwrap();
     drop(wal);
@@ -368,7 +368,7 @@ fn only_what_no_start_needs_is_dropped_and_nothing_else_stays() {
     );
     assert_eq!(reader.term(oldest - 1), Some(1));
 
-    // Begun anew: the next segments are named after the snapshot and then after its entries.
+    // After a restart, the next segments are named after the snapshot and then after its entries.
     wal.restart_at(mark(900, 3), members(&[2]), &state(3, 900))
         .unwrap();
     assert_eq!((wal.first_index(), wal.last_index()), (901, 900));
@@ -613,7 +613,7 @@ fn a_log_without_its_beginning_is_opened_from_a_record_or_refused() {
         let refused = opened(&vfs, at_most).unwrap_err();
         assert!(refused.contains("begins with entry 100"), "{refused}");
     }
-    // A hole above every record is one for everybody; below, for nobody.
+    // A gap after the newest record is an error. A gap before the record that the log starts at is not.
     let log = [
         Commit(120),
         Entries(100..=120, 2),
@@ -653,7 +653,7 @@ fn a_log_without_its_beginning_is_opened_from_a_record_or_refused() {
     assert!(refused.contains("is no index"), "{refused}");
 }
 
-/// Who asks first writes no record that lets nothing go.
+/// By checking first, a caller avoids writing a record that releases nothing.
 #[test]
 fn whether_anything_would_go_is_known_before_the_record_is_written() {
     let vfs = Arc::new(MemVfs::new());
@@ -662,7 +662,7 @@ fn whether_anything_would_go_is_known_before_the_record_is_written() {
     let second = u64::from_str_radix(&second[17..33], 16).unwrap();
     assert!(!wal.is_releasable(second - 1));
     assert!(wal.is_releasable(second));
-    // It takes the record, though.
+    // Releasing needs the record, though.
     assert_eq!(wal.release(second).unwrap(), Released::default());
     for (index, goes) in [(second - 1, false), (second, true)] {
         assert_eq!(wal.is_releasable(index), goes);

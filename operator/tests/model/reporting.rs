@@ -1,4 +1,4 @@
-//! What is told of failures: for as long as they matter, and always of which cluster.
+//! Reports of failures: they last as long as they matter, and always name the cluster.
 
 use std::{collections::BTreeSet, fs, sync::Arc};
 
@@ -9,13 +9,14 @@ use serde_json::json;
 use tracing_subscriber::EnvFilter;
 
 use crate::model::{
-    Do, End, NAME, Run, created, endure, faults_of, from, lived, plan, play, runtime,
-    world::{Fate, Fault, NAMESPACE, World, slip, text},
+    Do, End, NAME, Run, created, faults_of, from, plan, play, play_to_end, play_with_faults,
+    runtime,
+    world::{Fate, Fault, NAMESPACE, World, find_slip, text},
 };
 
-/// What had to be done is done, and who did it was never told so.
+/// The call took effect, but the operator never got the response.
 #[test]
-fn an_answer_that_is_lost_is_not_told_of_for_ever() {
+fn a_lost_response_is_not_reported_forever() {
     let scenario = vec![created(3), (Do::Cordon("db-0-0"), End::Ready)];
     let moments = play(&scenario, plan).unwrap();
     let mut faults = faults_of(&moments, from(1));
@@ -26,16 +27,16 @@ fn an_answer_that_is_lost_is_not_told_of_for_ever() {
             let mut run = Run::from(moment, fault);
             let played = run.play_on(&scenario, moment.at, &mut |_, _| true).await;
             played.unwrap_or_else(|story| panic!("{fault:?}: {story}"));
-            let lost = |line: &String| line.contains("LoseAnswer at move the lead");
+            let lost = |line: &String| line.contains("LoseAnswer at transfer leadership");
             moves += usize::from(run.world.lock().log.iter().any(lost));
         });
     }
-    assert!(moves > 0, "the lead never moved");
+    assert!(moves > 0, "leadership was never transferred");
 }
 
-/// A NetworkPolicy of the cluster's name is another one's. The spec says that it needs none.
+/// A foreign NetworkPolicy has the cluster's name. The conflict ends when the spec disables the policy.
 #[test]
-fn a_conflict_is_told_until_the_spec_ends_it() {
+fn a_conflict_is_reported_until_the_spec_ends_it() {
     let take: fn(&mut World) = |world| {
         let key = ["networkpolicies", NAMESPACE, NAME].map(str::to_owned);
         world.store.objects.remove(&key.into());
@@ -48,12 +49,12 @@ fn a_conflict_is_told_until_the_spec_ends_it() {
         (Do::Hand(take), End::Stalled("NameConflict")),
         (Do::Spec(without), End::Ready),
     ];
-    endure("a policy of another one", &scenario, from(1));
+    play_with_faults("a policy of another one", &scenario, from(1));
 }
 
 #[test]
 fn each_member_has_an_event_of_its_own() {
-    let run = lived(&vec![created(3)]);
+    let run = play_to_end(&vec![created(3)]);
     let events = run.world.lock().store.all("events");
     let notes = |reason: &str| {
         let of = events.iter().filter(|event| event["reason"] == reason);
@@ -65,26 +66,27 @@ fn each_member_has_an_event_of_its_own() {
     assert_eq!(notes("MemberPromoted").len(), 2);
 }
 
-/// The same is counted, and fills no list.
+/// A repeated event increments a counter instead of creating more objects.
 #[test]
 fn an_event_that_repeats_itself_is_counted() {
     let restart = || (Do::DeletePod("db-1-0"), End::Ready);
-    let run = lived(&vec![created(3), restart(), restart(), restart()]);
+    let run = play_to_end(&vec![created(3), restart(), restart(), restart()]);
     let events = run.world.lock().store.all("events");
-    let told: Vec<_> = events
+    let not_ready: Vec<_> = events
         .iter()
         .filter(|event| event["reason"] == "NotReady")
         .collect();
     assert!(
-        told.iter()
+        not_ready
+            .iter()
             .any(|event| event["series"]["count"].as_i64() > Some(1)),
-        "{told:?}"
+        "{not_ready:?}"
     );
 }
 
 #[test]
 fn a_member_that_is_out_of_memory_is_named() {
-    let run = lived(&vec![
+    let run = play_to_end(&vec![
         created(3),
         (Do::Hunger, End::Any),
         (Do::Passes(20), End::Any),
@@ -105,11 +107,14 @@ fn a_member_that_is_out_of_memory_is_named() {
 }
 
 #[test]
-fn what_is_no_message_for_people_is_noticed() {
+fn debug_output_in_a_message_is_detected() {
     let refused = r#"ApiError: no: Invalid (Status { status: Some(Failure), code: 422 })"#;
-    assert_eq!(slip(refused), Some("{ "));
-    assert_eq!(slip("no node has room.. Make room"), Some(".."));
-    assert_eq!(slip(r#"its form is {"from":"<member>"}. Correct it"#), None);
+    assert_eq!(find_slip(refused), Some("{ "));
+    assert_eq!(find_slip("no node has room.. Make room"), Some(".."));
+    assert_eq!(
+        find_slip(r#"its form is {"from":"<member>"}. Correct it"#),
+        None
+    );
 }
 
 #[test]
