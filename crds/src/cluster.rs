@@ -1,10 +1,13 @@
 //! `EtcdCluster`: one etcd cluster as its user wants it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use k8s_openapi::{
     api::{
-        core::v1::{LocalObjectReference, ResourceRequirements, Toleration},
+        core::v1::{
+            Affinity, LocalObjectReference, PodSecurityContext, ResourceRequirements,
+            SecurityContext, Toleration, TopologySpreadConstraint,
+        },
         networking::v1::NetworkPolicyPeer,
     },
     apimachinery::pkg::api::resource::Quantity,
@@ -12,21 +15,26 @@ use k8s_openapi::{
 use kube::{CustomResource, KubeSchema, core::Rule};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
-    backup::{Backup, Bootstrap},
+    backup::{Backup, Bootstrap, SecretRef},
+    duration,
     status::EtcdClusterStatus,
 };
 
 /// Longest name of a cluster, in bytes: the names of its pods and services stay labels of DNS.
 pub const MAX_NAME_BYTES: usize = 42;
 
-/// More CPUs than any member uses. Whoever writes as much means thousandths.
+/// More CPUs than any member uses. A user that writes as much means millicores.
 const MAX_CPUS: u32 = 100;
 
 /// Values that a label may have.
 const LABEL_VALUE: &str = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$";
+/// Keys that a label or an annotation may have.
+const METADATA_KEY: &str = "^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$";
+/// Maximum number of common labels, and of common annotations.
+const MAX_COMMON_KEYS: usize = 64;
 /// A network as Kubernetes writes it, of IPv4 or IPv6.
 const NETWORK: &str = r"^(((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])\.){3}(25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])/(3[0-2]|[12]?[0-9])|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$";
 
@@ -120,6 +128,16 @@ pub struct EtcdClusterSpec {
     /// Image of the server, if it is not the operator's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Image>,
+
+    /// Labels for all objects of the cluster. The operator's own labels, and those of spec.pod and spec.services, take precedence. A change restarts the members one by one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(schema_with = "common_labels_schema")]
+    pub common_labels: BTreeMap<String, String>,
+
+    /// Annotations for all objects of the cluster, by the same rules as commonLabels.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(schema_with = "common_annotations_schema")]
+    pub common_annotations: BTreeMap<String, String>,
 
     /// Settings of the server.
     #[serde(default)]
@@ -221,6 +239,7 @@ pub enum PullPolicy {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("(has(self.electionTimeout) ? self.electionTimeout : 1000) >= 5 * (has(self.heartbeatInterval) ? self.heartbeatInterval : 100)").message("electionTimeout (1000 when unset) is at least five times heartbeatInterval (100 when unset): the server does not start otherwise"))]
+#[x_kube(validation = Rule::new("!has(self.autoCompaction) || !has(self.extraArgs) || !self.extraArgs.exists(arg, arg.name.startsWith('auto-compaction-'))").message("autoCompaction replaces the flags auto-compaction-mode and auto-compaction-retention: remove them from extraArgs"))]
 pub struct EtcdSettings {
     /// Maximum size of the database. Above it, writes are refused and the NOSPACE alarm is raised.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -242,6 +261,9 @@ pub struct EtcdSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 100_000))]
     pub max_txn_ops: Option<i64>,
+    /// How much history members keep. If unset, they keep all of it until a client compacts it, as kube-apiserver does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auto_compaction: Option<AutoCompaction>,
     /// Log level of the server.
     #[serde(default)]
     pub log_level: LogLevel,
@@ -249,6 +271,24 @@ pub struct EtcdSettings {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32), schema_with = "extra_args_schema")]
     pub extra_args: Vec<ExtraArg>,
+}
+
+/// How much history members keep.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[x_kube(validation = Rule::new("has(self.retention) != has(self.revisions)").message("autoCompaction needs either retention, such as 1h, or revisions, such as 10000"))]
+pub struct AutoCompaction {
+    /// Keeps the history of this time, for example 1h.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        regex(pattern = r"^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$"),
+        length(min = 2, max = 21)
+    )]
+    #[x_kube(validation = Rule::new("self.matches('[1-9]')").message("a retention of 0 turns auto-compaction off: remove autoCompaction instead"))]
+    pub retention: Option<String>,
+    /// Keeps this number of revisions. Older ones are compacted every five minutes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1))]
+    pub revisions: Option<i64>,
 }
 
 /// Log level of the server.
@@ -308,6 +348,44 @@ fn labels_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
     schemars::json_schema!({ "type": "object", "additionalProperties": value })
 }
 
+fn common_labels_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    with_valid_keys(labels_schema(generator))
+}
+
+fn common_annotations_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    let value = json!({ "type": "string" });
+    with_valid_keys(schemars::json_schema!({ "type": "object", "additionalProperties": value }))
+}
+
+/// With an invalid key on all objects, the operator could not create any, also not for a repair.
+fn with_valid_keys(mut map: schemars::Schema) -> schemars::Schema {
+    let rule = json!({
+        "rule": format!("self.all(key, key.matches('{METADATA_KEY}'))"),
+        "message": "a key is a name of up to 63 letters, digits, '-', '_' and '.', with an optional prefix such as example.com/",
+    });
+    map.insert("maxProperties".to_owned(), MAX_COMMON_KEYS.into());
+    map.insert("x-kubernetes-validations".to_owned(), json!([rule]));
+    map
+}
+
+/// The schema of a type of Kubernetes without its pages of descriptions. With them the CRD would come close to the 256 KiB
+/// that `kubectl apply` can store.
+fn undescribed_schema<T: JsonSchema>(
+    generator: &mut schemars::SchemaGenerator,
+) -> schemars::Schema {
+    fn remove_descriptions(schema: &mut Value) {
+        if let Some(fields) = schema.as_object_mut() {
+            fields.retain(|name, value| name != "description" || !value.is_string());
+            fields.values_mut().for_each(remove_descriptions);
+        }
+    }
+    let mut schema = T::json_schema(generator);
+    if let Some(root) = schema.pointer_mut("") {
+        remove_descriptions(root);
+    }
+    schema
+}
+
 /// People forget the unit of a size, and a number without one counts bytes. The rules of a field hold only when it
 /// changes, so objects that were stored before stay usable.
 pub(crate) fn size_rule(field: &str) -> Rule {
@@ -346,7 +424,7 @@ pub(crate) fn cpu_rule(part: &str) -> Rule {
 const ONE_KIND_OF_PEER: &str =
     "has(self.ipBlock) != (has(self.podSelector) || has(self.namespaceSelector))";
 
-/// Peers of a NetworkPolicy, each of whom is somebody, with networks that are some: Kubernetes' own schema takes an
+/// Peers of a NetworkPolicy, each with a selector or a valid network: Kubernetes' own schema takes an
 /// empty peer and any text.
 fn peers_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let mut peer = <NetworkPolicyPeer as JsonSchema>::json_schema(generator);
@@ -403,13 +481,24 @@ pub struct Retain {
     /// After a scale-in.
     #[serde(default = "default_on_scale_down")]
     pub on_scale_down: RetainPolicy,
-    /// How long the volume of a replaced member is kept, for example 24h or 30m. You may need it to find the cause of the failure. 0s deletes it at once.
+    /// How long the volume of a replaced member is kept, for example 24h or 30m. You may need it to find the cause of the failure. Retain keeps it for ever, and Delete or 0s deletes it at once.
     #[serde(default = "default_on_replace")]
     #[schemars(
-        regex(pattern = r"^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$"),
+        regex(pattern = r"^(Retain|Delete|([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?)$"),
         length(min = 2, max = 21)
     )]
     pub on_replace: String,
+}
+
+impl Retain {
+    /// How long the volume of a replaced member is kept; `None` is for ever.
+    pub fn time_after_replace(&self) -> Option<Duration> {
+        match self.on_replace.as_str() {
+            "Delete" => Some(Duration::ZERO),
+            "Retain" => None,
+            time => duration::of(time),
+        }
+    }
 }
 
 impl Default for Retain {
@@ -455,6 +544,22 @@ pub struct PodSettings {
     /// Whether members may run on the same node.
     #[serde(default)]
     pub anti_affinity: AntiAffinity,
+    /// Affinity of the members, as in a pod. Its podAntiAffinity is added to that of antiAffinity. Pods for backups get only its nodeAffinity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "undescribed_schema::<Affinity>")]
+    pub affinity: Option<Affinity>,
+    /// How members are spread, as in a pod. A constraint without a labelSelector selects the members of this cluster. If unset, members are spread over zones where possible.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "undescribed_schema::<Vec<TopologySpreadConstraint>>")]
+    pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
+    /// Security context of all pods, in place of the default: user, group and fsGroup 65532, and the runtime's seccomp profile. Set the user when you create the cluster: another user cannot read the data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "undescribed_schema::<PodSecurityContext>")]
+    pub security_context: Option<PodSecurityContext>,
+    /// Security context of all containers, in place of the default: a read-only root file system, no capabilities and no privilege escalation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "undescribed_schema::<SecurityContext>")]
+    pub container_security_context: Option<SecurityContext>,
     /// Labels that a node needs to run a member.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_selector: BTreeMap<String, String>,
@@ -474,6 +579,18 @@ pub struct PodSettings {
     pub termination_grace_period_seconds: i64,
 }
 
+impl PodSettings {
+    /// Whether an anti-affinity can keep the pod of a member from being scheduled.
+    pub fn has_required_anti_affinity(&self) -> bool {
+        let own = self.affinity.as_ref().and_then(|affinity| {
+            let anti = affinity.pod_anti_affinity.as_ref()?;
+            anti.required_during_scheduling_ignored_during_execution
+                .as_ref()
+        });
+        self.anti_affinity == AntiAffinity::Required || own.is_some_and(|terms| !terms.is_empty())
+    }
+}
+
 impl Default for PodSettings {
     fn default() -> Self {
         Self {
@@ -481,6 +598,10 @@ impl Default for PodSettings {
             annotations: BTreeMap::new(),
             resources: None,
             anti_affinity: AntiAffinity::default(),
+            affinity: None,
+            topology_spread_constraints: None,
+            security_context: None,
+            container_security_context: None,
             node_selector: BTreeMap::new(),
             tolerations: Vec::new(),
             priority_class_name: None,
@@ -522,8 +643,7 @@ pub struct MaintenanceWindow {
     pub duration: String,
 }
 
-/// How running members take on changes of the spec that their pods are made of: one after the other,
-/// each restarted once all are healthy.
+/// How changes of the pods are rolled out: members are restarted one by one, each when all are healthy.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Update {
@@ -539,16 +659,35 @@ pub struct Update {
 }
 
 /// What the rollout waits for after the first member is updated.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("!has(self.soak) || !has(self.soakSeconds) || self.soakSeconds == 0").message("soak replaces soakSeconds: remove soakSeconds"))]
 pub struct Canary {
-    /// Seconds that the first member must be ready before the next one is updated.
+    /// How long the first member must be ready before the next one is updated, for example 10m.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        regex(pattern = r"^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$"),
+        length(min = 2, max = 21)
+    )]
+    pub soak: Option<String>,
+    /// The same as soak, in seconds.
     #[serde(default)]
     #[schemars(range(min = 0, max = 604_800))]
     pub soak_seconds: i64,
     /// Updates the other members only after this is set to false.
     #[serde(default)]
     pub pause_after_canary: bool,
+}
+
+impl Canary {
+    /// The time that `soak` or `soakSeconds` gives.
+    pub fn soak_time(&self) -> Duration {
+        let seconds = Duration::from_secs(self.soak_seconds.try_into().unwrap_or_default());
+        self.soak
+            .as_deref()
+            .and_then(duration::of)
+            .unwrap_or(seconds)
+    }
 }
 
 /// Services of the cluster.
@@ -561,8 +700,12 @@ pub struct Services {
 }
 
 /// The Service for clients.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(
+    validation = Rule::new("!(has(self.loadBalancerClass) || has(self.loadBalancerSourceRanges)) || self.type == 'LoadBalancer'").message("loadBalancerClass and loadBalancerSourceRanges need type: LoadBalancer"),
+    validation = Rule::new("!has(self.externalTrafficPolicy) || self.type != 'ClusterIP'").message("externalTrafficPolicy needs type: LoadBalancer or NodePort")
+)]
 pub struct ClientService {
     /// Type of the Service.
     #[serde(default)]
@@ -574,6 +717,26 @@ pub struct ClientService {
     /// Annotations.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
+    /// Implementation of the load balancer. Kubernetes refuses a change while the type is LoadBalancer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 317))]
+    pub load_balancer_class: Option<String>,
+    /// Networks from which the load balancer accepts connections, for example 10.0.0.0/8. If empty, all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 128), inner(regex(pattern = NETWORK)))]
+    pub load_balancer_source_ranges: Vec<String>,
+    /// Which nodes route external traffic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_traffic_policy: Option<TrafficPolicy>,
+}
+
+/// Which nodes route external traffic. With Local only nodes with a member do, and members see the addresses of clients. The default is Cluster.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrafficPolicy {
+    /// All nodes.
+    Cluster,
+    /// Only nodes with a member.
+    Local,
 }
 
 /// Type of a Service.
@@ -729,7 +892,7 @@ impl Default for Repair {
     }
 }
 
-/// Who decides on repairs.
+/// What starts a repair.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RepairMode {
     /// The operator.
@@ -766,6 +929,10 @@ pub struct PeerTls {
 /// TLS between clients and members.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(
+    validation = Rule::new("has(self.serverSecretRef) == has(self.trustedCASecretRef) && has(self.serverSecretRef) == has(self.operatorClientSecretRef)").message("set all of serverSecretRef, trustedCASecretRef and operatorClientSecretRef; they may name the same Secret"),
+    validation = Rule::new("!has(self.serverSecretRef) || !has(self.secretRef)").message("serverSecretRef, trustedCASecretRef and operatorClientSecretRef replace secretRef: remove secretRef")
+)]
 pub struct ClientTls {
     /// Additional host names and addresses that clients use, for example those of a load balancer.
     #[serde(default, skip_serializing_if = "Vec::is_empty", rename = "extraSANs")]
@@ -785,9 +952,35 @@ pub struct ClientTls {
         length(min = 2, max = 21)
     )]
     pub bundle_grace: String,
-    /// Secrets with your own certificates, used instead of the cluster's own CA.
+    /// Secret with your own server certificate, used instead of the cluster's own CA: tls.crt and tls.key, valid for every member and for the client Service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_secret_ref: Option<SecretRef>,
+    /// Secret with the CAs that sign the certificates of members and clients: ca.crt.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        rename = "trustedCASecretRef"
+    )]
+    pub trusted_ca_secret_ref: Option<SecretRef>,
+    /// Secret with the operator's client certificate: tls.crt and tls.key, with the common name root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operator_client_secret_ref: Option<SecretRef>,
+    /// The same three Secrets in an older form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<ClientSecrets>,
+}
+
+impl ClientTls {
+    /// The Secrets with the user's own certificates, in whichever form the spec names them.
+    pub fn secrets(&self) -> Option<ClientSecrets> {
+        self.secret_ref.clone().or_else(|| {
+            Some(ClientSecrets {
+                server: self.server_secret_ref.clone()?.name,
+                trusted_ca: self.trusted_ca_secret_ref.clone()?.name,
+                operator_client: self.operator_client_secret_ref.clone()?.name,
+            })
+        })
+    }
 }
 
 /// Secrets with your own certificates.
@@ -811,6 +1004,9 @@ impl Default for ClientTls {
         Self {
             extra_sans: Vec::new(),
             bundle_grace: default_bundle_grace(),
+            server_secret_ref: None,
+            trusted_ca_secret_ref: None,
+            operator_client_secret_ref: None,
             secret_ref: None,
         }
     }
@@ -822,6 +1018,8 @@ impl Default for EtcdClusterSpec {
             replicas: default_replicas(),
             version: None,
             image: None,
+            common_labels: BTreeMap::new(),
+            common_annotations: BTreeMap::new(),
             etcd: EtcdSettings::default(),
             storage: Storage::default(),
             pod: PodSettings::default(),

@@ -1,4 +1,4 @@
-//! The CRDs as files: `crds/yaml` for who applies them by hand, and the operator chart's copy.
+//! The CRDs as files: `crds/yaml` for users that apply them by hand, and the operator chart's copy.
 
 use kube::CustomResourceExt;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::{EtcdBackup, EtcdCluster, EtcdRestore};
 /// does not start under a CRD with a lower one: fields that it relies on would be dropped.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate.
-pub const SCHEMA: u32 = 7;
+pub const SCHEMA: u32 = 8;
 
 /// One CRD file: its name and its content.
 #[derive(Debug)]

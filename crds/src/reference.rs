@@ -14,7 +14,15 @@ The kinds of `cairn.dev/v1alpha1`. [clusters.md](clusters.md) and [backups-kuber
 This page is generated from the CRDs by `crdgen`. To change it, change the comments in `crds/src`.
 ";
 /// Fields with a type of Kubernetes, which documents their parts itself.
-const KUBERNETES_TYPES: [&str; 3] = ["conditions", "resources", "tolerations"];
+const KUBERNETES_TYPES: [&str; 7] = [
+    "affinity",
+    "conditions",
+    "containerSecurityContext",
+    "resources",
+    "securityContext",
+    "tolerations",
+    "topologySpreadConstraints",
+];
 
 /// The page, in Markdown.
 pub fn page() -> String {

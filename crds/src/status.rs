@@ -358,6 +358,9 @@ pub struct Operation {
     pub r#type: OperationType,
     /// Number of the member that it changes.
     pub member: i64,
+    /// Name of that member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_name: Option<String>,
     /// Number of a second member: one that joins together with the first, or replaces it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partner: Option<i64>,
@@ -405,8 +408,7 @@ pub enum OperationType {
     Grow,
     /// Removes a member for a scale-in.
     Shrink,
-    /// Removes a member that is lost, or that somebody wants to go. Where it may come back, or still
-    /// serves, its partner takes its place first.
+    /// Replaces a member that is lost, or that a user has named. A member that may come back, or still serves, stays until its successor runs.
     Replace,
     /// Discards a learner that did not catch up in time. The operator tries another one later.
     Abandon,

@@ -215,6 +215,122 @@ fn values_that_mean_something_else_are_refused_with_the_right_spelling() {
 }
 
 #[test]
+fn fields_that_exclude_or_need_each_other_are_explained() {
+    let secret = json!({ "name": "own" });
+    let three = json!({ "serverSecretRef": secret, "trustedCASecretRef": secret, "operatorClientSecretRef": secret });
+    let mut both_forms = three.clone();
+    both_forms["secretRef"] = json!({ "server": "a", "trustedCA": "a", "operatorClient": "a" });
+    let flag = json!([{ "name": "auto-compaction-retention", "value": "1h" }]);
+    let client = |client: Value| json!({ "services": { "client": client } });
+    for (spec, words) in [
+        (json!({ "tls": { "client": three } }), ""),
+        (
+            json!({ "tls": { "client": { "serverSecretRef": secret } } }),
+            "set all of",
+        ),
+        (
+            json!({ "tls": { "client": both_forms } }),
+            "remove secretRef",
+        ),
+        (json!({ "update": { "canary": { "soak": "10m" } } }), ""),
+        (
+            json!({ "update": { "canary": { "soak": "10m", "soakSeconds": 5 } } }),
+            "remove soakSeconds",
+        ),
+        (json!({ "etcd": { "extraArgs": flag } }), ""),
+        (
+            json!({ "etcd": { "autoCompaction": { "revisions": 1000 } } }),
+            "",
+        ),
+        (
+            json!({ "etcd": { "autoCompaction": {} } }),
+            "either retention",
+        ),
+        (
+            json!({ "etcd": { "autoCompaction": { "retention": "0s" } } }),
+            "turns auto-compaction off",
+        ),
+        (
+            json!({ "etcd": { "autoCompaction": { "retention": "1h" }, "extraArgs": flag } }),
+            "remove them from extraArgs",
+        ),
+        (
+            client(json!({ "type": "LoadBalancer", "loadBalancerClass": "a" })),
+            "",
+        ),
+        (
+            client(json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"] })),
+            "need type: LoadBalancer",
+        ),
+        (
+            client(json!({ "externalTrafficPolicy": "Local" })),
+            "LoadBalancer or NodePort",
+        ),
+        (json!({ "commonLabels": { "example.com/team": "a" } }), ""),
+        (
+            json!({ "commonLabels": { "my team": "a" } }),
+            "a key is a name",
+        ),
+        (
+            json!({ "commonAnnotations": { "a/b/c": "a" } }),
+            "a key is a name",
+        ),
+    ] {
+        let refused = refusals(&cluster("db", spec.clone()));
+        assert!(
+            refused.contains(words) && refused.is_empty() == words.is_empty(),
+            "{spec}: {refused}"
+        );
+    }
+}
+
+#[test]
+fn newer_forms_mean_the_same_as_older_ones() {
+    let spec = |spec: Value| cluster("db", spec).spec;
+    let soak = |canary: Value| {
+        spec(json!({ "update": { "canary": canary } }))
+            .update
+            .canary
+            .soak_time()
+    };
+    assert_eq!(
+        soak(json!({ "soak": "10m" })),
+        soak(json!({ "soakSeconds": 600 }))
+    );
+    let kept = |time: &str| {
+        let storage = spec(json!({ "storage": { "retain": { "onReplace": time } } })).storage;
+        storage
+            .retain
+            .time_after_replace()
+            .map(|time| time.as_secs())
+    };
+    assert_eq!(
+        ["Delete", "0s", "1h", "Retain"].map(kept),
+        [Some(0), Some(0), Some(3600), None]
+    );
+    let secrets = |client: Value| {
+        spec(json!({ "tls": { "client": client } }))
+            .tls
+            .client
+            .secrets()
+            .unwrap()
+    };
+    assert_eq!(
+        secrets(json!({ "secretRef": { "server": "a", "trustedCA": "b", "operatorClient": "c" } })),
+        secrets(json!({
+            "serverSecretRef": { "name": "a" }, "trustedCASecretRef": { "name": "b" }, "operatorClientSecretRef": { "name": "c" },
+        }))
+    );
+}
+
+/// `kubectl apply` stores a copy of the object in an annotation.
+#[test]
+fn the_crd_fits_into_an_annotation() {
+    let bytes = serde_json::to_vec(&EtcdCluster::crd()).unwrap().len();
+    assert!(bytes < 256 << 10, "{bytes}");
+}
+
+#[test]
 fn mistakes_in_backups_are_refused() {
     let bucket = |name: &str, endpoint: &str| json!({ "s3": { "bucket": name, "endpoint": endpoint, "serviceAccountName": "a" } });
     for (backup, words) in [

@@ -12,11 +12,11 @@ use k8s_openapi::{
         networking::v1::NetworkPolicy,
         policy::v1::PodDisruptionBudget,
     },
-    apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement,
+    apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
 };
 use kube::{
     Api, Client, Resource, ResourceExt,
-    api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions},
+    api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions},
     core::NamespaceResourceScope,
 };
 use record::Action;
@@ -25,12 +25,13 @@ use serde_json::{Value, json};
 
 use crate::{
     Error,
+    common::{Common, Relabel},
     desired::{Desired, covers},
     etcd::{Changed, Etcd},
     lease::Fence,
     names::{
-        CLUSTER_ID, CLUSTER_UID, COVER, DEFRAGMENTED, GROWN, IDENTITY, MEMBER, RECORD, RETIRED,
-        RETIRED_BY, SERVING, SIZE, TEMPLATE_SINCE,
+        CLUSTER, CLUSTER_ID, CLUSTER_UID, COVER, DEFRAGMENTED, GROWN, IDENTITY, MEMBER, Names,
+        RECORD, RETIRED, RETIRED_BY, SERVING, SIZE, TEMPLATE_SINCE,
     },
     observe::{Observed, Target},
     pki::mint::Mint,
@@ -198,6 +199,7 @@ impl<E: Etcd> Executor<'_, E> {
                 let set = desired.set(*member, false, seen.should_stop(*member))?;
                 let set = excluding_departing(
                     with_template_time(set, seen.now),
+                    &seen.names,
                     &departing_members(&facts),
                 );
                 self.create("StatefulSet", seen, set).await
@@ -226,11 +228,13 @@ impl<E: Etcd> Executor<'_, E> {
                 new.metadata.resource_version = Some(set.resource_version.clone());
                 let new = excluding_departing(
                     with_template_time(new, seen.now),
+                    &seen.names,
                     &departing_members(&facts),
                 );
                 self.replace("change the StatefulSet", seen, &new).await
             }
             Step::Certificates(step) => self.certify(seen, &desired, step).await,
+            Step::Relabel(object) => Box::pin(self.relabel(seen, object)).await,
             Step::Backup(step) => Box::pin(self.back_up(seen, &desired, step)).await,
             other => self.patch_or_call_etcd(seen, &desired, other).await,
         }
@@ -462,7 +466,7 @@ impl<E: Etcd> Executor<'_, E> {
         &self,
         kind: &'static str,
         seen: &Observed,
-        object: K,
+        mut object: K,
     ) -> Result<Outcome, Error>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -471,6 +475,7 @@ impl<E: Etcd> Executor<'_, E> {
             + DeserializeOwned
             + Debug,
     {
+        Common::of(&seen.spec, &seen.names).add_to(object.meta_mut());
         let action = format!("create {kind} {}", object.name_any());
         let api: Api<K> = self.api(seen);
         let parameters = as_manager();
@@ -503,8 +508,8 @@ impl<E: Etcd> Executor<'_, E> {
             return Ok(Outcome::Done);
         };
         let labels = there.labels();
-        let own = labels.get(crate::names::CLUSTER_UID) == Some(&seen.names.uid)
-            && labels.get(crate::names::CLUSTER) == Some(&seen.names.cluster);
+        let own = labels.get(CLUSTER_UID) == Some(&seen.names.uid)
+            && labels.get(CLUSTER) == Some(&seen.names.cluster);
         if own {
             Ok(Outcome::Done)
         } else {
@@ -597,8 +602,10 @@ impl<E: Etcd> Executor<'_, E> {
         let api: Api<K> = self.api(seen);
         let parameters = as_manager();
         let name = object.name_any();
+        let mut object = object.clone();
+        Common::of(&seen.spec, &seen.names).add_to(object.meta_mut());
         let write = async {
-            let written = api.replace(&name, &parameters, object).await;
+            let written = api.replace(&name, &parameters, &object).await;
             written.map_err(failed(action))
         };
         within_lease(self.fence, action, write)
@@ -635,6 +642,31 @@ impl<E: Etcd> Executor<'_, E> {
         within_lease(self.fence, &action, delete)
             .await
             .map(|()| Outcome::Done)
+    }
+
+    /// Corrects the common labels and annotations of an object.
+    async fn relabel(&self, seen: &Observed, object: &Relabel) -> Result<Outcome, Error> {
+        let Relabel { kind, name, patch } = object;
+        let resource = kind.resource();
+        let api: Api<DynamicObject> =
+            Api::namespaced_with(self.client.clone(), &seen.names.namespace, &resource);
+        let action = format!(
+            "set the common labels and annotations of {} {name}",
+            kind.name()
+        );
+        let change = async {
+            let changed = api.patch(name, &merging(), &Patch::Merge(patch)).await;
+            changed.map_err(failed(&action))
+        };
+        let changed = within_lease(self.fence, &action, change).await?;
+        // An admission webhook may revert it. The same step would then be repeated for ever.
+        match Common::of_object(&seen.spec, &seen.names, *kind, name).patch_for(&changed.metadata) {
+            None => Ok(Outcome::Done),
+            Some(_) => Err(Error::NotKept {
+                kind: kind.name(),
+                name: name.clone(),
+            }),
+        }
     }
 
     /// Evicts exactly this pod. Returns `NotYet` if the PodDisruptionBudget refuses.
@@ -750,7 +782,7 @@ fn with_template_time(mut set: StatefulSet, now: Timestamp) -> StatefulSet {
 /// Excludes departing members from the anti-affinity and topology spread of the pod template. Otherwise the node of a
 /// departing member would count as taken, and its successor would permanently share a node with another member. Member
 /// numbers are never reused, so the exclusion can stay in the template.
-fn excluding_departing(mut set: StatefulSet, departing: &[i64]) -> StatefulSet {
+fn excluding_departing(mut set: StatefulSet, names: &Names, departing: &[i64]) -> StatefulSet {
     let pod = set
         .spec
         .as_mut()
@@ -778,7 +810,15 @@ fn excluding_departing(mut set: StatefulSet, departing: &[i64]) -> StatefulSet {
         .chain(required.map(|term| &mut term.label_selector))
         .chain(spread.map(|constraint| &mut constraint.label_selector));
     let numbers: Vec<String> = departing.iter().map(i64::to_string).collect();
-    for selector in selectors.flatten() {
+    // Members of other clusters, which a configured term may select, have the same numbers.
+    let selects_own = |selector: &&mut LabelSelector| {
+        let mut labels = selector.match_labels.iter().flatten();
+        labels.any(|(key, value)| {
+            (key == CLUSTER && *value == names.cluster)
+                || (key == CLUSTER_UID && *value == names.uid)
+        })
+    };
+    for selector in selectors.flatten().filter(selects_own) {
         let others = LabelSelectorRequirement {
             key: MEMBER.to_owned(),
             operator: "NotIn".to_owned(),

@@ -2,12 +2,13 @@
 
 mod backup;
 mod network;
+mod placement;
 
 use std::collections::BTreeMap;
 
 use crds::{
     EtcdClusterSpec, EtcdClusterStatus,
-    cluster::{AntiAffinity, ClientService, Image, LogLevel, PullPolicy, RetainPolicy},
+    cluster::{ClientService, Image, LogLevel, PodSettings, PullPolicy, RetainPolicy},
     quantity,
 };
 use k8s_openapi::{
@@ -25,6 +26,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     Error, Settings,
+    common::Common,
     names::{
         CLASS, CLIENT_PORT, COVER, IDENTITY, METRICS_PORT, Names, PEER_PORT, RESTART, SERVING,
         SIZE, SPEC_HASH, TEMPLATE_HASH, VERSION, VOLUME_UID, WANTED,
@@ -201,9 +203,14 @@ impl Desired<'_> {
 
     /// Identifies the desired pod template.
     pub fn made(&self) -> TemplateId {
+        let pod = PodSettings {
+            labels: self.configured_pod_labels(),
+            annotations: self.configured_pod_annotations(),
+            ..self.spec.pod.clone()
+        };
         let spec = hash(&json!({
             "etcd": value(&self.spec.etcd),
-            "pod": value(&self.spec.pod),
+            "pod": value(&pod),
             // `spec.image` remains as an empty object after all its fields were unset.
             "image": self.spec.image.as_ref().filter(|image| **image != Image::default()),
             "version": self.version,
@@ -211,11 +218,7 @@ impl Desired<'_> {
         TemplateId {
             spec,
             // Members differ only by their numbers, so member 0 represents all.
-            whole: hash(&json!([
-                self.pod_labels(0),
-                self.spec.pod.annotations,
-                self.pod(0)
-            ])),
+            whole: hash(&json!([self.pod_labels(0), pod.annotations, self.pod(0)])),
             version: self.version.to_owned(),
             restart: self.restart.map(str::to_owned),
             cover: Some(self.names.cover()),
@@ -279,6 +282,9 @@ impl Desired<'_> {
                 "type": client.r#type.as_str(),
                 "selector": self.names.serving_selector(),
                 "ports": [port("client", CLIENT_PORT)],
+                "loadBalancerClass": client.load_balancer_class,
+                "loadBalancerSourceRanges": Some(&client.load_balancer_source_ranges).filter(|ranges| !ranges.is_empty()),
+                "externalTrafficPolicy": client.external_traffic_policy,
             },
         });
         mark_wanted(&mut service);
@@ -352,7 +358,7 @@ impl Desired<'_> {
     pub fn set(&self, number: i64, serving: bool, stopped: bool) -> Result<StatefulSet, Error> {
         let labels = self.names.member_labels(number);
         let metadata = self.metadata(self.names.member(number), &labels);
-        let mut annotations = self.spec.pod.annotations.clone();
+        let mut annotations = self.configured_pod_annotations();
         annotations.extend(self.made().annotations());
         let mut pod_labels = self.pod_labels(number);
         if serving {
@@ -386,8 +392,22 @@ impl Desired<'_> {
         )
     }
 
+    /// The labels that the spec gives to all pods.
+    fn configured_pod_labels(&self) -> BTreeMap<String, String> {
+        let mut labels = Common::of(self.spec, self.names).labels;
+        labels.extend(self.spec.pod.labels.clone());
+        labels
+    }
+
+    /// The annotations that the spec gives to all pods.
+    fn configured_pod_annotations(&self) -> BTreeMap<String, String> {
+        let mut annotations = Common::of(self.spec, self.names).annotations;
+        annotations.extend(self.spec.pod.annotations.clone());
+        annotations
+    }
+
     fn pod_labels(&self, number: i64) -> BTreeMap<String, String> {
-        let mut labels = self.spec.pod.labels.clone();
+        let mut labels = self.configured_pod_labels();
         labels.remove(SERVING);
         labels.extend(self.names.member_labels(number));
         labels
@@ -411,6 +431,16 @@ impl Desired<'_> {
         let mut set = |key: &str, field: Value| {
             spec[key] = field;
         };
+        if let Some(context) = &pod.security_context {
+            set("securityContext", value(context));
+        }
+        if let Some(nodes) = pod
+            .affinity
+            .as_ref()
+            .and_then(|of| of.node_affinity.as_ref())
+        {
+            set("affinity", json!({ "nodeAffinity": nodes }));
+        }
         if !pod.node_selector.is_empty() {
             set("nodeSelector", value(&pod.node_selector));
         }
@@ -434,12 +464,7 @@ impl Desired<'_> {
         let member = self.names.member(number);
         let mut spec = self.pod_with(json!({
             "terminationGracePeriodSeconds": self.spec.pod.termination_grace_period_seconds,
-            "topologySpreadConstraints": [{
-                "maxSkew": 1,
-                "topologyKey": "topology.kubernetes.io/zone",
-                "whenUnsatisfiable": "ScheduleAnyway",
-                "labelSelector": { "matchLabels": self.names.pod_selector() },
-            }],
+            "topologySpreadConstraints": self.topology_spread(),
             "containers": [self.container(number)],
             "volumes": [
                 { "name": "data", "persistentVolumeClaim": { "claimName": member } },
@@ -447,8 +472,8 @@ impl Desired<'_> {
                 { "name": "marks", "emptyDir": { "sizeLimit": MARKS_SIZE } },
             ],
         }));
-        if let Some(affinity) = self.anti_affinity() {
-            spec["affinity"] = json!({ "podAntiAffinity": affinity });
+        if let Some(affinity) = self.affinity() {
+            spec["affinity"] = value(&affinity);
         }
         if self.names.cover().has_certificates()
             && let Some(volumes) = spec["volumes"].as_array_mut()
@@ -456,23 +481,6 @@ impl Desired<'_> {
             volumes.push(self.certificates_volume(number));
         }
         spec
-    }
-
-    fn anti_affinity(&self) -> Option<Value> {
-        let term = json!({
-            "topologyKey": "kubernetes.io/hostname",
-            "labelSelector": { "matchLabels": self.names.pod_selector() },
-        });
-        match self.spec.pod.anti_affinity {
-            AntiAffinity::None => None,
-            AntiAffinity::Required => {
-                Some(json!({ "requiredDuringSchedulingIgnoredDuringExecution": [term] }))
-            }
-            AntiAffinity::Preferred => Some(json!({
-                "preferredDuringSchedulingIgnoredDuringExecution":
-                    [{ "weight": 100, "podAffinityTerm": term }],
-            })),
-        }
     }
 
     /// The fields that all containers of the cluster share, extended by `own`.
@@ -483,7 +491,7 @@ impl Desired<'_> {
             PullPolicy::IfNotPresent => "IfNotPresent",
             PullPolicy::Never => "Never",
         };
-        let container = json!({
+        let mut container = json!({
             "name": "cairn",
             "image": self.image(),
             "imagePullPolicy": pull,
@@ -496,6 +504,9 @@ impl Desired<'_> {
                 "capabilities": { "drop": ["ALL"] },
             },
         });
+        if let Some(context) = &self.spec.pod.container_security_context {
+            container["securityContext"] = value(context);
+        }
         extended(container, own)
     }
 
@@ -619,6 +630,14 @@ impl Desired<'_> {
         ];
         for (flag, number) in numbers {
             arguments.extend(number.map(|number| format!("--{flag}={number}")));
+        }
+        if let Some(compaction) = &etcd.auto_compaction {
+            let (mode, retention) = match compaction.revisions {
+                Some(revisions) => ("revision", revisions.to_string()),
+                None => ("periodic", compaction.retention.clone().unwrap_or_default()),
+            };
+            arguments.push(format!("--auto-compaction-mode={mode}"));
+            arguments.push(format!("--auto-compaction-retention={retention}"));
         }
         let given = etcd
             .extra_args
@@ -843,6 +862,55 @@ mod tests {
         assert_eq!(labels[crate::names::MEMBER], "1");
         assert_eq!(labels["team"], "a");
         assert!(!labels.contains_key(SERVING));
+    }
+
+    fn pod_of(spec: Value) -> Value {
+        let spec = serde_json::from_value(spec).unwrap();
+        with(|own| *own = spec, |desired| desired.pod(0))
+    }
+
+    #[test]
+    fn configured_placement_is_added_to_the_anti_affinity() {
+        let zones =
+            json!({ "topologyKey": "zone", "labelSelector": { "matchLabels": { "a": "b" } } });
+        let required = "requiredDuringSchedulingIgnoredDuringExecution";
+        let pod = pod_of(json!({ "pod": {
+            "antiAffinity": "Required",
+            "affinity": { "podAntiAffinity": { required: [zones] }, "nodeAffinity": {} },
+            "topologySpreadConstraints": [{ "maxSkew": 2, "topologyKey": "rack", "whenUnsatisfiable": "DoNotSchedule" }],
+        } }));
+        let terms = &pod["affinity"]["podAntiAffinity"][required];
+        assert_eq!(terms[0], zones);
+        assert_eq!(terms[1]["topologyKey"], "kubernetes.io/hostname");
+        assert_eq!(pod["affinity"]["nodeAffinity"], json!({}));
+        let [spread] = &pod["topologySpreadConstraints"].as_array().unwrap()[..] else {
+            panic!("{pod}");
+        };
+        assert_eq!(spread["topologyKey"], "rack");
+        assert_eq!(spread["labelSelector"], terms[1]["labelSelector"]);
+    }
+
+    #[test]
+    fn a_configured_security_context_replaces_the_default() {
+        let (of_pod, of_container) = (json!({ "runAsNonRoot": true }), json!({ "runAsUser": 7 }));
+        let pod = pod_of(
+            json!({ "pod": { "securityContext": of_pod, "containerSecurityContext": of_container } }),
+        );
+        assert_eq!(pod["securityContext"], of_pod);
+        assert_eq!(pod["containers"][0]["securityContext"], of_container);
+    }
+
+    #[test]
+    fn auto_compaction_becomes_two_flags() {
+        for (compaction, mode, retention) in [
+            (json!({ "retention": "1h30m" }), "periodic", "1h30m"),
+            (json!({ "revisions": 1000 }), "revision", "1000"),
+        ] {
+            let pod = pod_of(json!({ "etcd": { "autoCompaction": compaction } }));
+            let arguments = pod["containers"][0]["args"].as_array().unwrap();
+            assert!(arguments.contains(&json!(format!("--auto-compaction-mode={mode}"))));
+            assert!(arguments.contains(&json!(format!("--auto-compaction-retention={retention}"))));
+        }
     }
 
     #[test]

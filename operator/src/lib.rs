@@ -15,6 +15,7 @@ use std::time::Duration;
 
 pub mod act;
 pub mod backup;
+pub mod common;
 pub mod desired;
 pub mod drain;
 pub mod etcd;

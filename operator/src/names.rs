@@ -39,6 +39,8 @@ pub const RESTART: &str = "cairn.dev/restart";
 /// Annotation of a bootstrap record: UID of the PVC that it was written for. Another PVC is another volume, and the
 /// record is not renewed for it.
 pub const VOLUME_UID: &str = "cairn.dev/volume-uid";
+/// Annotation: the keys that an object has from `spec.commonLabels` and `spec.commonAnnotations`, as JSON.
+pub const COMMON_KEYS: &str = "cairn.dev/common-keys";
 /// Annotation of objects that users may add labels to: hash of the desired state.
 pub const WANTED: &str = "cairn.dev/wanted";
 /// Annotation of a pod: the latest bootstrap record. Changing it makes the kubelet refresh the pod's mounts at once

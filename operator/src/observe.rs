@@ -42,6 +42,7 @@ use serde::de::DeserializeOwned;
 use crate::{
     Error, Settings,
     backup::{self, Backups},
+    common::{Kind, Relabel},
     desired::{self, Desired, TemplateId, covers},
     etcd::{Alarm, Etcd, Hash, Member},
     names::{self, Names},
@@ -108,6 +109,8 @@ pub struct Observed {
     pub retired: BTreeMap<i64, Volume>,
     /// Objects that have the cluster's label but do not belong to it.
     pub foreign: Vec<Foreign>,
+    /// The first object whose common labels or annotations differ from the spec.
+    pub relabel: Option<Relabel>,
     /// Whether the headless Service matches the desired state; `None` if it is missing.
     pub peer_service: Option<bool>,
     /// Whether the client Service matches the desired state; `None` if it is missing.
@@ -272,6 +275,7 @@ pub async fn observe<E: Etcd>(
         spec_hash: desired.spec_hash(),
         members: BTreeMap::new(),
         foreign: Vec::new(),
+        relabel: None,
         peer_service: None,
         client_service: None,
         budget: None,
@@ -396,6 +400,22 @@ async fn objects(
         pods.into_iter().partition(|pod| number_of(pod).is_some());
     // Ignore objects of an earlier cluster with the same name.
     let own = |metadata: &ObjectMeta| is_labelled(metadata, names);
+    let labelled = of_kind(Kind::StatefulSet, &sets)
+        .chain(of_kind(Kind::Secret, &secrets))
+        .chain(of_kind(Kind::PersistentVolumeClaim, &volumes))
+        .chain(of_kind(Kind::ConfigMap, &maps))
+        .chain(of_kind(Kind::Service, &services))
+        .chain(of_kind(Kind::PodDisruptionBudget, &budgets))
+        .chain(of_kind(Kind::NetworkPolicy, &policies));
+    let is_own_name = |name: &str| {
+        names.claims(name) || name == names.archiver() || name == names.archiver_secret()
+    };
+    for (kind, metadata) in labelled {
+        // A user's copy of one of these objects has the same labels.
+        if own(metadata) && metadata.name.as_deref().is_some_and(is_own_name) {
+            to.check_common_metadata(kind, metadata);
+        }
+    }
     let own_sets: Vec<&StatefulSet> = sets.iter().filter(|set| own(&set.metadata)).collect();
     to.status.requests = desired::requests(&to.status, &own_sets);
     let templates = own_sets
@@ -523,6 +543,10 @@ fn budget_seen(
         target: Target::of(&budget.metadata),
     });
     Ok(())
+}
+
+fn of_kind<K: Resource>(kind: Kind, objects: &[K]) -> impl Iterator<Item = (Kind, &ObjectMeta)> {
+    objects.iter().map(move |object| (kind, object.meta()))
 }
 
 pub(crate) fn is_labelled(metadata: &ObjectMeta, names: &Names) -> bool {

@@ -266,6 +266,8 @@ pub fn plan(seen: &Observed) -> Plan {
             .or_else(|| snapshot_does_not_fit(&facts));
     }
     if let Some(operation) = &mut status.operation {
+        // An earlier operator may have begun the operation.
+        operation.member_name = Some(seen.names.member(operation.member));
         operation.step = verdict.step.name().to_owned();
         operation.attempt = 1 + match &seen.failure {
             Some(failure) if failure.step == operation.step => failure.attempts,

@@ -4,3 +4,5 @@ spec:
     volume: {claimName: backups}
   bootstrap:
     restore: {volume: {claimName: backups}, to: {index: 815}}
+  etcd:
+    autoCompaction: {revisions: 10000}

@@ -32,15 +32,15 @@
 {{- if dig "tls" "enabled" $kept .Values.spec -}}true{{- end -}}
 {{- end -}}
 
-{{/* The Secret with the CAs that a client believes, and the one with what it shows: those that the spec names, or the cluster's own. */}}
+{{/* The Secret with the CAs that a client trusts, and the one with its certificate: those that the spec names, or the cluster's own. */}}
 {{- define "cairn-cluster.trusted" -}}
 {{- $own := printf "%s-client-tls" (include "cairn-cluster.name" .) -}}
-{{- dig "tls" "client" "secretRef" "trustedCA" $own .Values.spec -}}
+{{- dig "tls" "client" "trustedCASecretRef" "name" (dig "tls" "client" "secretRef" "trustedCA" $own .Values.spec) .Values.spec -}}
 {{- end -}}
 
 {{- define "cairn-cluster.shown" -}}
 {{- $own := printf "%s-client-tls" (include "cairn-cluster.name" .) -}}
-{{- dig "tls" "client" "secretRef" "operatorClient" $own .Values.spec -}}
+{{- dig "tls" "client" "operatorClientSecretRef" "name" (dig "tls" "client" "secretRef" "operatorClient" $own .Values.spec) .Values.spec -}}
 {{- end -}}
 
 {{/* Own and global pull secrets as a YAML list; empty without any. Takes the root and the own ones. Global ones may be plain names. */}}

@@ -15,6 +15,7 @@ use serde_json::json;
 use super::{Progress, Staged, Task};
 use crate::{
     Error,
+    common::Kind,
     desired::{Desired, hash},
     etcd::Etcd,
     names::{
@@ -115,6 +116,7 @@ pub(crate) async fn take(
         listed => listed?,
     };
     let mut archiver = Deployment::default();
+    let mut archive = None;
     if let Some(backup) = &desired.spec.backup {
         (backups.secrets, backups.missing_secret) = read_secrets(client, names, backup).await?;
         archiver = desired.archiver(backup, &backups.secrets, desired.spec.hibernated)?;
@@ -130,7 +132,8 @@ pub(crate) async fn take(
             )
             .await?;
             let claim = claim.filter(|claim| claim.labels().get(BACKUP_OF) == Some(&names.cluster));
-            backups.volume = claim.map(|claim| volume_seen(&claim, &names.uid));
+            backups.volume = claim.as_ref().map(|claim| volume_seen(claim, &names.uid));
+            archive = claim;
         }
     }
     // Not compared field by field, because admission webhooks rewrite images and add sidecars.
@@ -156,6 +159,9 @@ pub(crate) async fn take(
         .map(pod_seen)
         .filter(|pod| !pod.deleting && Some(&pod.made.whole) == template.as_ref());
     backups.archiver_pod = current.max_by_key(|pod| (pod.ready, pod.created));
+    if let Some(archive) = archive {
+        to.check_common_metadata(Kind::PersistentVolumeClaim, &archive.metadata);
+    }
     Ok(())
 }
 

@@ -291,7 +291,7 @@ impl Desired<'_> {
     }
 
     fn template(&self, mut parts: PodParts, component: &str) -> Value {
-        let mut labels = self.spec.pod.labels.clone();
+        let mut labels = self.configured_pod_labels();
         labels.remove(SERVING);
         labels.extend(self.names.labels().into_iter().chain(parts.labels));
         labels.insert(COMPONENT.to_owned(), component.to_owned());
@@ -310,7 +310,7 @@ impl Desired<'_> {
         parts.spec["containers"] = json!([container]);
         parts.spec["volumes"] = json!(parts.volumes);
         json!({
-            "metadata": { "labels": labels, "annotations": self.spec.pod.annotations },
+            "metadata": { "labels": labels, "annotations": self.configured_pod_annotations() },
             "spec": self.pod_with(parts.spec),
         })
     }

@@ -167,7 +167,8 @@ async fn given(
     tls: &Tls,
     side: Side,
 ) -> Result<Option<ExternalCertificates>, Error> {
-    let [shown, trusted, caller] = match (side, &tls.client.secret_ref, &tls.peer.secret_ref) {
+    let of_clients = tls.client.secrets();
+    let [shown, trusted, caller] = match (side, &of_clients, &tls.peer.secret_ref) {
         (Side::Client, Some(secrets), _) => [
             &secrets.server,
             &secrets.trusted_ca,

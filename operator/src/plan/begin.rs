@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crds::{cluster::AntiAffinity, status::OperationType};
+use crds::status::OperationType;
 use record::{Action, Record};
 use sha2::{Digest, Sha256};
 
@@ -211,16 +211,16 @@ pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<Because> {
     });
     let (number, trouble) = waiting.next()?;
     let member = facts.seen.names.member(number);
-    let required = facts.seen.spec.pod.anti_affinity == AntiAffinity::Required;
+    let required = facts.seen.spec.pod.has_required_anti_affinity();
     let operation = facts.seen.status.operation.as_ref();
     let succeeds = operation.is_some_and(|operation| {
         operation.r#type == OperationType::Replace && operation.partner == Some(number)
     });
     if required && succeeds && is_blocked_by_anti_affinity(facts, number) {
         let message = format!(
-            "the pod of member {member} is {trouble}. It needs a node without another member, since \
-             spec.pod.antiAffinity is Required: add a node, or set spec.pod.antiAffinity to Preferred. The operator \
-             does the rest"
+            "the pod of member {member} is {trouble}. It needs a node without another member, because of \
+             a required anti-affinity: add a node, or set spec.pod.antiAffinity to Preferred and remove required terms \
+             from spec.pod.affinity. The operator does the rest"
         );
         return Some(Because::new("PodUnschedulable", message));
     }

@@ -191,6 +191,11 @@ pub(super) fn shared_object_steps(facts: &Facts<'_>) -> impl Iterator<Item = Ste
         budget_step(facts),
         network_policy_step(facts),
         client_service_step(facts),
+        facts
+            .seen
+            .relabel
+            .clone()
+            .map(|object| Step::Relabel(Box::new(object))),
     ];
     steps.into_iter().flatten()
 }

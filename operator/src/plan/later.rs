@@ -41,6 +41,7 @@ pub(super) fn refusal(facts: &Facts<'_>, step: &Step) -> Option<Because> {
         Step::CreateClientService | Step::ApplyClientService => {
             "Correct spec.services.client, or revert manual changes to the Service"
         }
+        Step::Relabel(_) => "Correct spec.commonLabels and spec.commonAnnotations",
         Step::ApplyPeerService => "Revert manual changes to the Service",
         Step::GrowVolume { .. } => {
             "Allow volume expansion in the StorageClass, or revert spec.storage.size"

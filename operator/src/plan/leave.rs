@@ -6,7 +6,6 @@ use std::cmp::Reverse;
 use crds::{
     EtcdClusterStatus,
     cluster::RetainPolicy,
-    duration,
     status::{Operation, OperationType},
 };
 
@@ -324,7 +323,7 @@ fn is_retention_over(facts: &Facts<'_>, volume: &Volume) -> bool {
         return true;
     }
     // A PVC with an unknown reason or retention is kept.
-    let kept = duration::of(&retain.on_replace);
+    let kept = retain.time_after_replace();
     let until = volume
         .retired_at
         .zip(kept)

@@ -273,6 +273,7 @@ pub(super) fn new_operation(
         id: format!("{word}-{member}{}", suffix.unwrap_or_default()),
         r#type,
         member,
+        member_name: Some(seen.names.member(member)),
         partner,
         step: String::new(),
         spec_hash: seen.spec_hash.clone(),

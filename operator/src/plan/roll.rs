@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use crds::{
     EtcdClusterStatus,
-    cluster::AntiAffinity,
     status::{Halted, Operation, OperationType},
 };
 use record::Action;
@@ -267,8 +266,7 @@ fn canary_wait(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Option<Up
         );
         return Some(UpdateState::Held(Because::new("CanaryPaused", message)));
     }
-    let soak = Duration::from_secs(u64::try_from(canary.soak_seconds).unwrap_or_default());
-    let until = after(since, soak);
+    let until = after(since, canary.soak_time());
     (facts.seen.now < until).then(|| {
         waiting_state(
             "CanarySoaking",
@@ -565,7 +563,7 @@ pub(super) fn update_crowding_members(
 ) -> Option<Verdict> {
     let operation = status.operation.as_ref();
     let rolls = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
-    let required = facts.seen.spec.pod.anti_affinity == AntiAffinity::Required;
+    let required = facts.seen.spec.pod.has_required_anti_affinity();
     let mut members = facts.seen.members.keys();
     if rolls || required || !members.any(|number| is_blocked_by_anti_affinity(facts, *number)) {
         return None;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use record::Record;
 
-use crate::{backup, etcd::Alarm, observe::Target, pki};
+use crate::{backup, common::Relabel, etcd::Alarm, observe::Target, pki};
 
 /// One effect, or none.
 #[derive(Clone, Debug, PartialEq)]
@@ -226,6 +226,8 @@ pub enum Step {
     },
     /// A step for certificates.
     Certificates(pki::Step),
+    /// Correct the common labels and annotations of an object.
+    Relabel(Box<Relabel>),
     /// A step for backups or restores.
     Backup(Box<backup::Step>),
     /// Do nothing: something is in progress.
@@ -261,6 +263,7 @@ impl Step {
                 | Self::MoveLeader { .. }
                 | Self::Downgrade(_)
                 | Self::Certificates(_)
+                | Self::Relabel(_)
                 | Self::Backup(_)
         )
     }
@@ -317,6 +320,7 @@ impl Step {
             Self::GrowVolume { .. } => "GrowVolume",
             Self::OwnVolume { .. } => "OwnVolume",
             Self::Certificates(step) => step.name(),
+            Self::Relabel(_) => "Relabel",
             Self::Backup(step) => step.name(),
             Self::Wait => "Wait",
             Self::Rest => "Rest",

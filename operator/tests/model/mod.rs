@@ -13,6 +13,7 @@ mod api;
 mod backups;
 mod beginnings;
 mod certificates;
+mod common;
 mod cost;
 mod defrag;
 mod edited;

@@ -122,6 +122,7 @@ fn a_learner_that_has_caught_up_is_not_given_up_for_another_one() {
         });
         seen.status.operation = Some(crds::status::Operation {
             id: "grow-1".into(),
+            member_name: None,
             r#type: OperationType::Grow,
             member: 1,
             partner: None,

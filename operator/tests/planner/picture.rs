@@ -356,6 +356,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
     let now = ago(0);
     let operation = dice.maybe(|dice| Operation {
         id: "op".into(),
+        member_name: None,
         r#type: dice.pick(&[
             OperationType::Bootstrap,
             OperationType::Grow,
@@ -511,6 +512,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             BTreeMap::new()
         },
         last_seen: None,
+        relabel: None,
         authenticates: Some(false),
     };
     if dice.roll(8) == 7 {
@@ -737,6 +739,7 @@ fn make_healthy_with_join(dice: &mut Dice, seen: &mut Observed) {
     seen.spec.replicas = i32::try_from(wanted).unwrap() | 1;
     seen.status.operation = Some(Operation {
         id: "join".into(),
+        member_name: None,
         r#type,
         member,
         partner,

@@ -141,6 +141,7 @@ fn cordon(seen: &mut Observed, number: i64) {
 fn operate(seen: &mut Observed, r#type: OperationType, member: i64) {
     seen.status.operation = Some(Operation {
         id: "operation".into(),
+        member_name: None,
         r#type,
         member,
         partner: None,

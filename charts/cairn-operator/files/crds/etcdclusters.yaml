@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "7"
+    cairn.dev/schema: "8"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -581,6 +581,37 @@ spec:
                     - message: set either s3 or volume
                       rule: has(self.s3) != has(self.volume)
                 type: object
+              commonAnnotations:
+                additionalProperties:
+                  type: string
+                description: Annotations for all objects of the cluster, by the same rules as commonLabels.
+                maxProperties: 64
+                type: object
+                x-kubernetes-validations:
+                - message: >-
+                    a key is a name of up to 63 letters, digits, '-', '_' and '.', with an optional
+                    prefix such as example.com/
+                  rule: >-
+                    self.all(key,
+                    key.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
+              commonLabels:
+                additionalProperties:
+                  maxLength: 63
+                  pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
+                  type: string
+                description: >-
+                  Labels for all objects of the cluster. The operator's own labels, and those of
+                  spec.pod and spec.services, take precedence. A change restarts the members one by
+                  one.
+                maxProperties: 64
+                type: object
+                x-kubernetes-validations:
+                - message: >-
+                    a key is a name of up to 63 letters, digits, '-', '_' and '.', with an optional
+                    prefix such as example.com/
+                  rule: >-
+                    self.all(key,
+                    key.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
               defrag:
                 description: >-
                   When members are defragmented, which reclaims the space of deleted and
@@ -657,6 +688,32 @@ spec:
                   logLevel: info
                 description: Settings of the server.
                 properties:
+                  autoCompaction:
+                    description: >-
+                      How much history members keep. If unset, they keep all of it until a client
+                      compacts it, as kube-apiserver does.
+                    nullable: true
+                    properties:
+                      retention:
+                        description: Keeps the history of this time, for example 1h.
+                        maxLength: 21
+                        minLength: 2
+                        nullable: true
+                        pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                        type: string
+                        x-kubernetes-validations:
+                        - message: "a retention of 0 turns auto-compaction off: remove autoCompaction instead"
+                          rule: self.matches('[1-9]')
+                      revisions:
+                        description: Keeps this number of revisions. Older ones are compacted every five minutes.
+                        format: int64
+                        minimum: 1.0
+                        nullable: true
+                        type: integer
+                    type: object
+                    x-kubernetes-validations:
+                    - message: autoCompaction needs either retention, such as 1h, or revisions, such as 10000
+                      rule: has(self.retention) != has(self.revisions)
                   electionTimeout:
                     description: >-
                       Time without a heartbeat after which a member starts an election, in
@@ -740,6 +797,8 @@ spec:
                 x-kubernetes-validations:
                 - message: "electionTimeout (1000 when unset) is at least five times heartbeatInterval (100 when unset): the server does not start otherwise"
                   rule: "(has(self.electionTimeout) ? self.electionTimeout : 1000) >= 5 * (has(self.heartbeatInterval) ? self.heartbeatInterval : 100)"
+                - message: "autoCompaction replaces the flags auto-compaction-mode and auto-compaction-retention: remove them from extraArgs"
+                  rule: "!has(self.autoCompaction) || !has(self.extraArgs) || !self.extraArgs.exists(arg, arg.name.startsWith('auto-compaction-'))"
               hibernated:
                 default: false
                 description: >-
@@ -1247,6 +1306,395 @@ spec:
                   terminationGracePeriodSeconds: 30
                 description: Pods of the members.
                 properties:
+                  affinity:
+                    description: >-
+                      Affinity of the members, as in a pod. Its podAntiAffinity is added to that of
+                      antiAffinity. Pods for backups get only its nodeAffinity.
+                    properties:
+                      nodeAffinity:
+                        properties:
+                          preferredDuringSchedulingIgnoredDuringExecution:
+                            items:
+                              properties:
+                                preference:
+                                  properties:
+                                    matchExpressions:
+                                      items:
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            items:
+                                              type: string
+                                            type: array
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      type: array
+                                    matchFields:
+                                      items:
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            items:
+                                              type: string
+                                            type: array
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      type: array
+                                  type: object
+                                weight:
+                                  format: int32
+                                  type: integer
+                              required:
+                              - preference
+                              - weight
+                              type: object
+                            type: array
+                          requiredDuringSchedulingIgnoredDuringExecution:
+                            properties:
+                              nodeSelectorTerms:
+                                items:
+                                  properties:
+                                    matchExpressions:
+                                      items:
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            items:
+                                              type: string
+                                            type: array
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      type: array
+                                    matchFields:
+                                      items:
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            items:
+                                              type: string
+                                            type: array
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      type: array
+                                  type: object
+                                type: array
+                            required:
+                            - nodeSelectorTerms
+                            type: object
+                        type: object
+                      podAffinity:
+                        properties:
+                          preferredDuringSchedulingIgnoredDuringExecution:
+                            items:
+                              properties:
+                                podAffinityTerm:
+                                  properties:
+                                    labelSelector:
+                                      properties:
+                                        matchExpressions:
+                                          items:
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                items:
+                                                  type: string
+                                                type: array
+                                            required:
+                                            - key
+                                            - operator
+                                            type: object
+                                          type: array
+                                        matchLabels:
+                                          additionalProperties:
+                                            type: string
+                                          type: object
+                                      type: object
+                                    matchLabelKeys:
+                                      items:
+                                        type: string
+                                      type: array
+                                    mismatchLabelKeys:
+                                      items:
+                                        type: string
+                                      type: array
+                                    namespaceSelector:
+                                      properties:
+                                        matchExpressions:
+                                          items:
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                items:
+                                                  type: string
+                                                type: array
+                                            required:
+                                            - key
+                                            - operator
+                                            type: object
+                                          type: array
+                                        matchLabels:
+                                          additionalProperties:
+                                            type: string
+                                          type: object
+                                      type: object
+                                    namespaces:
+                                      items:
+                                        type: string
+                                      type: array
+                                    topologyKey:
+                                      type: string
+                                  required:
+                                  - topologyKey
+                                  type: object
+                                weight:
+                                  format: int32
+                                  type: integer
+                              required:
+                              - podAffinityTerm
+                              - weight
+                              type: object
+                            type: array
+                          requiredDuringSchedulingIgnoredDuringExecution:
+                            items:
+                              properties:
+                                labelSelector:
+                                  properties:
+                                    matchExpressions:
+                                      items:
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            items:
+                                              type: string
+                                            type: array
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      type: array
+                                    matchLabels:
+                                      additionalProperties:
+                                        type: string
+                                      type: object
+                                  type: object
+                                matchLabelKeys:
+                                  items:
+                                    type: string
+                                  type: array
+                                mismatchLabelKeys:
+                                  items:
+                                    type: string
+                                  type: array
+                                namespaceSelector:
+                                  properties:
+                                    matchExpressions:
+                                      items:
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            items:
+                                              type: string
+                                            type: array
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      type: array
+                                    matchLabels:
+                                      additionalProperties:
+                                        type: string
+                                      type: object
+                                  type: object
+                                namespaces:
+                                  items:
+                                    type: string
+                                  type: array
+                                topologyKey:
+                                  type: string
+                              required:
+                              - topologyKey
+                              type: object
+                            type: array
+                        type: object
+                      podAntiAffinity:
+                        properties:
+                          preferredDuringSchedulingIgnoredDuringExecution:
+                            items:
+                              properties:
+                                podAffinityTerm:
+                                  properties:
+                                    labelSelector:
+                                      properties:
+                                        matchExpressions:
+                                          items:
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                items:
+                                                  type: string
+                                                type: array
+                                            required:
+                                            - key
+                                            - operator
+                                            type: object
+                                          type: array
+                                        matchLabels:
+                                          additionalProperties:
+                                            type: string
+                                          type: object
+                                      type: object
+                                    matchLabelKeys:
+                                      items:
+                                        type: string
+                                      type: array
+                                    mismatchLabelKeys:
+                                      items:
+                                        type: string
+                                      type: array
+                                    namespaceSelector:
+                                      properties:
+                                        matchExpressions:
+                                          items:
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                items:
+                                                  type: string
+                                                type: array
+                                            required:
+                                            - key
+                                            - operator
+                                            type: object
+                                          type: array
+                                        matchLabels:
+                                          additionalProperties:
+                                            type: string
+                                          type: object
+                                      type: object
+                                    namespaces:
+                                      items:
+                                        type: string
+                                      type: array
+                                    topologyKey:
+                                      type: string
+                                  required:
+                                  - topologyKey
+                                  type: object
+                                weight:
+                                  format: int32
+                                  type: integer
+                              required:
+                              - podAffinityTerm
+                              - weight
+                              type: object
+                            type: array
+                          requiredDuringSchedulingIgnoredDuringExecution:
+                            items:
+                              properties:
+                                labelSelector:
+                                  properties:
+                                    matchExpressions:
+                                      items:
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            items:
+                                              type: string
+                                            type: array
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      type: array
+                                    matchLabels:
+                                      additionalProperties:
+                                        type: string
+                                      type: object
+                                  type: object
+                                matchLabelKeys:
+                                  items:
+                                    type: string
+                                  type: array
+                                mismatchLabelKeys:
+                                  items:
+                                    type: string
+                                  type: array
+                                namespaceSelector:
+                                  properties:
+                                    matchExpressions:
+                                      items:
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            items:
+                                              type: string
+                                            type: array
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      type: array
+                                    matchLabels:
+                                      additionalProperties:
+                                        type: string
+                                      type: object
+                                  type: object
+                                namespaces:
+                                  items:
+                                    type: string
+                                  type: array
+                                topologyKey:
+                                  type: string
+                              required:
+                              - topologyKey
+                              type: object
+                            type: array
+                        type: object
+                    type: object
                   annotations:
                     additionalProperties:
                       type: string
@@ -1260,6 +1708,77 @@ spec:
                     - Required
                     - None
                     type: string
+                  containerSecurityContext:
+                    description: "Security context of all containers, in place of the default: a read-only root file system, no capabilities and no privilege escalation."
+                    properties:
+                      allowPrivilegeEscalation:
+                        type: boolean
+                      appArmorProfile:
+                        properties:
+                          localhostProfile:
+                            type: string
+                          type:
+                            type: string
+                        required:
+                        - type
+                        type: object
+                      capabilities:
+                        properties:
+                          add:
+                            items:
+                              type: string
+                            type: array
+                          drop:
+                            items:
+                              type: string
+                            type: array
+                        type: object
+                      privileged:
+                        type: boolean
+                      procMount:
+                        type: string
+                      readOnlyRootFilesystem:
+                        type: boolean
+                      runAsGroup:
+                        format: int64
+                        type: integer
+                      runAsNonRoot:
+                        type: boolean
+                      runAsUser:
+                        format: int64
+                        type: integer
+                      seLinuxOptions:
+                        properties:
+                          level:
+                            type: string
+                          role:
+                            type: string
+                          type:
+                            type: string
+                          user:
+                            type: string
+                        type: object
+                      seccompProfile:
+                        properties:
+                          localhostProfile:
+                            type: string
+                          type:
+                            type: string
+                        required:
+                        - type
+                        type: object
+                      windowsOptions:
+                        properties:
+                          gmsaCredentialSpec:
+                            type: string
+                          gmsaCredentialSpecName:
+                            type: string
+                          hostProcess:
+                            type: boolean
+                          runAsUserName:
+                            type: string
+                        type: object
+                    type: object
                   labels:
                     additionalProperties:
                       maxLength: 63
@@ -1407,6 +1926,84 @@ spec:
                       rule: "!has(self.requests) || !('cpu' in self.requests) || quantity(string(self.requests['cpu'])).isLessThan(quantity('100'))"
                     - message: "cpu in resources.limits is less than 100. Write 500m for half a CPU: 500 is 500 CPUs"
                       rule: "!has(self.limits) || !('cpu' in self.limits) || quantity(string(self.limits['cpu'])).isLessThan(quantity('100'))"
+                  securityContext:
+                    description: "Security context of all pods, in place of the default: user, group and fsGroup 65532, and the runtime's seccomp profile. Set the user when you create the cluster: another user cannot read the data."
+                    properties:
+                      appArmorProfile:
+                        properties:
+                          localhostProfile:
+                            type: string
+                          type:
+                            type: string
+                        required:
+                        - type
+                        type: object
+                      fsGroup:
+                        format: int64
+                        type: integer
+                      fsGroupChangePolicy:
+                        type: string
+                      runAsGroup:
+                        format: int64
+                        type: integer
+                      runAsNonRoot:
+                        type: boolean
+                      runAsUser:
+                        format: int64
+                        type: integer
+                      seLinuxChangePolicy:
+                        type: string
+                      seLinuxOptions:
+                        properties:
+                          level:
+                            type: string
+                          role:
+                            type: string
+                          type:
+                            type: string
+                          user:
+                            type: string
+                        type: object
+                      seccompProfile:
+                        properties:
+                          localhostProfile:
+                            type: string
+                          type:
+                            type: string
+                        required:
+                        - type
+                        type: object
+                      supplementalGroups:
+                        items:
+                          format: int64
+                          type: integer
+                        type: array
+                      supplementalGroupsPolicy:
+                        type: string
+                      sysctls:
+                        items:
+                          properties:
+                            name:
+                              type: string
+                            value:
+                              type: string
+                          required:
+                          - name
+                          - value
+                          type: object
+                        type: array
+                      windowsOptions:
+                        properties:
+                          gmsaCredentialSpec:
+                            type: string
+                          gmsaCredentialSpecName:
+                            type: string
+                          hostProcess:
+                            type: boolean
+                          runAsUserName:
+                            type: string
+                        type: object
+                    type: object
                   serviceAccountName:
                     description: Service account of the pods. Its token is never mounted.
                     nullable: true
@@ -1457,6 +2054,60 @@ spec:
                           type: string
                       type: object
                     maxItems: 32
+                    type: array
+                  topologySpreadConstraints:
+                    description: >-
+                      How members are spread, as in a pod. A constraint without a labelSelector
+                      selects the members of this cluster. If unset, members are spread over zones where
+                      possible.
+                    items:
+                      properties:
+                        labelSelector:
+                          properties:
+                            matchExpressions:
+                              items:
+                                properties:
+                                  key:
+                                    type: string
+                                  operator:
+                                    type: string
+                                  values:
+                                    items:
+                                      type: string
+                                    type: array
+                                required:
+                                - key
+                                - operator
+                                type: object
+                              type: array
+                            matchLabels:
+                              additionalProperties:
+                                type: string
+                              type: object
+                          type: object
+                        matchLabelKeys:
+                          items:
+                            type: string
+                          type: array
+                        maxSkew:
+                          format: int32
+                          type: integer
+                        minDomains:
+                          format: int32
+                          type: integer
+                        nodeAffinityPolicy:
+                          type: string
+                        nodeTaintsPolicy:
+                          type: string
+                        topologyKey:
+                          type: string
+                        whenUnsatisfiable:
+                          type: string
+                      required:
+                      - maxSkew
+                      - topologyKey
+                      - whenUnsatisfiable
+                      type: object
                     type: array
                 type: object
               repair:
@@ -1537,6 +2188,15 @@ spec:
                           type: string
                         description: Annotations.
                         type: object
+                      externalTrafficPolicy:
+                        description: >-
+                          Which nodes route external traffic. With Local only nodes with a member do, and
+                          members see the addresses of clients. The default is Cluster.
+                        enum:
+                        - Cluster
+                        - Local
+                        nullable: true
+                        type: string
                       labels:
                         additionalProperties:
                           maxLength: 63
@@ -1544,6 +2204,24 @@ spec:
                           type: string
                         description: Additional labels. The operator's own labels take precedence.
                         type: object
+                      loadBalancerClass:
+                        description: >-
+                          Implementation of the load balancer. Kubernetes refuses a change while the type
+                          is LoadBalancer.
+                        maxLength: 317
+                        minLength: 1
+                        nullable: true
+                        type: string
+                      loadBalancerSourceRanges:
+                        description: >-
+                          Networks from which the load balancer accepts connections, for example
+                          10.0.0.0/8. If empty, all.
+                        items:
+                          pattern: >-
+                            ^(((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])\.){3}(25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])/(3[0-2]|[12]?[0-9])|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
+                          type: string
+                        maxItems: 128
+                        type: array
                       type:
                         default: ClusterIP
                         description: Type of the Service.
@@ -1553,6 +2231,11 @@ spec:
                         - LoadBalancer
                         type: string
                     type: object
+                    x-kubernetes-validations:
+                    - message: "loadBalancerClass and loadBalancerSourceRanges need type: LoadBalancer"
+                      rule: "!(has(self.loadBalancerClass) || has(self.loadBalancerSourceRanges)) || self.type == 'LoadBalancer'"
+                    - message: "externalTrafficPolicy needs type: LoadBalancer or NodePort"
+                      rule: "!has(self.externalTrafficPolicy) || self.type != 'ClusterIP'"
                 type: object
               storage:
                 default:
@@ -1581,10 +2264,11 @@ spec:
                         default: 24h
                         description: >-
                           How long the volume of a replaced member is kept, for example 24h or 30m. You
-                          may need it to find the cause of the failure. 0s deletes it at once.
+                          may need it to find the cause of the failure. Retain keeps it for ever, and Delete
+                          or 0s deletes it at once.
                         maxLength: 21
                         minLength: 2
-                        pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                        pattern: ^(Retain|Delete|([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?)$
                         type: string
                       onScaleDown:
                         default: Delete
@@ -1653,8 +2337,20 @@ spec:
                         x-kubernetes-validations:
                         - message: "extraSANs are host names and addresses without a port: write etcd.example.com, not etcd.example.com:2379"
                           rule: "!self.exists(host, host.matches('^[^:]*:[^:]*$'))"
+                      operatorClientSecretRef:
+                        description: "Secret with the operator's client certificate: tls.crt and tls.key, with the common name root."
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
                       secretRef:
-                        description: Secrets with your own certificates, used instead of the cluster's own CA.
+                        description: The same three Secrets in an older form.
                         nullable: true
                         properties:
                           operatorClient:
@@ -1677,7 +2373,40 @@ spec:
                         - server
                         - trustedCA
                         type: object
+                      serverSecretRef:
+                        description: "Secret with your own server certificate, used instead of the cluster's own CA: tls.crt and tls.key, valid for every member and for the client Service."
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
+                      trustedCASecretRef:
+                        description: "Secret with the CAs that sign the certificates of members and clients: ca.crt."
+                        nullable: true
+                        properties:
+                          name:
+                            description: Name of the Secret.
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                            type: string
+                        required:
+                        - name
+                        type: object
                     type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        set all of serverSecretRef, trustedCASecretRef and operatorClientSecretRef;
+                        they may name the same Secret
+                      rule: >-
+                        has(self.serverSecretRef) == has(self.trustedCASecretRef) &&
+                        has(self.serverSecretRef) == has(self.operatorClientSecretRef)
+                    - message: "serverSecretRef, trustedCASecretRef and operatorClientSecretRef replace secretRef: remove secretRef"
+                      rule: "!has(self.serverSecretRef) || !has(self.secretRef)"
                   enabled:
                     description: >-
                       Requires TLS, and a certificate of the cluster's CAs from each client and
@@ -1721,14 +2450,26 @@ spec:
                         default: false
                         description: Updates the other members only after this is set to false.
                         type: boolean
+                      soak:
+                        description: >-
+                          How long the first member must be ready before the next one is updated, for
+                          example 10m.
+                        maxLength: 21
+                        minLength: 2
+                        nullable: true
+                        pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                        type: string
                       soakSeconds:
                         default: 0
-                        description: Seconds that the first member must be ready before the next one is updated.
+                        description: The same as soak, in seconds.
                         format: int64
                         maximum: 604800.0
                         minimum: 0.0
                         type: integer
                     type: object
+                    x-kubernetes-validations:
+                    - message: "soak replaces soakSeconds: remove soakSeconds"
+                      rule: "!has(self.soak) || !has(self.soakSeconds) || self.soakSeconds == 0"
                   onlyInWindows:
                     default: false
                     description: >-
@@ -2100,6 +2841,10 @@ spec:
                     description: Number of the member that it changes.
                     format: int64
                     type: integer
+                  memberName:
+                    description: Name of that member.
+                    nullable: true
+                    type: string
                   partner:
                     description: "Number of a second member: one that joins together with the first, or replaces it."
                     format: int64
