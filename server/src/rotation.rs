@@ -92,7 +92,11 @@ impl Rotating {
     fn rotate(&mut self) -> io::Result<()> {
         let old = self.file.metadata()?;
         let aside = rotated_name(&self.path, self.rotation.local_time, Timestamp::now());
-        fs::rename(&self.path, aside)?;
+        match fs::rename(&self.path, aside) {
+            // A user has removed the file, or the last rotation could not create one.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            renamed => renamed?,
+        }
         let new = OpenOptions::new()
             .create(true)
             .write(true)
@@ -336,6 +340,10 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"after a restart\n");
         // Two in one millisecond would share a name.
         assert!(names(&below).len() >= 3);
+        // A file that was removed is created again when the removed one is full.
+        fs::remove_file(&path).unwrap();
+        log.write_all(&vec![b'z'; 1 << 20]).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().len(), 1 << 20);
     }
 
     #[test]

@@ -298,9 +298,6 @@ impl Node {
 
     /// Stops all threads and tasks. Acknowledged writes are always durable, so it only waits for the threads to exit.
     pub async fn stop(mut self) {
-        self.shared
-            .stopping
-            .store(true, std::sync::atomic::Ordering::Release);
         self.tasks.shutdown().await;
         if let Some(transport) = self.shared.transport() {
             transport.stop();

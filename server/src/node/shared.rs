@@ -134,7 +134,6 @@ pub(crate) struct Shared {
     pub compacted: watch::Sender<i64>,
     /// The reason, once the node must stop.
     pub ended: watch::Sender<Option<Ended>>,
-    pub stopping: AtomicBool,
     request_ids: Mutex<RequestIds>,
     waiters: Mutex<HashMap<u64, Waiter>>,
     applied_waiters: Mutex<BTreeMap<u64, Vec<oneshot::Sender<()>>>>,
@@ -218,7 +217,6 @@ impl Shared {
             step_budget: Arc::new(Semaphore::new(STEP_BYTES / PROPOSAL_UNIT)),
             transport: OnceLock::new(),
             ended: watch::Sender::new(None),
-            stopping: AtomicBool::new(false),
             waiters: Mutex::default(),
             applied_waiters: Mutex::default(),
             origin,
