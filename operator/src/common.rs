@@ -167,6 +167,14 @@ impl Common {
     }
 }
 
+/// Whether an object may need a patch. In most clusters none does, which this finds without an allocation.
+pub(crate) fn is_affected(spec: &EtcdClusterSpec, metadata: &ObjectMeta) -> bool {
+    let mut annotations = metadata.annotations.iter();
+    !spec.common_labels.is_empty()
+        || !spec.common_annotations.is_empty()
+        || annotations.any(|all| all.contains_key(COMMON_KEYS))
+}
+
 impl Observed {
     /// Notes an object of the cluster if it needs a patch, and is the first one that does.
     pub(crate) fn check_common_metadata(&mut self, kind: Kind, metadata: &ObjectMeta) {

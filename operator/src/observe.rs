@@ -42,7 +42,7 @@ use serde::de::DeserializeOwned;
 use crate::{
     Error, Settings,
     backup::{self, Backups},
-    common::{Kind, Relabel},
+    common::{Kind, Relabel, is_affected},
     desired::{self, Desired, TemplateId, covers},
     etcd::{Alarm, Etcd, Hash, Member},
     names::{self, Names},
@@ -412,7 +412,10 @@ async fn objects(
     };
     for (kind, metadata) in labelled {
         // A user's copy of one of these objects has the same labels.
-        if own(metadata) && metadata.name.as_deref().is_some_and(is_own_name) {
+        if is_affected(&to.spec, metadata)
+            && own(metadata)
+            && metadata.name.as_deref().is_some_and(is_own_name)
+        {
             to.check_common_metadata(kind, metadata);
         }
     }
