@@ -5,7 +5,7 @@ use std::fs;
 use crate::root;
 
 /// The paths of the pages.
-pub const PAGES: [&str; 20] = [
+pub const PAGES: [&str; 21] = [
     "README.md",
     "docs/install.md",
     "docs/backups.md",
@@ -21,6 +21,7 @@ pub const PAGES: [&str; 20] = [
     "docs/tls.md",
     "docs/status.md",
     "docs/annotations.md",
+    "docs/kubectl.md",
     "docs/migration.md",
     "docs/performance.md",
     "docs/comparison.md",

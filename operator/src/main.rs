@@ -1,7 +1,13 @@
-//! cairn-operator.
+//! `cairn-operator`: flags, signals, leader election and the controller. Under the name `kubectl-cairn` the program is
+//! the kubectl [`plugin`].
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod plugin;
 
 use std::{
     collections::BTreeSet,
+    ffi::OsString,
     net::{Ipv6Addr, SocketAddr},
     path::PathBuf,
     process::ExitCode,
@@ -49,14 +55,14 @@ use tokio::{net::TcpListener, runtime::Runtime, signal::unix, sync::watch};
 use tracing::{error, info};
 use tracing_subscriber::EnvFilter;
 
-/// Connections that may wait to be taken: Prometheus, the kubelet, and whoever looks.
+/// Length of the accept queue of the metrics port.
 const BACKLOG: i32 = 128;
-/// How long reconciliations under way may take at the end.
-const GRACE: Duration = Duration::from_secs(12);
-/// Changes that come within this time are reconciled once.
+/// How long running reconciliations may take at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(12);
+/// Changes within this time cause only one reconciliation.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 
-/// Turns EtcdCluster objects into clusters that look after themselves.
+/// Creates, repairs, updates and backs up the etcd clusters that EtcdCluster objects describe.
 #[derive(Parser)]
 #[command(
     name = "cairn-operator",
@@ -72,68 +78,75 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run the operator (the default).
+    /// Run the operator. This is the default.
     Run(RunArgs),
     /// Put, read back and delete one key through a cluster's client URL.
     Probe(ProbeArgs),
+    /// Run the kubectl plugin. A link to this program named kubectl-cairn makes it `kubectl cairn`.
+    #[command(disable_help_flag = true)]
+    Kubectl {
+        /// A command of the plugin with its arguments. --help lists the commands.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
 }
 
 #[derive(Args, Clone)]
 struct RunArgs {
-    /// Repository of the server's image, without tag.
+    /// Repository of the server image, without a tag.
     #[arg(long, env = "CAIRN_SERVER_IMAGE", default_value = "cairn")]
     server_image: String,
-    /// Where metrics and health are served.
+    /// Address on which metrics and health checks are served.
     #[arg(long, env = "CAIRN_METRICS_ADDRESS", default_value = "0.0.0.0:8080")]
     metrics_address: SocketAddr,
-    /// The Kubernetes cluster's domain in DNS.
+    /// DNS domain of the Kubernetes cluster.
     #[arg(long, env = "CAIRN_CLUSTER_DOMAIN", default_value = "cluster.local")]
     cluster_domain: String,
-    /// Name of the Lease: of several operators only its holder works.
+    /// Name of the Lease for leader election. Only the operator that holds it reconciles.
     #[arg(long, env = "CAIRN_LEASE_NAME", default_value = "cairn-operator")]
     lease_name: String,
-    /// Namespace of the Lease; the one of the kubeconfig when unset.
+    /// Namespace of the Lease. Default: the namespace of the kubeconfig.
     #[arg(long, env = "POD_NAMESPACE")]
     lease_namespace: Option<String>,
-    /// This process's name in the Lease and in events.
+    /// Name of this operator in the Lease, in events and in traces. Default: a random name.
     #[arg(long, env = "POD_NAME")]
     identity: Option<String>,
-    /// Namespaces whose EtcdClusters it runs, separated by commas; all when there is none. It then
-    /// needs no rights to what is of no namespace.
+    /// Namespaces to watch, separated by commas. Default: all. With a list, the operator needs no
+    /// cluster-wide permissions.
     #[arg(long, env = "CAIRN_WATCH_NAMESPACES", value_delimiter = ',')]
     watch_namespaces: Vec<String>,
-    /// Clusters that are worked on at a time, in each namespace that is named.
+    /// Maximum number of clusters that are reconciled at the same time. With --watch-namespaces
+    /// it applies to each namespace.
     #[arg(long, env = "CAIRN_CONCURRENCY", default_value_t = 8,
           value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// error, warn, info, debug or trace, or a filter such as info,kube=debug.
+    /// Log level: error, warn, info, debug or trace, or a filter such as info,kube=debug.
     #[arg(long, env = "CAIRN_LOG_LEVEL", default_value = "info")]
     log_level: String,
-    /// How log lines look.
+    /// Format of the log.
     #[arg(long, env = "CAIRN_LOG_FORMAT", value_enum, default_value = "json")]
     log_format: LogFormat,
-    /// Host and port of a collector that takes traces of what the operator does (OTLP over gRPC,
-    /// without TLS), for example localhost:4317; none are made when unset.
-    #[arg(long, env = "CAIRN_TRACING_ADDRESS", value_parser = host_and_port)]
+    /// Host and port of an OpenTelemetry collector (OTLP over gRPC, without TLS), for example
+    /// localhost:4317. Default: no tracing.
+    #[arg(long, env = "CAIRN_TRACING_ADDRESS", value_parser = parse_host_and_port)]
     distributed_tracing_address: Option<String>,
-    /// Of a million reconciliations so many are traced.
+    /// Number of reconciliations per million that are traced.
     #[arg(long, env = "CAIRN_TRACING_SAMPLING_RATE", default_value_t = 1_000_000,
           value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     distributed_tracing_sampling_rate: u32,
 }
 
 impl RunArgs {
-    fn is_everywhere(&self) -> bool {
+    fn watches_all_namespaces(&self) -> bool {
         self.watch_namespaces.iter().all(String::is_empty)
     }
 
-    /// What it is called in the lease, in events and in traces.
     fn identity(&self) -> String {
         let given = self.identity.clone().filter(|name| !name.is_empty());
         given.unwrap_or_else(|| format!("cairn-operator-{:08x}", rand::random::<u32>()))
     }
 
-    /// The namespaces to work in; `None` stands for all.
+    /// The namespaces to watch. `None` means all.
     fn scopes(&self) -> Vec<Option<String>> {
         let named = self.watch_namespaces.iter().filter(|name| !name.is_empty());
         let named: BTreeSet<&String> = named.collect();
@@ -147,9 +160,9 @@ impl RunArgs {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum LogFormat {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// For people.
+    /// Plain text.
     Console,
 }
 
@@ -158,75 +171,73 @@ struct ProbeArgs {
     /// The cluster's client URL, for example https://db-client.default.svc:2379.
     #[arg(long)]
     endpoint: String,
-    /// File with the CAs to believe: ca.crt of the cluster's client Secret.
+    /// File with the CA bundle: ca.crt of the cluster's client Secret.
     #[arg(long, requires_all = ["cert", "key"])]
     cacert: Option<PathBuf>,
-    /// File with the certificate to show: its tls.crt.
+    /// File with the client certificate: tls.crt of that Secret.
     #[arg(long, requires = "cacert")]
     cert: Option<PathBuf>,
-    /// File with the certificate's key: its tls.key.
+    /// File with the private key: tls.key of that Secret.
     #[arg(long, requires = "cacert")]
     key: Option<PathBuf>,
-    /// How long it may take, for example 60s.
-    #[arg(long, default_value = "60s", value_parser = duration)]
+    /// How long to retry before the probe fails.
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
     timeout: Duration,
 }
 
-/// A time such as 500ms, 60s or 2m.
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let parsed: Result<jiff::SignedDuration, _> = text.parse();
     let parsed = parsed.ok().and_then(|time| Duration::try_from(time).ok());
     parsed
         .filter(|time| !time.is_zero())
-        .ok_or_else(|| "a time such as 500ms, 60s or 2m".to_owned())
+        .ok_or_else(|| "expected a time such as 500ms, 60s or 2m".to_owned())
 }
 
-/// An address such as localhost:4317.
-fn host_and_port(text: &str) -> Result<String, String> {
+fn parse_host_and_port(text: &str) -> Result<String, String> {
     let address: Option<Authority> = text.parse().ok();
     let plain = |address: &Authority| address.port_u16().is_some() && !text.contains('@');
     match address.filter(plain) {
         Some(_) => Ok(text.to_owned()),
-        None => Err("a host and a port, such as localhost:4317".to_owned()),
+        None => Err("expected a host and a port, such as localhost:4317".to_owned()),
     }
 }
 
 fn main() -> ExitCode {
+    if let Some(code) = plugin::run_by_name() {
+        return code;
+    }
     let cli = Cli::parse();
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("cairn-operator: could not start threads: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
     let result = match cli.command {
-        Some(Command::Probe(args)) => {
-            let looked = runtime.block_on(look(args));
-            runtime.shutdown_background();
-            looked
-        }
-        Some(Command::Run(args)) => run_traced(runtime, &args),
-        None => run_traced(runtime, &cli.run),
+        Some(Command::Kubectl { arguments }) => return plugin::run(arguments),
+        Some(Command::Probe(args)) => run_probe(args),
+        Some(Command::Run(args)) => run_operator(&args),
+        None => run_operator(&cli.run),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Errors of others hold the words of their causes: each is said once.
-            let told = CleanedErrorText::new(error.as_ref()).map(|(_, text, _)| text);
-            let told: Vec<String> = told.filter(|text| !text.is_empty()).collect();
-            eprintln!("cairn-operator: {}", told.join(": "));
+            eprintln!("cairn-operator: {}", error_chain(&error));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Runs the operator, and sends traces of it to where they are wanted.
-fn run_traced(runtime: Runtime, args: &RunArgs) -> anyhow::Result<()> {
-    log(args)?;
+/// An error and its causes in one line. Some libraries repeat a cause in their own message; it appears once.
+fn error_chain(error: &anyhow::Error) -> String {
+    let messages: Vec<String> = CleanedErrorText::new(error.as_ref())
+        .map(|(_, text, _)| text)
+        .filter(|text| !text.is_empty())
+        .collect();
+    messages.join(": ")
+}
+
+fn start_runtime() -> anyhow::Result<Runtime> {
+    Runtime::new().context("could not start threads")
+}
+
+fn run_operator(args: &RunArgs) -> anyhow::Result<()> {
+    let runtime = start_runtime()?;
+    init_logging(args)?;
     let identity = args.identity();
     let collector = args.distributed_tracing_address.clone().map(|address| {
         Collector::start(&spans::Settings {
@@ -241,7 +252,7 @@ fn run_traced(runtime: Runtime, args: &RunArgs) -> anyhow::Result<()> {
         .as_ref()
         .map(|collector| collector.work("cairn-operator"));
     let result = runtime.block_on(operate(args, &identity, traces));
-    // Nothing that is still under way may outlive the lease.
+    // No running task may outlive the Lease.
     runtime.shutdown_background();
     match (collector, &result) {
         (Some(collector), Ok(())) => collector.end(),
@@ -251,19 +262,25 @@ fn run_traced(runtime: Runtime, args: &RunArgs) -> anyhow::Result<()> {
     result
 }
 
-async fn look(args: ProbeArgs) -> anyhow::Result<()> {
+fn run_probe(args: ProbeArgs) -> anyhow::Result<()> {
     let files = args.cacert.zip(args.cert).zip(args.key);
     let certificates = files.map(|((trusted, certificate), key)| probe::Certificates {
         trusted,
         certificate,
         key,
     });
-    let said = probe::probe(&args.endpoint, certificates.as_ref(), args.timeout).await;
-    println!("{}", said.map_err(anyhow::Error::msg)?);
+    let runtime = start_runtime()?;
+    let result = runtime.block_on(probe::probe(
+        &args.endpoint,
+        certificates.as_ref(),
+        args.timeout,
+    ));
+    runtime.shutdown_background();
+    println!("{}", result.map_err(anyhow::Error::msg)?);
     Ok(())
 }
 
-fn log(args: &RunArgs) -> anyhow::Result<()> {
+fn init_logging(args: &RunArgs) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(&args.log_level).with_context(|| {
         format!(
             "--log-level {}: use error, warn, info, debug or trace",
@@ -285,13 +302,13 @@ fn log(args: &RunArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Resolves when the process is told to end. Clones resolve together.
+/// A request to shut down, by SIGTERM or SIGINT. All clones see it.
 #[derive(Clone)]
-struct Stop(watch::Receiver<bool>);
+struct Shutdown(watch::Receiver<bool>);
 
-impl Stop {
+impl Shutdown {
     fn on_signals() -> anyhow::Result<Self> {
-        let signal = |kind| unix::signal(kind).context("could not wait for signals");
+        let signal = |kind| unix::signal(kind).context("could not install a signal handler");
         let mut terminated = signal(unix::SignalKind::terminate())?;
         let mut interrupted = signal(unix::SignalKind::interrupt())?;
         let (stop, stopped) = watch::channel(false);
@@ -305,33 +322,33 @@ impl Stop {
         Ok(Self(stopped))
     }
 
-    async fn told(mut self) {
-        // A sender that is gone tells the same.
+    async fn requested(mut self) {
+        // A dropped sender also means shutdown.
         let _ = self.0.wait_for(|stopped| *stopped).await;
     }
 }
 
 async fn operate(args: &RunArgs, identity: &str, traces: Option<Work>) -> anyhow::Result<()> {
-    let stop = Stop::on_signals()?;
-    let begun = tokio::select! {
-        begun = begin(args, identity, traces) => begun?,
-        () = stop.clone().told() => {
+    let shutdown = Shutdown::on_signals()?;
+    let leader = tokio::select! {
+        leader = become_leader(args, identity, traces) => leader?,
+        () = shutdown.clone().requested() => {
             info!("stopped by a signal");
             return Ok(());
         }
     };
-    lead(args, begun, stop).await
+    run_as_leader(args, leader, shutdown).await
 }
 
-/// What leads once the lease is ours.
+/// The state of an operator that holds the Lease.
 struct Leader {
     client: Client,
     context: Context<Grpc>,
     candidate: Candidate,
 }
 
-/// Binds an address. All addresses of the machine are those of IPv6, too, as where pods have these first; of IPv4
-/// alone where the machine knows no other.
+/// Binds an address. `0.0.0.0` also listens on IPv6, because the primary address of a pod can be IPv6. On a machine
+/// without IPv6 it falls back to IPv4.
 fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
     if address.ip().is_unspecified() {
@@ -345,7 +362,7 @@ fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
-        // Whatever the machine's default is.
+        // The default depends on the machine.
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
     socket.set_reuse_address(true)?;
@@ -355,26 +372,30 @@ fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Everything up to the moment when the lease is ours.
-async fn begin(args: &RunArgs, identity: &str, traces: Option<Work>) -> anyhow::Result<Leader> {
+/// Serves metrics, waits for the CRD, and acquires the Lease.
+async fn become_leader(
+    args: &RunArgs,
+    identity: &str,
+    traces: Option<Work>,
+) -> anyhow::Result<Leader> {
     let telemetry = Telemetry::new();
     let listener = listen(args.metrics_address)
         .with_context(|| format!("--metrics-address {}", args.metrics_address))?;
     let router = telemetry.router();
     tokio::spawn(async move {
         if let Err(error) = axum::serve(listener, router).await {
-            error!(%error, "metrics and health are no longer served");
+            error!(%error, "the server for metrics and health checks failed");
         }
     });
     let config = Config::infer().await.context(
-        "no Kubernetes to talk to: run inside of a pod, or set KUBECONFIG to a kubeconfig file",
+        "found no Kubernetes configuration: run in a pod, or set KUBECONFIG to a kubeconfig file",
     )?;
     let namespace = args
         .lease_namespace
         .clone()
         .unwrap_or_else(|| config.default_namespace.clone());
-    let client = client(config, &telemetry)?;
-    if args.is_everywhere() {
+    let client = build_client(config, &telemetry)?;
+    if args.watches_all_namespaces() {
         kind::wait(&client).await?
     } else {
         kind::wait_unseen(&client).await?
@@ -388,11 +409,13 @@ async fn begin(args: &RunArgs, identity: &str, traces: Option<Work>) -> anyhow::
         identity,
         fence.clone(),
     );
-    candidate
-        .acquire()
-        .await
-        .with_context(|| format!("no Lease {} in namespace {namespace}", args.lease_name))?;
-    if args.is_everywhere()
+    candidate.acquire().await.with_context(|| {
+        format!(
+            "could not acquire the Lease {} in namespace {namespace}",
+            args.lease_name
+        )
+    })?;
+    if args.watches_all_namespaces()
         && let Err(error) = kind::check(&client).await
     {
         candidate.release().await;
@@ -405,7 +428,7 @@ async fn begin(args: &RunArgs, identity: &str, traces: Option<Work>) -> anyhow::
         releases: RELEASES,
         cluster_domain: args.cluster_domain.clone(),
         namespace,
-        everywhere: args.is_everywhere(),
+        everywhere: args.watches_all_namespaces(),
     };
     let context = Context::new(
         client.clone(),
@@ -423,8 +446,8 @@ async fn begin(args: &RunArgs, identity: &str, traces: Option<Work>) -> anyhow::
     })
 }
 
-/// Works for as long as the lease is ours. It is given back only after the last change.
-async fn lead(args: &RunArgs, leader: Leader, stop: Stop) -> anyhow::Result<()> {
+/// Reconciles while this operator holds the Lease. The Lease is released only after the last change.
+async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> anyhow::Result<()> {
     let Leader {
         client,
         context,
@@ -432,44 +455,47 @@ async fn lead(args: &RunArgs, leader: Leader, stop: Stop) -> anyhow::Result<()> 
     } = leader;
     let context = Arc::new(context);
     let work = args.scopes().into_iter().map(|scope| {
-        let ended = stop.clone().told();
+        let ended = shutdown.clone().requested();
         let apis = Apis {
             client: client.clone(),
             scope,
         };
-        controller(args.concurrency, apis, context.clone(), ended)
+        run_controller(args.concurrency, apis, context.clone(), ended)
     });
     let mut work = tokio::spawn(join_all(work.collect::<Vec<_>>()));
     let outdated = async {
-        if args.is_everywhere() {
+        if args.watches_all_namespaces() {
             kind::outdated(&client).await
         } else {
             std::future::pending().await
         }
     };
     tokio::select! {
-        // The process ends, and with it whatever is under way.
+        // The process exits, which ends all running reconciliations.
         lost = candidate.keep() => return Err(lost.into()),
         old = outdated => return Err(old.into()),
-        () = stop.told() => info!("ending: no new work is begun"),
-        done = &mut work => bail!("the controller ended by itself: {done:?}"),
+        () = shutdown.requested() => info!("shutting down: no new reconciliations are started"),
+        done = &mut work => bail!("the controller stopped unexpectedly: {done:?}"),
     }
     context.end();
-    if tokio::time::timeout(GRACE, &mut work).await.is_ok() {
+    if tokio::time::timeout(SHUTDOWN_GRACE, &mut work)
+        .await
+        .is_ok()
+    {
         candidate.release().await;
     }
     Ok(())
 }
 
-fn client(config: Config, telemetry: &Telemetry) -> anyhow::Result<Client> {
+fn build_client(config: Config, telemetry: &Telemetry) -> anyhow::Result<Client> {
     let mut config = config;
-    // What failed is planned anew from a fresh look, not sent again.
+    // A failed request is not retried: the next reconciliation plans again from the current state.
     config.default_retry = false;
-    let builder = ClientBuilder::try_from(config).context("the kubeconfig")?;
+    let builder = ClientBuilder::try_from(config).context("could not use the kubeconfig")?;
     Ok(builder.with_layer(&Counted(telemetry.clone())).build())
 }
 
-/// What is looked at: one namespace, or all.
+/// The APIs of one namespace, or of all.
 struct Apis {
     client: Client,
     scope: Option<String>,
@@ -487,7 +513,7 @@ impl Apis {
         }
     }
 
-    /// An item for each node that is about to be emptied. Who works in named namespaces sees none.
+    /// Yields when a node is cordoned. With `--watch-namespaces` the operator may not read nodes, so it never yields.
     fn cordons(&self) -> impl Stream<Item = ()> + Send + 'static {
         match self.scope {
             None => drain::cordons(self.client.clone()).left_stream(),
@@ -496,8 +522,8 @@ impl Apis {
     }
 }
 
-/// Reconciles until told to end, and then what is under way.
-async fn controller(
+/// Reconciles until `ended` resolves, then completes the running reconciliations.
+async fn run_controller(
     concurrency: u16,
     apis: Apis,
     context: Arc<Context<Grpc>>,
@@ -515,9 +541,9 @@ async fn controller(
         .owns(apis.of::<ConfigMap>(), ours.clone())
         .owns(apis.of::<PodDisruptionBudget>(), ours.clone())
         .owns(apis.of::<NetworkPolicy>(), ours.clone())
-        .watches(apis.of::<Pod>(), ours.clone(), |pod| by_label(&pod))
+        .watches(apis.of::<Pod>(), ours.clone(), |pod| cluster_of(&pod))
         .watches(apis.of::<PersistentVolumeClaim>(), ours, |claim| {
-            by_label(&claim)
+            cluster_of(&claim)
         })
         .reconcile_on(requests::watch(apis.of::<EtcdBackup>(), context.fence()))
         .reconcile_on(requests::watch(apis.of::<EtcdRestore>(), context.fence()))
@@ -534,8 +560,8 @@ async fn controller(
         .await;
 }
 
-/// The cluster whose name an object bears.
-fn by_label<K: ResourceExt>(object: &K) -> Option<ObjectRef<DeserializeGuard<EtcdCluster>>> {
+/// The cluster that an object's label names.
+fn cluster_of<K: ResourceExt>(object: &K) -> Option<ObjectRef<DeserializeGuard<EtcdCluster>>> {
     let name = object.labels().get(names::CLUSTER)?;
     Some(ObjectRef::new(name).within(&object.namespace()?))
 }

@@ -8,4 +8,5 @@ mod cli;
 mod handshakes;
 mod model;
 mod planner;
+mod plugin;
 mod start;

@@ -8,6 +8,7 @@
 mod backups;
 mod load;
 mod nodes;
+mod plugin;
 mod quorum;
 mod settings;
 mod story;

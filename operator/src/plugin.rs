@@ -1,0 +1,120 @@
+//! `kubectl cairn`: the operator's program as a kubectl plugin.
+//!
+//! It uses only what users can also do by hand: annotations, spec fields, `EtcdBackup`, `EtcdRestore`
+//! and etcd's API. The operator checks each request again, so the checks here only make errors come earlier.
+//!
+//! Start reading in [`cli`], then [`commands`]. [`changes`], [`backups`], [`recovery`], [`goal`], [`status`],
+//! [`explain`] and [`redact`] do no I/O.
+
+mod apply;
+mod backups;
+mod changes;
+mod cli;
+mod cluster;
+mod commands;
+mod complete;
+mod credentials;
+mod etcdctl;
+mod explain;
+#[cfg(test)]
+mod fixtures;
+mod goal;
+mod leader;
+mod members;
+mod recovery;
+mod redact;
+mod report;
+mod session;
+mod status;
+mod terminal;
+mod tunnel;
+
+use std::{env, ffi::OsString, iter, path::Path, pin::pin, process::ExitCode, time::Duration};
+
+use anyhow::{Context as _, Result};
+use clap::Parser;
+use futures::future::select_all;
+use tokio::{
+    runtime::Builder,
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
+
+use self::cli::Cli;
+
+/// The file name under which kubectl looks for the plugin.
+const PROGRAM: &str = "kubectl-cairn";
+/// The file name under which kubectl looks for the plugin's completion.
+const COMPLETION_PROGRAM: &str = "kubectl_complete-cairn";
+/// How long etcdctl may clean up after ctrl-C, for example to release a lock.
+const ETCDCTL_GRACE: Duration = Duration::from_secs(3);
+
+/// Runs the plugin if the program was started under one of the plugin's names.
+pub fn run_by_name() -> Option<ExitCode> {
+    let mut arguments = env::args_os();
+    let program = arguments.next()?;
+    match Path::new(&program).file_name()?.to_str()? {
+        PROGRAM => Some(run(arguments.collect())),
+        COMPLETION_PROGRAM => {
+            let words = arguments.map(|word| word.to_string_lossy().into_owned());
+            Some(block_on(complete::run(words.collect())))
+        }
+        _ => None,
+    }
+}
+
+/// Runs the plugin with the arguments that follow `kubectl cairn`.
+pub fn run(arguments: Vec<OsString>) -> ExitCode {
+    let cli = Cli::parse_from(iter::once(PROGRAM.into()).chain(arguments));
+    block_on(commands::run(cli))
+}
+
+fn block_on(work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    let result = runtime
+        .context("could not start the runtime")
+        .and_then(|runtime| {
+            let result = runtime.block_on(run_until_signal(work));
+            // A thread may still wait for the answer to a question.
+            runtime.shutdown_background();
+            result
+        });
+    result.unwrap_or_else(|error| {
+        terminal::note(&format!("error: {}", crate::error_chain(&error)));
+        ExitCode::FAILURE
+    })
+}
+
+/// A signal drops `work` instead of killing the process. That removes its key files and ends its child processes.
+async fn run_until_signal(work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
+    let kinds = [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+        SignalKind::quit(),
+    ];
+    let mut signals = Vec::new();
+    for kind in kinds {
+        let mut stream = signal(kind).context("could not install a signal handler")?;
+        signals.push(Box::pin(async move {
+            stream.recv().await;
+            kind
+        }));
+    }
+    let mut work = pin!(work);
+    let kind = tokio::select! {
+        biased;
+        (kind, ..) = select_all(signals) => kind,
+        result = &mut work => return result,
+    };
+    // The terminal has sent ctrl-C to etcdctl too. An etcdctl that has not started yet must not start now.
+    if kind == SignalKind::interrupt() && etcdctl::has_started() {
+        let _ = timeout(ETCDCTL_GRACE, work).await;
+    }
+    Ok(signal_exit_code(kind.as_raw_value()))
+}
+
+/// The exit code that a shell reports for a process that a signal has ended.
+fn signal_exit_code(signal: i32) -> ExitCode {
+    u8::try_from(128 + signal).map_or(ExitCode::FAILURE, ExitCode::from)
+}

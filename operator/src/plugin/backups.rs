@@ -1,0 +1,268 @@
+//! Builds `EtcdBackup` and `EtcdRestore` objects, and says what a restore loses.
+
+use anyhow::{Result, bail, ensure};
+use crds::{
+    EtcdBackup, EtcdCluster, EtcdRestore,
+    backup::Moment,
+    requests::{BackupPhase, EtcdBackupSpec, EtcdBackupStatus, EtcdRestoreSpec, RestorePhase},
+};
+use jiff::Timestamp;
+use kube::ResourceExt;
+
+use super::{cli::RestoreArgs, cluster::join_or_none, goal::Progress, status::format_time};
+
+/// A restore that the user has yet to confirm.
+#[derive(Debug)]
+pub struct RestorePlan {
+    pub request: EtcdRestore,
+    /// What the restore does and loses.
+    pub warning: String,
+}
+
+fn ensure_archive(cluster: &EtcdCluster) -> Result<()> {
+    let name = cluster.name_any();
+    ensure!(
+        cluster.spec.backup.is_some(),
+        "the cluster {name} has no archive: set spec.backup"
+    );
+    ensure!(
+        !cluster.spec.hibernated,
+        "the cluster {name} is hibernated: resume it first"
+    );
+    Ok(())
+}
+
+fn default_name(cluster: &EtcdCluster, purpose: &str, now: Timestamp) -> String {
+    let time = now.strftime("%Y%m%d-%H%M%S");
+    format!("{}-{purpose}-{time}", cluster.name_any())
+}
+
+pub fn plan_backup(
+    cluster: &EtcdCluster,
+    name: Option<String>,
+    now: Timestamp,
+) -> Result<EtcdBackup> {
+    ensure_archive(cluster)?;
+    let name = name.unwrap_or_else(|| default_name(cluster, "manual", now));
+    let spec = EtcdBackupSpec {
+        cluster: cluster.name_any(),
+    };
+    let mut backup = EtcdBackup::new(&name, spec);
+    backup.metadata.namespace = cluster.namespace();
+    Ok(backup)
+}
+
+/// The backups of a cluster that can be restored, newest first.
+pub fn completed_backups<'a>(cluster: &str, all: &'a [EtcdBackup]) -> Vec<&'a EtcdBackup> {
+    let mut completed: Vec<&EtcdBackup> = all
+        .iter()
+        .filter(|backup| backup.spec.cluster == cluster && backup.phase() == BackupPhase::Completed)
+        .collect();
+    completed.sort_by_key(|backup| Some(backup.status.as_ref()?.taken_at.as_ref()?.0));
+    completed.reverse();
+    completed
+}
+
+fn find_backup(cluster: &str, name: &str, all: &[EtcdBackup]) -> Result<EtcdBackupStatus> {
+    const MAX_NAMES: usize = 10;
+    let completed = completed_backups(cluster, all);
+    let Some(backup) = completed.iter().find(|backup| backup.name_any() == name) else {
+        let newest = completed.iter().take(MAX_NAMES);
+        bail!(
+            "the cluster {cluster} has no completed EtcdBackup {name:?}. Its newest ones: {}",
+            join_or_none(newest.map(|backup| backup.name_any()))
+        );
+    };
+    Ok(backup.status.clone().unwrap_or_default())
+}
+
+/// `backups` and `restores` are all of the namespace. `revision` is the cluster's current one, if a member responds.
+pub fn plan_restore(
+    cluster: &EtcdCluster,
+    args: &RestoreArgs,
+    backups: &[EtcdBackup],
+    restores: &[EtcdRestore],
+    revision: Option<i64>,
+    now: Timestamp,
+) -> Result<RestorePlan> {
+    ensure_archive(cluster)?;
+    let name = cluster.name_any();
+    let mut others = restores.iter().filter(|other| other.spec.cluster == name);
+    if let Some(other) = others.find(|other| other.is_open()) {
+        bail!("the EtcdRestore {} is in progress", other.name_any());
+    }
+    if let Some(time) = args.time {
+        ensure!(time <= now, "--time {time} is in the future");
+    }
+    let backup = args.backup.as_ref();
+    let backup = backup
+        .map(|backup| find_backup(&name, backup, backups))
+        .transpose()?;
+    let moment = Moment {
+        time: args.time.map(|time| time.to_string()),
+        revision: args.revision,
+        index: args.index,
+        history: args.history.clone(),
+    };
+    let spec = EtcdRestoreSpec {
+        cluster: name,
+        to: backup.is_none().then_some(moment),
+        backup: args.backup.clone(),
+        keep_users: args.keep_users,
+        skip_safety_backup: args.skip_safety_backup,
+        max_downtime: args.max_downtime.map(|time| format!("{}s", time.as_secs())),
+    };
+    let request_name = args.name.clone();
+    let request_name = request_name.unwrap_or_else(|| default_name(cluster, "restore", now));
+    let mut request = EtcdRestore::new(&request_name, spec);
+    request.metadata.namespace = cluster.namespace();
+    let warning = describe_restore(cluster, args, &backup.unwrap_or_default(), revision, now);
+    Ok(RestorePlan { request, warning })
+}
+
+fn describe_restore(
+    cluster: &EtcdCluster,
+    args: &RestoreArgs,
+    backup: &EtcdBackupStatus,
+    current_revision: Option<i64>,
+    now: Timestamp,
+) -> String {
+    let archive = cluster.status.as_ref().and_then(|it| it.backup.clone());
+    let archive = archive.unwrap_or_default();
+    let time = args.time.or(backup.taken_at.as_ref().map(|time| time.0));
+    let revision = args.revision.or(backup.revision);
+    let moment = match (time, revision, args.index) {
+        (Some(time), ..) => format_time(time, now),
+        (_, Some(revision), _) => format!("revision {revision}"),
+        (.., Some(index)) => format!("log entry {index}"),
+        _ => "the newest moment in the archive".to_owned(),
+    };
+    let mut lines = vec![format!("ALL WRITES AFTER {moment} ARE UNDONE.")];
+    // Revisions of different histories cannot be compared.
+    let history = args.history.as_ref().or(backup.history.as_ref());
+    let is_current_history = history.is_none() || history == archive.history.as_ref();
+    if let (Some(from), Some(to), true) = (current_revision, revision, is_current_history) {
+        lines.push(format!(
+            "The keys go back from revision {from} to revision {to}."
+        ));
+    }
+    if let Some(end) = archive.recoverable_to.filter(|_| args.latest) {
+        lines.push(format!("The archive ends at {}.", format_time(end.0, now)));
+    }
+    if let Some(start) = archive.recoverable_from
+        && args.time.is_some_and(|time| time < start.0)
+    {
+        lines.push(format!(
+            "The archive is continuous only from {}. If it lacks this time, the restore fails and changes nothing.",
+            start.0
+        ));
+    }
+    if !args.keep_users {
+        lines.push("Users, roles and passwords go back too. --keep-users keeps them.".to_owned());
+    }
+    let safety = if args.skip_safety_backup {
+        "No backup of the current data is taken first."
+    } else {
+        "The current data is backed up first, if the cluster has a quorum."
+    };
+    lines.push(safety.to_owned());
+    lines.push(
+        "All members are replaced. Clients wait during the switch, and their watches end."
+            .to_owned(),
+    );
+    format!(
+        "This restores the cluster {} in the namespace {}.\n  {}",
+        cluster.name_any(),
+        cluster.namespace().unwrap_or_default(),
+        lines.join("\n  ")
+    )
+}
+
+pub fn backup_progress(backup: &EtcdBackup) -> Progress {
+    let message = backup.status.as_ref().and_then(|it| it.message.clone());
+    match backup.phase() {
+        BackupPhase::Completed | BackupPhase::Expired => Progress::Done,
+        BackupPhase::Failed => Progress::Failed(message.unwrap_or_default()),
+        phase => Progress::Running(with_message(format!("{phase:?}"), message)),
+    }
+}
+
+pub fn restore_progress(restore: &EtcdRestore) -> Progress {
+    let message = restore.status.as_ref().map(|it| it.message.clone());
+    match restore.phase() {
+        RestorePhase::Completed => Progress::Done,
+        RestorePhase::Failed => Progress::Failed(message.unwrap_or_default()),
+        phase => Progress::Running(with_message(format!("{phase:?}"), message)),
+    }
+}
+
+fn with_message(phase: String, message: Option<String>) -> String {
+    match message.filter(|message| !message.is_empty()) {
+        Some(message) => format!("{phase}: {message}"),
+        None => phase,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::plugin::{
+        cli::Command,
+        fixtures::{cluster, now, parse},
+    };
+
+    fn backup(name: &str, phase: BackupPhase) -> EtcdBackup {
+        let mut backup = plan_backup(&cluster(), Some(name.to_owned()), now()).unwrap();
+        backup.status = Some(EtcdBackupStatus {
+            phase,
+            revision: Some(40),
+            ..EtcdBackupStatus::default()
+        });
+        backup
+    }
+
+    fn plan(flags: &str, restores: &[EtcdRestore]) -> Result<RestorePlan> {
+        let Command::Restore(args) = parse(&format!("restore db {flags}")).unwrap().command else {
+            panic!("another command");
+        };
+        let backups = [
+            backup("good", BackupPhase::Completed),
+            backup("bad", BackupPhase::Failed),
+        ];
+        plan_restore(&cluster(), &args, &backups, restores, Some(50), now())
+    }
+
+    #[test]
+    fn a_backup_needs_an_archive() {
+        let mut cluster = cluster();
+        let backup = plan_backup(&cluster, None, now()).unwrap();
+        assert_eq!(backup.name_any(), "db-manual-20261224-180000");
+        cluster.spec.backup = None;
+        assert!(plan_backup(&cluster, None, now()).is_err());
+    }
+
+    #[test]
+    fn a_restore_says_what_is_lost() {
+        let by_time = plan("--time 2026-12-24T18:30:00+01:00 --max-downtime 2m", &[]).unwrap();
+        let spec = json!(by_time.request.spec);
+        assert_eq!(spec["to"], json!({ "time": "2026-12-24T17:30:00Z" }));
+        assert_eq!(spec["maxDowntime"], "120s");
+        assert!(by_time.warning.contains("17:30:00Z (30m ago) ARE UNDONE"));
+        let by_name = plan("--backup good", &[]).unwrap();
+        assert_eq!(by_name.request.spec.to, None);
+        assert!(by_name.warning.contains("from revision 50 to revision 40"));
+        let latest = plan("--latest", &[]).unwrap();
+        assert_eq!(json!(latest.request.spec)["to"], json!({}));
+    }
+
+    #[test]
+    fn a_restore_that_cannot_work_is_refused() {
+        let error = |flags, restores| plan(flags, restores).unwrap_err().to_string();
+        assert!(error("--backup bad", &[]).ends_with("newest ones: good"));
+        assert!(error("--time 2027-01-01T00:00:00Z", &[]).contains("future"));
+        let open = [plan("--latest", &[]).unwrap().request];
+        assert!(plan("--latest", &open).is_err());
+    }
+}

@@ -1,0 +1,115 @@
+//! Questions about an `EtcdCluster` that several commands have.
+
+use anyhow::{Result, anyhow};
+use crds::{
+    EtcdCluster,
+    status::{AuthorityStatus, MemberStatus, Role, TlsStatus},
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::ResourceExt;
+use serde_json::json;
+
+use super::cli::Ca;
+
+/// Accessors that also work before the operator has written a status.
+pub trait ClusterExt {
+    fn members(&self) -> &[MemberStatus];
+    /// The member with this name or pod name. The error lists the members.
+    fn find_member(&self, name: &str) -> Result<&MemberStatus>;
+    fn conditions(&self) -> &[Condition];
+    /// The condition of this type, if it is `True`.
+    fn true_condition(&self, name: &str) -> Option<&Condition>;
+    /// Whether the status describes the current spec.
+    fn is_observed(&self) -> bool;
+    /// The status of TLS, if members use it.
+    fn tls(&self) -> Option<&TlsStatus>;
+    fn ca(&self, ca: Ca) -> Option<&AuthorityStatus>;
+    /// Whether the spec names the user's own Secrets in place of this CA.
+    fn has_external_ca(&self, ca: Ca) -> bool;
+    /// The entries of an annotation that is a list with commas.
+    fn list_annotation(&self, key: &str) -> Vec<String>;
+}
+
+impl ClusterExt for EtcdCluster {
+    fn members(&self) -> &[MemberStatus] {
+        self.status.as_ref().map_or(&[], |status| &status.members)
+    }
+
+    fn find_member(&self, name: &str) -> Result<&MemberStatus> {
+        let members = self.members();
+        let found = members.iter().find(|member| is_named(member, name));
+        found.ok_or_else(|| {
+            anyhow!(
+                "the cluster {} has no member {name:?}. Members: {}",
+                self.name_any(),
+                join_or_none(members.iter().map(|member| &member.name))
+            )
+        })
+    }
+
+    fn conditions(&self) -> &[Condition] {
+        self.status
+            .as_ref()
+            .map_or(&[], |status| &status.conditions)
+    }
+
+    fn true_condition(&self, name: &str) -> Option<&Condition> {
+        let condition = self.status.as_ref()?.condition(name)?;
+        (condition.status == "True").then_some(condition)
+    }
+
+    fn is_observed(&self) -> bool {
+        self.status
+            .as_ref()
+            .is_some_and(|status| status.observed_generation == self.metadata.generation)
+    }
+
+    fn tls(&self) -> Option<&TlsStatus> {
+        self.status.as_ref()?.tls.as_ref().filter(|tls| tls.enabled)
+    }
+
+    fn ca(&self, ca: Ca) -> Option<&AuthorityStatus> {
+        match ca {
+            Ca::Client => self.tls()?.client_ca.as_ref(),
+            Ca::Peer => self.tls()?.peer_ca.as_ref(),
+        }
+    }
+
+    fn has_external_ca(&self, ca: Ca) -> bool {
+        let tls = json!(self.spec.tls);
+        let mut fields = tls[ca.name()].as_object().into_iter().flatten();
+        fields.any(|(key, value)| key.to_lowercase().ends_with("secretref") && !value.is_null())
+    }
+
+    fn list_annotation(&self, key: &str) -> Vec<String> {
+        let value = self.annotations().get(key).map_or("", String::as_str);
+        value
+            .split(',')
+            .map(str::trim)
+            .filter(|entry| !entry.is_empty())
+            .map(str::to_owned)
+            .collect()
+    }
+}
+
+/// Whether `name` is that of the member or of its pod.
+pub fn is_named(member: &MemberStatus, name: &str) -> bool {
+    member.name == name || member.pod_name == name
+}
+
+pub fn is_voter(member: &MemberStatus) -> bool {
+    matches!(member.role, Role::Leader | Role::Voter)
+}
+
+/// Names for a message.
+pub fn join_or_none(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let names: Vec<String> = names
+        .into_iter()
+        .map(|name| name.as_ref().to_owned())
+        .collect();
+    if names.is_empty() {
+        "none".to_owned()
+    } else {
+        names.join(", ")
+    }
+}

@@ -1,0 +1,234 @@
+//! Runs a command: reads what it needs, asks where it must, and sends the change.
+
+use std::{fmt::Debug, process::ExitCode};
+
+use anyhow::{Result, ensure};
+use crds::{EtcdBackup, EtcdCluster, EtcdRestore};
+use jiff::Timestamp;
+use kube::{Resource, api::ListParams, core::NamespaceResourceScope};
+use serde::de::DeserializeOwned;
+
+use super::{
+    apply::{change_cluster, create_request},
+    backups, changes,
+    cli::{Cli, Command, DryRun, RecoverArgs, RestoreArgs, RotateArgs, Target},
+    complete, etcdctl, explain, leader,
+    members::{self, LiveMembers, find_leader},
+    recovery::{self, Recovery},
+    report,
+    session::{Session, api_error},
+    status,
+    terminal::{confirm, note, print},
+};
+
+pub async fn run(cli: Cli) -> Result<ExitCode> {
+    // Some commands need no Kubernetes.
+    let connect = Session::open(cli.connection);
+    let now = Timestamp::now();
+    match cli.command {
+        Command::Completion { shell } => print(&complete::script(shell)),
+        Command::Explain {
+            subject,
+            topic: None,
+        } if explain::is_topic(&subject) => print(&explain::explain_topic(&subject)?),
+        Command::Explain { subject, topic } => {
+            let cluster = connect.await?.get_cluster(&subject).await?;
+            print(&explain::explain_cluster(&cluster, topic.as_deref(), now)?)
+        }
+        Command::Status {
+            cluster,
+            no_connect,
+        } => show_status(&connect.await?, cluster.as_deref(), no_connect).await,
+        Command::Backup { target, name, wait } => {
+            let session = connect.await?;
+            let cluster = session.get_cluster(&target.cluster).await?;
+            let backup = backups::plan_backup(&cluster, name, now)?;
+            warn_of_delay(&cluster);
+            create_request(
+                &session,
+                &backup,
+                target.dry_run,
+                &wait,
+                backups::backup_progress,
+            )
+            .await
+        }
+        Command::Restore(args) => restore(&connect.await?, &args).await,
+        Command::Restart { target, wait } => {
+            let plan = |cluster: &_| Ok(changes::restart(cluster, now));
+            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+        }
+        Command::Replace {
+            target,
+            members,
+            cancel,
+            wait,
+        } => {
+            let change = if cancel {
+                changes::cancel_replacement
+            } else {
+                changes::replace
+            };
+            let plan = |cluster: &_| change(cluster, &members);
+            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+        }
+        Command::Fence {
+            target,
+            members,
+            wait,
+        } => {
+            let plan = |cluster: &_| changes::fence(cluster, &members);
+            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+        }
+        Command::Unfence {
+            target,
+            members,
+            wait,
+        } => {
+            let plan = |cluster: &_| changes::unfence(cluster, &members);
+            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+        }
+        Command::Defrag { target, wait } => {
+            let plan = |cluster: &_| Ok(changes::defragment(cluster, now));
+            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+        }
+        Command::Hibernate { target, wait } => {
+            let plan = |cluster: &_| Ok(changes::set_hibernated(cluster, true));
+            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+        }
+        Command::Resume { target, wait } => {
+            let plan = |cluster: &_| Ok(changes::set_hibernated(cluster, false));
+            change_cluster(&connect.await?, &target, Some(&wait), plan).await
+        }
+        Command::MoveLeader { target, member } => {
+            leader::run(&connect.await?, &target, member.as_deref()).await
+        }
+        Command::Recover(args) => recover(&connect.await?, &args).await,
+        Command::Rotate(args) => rotate(&connect.await?, &args, now).await,
+        Command::Report(args) => report::run(&connect.await?, &args).await,
+        Command::Etcdctl(args) => return etcdctl::run(&connect.await?, &args).await,
+    }?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn show_status(session: &Session, name: Option<&str>, no_connect: bool) -> Result<()> {
+    let clusters = match name {
+        Some(name) => vec![session.get_cluster(name).await?],
+        None => session.list_clusters().await?,
+    };
+    ensure!(
+        !clusters.is_empty(),
+        "the namespace {} has no EtcdCluster: choose another one with -n",
+        session.namespace
+    );
+    for (position, cluster) in clusters.iter().enumerate() {
+        let live = if no_connect {
+            LiveMembers::new()
+        } else {
+            members::query(session, cluster).await
+        };
+        let gap = if position == 0 { "" } else { "\n" };
+        print(&format!(
+            "{gap}{}",
+            status::render(cluster, &live, Timestamp::now())
+        ))?;
+    }
+    Ok(())
+}
+
+fn warn_of_delay(cluster: &EtcdCluster) {
+    if let Some(warning) = changes::delay_warning(cluster, None) {
+        note(&format!("warning: {warning}"));
+    }
+}
+
+/// Shows what will be lost, and asks unless the user said yes or nothing will change.
+async fn warn_and_confirm(warning: &str, target: &Target, yes: bool) -> Result<()> {
+    note(warning);
+    if yes || target.dry_run != DryRun::None {
+        return Ok(());
+    }
+    confirm(&target.cluster).await
+}
+
+async fn list_all<K>(session: &Session) -> Result<Vec<K>>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+    K: Clone + Debug + DeserializeOwned,
+{
+    match session.api().list(&ListParams::default()).await {
+        Ok(list) => Ok(list.items),
+        Err(error) => Err(api_error(&format!("list {}", K::plural(&())), error)),
+    }
+}
+
+async fn restore(session: &Session, args: &RestoreArgs) -> Result<()> {
+    let cluster = session.get_cluster(&args.target.cluster).await?;
+    let all_backups = list_all::<EtcdBackup>(session).await?;
+    let restores = list_all::<EtcdRestore>(session).await?;
+    let mut revision = None;
+    if args.revision.is_some() || args.backup.is_some() {
+        let live = members::query(session, &cluster).await;
+        revision = find_leader(&live).map(|(_, leader)| leader.revision);
+    }
+    let now = Timestamp::now();
+    let plan = backups::plan_restore(&cluster, args, &all_backups, &restores, revision, now)?;
+    warn_of_delay(&cluster);
+    warn_and_confirm(&plan.warning, &args.target, args.yes).await?;
+    let dry_run = args.target.dry_run;
+    create_request(
+        session,
+        &plan.request,
+        dry_run,
+        &args.wait,
+        backups::restore_progress,
+    )
+    .await
+}
+
+async fn recover(session: &Session, args: &RecoverArgs) -> Result<()> {
+    let target = &args.target;
+    if args.cancel {
+        return change_cluster(session, target, None, |cluster| {
+            Ok(recovery::cancel(cluster))
+        })
+        .await;
+    }
+    let cluster = session.get_cluster(&target.cluster).await?;
+    recovery::ensure_quorum_is_lost(&cluster)?;
+    let live = members::query(session, &cluster).await;
+    for (member, status) in &live {
+        if let Err(error) = status {
+            note(&format!("warning: no status of {member}: {error}"));
+        }
+    }
+    let recovery = Recovery::plan(&cluster, args, &live)?;
+    warn_and_confirm(&recovery.describe(&cluster, &live), target, args.yes).await?;
+    change_cluster(session, target, Some(&args.wait), |cluster| {
+        recovery.to_change(cluster)
+    })
+    .await
+}
+
+async fn rotate(session: &Session, args: &RotateArgs, now: Timestamp) -> Result<()> {
+    let target = &args.target;
+    if args.skip_wait {
+        return change_cluster(session, target, None, changes::skip_client_wait).await;
+    }
+    if args.leaked.is_empty() {
+        return change_cluster(session, target, None, |cluster| {
+            changes::rotate(cluster, now)
+        })
+        .await;
+    }
+    let cluster = session.get_cluster(&target.cluster).await?;
+    let names = changes::leaked_ca_names(&cluster, &args.leaked)?;
+    let warning = format!(
+        "This replaces {} without waiting for clients.\n  After a new client CA, clients that read their \
+         certificate files only once lose their connections: restart them.",
+        names.join(" and ")
+    );
+    warn_and_confirm(&warning, target, args.yes).await?;
+    let plan = |cluster: &_| Ok(changes::replace_leaked_cas(cluster, &names));
+    change_cluster(session, target, None, plan).await
+}

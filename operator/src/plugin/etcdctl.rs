@@ -1,0 +1,181 @@
+//! `etcdctl`: runs the user's etcdctl through a tunnel, or the one in a member's pod.
+
+use std::{
+    env,
+    io::{self, IsTerminal},
+    os::unix::process::ExitStatusExt,
+    process::{ExitCode, ExitStatus},
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use crds::{
+    EtcdCluster,
+    status::{MemberPhase, MemberStatus, Role},
+};
+use operator::names::CLIENT_PORT;
+use tokio::process::Command;
+
+use super::{
+    cli::{Ca, DryRun, EtcdctlArgs},
+    cluster::ClusterExt,
+    credentials::{CA_FILE, CERTIFICATE_FILE, Credentials, KEY_FILE, User},
+    members::{Connection, host_name},
+    session::Session,
+    signal_exit_code,
+    terminal::{note, print},
+    tunnel::HOST,
+};
+
+const ETCDCTL: &str = "etcdctl";
+/// The variables of etcdctl for the files of [`Credentials`].
+const FILE_VARIABLES: [(&str, &str); 3] = [
+    ("ETCDCTL_CACERT", CA_FILE),
+    ("ETCDCTL_CERT", CERTIFICATE_FILE),
+    ("ETCDCTL_KEY", KEY_FILE),
+];
+/// In a pod, the member's own certificate serves as the client certificate.
+const POD_TLS_FLAGS: [&str; 3] = [
+    "--cacert=/certificates/client-ca.crt",
+    "--cert=/certificates/server.crt",
+    "--key=/certificates/server.key",
+];
+
+static STARTED: AtomicBool = AtomicBool::new(false);
+
+/// Whether the user's etcdctl has been started.
+pub fn has_started() -> bool {
+    STARTED.load(Ordering::Relaxed)
+}
+
+/// Returns the exit code of etcdctl.
+pub async fn run(session: &Session, args: &EtcdctlArgs) -> Result<ExitCode> {
+    let cluster = session.get_cluster(&args.target.cluster).await?;
+    let member = choose_member(&cluster, args.member.as_deref())?;
+    let in_pod = args.in_pod || !is_installed();
+    if in_pod && !args.in_pod {
+        note(&format!(
+            "etcdctl is not on the PATH: using the one in the pod {}",
+            member.pod_name
+        ));
+    }
+    if args.target.dry_run != DryRun::None {
+        let place = if in_pod { "in the pod of" } else { "against" };
+        print(&format!(
+            "would run {place} {}: {ETCDCTL} {} (dry run)",
+            member.name,
+            args.arguments.join(" ")
+        ))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let status = if in_pod {
+        run_in_pod(session, &cluster, member, &args.arguments).await?
+    } else {
+        run_locally(session, &cluster, member, &args.arguments).await?
+    };
+    let code = status.code().and_then(|code| u8::try_from(code).ok());
+    Ok(code
+        .map(ExitCode::from)
+        .or(status.signal().map(signal_exit_code))
+        .unwrap_or(ExitCode::FAILURE))
+}
+
+fn is_installed() -> bool {
+    let path = env::var_os("PATH").unwrap_or_default();
+    env::split_paths(&path).any(|folder| folder.join(ETCDCTL).is_file())
+}
+
+/// By default the leader, because some commands need it. Without a quorum, a member that still responds.
+fn choose_member<'a>(cluster: &'a EtcdCluster, name: Option<&str>) -> Result<&'a MemberStatus> {
+    if let Some(name) = name {
+        let member = cluster.find_member(name)?;
+        ensure!(member.phase != MemberPhase::Stopped, "{name} is stopped");
+        return Ok(member);
+    }
+    cluster
+        .members()
+        .iter()
+        .filter(|member| member.phase != MemberPhase::Stopped)
+        .max_by_key(|member| {
+            let responds = member.db_size.is_some();
+            let is_ready = member.phase == MemberPhase::Ready;
+            (is_ready, responds, member.role == Role::Leader)
+        })
+        .context("no member of the cluster is running")
+}
+
+async fn run_locally(
+    session: &Session,
+    cluster: &EtcdCluster,
+    member: &MemberStatus,
+    arguments: &[String],
+) -> Result<ExitStatus> {
+    let credentials = Credentials::find(session, cluster, User::Root).await?;
+    let connection = Connection::open(session, cluster, member, credentials.as_ref()).await?;
+    let files = credentials
+        .map(|credentials| credentials.write_files())
+        .transpose()
+        .context("could not write the certificate to a temporary folder")?;
+    let endpoint = format!("{}://{HOST}:{}", scheme(cluster), connection.tunnel.port);
+    let mut command = Command::new(ETCDCTL);
+    command
+        .args(arguments)
+        .env("ETCDCTL_ENDPOINTS", endpoint)
+        .kill_on_drop(true);
+    for (variable, file) in FILE_VARIABLES {
+        match &files {
+            Some(folder) => command.env(variable, folder.path().join(file)),
+            None => command.env_remove(variable),
+        };
+    }
+    if files.is_some() && cluster.has_external_ca(Ca::Client) {
+        // An external certificate need not be valid for 127.0.0.1, and etcdctl has no flag for the server name.
+        // `connection` has verified the certificate at the end of this tunnel, under the member's name.
+        command.env("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true");
+    }
+    STARTED.store(true, Ordering::Relaxed);
+    command.status().await.context("could not run etcdctl")
+}
+
+async fn run_in_pod(
+    session: &Session,
+    cluster: &EtcdCluster,
+    member: &MemberStatus,
+    arguments: &[String],
+) -> Result<ExitStatus> {
+    let mut command = session.kubectl();
+    command.args(["exec", &member.pod_name, "--container=cairn", "--stdin"]);
+    if io::stdin().is_terminal() && io::stdout().is_terminal() {
+        // Without a terminal in the pod, ctrl-C would leave a watch running there.
+        command.arg("--tty");
+    }
+    let (scheme, host) = (scheme(cluster), host_name(cluster, member));
+    let endpoint = format!("--endpoints={scheme}://{host}:{CLIENT_PORT}");
+    command.args(["--", ETCDCTL, &endpoint]);
+    if cluster.tls().is_some() {
+        command.args(POD_TLS_FLAGS);
+    }
+    command.args(arguments);
+    command.status().await.context("could not run kubectl")
+}
+
+fn scheme(cluster: &EtcdCluster) -> &'static str {
+    cluster.tls().map_or("http", |_| "https")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plugin::fixtures::{cluster, status_mut};
+
+    #[test]
+    fn the_leader_is_the_default_and_stopped_members_are_refused() {
+        let mut cluster = cluster();
+        assert_eq!(choose_member(&cluster, None).unwrap().name, "db-0");
+        let members = &mut status_mut(&mut cluster).members;
+        members[0].phase = MemberPhase::Unhealthy;
+        members[2].phase = MemberPhase::Stopped;
+        assert_eq!(choose_member(&cluster, None).unwrap().name, "db-1");
+        assert!(choose_member(&cluster, Some("db-2")).is_err());
+    }
+}

@@ -1,0 +1,293 @@
+//! Explains conditions and reasons with the text of `docs/conditions.md`.
+
+use anyhow::{Result, bail};
+use crds::{
+    EtcdCluster,
+    status::condition::{self, RECONCILING, STALLED, TLS_READY},
+};
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::ResourceExt;
+
+use super::{cluster::ClusterExt, status::format_condition};
+
+const PAGE: &str = include_str!("../../../docs/conditions.md");
+const MAX_SUGGESTIONS: usize = 8;
+
+/// A row of a table on the page.
+struct Row {
+    /// The second-level heading above it: the condition that has these reasons.
+    section: &'static str,
+    /// The conditions or reasons in its first cell.
+    names: Vec<String>,
+    /// The other cells that are not empty, each with the heading of its column.
+    cells: Vec<(&'static str, &'static str)>,
+}
+
+fn rows() -> Vec<Row> {
+    let (mut rows, mut section, mut columns) = (Vec::new(), "", Vec::new());
+    for line in PAGE.lines() {
+        section = line.strip_prefix("## ").unwrap_or(section);
+        let Some(line) = line.strip_prefix('|') else {
+            columns.clear();
+            continue;
+        };
+        let cells: Vec<&str> = line
+            .trim_end_matches('|')
+            .split('|')
+            .map(str::trim)
+            .collect();
+        if columns.is_empty() {
+            columns = cells;
+        } else if !line.starts_with('-') {
+            let names = cells[0]
+                .split(',')
+                .map(|name| name.trim_matches([' ', '`']));
+            let others = columns.iter().copied().zip(cells.iter().copied()).skip(1);
+            rows.push(Row {
+                section,
+                names: names.map(str::to_owned).collect(),
+                cells: others.filter(|(_, cell)| !cell.is_empty()).collect(),
+            });
+        }
+    }
+    rows
+}
+
+/// All conditions, and the reasons that have a row.
+pub fn topics() -> Vec<String> {
+    let conditions = condition::ALL.iter().map(|name| (*name).to_owned());
+    let reasons = rows().into_iter().flat_map(|row| row.names);
+    let mut topics: Vec<String> = conditions.chain(reasons).collect();
+    topics.sort();
+    topics.dedup();
+    topics
+}
+
+/// Conditions and reasons begin with a capital letter; the names of clusters cannot.
+pub fn is_topic(word: &str) -> bool {
+    word.starts_with(|c: char| c.is_ascii_uppercase())
+}
+
+/// Whether a condition reports a problem or work in progress.
+pub fn needs_attention(condition: &Condition) -> bool {
+    let is_true = condition.status == "True";
+    match condition.type_.as_str() {
+        STALLED | RECONCILING => is_true,
+        _ if condition.reason == "TLSDisabled" => false,
+        // These stay True while they wait for something.
+        TLS_READY => !is_true || condition.reason != "CertificatesInUse",
+        _ => !is_true || condition.reason == "RestartPending",
+    }
+}
+
+/// Turns `[text](page.md#heading)` into `text (page.md#heading)`, and omits targets on the same page.
+fn plain_text(markdown: &str) -> String {
+    let (mut text, mut rest) = (String::new(), markdown);
+    while let Some((before, after)) = rest.split_once("](")
+        && let Some((target, after)) = after.split_once(')')
+    {
+        let (before, label) = before.rsplit_once('[').unwrap_or(("", before));
+        text.push_str(before);
+        if target.starts_with('#') {
+            text.push_str(label);
+        } else if target.starts_with(label) {
+            text.push_str(target);
+        } else {
+            text.push_str(&format!("{label} ({target})"));
+        }
+        rest = after;
+    }
+    text + rest
+}
+
+fn render_row(row: &Row) -> String {
+    let cells = row.cells.iter().map(|(column, cell)| {
+        let (first, rest) = column.split_at_checked(1).unwrap_or(("", column));
+        format!("  {}{rest}: {}\n", first.to_uppercase(), plain_text(cell))
+    });
+    cells.collect()
+}
+
+fn indent<'a>(lines: impl Iterator<Item = &'a str>) -> String {
+    lines
+        .filter(|line| !line.is_empty())
+        .map(|line| format!("  {}\n", plain_text(line.trim_start_matches("- "))))
+        .collect()
+}
+
+/// The text below a third-level heading that begins with this reason.
+fn subsection(reason: &str) -> String {
+    let heading = format!("### {reason} ");
+    let lines = PAGE.lines().skip_while(|line| !line.starts_with(&heading));
+    indent(lines.skip(1).take_while(|line| !line.starts_with('#')))
+}
+
+/// The lines outside of tables that mention a name.
+fn mentions(name: &str) -> String {
+    indent(PAGE.lines().filter(|line| {
+        let mut words = line.split(|c: char| !c.is_ascii_alphanumeric());
+        !line.starts_with(['|', '#']) && words.any(|word| word == name)
+    }))
+}
+
+/// The rows of a name. A row that only refers to other tables is omitted.
+fn find_rows(name: &str) -> Vec<Row> {
+    let mut rows = rows();
+    rows.retain(|row| {
+        let is_reference = row
+            .cells
+            .iter()
+            .all(|(_, cell)| cell.starts_with("See the table"));
+        row.names.iter().any(|own| own == name) && !is_reference
+    });
+    rows
+}
+
+/// What the page says about a condition or reason, without a cluster.
+pub fn explain_topic(topic: &str) -> Result<String> {
+    let topics = topics();
+    let known = topics.iter().find(|name| name.eq_ignore_ascii_case(topic));
+    let name = known.map_or(topic, String::as_str);
+    let mut text = String::new();
+    for row in find_rows(name) {
+        text += &format!("{name} ({})\n{}", row.section, render_row(&row));
+    }
+    text += &subsection(name);
+    if !text.is_empty() {
+        return Ok(text);
+    }
+    text = mentions(name);
+    let reasons: Vec<String> = rows()
+        .into_iter()
+        .filter(|row| row.section == name)
+        .flat_map(|row| row.names)
+        .collect();
+    if !reasons.is_empty() {
+        text += &format!("  Reasons: {}\n", reasons.join(", "));
+    }
+    if text.is_empty() {
+        bail!(
+            "{topic:?} is no condition or reason. {}",
+            suggest(topic, &topics)
+        );
+    }
+    Ok(format!("{name}\n{text}"))
+}
+
+fn suggest(topic: &str, topics: &[String]) -> String {
+    let start: String = topic.to_lowercase().chars().take(4).collect();
+    let similar: Vec<&str> = topics
+        .iter()
+        .filter(|name| name.to_lowercase().contains(&start))
+        .map(String::as_str)
+        .take(MAX_SUGGESTIONS)
+        .collect();
+    if similar.is_empty() {
+        format!("Conditions: {}", condition::ALL.join(", "))
+    } else {
+        format!("Similar ones: {}", similar.join(", "))
+    }
+}
+
+fn explain_condition(condition: &Condition, now: Timestamp) -> String {
+    let mut rows = find_rows(&condition.reason);
+    // A reason can have a row under each of several conditions.
+    if let Some(own) = rows.iter().position(|row| row.section == condition.type_) {
+        rows = vec![rows.swap_remove(own)];
+    } else if condition.status != "True"
+        && let Some(row) = find_rows(&condition.type_).pop()
+    {
+        rows = vec![row];
+    }
+    let mut text = format_condition(condition, now) + "\n";
+    text.extend(rows.iter().map(render_row));
+    text + &subsection(&condition.reason)
+}
+
+/// The cluster's conditions with this type or reason. Without a topic, those that need attention.
+pub fn explain_cluster(
+    cluster: &EtcdCluster,
+    topic: Option<&str>,
+    now: Timestamp,
+) -> Result<String> {
+    let is_selected = |condition: &&Condition| match topic {
+        Some(topic) => [&condition.type_, &condition.reason]
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(topic)),
+        None => needs_attention(condition),
+    };
+    let parts: Vec<String> = cluster
+        .conditions()
+        .iter()
+        .filter(is_selected)
+        .map(|condition| explain_condition(condition, now))
+        .collect();
+    let name = cluster.name_any();
+    Ok(match topic {
+        _ if !parts.is_empty() => parts.join("\n"),
+        Some(topic) => format!(
+            "The cluster {name} does not report {topic} now.\n\n{}",
+            explain_topic(topic)?
+        ),
+        None if cluster.conditions().is_empty() => format!(
+            "The cluster {name} has no conditions yet. Check that the operator runs and watches this namespace."
+        ),
+        None => format!("No condition of the cluster {name} needs attention."),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plugin::fixtures::{cluster, now, set_condition};
+
+    #[test]
+    fn every_topic_of_the_page_is_explained() {
+        let topics = topics();
+        assert!(topics.len() > 80, "{topics:?}");
+        for topic in topics {
+            assert!(
+                is_topic(&topic) && topic.chars().all(char::is_alphanumeric),
+                "{topic}"
+            );
+            let text = explain_topic(&topic.to_lowercase()).unwrap();
+            assert!(text.lines().count() > 1 && !text.contains("]("), "{text}");
+        }
+        // This one has no row.
+        assert!(explain_topic("NotStalled").is_ok());
+    }
+
+    #[test]
+    fn a_typo_gets_suggestions() {
+        let error = explain_topic("QuorumLots").unwrap_err().to_string();
+        assert!(error.contains("QuorumLost"), "{error}");
+    }
+
+    #[test]
+    fn links_become_text() {
+        let markdown = "[Adopt](a.md#b), see [a.md](a.md#c) or [below](#d) (really).";
+        assert_eq!(
+            plain_text(markdown),
+            "Adopt (a.md#b), see a.md#c or below (really)."
+        );
+    }
+
+    #[test]
+    fn a_reason_is_explained_for_the_condition_that_has_it() {
+        let mut cluster = cluster();
+        let healthy = explain_cluster(&cluster, None, now()).unwrap();
+        assert!(healthy.starts_with("No condition"), "{healthy}");
+        set_condition(&mut cluster, STALLED, "True", "DataLost", "db-1 is empty");
+        for topic in [None, Some("stalled"), Some("DataLost")] {
+            let text = explain_cluster(&cluster, topic, now()).unwrap();
+            assert!(text.starts_with("Stalled=True (DataLost, 5m ago): db-1 is empty\n"));
+            assert!(
+                text.contains("What to do: ") && !text.contains("operator does"),
+                "{text}"
+            );
+        }
+        let other = explain_cluster(&cluster, Some("NoSpace"), now()).unwrap();
+        assert!(other.contains("does not report NoSpace now"), "{other}");
+    }
+}

@@ -1,0 +1,148 @@
+//! What `--wait` waits for.
+
+use crds::{
+    EtcdCluster,
+    status::{
+        MemberPhase, OperationType, Phase,
+        condition::{AVAILABLE, READY, RECONCILING, STALLED},
+    },
+};
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
+use operator::names::RESTART;
+
+use super::cluster::ClusterExt;
+
+/// The end of an operation on an `EtcdCluster`. Right after a request the status is still `Ready` from before,
+/// so each goal also names an effect of the request.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Goal {
+    /// All pods were created with this value of the restart annotation.
+    Restarted(String),
+    /// The run for this value of the defragment annotation has ended.
+    Defragmented(String),
+    /// These members are gone, and the cluster is complete again.
+    Replaced(Vec<String>),
+    /// These members are stopped, and their pods have terminated.
+    Stopped(Vec<String>),
+    /// These members are healthy.
+    Started(Vec<String>),
+    Hibernated,
+    Ready,
+    /// The cluster has a quorum again.
+    Recovered,
+}
+
+/// The state of an operation that is waited for.
+#[derive(Debug, PartialEq)]
+pub enum Progress {
+    /// It continues. The text says what it does or waits for, and may be empty.
+    Running(String),
+    Done,
+    Failed(String),
+}
+
+impl Goal {
+    pub fn needs_pods(&self) -> bool {
+        matches!(
+            self,
+            Self::Restarted(_) | Self::Stopped(_) | Self::Hibernated
+        )
+    }
+
+    /// `pods` are those of the members, if the goal [needs them](Self::needs_pods).
+    pub fn progress(&self, cluster: &EtcdCluster, pods: &[Pod]) -> Progress {
+        if cluster.is_observed() && self.is_reached(cluster, pods) {
+            return match self.failure(cluster) {
+                Some(message) => Progress::Failed(message),
+                None => Progress::Done,
+            };
+        }
+        let activity = cluster
+            .true_condition(STALLED)
+            .or_else(|| cluster.true_condition(RECONCILING))
+            .map(|condition| format!("{}: {}", condition.reason, condition.message));
+        Progress::Running(activity.unwrap_or_default())
+    }
+
+    fn is_reached(&self, cluster: &EtcdCluster, pods: &[Pod]) -> bool {
+        let Some(status) = &cluster.status else {
+            return false;
+        };
+        let is_available = cluster.true_condition(AVAILABLE).is_some();
+        let is_ready = is_available && cluster.true_condition(READY).is_some();
+        let member = |name: &String| cluster.find_member(name).ok();
+        match self {
+            Self::Restarted(value) => {
+                let is_new = |pod: &Pod| pod.annotations().get(RESTART) == Some(value);
+                is_ready && !pods.is_empty() && pods.iter().all(is_new)
+            }
+            Self::Defragmented(value) => status.defrag.as_ref().is_some_and(|defrag| {
+                defrag.request.as_ref() == Some(value) && defrag.run.is_none()
+            }),
+            Self::Replaced(names) => is_ready && names.iter().all(|name| member(name).is_none()),
+            Self::Stopped(names) => names.iter().filter_map(member).all(|member| {
+                let has_pod = pods.iter().any(|pod| pod.name_any() == member.pod_name);
+                member.phase == MemberPhase::Stopped && !has_pod
+            }),
+            Self::Started(names) => names
+                .iter()
+                .filter_map(member)
+                .all(|member| member.phase == MemberPhase::Ready),
+            Self::Hibernated => status.phase == Some(Phase::Hibernated) && pods.is_empty(),
+            Self::Ready => is_ready,
+            Self::Recovered => {
+                let operation = status.operation.as_ref();
+                is_available && operation.is_none_or(|it| it.r#type != OperationType::Recover)
+            }
+        }
+    }
+
+    /// A defragmentation can end without reaching all members.
+    fn failure(&self, cluster: &EtcdCluster) -> Option<String> {
+        let Self::Defragmented(_) = self else {
+            return None;
+        };
+        let defrag = cluster.status.as_ref()?.defrag.as_ref()?;
+        defrag.history.first()?.message.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plugin::fixtures::{cluster, set_condition, strings};
+
+    #[test]
+    fn the_status_from_before_a_request_reaches_no_goal() {
+        let old_pods = [Pod::default()];
+        for goal in [
+            Goal::Restarted("now".to_owned()),
+            Goal::Defragmented("now".to_owned()),
+            Goal::Replaced(strings(&["db-1"])),
+            Goal::Stopped(strings(&["db-1"])),
+            Goal::Hibernated,
+        ] {
+            let progress = goal.progress(&cluster(), &old_pods);
+            assert_eq!(progress, Progress::Running(String::new()), "{goal:?}");
+        }
+        let mut changed = cluster();
+        changed.metadata.generation = Some(2);
+        assert_ne!(Goal::Ready.progress(&changed, &[]), Progress::Done);
+    }
+
+    #[test]
+    fn a_restart_ends_when_all_pods_are_new_and_the_cluster_is_ready() {
+        let goal = Goal::Restarted("now".to_owned());
+        let mut pods = [Pod::default()];
+        pods[0]
+            .annotations_mut()
+            .insert(RESTART.to_owned(), "now".to_owned());
+        let mut cluster = cluster();
+        assert_eq!(goal.progress(&cluster, &pods), Progress::Done);
+        set_condition(&mut cluster, READY, "False", "Updating", "");
+        set_condition(&mut cluster, RECONCILING, "True", "Updating", "db-0");
+        let running = Progress::Running("Updating: db-0".to_owned());
+        assert_eq!(goal.progress(&cluster, &pods), running);
+    }
+}

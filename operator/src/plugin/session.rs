@@ -1,0 +1,134 @@
+//! The connection to Kubernetes, for API requests and for kubectl as a child process.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use crds::EtcdCluster;
+use kube::{
+    Api, Client, Config, Resource, ResourceExt,
+    api::ListParams,
+    config::{KubeConfigOptions, Kubeconfig},
+    core::NamespaceResourceScope,
+};
+use tokio::process::Command;
+
+use super::{cli::ConnectionFlags, cluster::join_or_none};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub struct Session {
+    pub client: Client,
+    pub namespace: String,
+    flags: ConnectionFlags,
+}
+
+impl Session {
+    /// Reads the kubeconfig as kubectl does. It sends no request yet.
+    pub async fn open(flags: ConnectionFlags) -> Result<Self> {
+        let mut config = load_config(&flags)
+            .await
+            .context("could not load the kubeconfig (set KUBECONFIG or --kubeconfig)")?;
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        config.read_timeout = Some(READ_TIMEOUT);
+        let namespace = flags.namespace.clone().filter(|name| !name.is_empty());
+        Ok(Self {
+            namespace: namespace.unwrap_or_else(|| config.default_namespace.clone()),
+            client: Client::try_from(config).context("could not use the kubeconfig")?,
+            flags,
+        })
+    }
+
+    pub fn api<K>(&self) -> Api<K>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+    {
+        Api::namespaced(self.client.clone(), &self.namespace)
+    }
+
+    pub async fn list_clusters(&self) -> Result<Vec<EtcdCluster>> {
+        match self.api().list(&ListParams::default()).await {
+            Ok(list) => Ok(list.items),
+            Err(error) if has_code(&error, 404) => {
+                bail!("this Kubernetes has no CRD for EtcdClusters: install the operator")
+            }
+            Err(error) => Err(api_error("list EtcdClusters", error)),
+        }
+    }
+
+    /// Reads a cluster. If it does not exist, the error lists those that do.
+    pub async fn get_cluster(&self, name: &str) -> Result<EtcdCluster> {
+        // Other characters would change the path of the request.
+        if name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') && !name.is_empty() {
+            match self.api().get(name).await {
+                Ok(cluster) => return Ok(cluster),
+                Err(error) if has_code(&error, 404) => {}
+                Err(error) => {
+                    return Err(api_error(&format!("read the EtcdCluster {name}"), error));
+                }
+            }
+        }
+        let missing = format!(
+            "the namespace {} has no EtcdCluster {name:?}",
+            self.namespace
+        );
+        let here = self.list_clusters().await.context(missing.clone())?;
+        let here = join_or_none(here.iter().map(ResourceExt::name_any));
+        // Many users may not list all namespaces; they get no hint.
+        let all: Api<EtcdCluster> = Api::all(self.client.clone());
+        let hints: String = all
+            .list(&ListParams::default())
+            .await
+            .into_iter()
+            .flatten()
+            .filter(|cluster| cluster.name_any() == name)
+            .filter_map(|cluster| cluster.namespace())
+            .map(|namespace| format!(". The namespace {namespace} has one: add -n {namespace}"))
+            .collect();
+        bail!("{missing}. EtcdClusters there: {here}{hints}")
+    }
+
+    /// A kubectl command for the same Kubernetes and namespace. It is killed when its handle is dropped.
+    pub fn kubectl(&self) -> Command {
+        let mut command = Command::new("kubectl");
+        command.args(["--namespace", &self.namespace]);
+        if let Some(context) = &self.flags.context {
+            command.args(["--context", context]);
+        }
+        if let Some(path) = &self.flags.kubeconfig {
+            command.arg("--kubeconfig").arg(path);
+        }
+        command.kill_on_drop(true);
+        command
+    }
+}
+
+pub fn read_kubeconfig(flags: &ConnectionFlags) -> Result<Kubeconfig> {
+    let path = flags.kubeconfig.as_ref();
+    Ok(path.map_or_else(Kubeconfig::read, Kubeconfig::read_from)?)
+}
+
+async fn load_config(flags: &ConnectionFlags) -> Result<Config> {
+    if flags.kubeconfig.is_none() && flags.context.is_none() {
+        // This also works inside a pod.
+        return Ok(Config::infer().await?);
+    }
+    let options = KubeConfigOptions {
+        context: flags.context.clone(),
+        ..KubeConfigOptions::default()
+    };
+    Ok(Config::from_custom_kubeconfig(read_kubeconfig(flags)?, &options).await?)
+}
+
+/// Whether the API server responded with this HTTP status code.
+pub fn has_code(error: &kube::Error, code: u16) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == code)
+}
+
+/// An error with the API server's message, but without the dump of its whole response.
+pub fn api_error(action: &str, error: kube::Error) -> anyhow::Error {
+    match error {
+        kube::Error::Api(status) => anyhow!("could not {action}: {}", status.message),
+        other => anyhow::Error::new(other).context(format!("could not {action}")),
+    }
+}

@@ -1,0 +1,130 @@
+//! The kubectl plugin as a process, without Kubernetes. `e2e/tests/operator/plugin.rs` runs it on a real one.
+
+use std::{
+    fs, io,
+    os::unix::process::CommandExt,
+    sync::{Arc, Mutex},
+};
+
+use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
+use serde_json::{Value, json};
+use tokio::{net::TcpListener, process::Command};
+
+fn program(name: &str, arguments: &[&str]) -> std::process::Command {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_cairn-operator"));
+    command
+        .arg0(name)
+        .args(arguments)
+        .env_clear()
+        .env("KUBECONFIG", "/nonexistent/kubeconfig");
+    command
+}
+
+#[test]
+fn the_name_of_the_program_selects_the_plugin() {
+    let cases: [(&str, &[&str], &str); 6] = [
+        ("/bin/kubectl-cairn", &["--help"], "Usage: kubectl cairn"),
+        ("cairn-operator", &["kubectl", "--help"], "move-leader"),
+        (
+            "cairn-operator",
+            &["kubectl", "-n", "prod", "explain", "NoSpace"],
+            "What to do",
+        ),
+        ("kubectl-cairn", &["completion", "bash"], "move-leader"),
+        (
+            "kubectl_complete-cairn",
+            &["explain", "db", "QuorumL"],
+            "QuorumLost\n:4\n",
+        ),
+        // A failed lookup offers nothing.
+        ("kubectl_complete-cairn", &["status", ""], ":4\n"),
+    ];
+    for (name, arguments, expected) in cases {
+        let output = program(name, arguments).output().unwrap();
+        let is_expected = String::from_utf8_lossy(&output.stdout).contains(expected);
+        assert!(
+            is_expected && output.stderr.is_empty(),
+            "{arguments:?}: {output:?}"
+        );
+    }
+}
+
+#[test]
+fn a_closed_pipe_is_no_error() {
+    for arguments in [["explain", "Stalled"], ["completion", "zsh"]] {
+        let (reader, writer) = io::pipe().unwrap();
+        drop(reader);
+        let output = program("kubectl-cairn", &arguments)
+            .stdout(writer)
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success() && output.stderr.is_empty(),
+            "{output:?}"
+        );
+    }
+}
+
+type Cluster = Arc<Mutex<Value>>;
+
+async fn read(State(cluster): State<Cluster>) -> Json<Value> {
+    Json(cluster.lock().unwrap().clone())
+}
+
+/// Another user changes the annotation just before the first patch arrives.
+async fn patch(State(cluster): State<Cluster>, body: String) -> (StatusCode, Json<Value>) {
+    let mut cluster = cluster.lock().unwrap();
+    let metadata = &mut cluster["metadata"];
+    if metadata["resourceVersion"] == "1" {
+        metadata["resourceVersion"] = json!("2");
+        metadata["annotations"] = json!({ "cairn.dev/replace": "db-0" });
+    }
+    let patch = &serde_json::from_str::<Value>(&body).unwrap()["metadata"];
+    let version = &patch["resourceVersion"];
+    if !version.is_null() && *version != metadata["resourceVersion"] {
+        let status = json!({
+            "kind": "Status", "status": "Failure", "reason": "Conflict", "code": 409,
+            "message": "the object has been modified",
+        });
+        return (StatusCode::CONFLICT, Json(status));
+    }
+    metadata["annotations"] = patch["annotations"].clone();
+    (StatusCode::OK, Json(cluster.clone()))
+}
+
+#[tokio::test]
+async fn a_concurrent_change_of_a_list_is_kept() {
+    let member = json!({ "name": "db-1", "podName": "db-1-0", "role": "Voter", "phase": "Ready" });
+    let cluster = Arc::new(Mutex::new(json!({
+        "apiVersion": "cairn.dev/v1alpha1", "kind": "EtcdCluster",
+        "metadata": { "name": "db", "namespace": "prod", "resourceVersion": "1" },
+        "spec": {}, "status": { "members": [member] },
+    })));
+    let path = "/apis/cairn.dev/v1alpha1/namespaces/prod/etcdclusters/db";
+    let router = Router::new()
+        .route(path, get(read).patch(patch))
+        .with_state(cluster.clone());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let server = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move { axum::serve(listener, router).await });
+
+    let kubeconfig = tempfile::NamedTempFile::new().unwrap();
+    let config = json!({
+        "apiVersion": "v1", "kind": "Config",
+        "clusters": [{ "name": "test", "cluster": { "server": server } }],
+        "users": [{ "name": "test", "user": {} }],
+        "contexts": [
+            { "name": "test", "context": { "cluster": "test", "user": "test", "namespace": "prod" } },
+        ],
+    });
+    fs::write(&kubeconfig, config.to_string()).unwrap();
+    let mut command = program(
+        "kubectl-cairn",
+        &["replace", "db", "db-1-0", "--context=test"],
+    );
+    command.arg("--kubeconfig").arg(kubeconfig.path());
+    let output = Command::from(command).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let annotations = &cluster.lock().unwrap()["metadata"]["annotations"];
+    assert_eq!(annotations["cairn.dev/replace"], "db-0,db-1");
+}
