@@ -42,7 +42,7 @@ const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Timeout for hashing all keys of a member.
 const HASH_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Metadata key in Cairn's status response: the last log entry (`server/api/src/maintenance.rs`).
-const LAST_ENTRY: &str = "cairn-last-entry";
+pub const LAST_ENTRY: &str = "cairn-last-entry";
 /// Metadata key in Cairn's status response: free disk space and the space that a snapshot needs, in bytes.
 const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
 

@@ -44,7 +44,7 @@ pub use begin::record;
 pub use certificates::condition as certificates_condition;
 pub use facts::{Facts, quorum};
 pub use leave::{departing_members, leaving_member};
-pub use recover::recovery_message;
+pub use recover::{hash_recovery_request, recovery_message};
 pub use restore::is_restoring;
 pub use roll::{UpdateState, pod_creation_failure, update_state};
 pub use step::Step;

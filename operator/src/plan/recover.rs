@@ -81,7 +81,7 @@ pub(super) fn record_recovery_state(facts: &Facts<'_>, status: &mut EtcdClusterS
         state.request = None;
     }
     if seen.list.is_some() {
-        state.request = asked.map(|text| hash(text));
+        state.request = asked.map(|text| hash_recovery_request(text));
         state.last_seen = None;
     } else if state.last_seen.is_none() && !seen.spec.hibernated {
         state.last_seen.clone_from(&seen.last_seen);
@@ -89,7 +89,8 @@ pub(super) fn record_recovery_state(facts: &Facts<'_>, status: &mut EtcdClusterS
     status.recovery = Some(state).filter(|state| *state != RecoveryStatus::default());
 }
 
-fn hash(text: &str) -> String {
+/// What `status.recovery.request` has for a value of the annotation.
+pub fn hash_recovery_request(text: &str) -> String {
     ::hex::encode(&Sha256::digest(text.as_bytes())[..8])
 }
 
@@ -165,7 +166,7 @@ pub(super) fn report_stale_recovery(facts: &Facts<'_>) -> Option<Verdict> {
 /// Whether the annotation was already set while the cluster had a quorum.
 fn is_stale(facts: &Facts<'_>, text: &str) -> bool {
     let state = facts.seen.status.recovery.as_ref();
-    state.is_some_and(|state| state.request.as_ref() == Some(&hash(text)))
+    state.is_some_and(|state| state.request.as_ref() == Some(&hash_recovery_request(text)))
 }
 
 /// Reads the request from the annotation. Without one, a member whose record already says `force-new` continues its

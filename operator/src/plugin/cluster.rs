@@ -7,7 +7,6 @@ use crds::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
-use serde_json::json;
 
 use super::cli::Ca;
 
@@ -76,9 +75,10 @@ impl ClusterExt for EtcdCluster {
     }
 
     fn has_external_ca(&self, ca: Ca) -> bool {
-        let tls = json!(self.spec.tls);
-        let mut fields = tls[ca.name()].as_object().into_iter().flatten();
-        fields.any(|(key, value)| key.to_lowercase().ends_with("secretref") && !value.is_null())
+        match ca {
+            Ca::Client => self.spec.tls.client.secrets().is_some(),
+            Ca::Peer => self.spec.tls.peer.secret_ref.is_some(),
+        }
     }
 
     fn list_annotation(&self, key: &str) -> Vec<String> {

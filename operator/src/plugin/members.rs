@@ -9,7 +9,7 @@ use crds::{
 };
 use futures::future::join_all;
 use kube::ResourceExt;
-use operator::{names::Names, pki::reach::secured};
+use operator::{etcd::LAST_ENTRY, names::Names, pki::reach::secured};
 use proto::etcdserverpb::{
     MoveLeaderRequest, StatusRequest, maintenance_client::MaintenanceClient,
 };
@@ -27,8 +27,6 @@ use super::{
 /// It includes the start of kubectl. A pod on an unreachable node takes all of it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The header in which Cairn reports its last log entry, as `TERM/INDEX`.
-const LAST_ENTRY_HEADER: &str = "cairn-last-entry";
 
 /// What a member reports about itself.
 #[derive(Clone, Debug, Default)]
@@ -119,13 +117,10 @@ impl Connection {
             .status(StatusRequest::default())
             .await
             .map_err(|status| anyhow!("{}", status.message()))?;
-        let last_entry = response
-            .metadata()
-            .get(LAST_ENTRY_HEADER)
-            .and_then(|value| {
-                let (term, index) = value.to_str().ok()?.split_once('/')?;
-                term.parse().ok().zip(index.parse().ok())
-            });
+        let last_entry = response.metadata().get(LAST_ENTRY).and_then(|value| {
+            let (term, index) = value.to_str().ok()?.split_once('/')?;
+            term.parse().ok().zip(index.parse().ok())
+        });
         let status = response.into_inner();
         let header = status.header.context("the response has no header")?;
         let bytes = |size: i64| u64::try_from(size).unwrap_or_default();

@@ -6,9 +6,11 @@ use crds::{
     status::{MemberPhase, MemberStatus, Role, condition::AVAILABLE},
 };
 use kube::ResourceExt;
-use operator::names::{FENCE, RECOVER};
+use operator::{
+    names::{FENCE, RECOVER},
+    plan::hash_recovery_request,
+};
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
 use super::{
     changes::{Change, annotate},
@@ -159,7 +161,9 @@ impl Recovery {
         let mut value = request.to_string();
         // The operator ignores the value that the annotation had while there was a quorum. A space makes it a new one.
         let recovery = cluster.status.as_ref().and_then(|it| it.recovery.as_ref());
-        if recovery.and_then(|recovery| recovery.request.as_ref()) == Some(&hash(&value)) {
+        if recovery.and_then(|recovery| recovery.request.as_ref())
+            == Some(&hash_recovery_request(&value))
+        {
             value.push(' ');
         }
         Ok(Change {
@@ -168,11 +172,6 @@ impl Recovery {
             goal: Some(Goal::Recovered),
         })
     }
-}
-
-/// As in `status.recovery.request`.
-fn hash(value: &str) -> String {
-    hex::encode(&Sha256::digest(value.as_bytes())[..8])
 }
 
 pub fn cancel(cluster: &EtcdCluster) -> Change {
@@ -260,7 +259,8 @@ mod tests {
         let old = value(&recovery, &without_quorum());
         let mut cluster = annotated(without_quorum(), RECOVER, &old);
         assert_eq!(recovery.to_change(&cluster).unwrap().patch, None);
-        status_mut(&mut cluster).recovery = from_value(json!({ "request": hash(&old) })).unwrap();
+        status_mut(&mut cluster).recovery =
+            from_value(json!({ "request": hash_recovery_request(&old) })).unwrap();
         assert_eq!(value(&recovery, &cluster), format!("{old} "));
     }
 }
