@@ -551,7 +551,7 @@ mod tests {
             (&["restore", "--archive=/a"], "--data-dir"),
             (
                 &["restore", "--archive=/a", "--data-dir=d", "--snapshot=s"],
-                "together",
+                "mutually exclusive",
             ),
             (&["run", "--archive=/a", "--base-interval=1s"], "a minute"),
             (&["run", "--archive=/a", "--cert=c"], "--key"),
