@@ -1,11 +1,11 @@
-//! `make demo`: the one thread through everything, for a person who watches. A Kubernetes of three
-//! nodes, the operator by helm, a cluster of three members used by etcdctl, and its leader's pod
-//! deleted while somebody writes. Each step checks what it shows; `tests/` go further.
+//! `make demo`: three members on loopback, then a Kubernetes of three nodes, the operator by helm, a cluster that etcdctl
+//! uses, and a failover under writes. Each step checks what it shows; `tests/` go further.
 //!
-//! Start reading at `run`. `show` is what it looks like, `writer` the program that writes.
+//! Start reading at `run`. `show` prints the steps, and `writer` has the client's pod.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod local;
 mod show;
 mod writer;
 
@@ -27,7 +27,7 @@ use crate::{show::Step, writer::Writes};
 
 /// Nodes of the Kubernetes, and members of the cluster.
 const THREE: usize = 3;
-/// Where the cluster lives. Deleted and made anew by each run.
+/// Where the cluster lives. Each run recreates it.
 const NAMESPACE: &str = "demo";
 /// The cluster.
 const CLUSTER: &str = "my-etcd";
@@ -35,7 +35,7 @@ const CLUSTER: &str = "my-etcd";
 const OPERATOR_NAMESPACE: &str = "cairn-system";
 /// The operator's release.
 const RELEASE: &str = "cairn-operator";
-/// Where our images are said to come from.
+/// The registry in the names of our images.
 const REGISTRY: &str = "cairn.test";
 
 /// How long all nodes may take to be ready in a Kubernetes that runs already.
@@ -44,10 +44,10 @@ const NODES_READY: Duration = Duration::from_secs(60);
 const CLUSTER_READY: Duration = Duration::from_secs(300);
 /// How long a pod of ours may take.
 const POD_READY: Duration = Duration::from_secs(120);
-/// How long members may take to hold the same.
+/// How long members may take to have the same data.
 const EQUAL: Duration = Duration::from_secs(60);
-/// Pause between two looks at a cluster that changes.
-const LOOK: Duration = Duration::from_millis(300);
+/// Pause between two reads of the status.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Writes that are acknowledged before the leader's pod goes, and again after it is back.
 const WRITES: usize = 100;
 
@@ -59,7 +59,9 @@ fn main() -> ExitCode {
         }
         Err(error) => {
             eprintln!("\ndemo failed: {error:#}");
-            eprintln!("What runs stays for a look; `make demo-down` removes all of it.");
+            eprintln!(
+                "Kubernetes keeps running, so that you can inspect it; `make demo-down` removes all of it."
+            );
             ExitCode::FAILURE
         }
     }
@@ -67,6 +69,7 @@ fn main() -> ExitCode {
 
 fn run() -> Result<String> {
     let began = Instant::now();
+    let _members = local::start_members()?;
     let demo = Demo {
         kubernetes: kubernetes()?,
     };
@@ -82,7 +85,10 @@ fn run() -> Result<String> {
 
 /// The Kubernetes that runs already, or a new one.
 fn kubernetes() -> Result<Kubernetes> {
-    let step = Step::begin("Kubernetes: three nodes, whose objects lie in a Cairn server");
+    let step = Step::begin(
+        "Kubernetes: three nodes, with a Cairn server as their store",
+        10,
+    );
     if let Ok(running) = Kubernetes::attach() {
         let nodes = running.nodes()?;
         ensure!(
@@ -96,7 +102,8 @@ fn kubernetes() -> Result<Kubernetes> {
             Ok(ready.iter().all(|&ready| ready).then_some(()))
         };
         let waited = running.wait_for("all nodes to be ready", NODES_READY, all_ready);
-        waited.context("the Kubernetes that runs already is not well: `make k8s-down` ends it")?;
+        waited
+            .context("the Kubernetes that runs already is not healthy: `make k8s-down` ends it")?;
         step.end("it runs already");
         return Ok(running);
     }
@@ -109,10 +116,10 @@ fn kubernetes() -> Result<Kubernetes> {
     let mut hints = false;
     for line in BufReader::new(output).lines() {
         let line = line?;
-        // What comes then is for who started it by hand.
+        // The remaining lines are hints for `make k8s-up`.
         hints = hints || line.starts_with("Kubernetes is up");
         if !hints {
-            step.say(&line);
+            step.report(&line);
         }
     }
     ensure!(child.wait()?.success(), "Kubernetes did not start");
@@ -126,9 +133,9 @@ fn sibling(name: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(name))
 }
 
-/// What goes by in a cluster's status.
+/// The parts of a cluster's status that the demo shows.
 #[derive(PartialEq, Eq)]
-struct Seen {
+struct ClusterState {
     ready: bool,
     leader: Option<String>,
     line: String,
@@ -141,27 +148,30 @@ struct Demo {
 
 impl Demo {
     fn images(&self) -> Result<()> {
-        let step = Step::begin("Images: cairn, cairn-operator and etcdctl, in every node");
+        let step = Step::begin(
+            "Images: cairn, cairn-operator and etcdctl, in every node",
+            1,
+        );
         let images: [Image; 3] = [
             k8s::cairn(&sibling("cairn")?)?,
             k8s::operator(&sibling("cairn-operator")?)?,
             k8s::tools(&e2e::tool("etcdctl"))?,
         ];
         for image in images {
-            step.say(&self.kubernetes.load_image(&image)?);
+            step.report(&self.kubernetes.load_image(&image)?);
         }
         step.end("loaded");
         Ok(())
     }
 
     fn operator(&self) -> Result<()> {
-        let step = Step::begin("Operator: helm install");
+        let step = Step::begin("Operator: helm install", 2);
         self.remove_half_installed()?;
         let chart = e2e::root().join("charts/cairn-operator");
         let chart = chart
             .to_str()
             .context("the path of the charts is not UTF-8")?;
-        // An image that was built anew under the same tag is run anew.
+        // A rebuilt image has the same tag, so an annotation restarts the pod.
         let image = digest(&sibling("cairn-operator")?)?;
         let settings = format!(
             "image.registry={REGISTRY},serverImage.registry={REGISTRY},\
@@ -183,7 +193,7 @@ impl Demo {
         ];
         let installed = self.kubernetes.helm(&words);
         installed.with_context(|| {
-            self.look(
+            self.diagnose(
                 "the operator's log",
                 &[
                     "logs",
@@ -214,7 +224,7 @@ impl Demo {
     }
 
     fn cluster(&self) -> Result<()> {
-        let step = Step::begin("Cluster: kubectl apply, three members");
+        let step = Step::begin("Cluster: kubectl apply, three members", 1);
         let words = [
             "delete",
             "namespace",
@@ -224,12 +234,12 @@ impl Demo {
         ];
         let removed = self.kubernetes.must(&words)?;
         if !removed.is_empty() {
-            step.say("that of an earlier run is gone");
+            step.report("deleted the cluster of an earlier run");
         }
         step.quote(MANIFEST.trim_start());
         self.kubernetes.apply(MANIFEST)?;
         self.wait_ready(&step)?;
-        step.run(
+        step.show_command(
             "kubectl -n demo get etcd",
             &self.kubernetes.must(&["get", "etcd", "-n", NAMESPACE])?,
         );
@@ -237,39 +247,39 @@ impl Demo {
         Ok(())
     }
 
-    /// Waits until the cluster says that it is, and shows each change on the way.
+    /// Waits until the cluster is Ready, and shows each change of its status.
     fn wait_ready(&self, step: &Step) -> Result<()> {
         let began = Instant::now();
         let mut shown = String::new();
         loop {
-            let seen = self.seen()?;
-            if seen.line != shown {
-                step.say(&seen.line);
-                shown.clone_from(&seen.line);
+            let state = self.read_state()?;
+            if state.line != shown {
+                step.report(&state.line);
+                shown.clone_from(&state.line);
             }
-            if seen.ready {
+            if state.ready {
                 return Ok(());
             }
-            let failed = match seen.stalled {
+            let failed = match state.stalled {
                 Some(reason) => reason,
                 None if began.elapsed() > CLUSTER_READY => {
                     format!("not Ready after {} s: {shown}", CLUSTER_READY.as_secs())
                 }
                 None => {
-                    std::thread::sleep(LOOK);
+                    std::thread::sleep(POLL_INTERVAL);
                     continue;
                 }
             };
-            let described = self.look(
+            let described = self.diagnose(
                 "kubectl says",
                 &["describe", "etcd", "-n", NAMESPACE, CLUSTER],
             );
-            let pods = self.look("its pods", &["get", "pods", "-n", NAMESPACE, "-o", "wide"]);
+            let pods = self.diagnose("its pods", &["get", "pods", "-n", NAMESPACE, "-o", "wide"]);
             bail!("{failed}\n{described}\n{pods}");
         }
     }
 
-    fn seen(&self) -> Result<Seen> {
+    fn read_state(&self) -> Result<ClusterState> {
         let object = self.kubernetes.get(&["etcd", CLUSTER, "-n", NAMESPACE])?;
         let status = &object["status"];
         let text = |value: &Value| value.as_str().map(str::to_owned);
@@ -284,13 +294,13 @@ impl Demo {
         let current = status["observedGeneration"] == object["metadata"]["generation"];
         let stalled =
             condition(status, "Stalled").filter(|condition| condition["status"] == "True");
-        Ok(Seen {
+        Ok(ClusterState {
             ready: current
                 && condition(status, "Ready").is_some_and(|ready| ready["status"] == "True"),
             leader: text(&status["leader"]),
             line: format!(
                 "{:<11} {:<4} {}",
-                text(&status["phase"]).unwrap_or_else(|| "asked for".into()),
+                text(&status["phase"]).unwrap_or_else(|| "Pending".into()),
                 text(&status["ready"]).unwrap_or_default(),
                 members.join("   "),
             ),
@@ -306,7 +316,7 @@ impl Demo {
     }
 
     fn put_and_get(&self) -> Result<()> {
-        let step = Step::begin("etcdctl, in a pod, through the Service my-etcd-client");
+        let step = Step::begin("etcdctl, in a pod, through the Service my-etcd-client", 1);
         let client = writer::pod("client", "while [ ! -e /tmp/stop ]; do sleep 1; done", None);
         self.kubernetes.apply(&client)?;
         self.kubernetes.wait_pod(NAMESPACE, "client", POD_READY)?;
@@ -314,11 +324,11 @@ impl Demo {
             (["etcdctl", "put", "greeting", "hello"].as_slice(), "OK"),
             (&["etcdctl", "get", "greeting"], "greeting\nhello"),
         ] {
-            let said = self.client(words)?;
-            step.run(&words.join(" "), &said);
+            let output = self.client(words)?;
+            step.show_command(&words.join(" "), &output);
             ensure!(
-                said.trim() == expected,
-                "{words:?} said {said:?}, not {expected:?}"
+                output.trim() == expected,
+                "{words:?} printed {output:?}, not {expected:?}"
             );
         }
         step.end("written and read");
@@ -326,48 +336,56 @@ impl Demo {
     }
 
     fn lose_the_leader(&self) -> Result<String> {
-        let step = Step::begin("A loss: the leader's pod is deleted while somebody writes");
+        let step = Step::begin(
+            "Failover: the leader's pod is deleted while a client writes",
+            1,
+        );
         let pod = writer::pod("writer", writer::SCRIPT, Some(writer::LIMIT));
         self.kubernetes.apply(&pod)?;
         let before = self.wait_writes(WRITES)?;
-        step.say(&format!(
+        step.report(&format!(
             "{} writes acknowledged, each by its own etcdctl",
             before.acknowledged.len()
         ));
 
-        let leader = self.seen()?.leader.context("the status names no leader")?;
+        let leader = self
+            .read_state()?
+            .leader
+            .context("the status names no leader")?;
         let pod = format!("{leader}-0");
         let uid = self
             .pod_uid(&pod)?
             .with_context(|| format!("there is no pod {pod}"))?;
         self.kubernetes
             .must(&["delete", "pod", "-n", NAMESPACE, &pod, "--wait=false"])?;
-        step.say(&format!("kubectl delete pod {pod}, which led"));
+        step.report(&format!("kubectl delete pod {pod}, the leader"));
         let deleted = Instant::now();
         self.kubernetes
-            .wait_for("the deleted pod to be made anew", POD_READY, || {
+            .wait_for("the deleted pod to be recreated", POD_READY, || {
                 Ok(self.pod_uid(&pod)?.filter(|new| *new != uid).map(|_| ()))
             })?;
         self.kubernetes.wait_pod(NAMESPACE, &pod, POD_READY)?;
         let back = deleted.elapsed().as_secs();
-        step.say(&format!("{pod} is back with its data after {back} s"));
+        step.report(&format!("{pod} is back with its data after {back} s"));
         self.wait_ready(&step)?;
         let after = self.writes()?.acknowledged.len();
         self.wait_writes(after + WRITES)?;
 
         let writes = self.end_writer()?;
-        step.say(&writes.to_string());
+        step.report(&writes.to_string());
         let lost = self.lost(&writes.acknowledged)?;
         ensure!(
             lost.is_empty(),
             "these acknowledged writes are lost: {lost:?}"
         );
         let count = writes.acknowledged.len();
-        step.say(&format!(
+        step.report(&format!(
             "all {count} acknowledged writes read back, value by value"
         ));
         let hash = self.wait_equal()?;
-        step.say(&format!("all three members hold the same: hash {hash}"));
+        step.report(&format!(
+            "all three members have the same data: hash {hash}"
+        ));
         step.end("nothing was lost");
         Ok(format!(
             "three members, {count} acknowledged writes, none lost when the leader's pod was deleted"
@@ -391,12 +409,12 @@ impl Demo {
     }
 
     fn writes(&self) -> Result<Writes> {
-        let said = self
+        let output = self
             .kubernetes
             .kubectl(&["logs", "-n", NAMESPACE, "writer"])?;
         // Before it runs it has no log.
-        Ok(if said.ok {
-            Writes::read(&said.stdout)?
+        Ok(if output.ok {
+            Writes::read(&output.stdout)?
         } else {
             Writes::default()
         })
@@ -439,8 +457,8 @@ impl Demo {
 
     /// The acknowledged writes that the cluster does not have, or has with another value.
     fn lost(&self, acknowledged: &BTreeSet<u64>) -> Result<Vec<u64>> {
-        let said = self.client(&["etcdctl", "get", "--prefix", writer::PREFIX])?;
-        let lines: Vec<&str> = said.lines().collect();
+        let output = self.client(&["etcdctl", "get", "--prefix", writer::PREFIX])?;
+        let lines: Vec<&str> = output.lines().collect();
         let found: BTreeSet<u64> = lines
             .chunks(2)
             .filter_map(|pair| {
@@ -477,8 +495,8 @@ impl Demo {
             })
     }
 
-    /// What kubectl says, for an error.
-    fn look(&self, what: &str, words: &[&str]) -> String {
+    /// kubectl's output, as context for an error.
+    fn diagnose(&self, what: &str, words: &[&str]) -> String {
         match self.kubernetes.kubectl(words) {
             Ok(output) => format!("{what}:\n{}{}", output.stdout, output.stderr),
             Err(error) => format!("{what}: {error:#}"),

@@ -6,33 +6,42 @@ use std::{
     time::Instant,
 };
 
-/// A step that is under way.
+/// Minutes of all steps in a first run on two cores.
+const FIRST_RUN_MINUTES: u32 = 17;
+
+/// A step in progress.
 pub struct Step {
     began: Instant,
 }
 
 impl Step {
-    /// Says what comes next.
-    pub fn begin(what: &str) -> Self {
+    /// Announces a step that takes so many minutes in a first run on two cores.
+    pub fn begin(title: &str, minutes: u32) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(1);
-        println!("{}. {what}", NUMBER.fetch_add(1, Ordering::Relaxed));
+        static MINUTES_DONE: AtomicU32 = AtomicU32::new(0);
+        let left =
+            FIRST_RUN_MINUTES.saturating_sub(MINUTES_DONE.fetch_add(minutes, Ordering::Relaxed));
+        println!(
+            "{}. {title} (in a first run: about {minutes} of the remaining {left} min)",
+            NUMBER.fetch_add(1, Ordering::Relaxed)
+        );
         Self {
             began: Instant::now(),
         }
     }
 
-    /// Says what happens.
-    pub fn say(&self, what: &str) {
+    /// Prints one line of progress.
+    pub fn report(&self, line: &str) {
         println!(
             "   {:>4} s  {}",
             self.began.elapsed().as_secs(),
-            what.trim_end()
+            line.trim_end()
         );
     }
 
     /// Shows a command and what it printed.
-    pub fn run(&self, command: &str, output: &str) {
-        self.say(&format!("$ {command}"));
+    pub fn show_command(&self, command: &str, output: &str) {
+        self.report(&format!("$ {command}"));
         self.quote(output);
     }
 
@@ -43,9 +52,9 @@ impl Step {
         }
     }
 
-    /// Says how it ended.
+    /// Prints the result.
     pub fn end(self, how: &str) {
-        self.say(how);
+        self.report(how);
         println!();
     }
 }

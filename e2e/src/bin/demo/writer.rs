@@ -1,4 +1,4 @@
-//! The pods that stand for users: one that waits for commands, and one that writes and says for
+//! The pods that stand for users: one that waits for commands, and one that writes and prints for
 //! each write whether it was acknowledged.
 
 use std::{collections::BTreeSet, fmt};
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 /// What the keys of the writer begin with.
 pub const PREFIX: &str = "writes/";
-/// How long the writer may run, in seconds: also when nobody stops it.
+/// How long the writer may run, in seconds: also when the demo does not stop it.
 pub const LIMIT: u32 = 900;
 
 /// Writes one key after the other, each by a program of its own, and prints for each what became
@@ -41,7 +41,7 @@ impl Writes {
         for line in whole.lines() {
             let words: Vec<&str> = line.split(' ').collect();
             let [word, number, now] = words[..] else {
-                anyhow::bail!("the writer said {line:?}");
+                anyhow::bail!("the writer printed {line:?}");
             };
             if word != "acknowledged" {
                 writes.refused += 1;
