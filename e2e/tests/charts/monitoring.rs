@@ -437,11 +437,7 @@ fn the_dashboard_counts_clusters_by_what_their_conditions_say() {
     let board = root().join(OPERATOR).join("files/dashboards/clusters.json");
     let board: Value = serde_json::from_str(&fs::read_to_string(board).unwrap()).unwrap();
     let panels = board["panels"].as_array().unwrap();
-    let titles = [
-        "Without a quorum",
-        "Stalled",
-        "With a missing member",
-    ];
+    let titles = ["Without a quorum", "Stalled", "With a missing member"];
     // A rule that always fires reports the value of a panel.
     let rules_of = titles.map(|title| {
         let panel = panels.iter().find(|panel| panel["title"] == title);
