@@ -10,8 +10,8 @@ export ROCKSDB_LIB_DIR := $(ROCKSDB)
 export ROCKSDB_STATIC := 1
 
 # Pinned, built from the package registry once for each machine.
-CARGO_DENY_VERSION := 0.20.2
-CARGO_DENY := $(CACHE)/tools/cargo-deny-$(CARGO_DENY_VERSION)/bin/cargo-deny
+CARGO_DENY := $(CACHE)/tools/cargo-deny-0.20.2/bin/cargo-deny
+CARGO_SBOM := $(CACHE)/tools/cargo-sbom-0.10.0/bin/cargo-sbom
 
 # What the build needs beyond Rust, Go, make and git: RocksDB's C++ compiler and the library that reads its headers; for the client
 # etcd-client, which tests run, the compiler of its protocol. Then what the Kubernetes of tests and demo is made of beside its Go
@@ -62,7 +62,7 @@ $(ROCKSDB)/librocksdb.a: | deps
 	mv $@.part $@
 
 .PHONY: lint
-lint: deps $(ROCKSDB)/librocksdb.a $(CARGO_DENY) ## Formatting, clippy, vet, licenses, bans and sources of the dependencies.
+lint: deps $(ROCKSDB)/librocksdb.a $(CARGO_DENY) ## Formatting, wording, clippy, vet; licenses, bans, sources and advisories of the dependencies.
 	cargo fmt --all --check
 	@unformatted=$$(gofmt -l e2e); if [ -n "$$unformatted" ]; then echo "gofmt these:" $$unformatted; exit 1; fi
 	cd e2e && go vet ./... && go mod tidy -diff
@@ -70,12 +70,14 @@ lint: deps $(ROCKSDB)/librocksdb.a $(CARGO_DENY) ## Formatting, clippy, vet, lic
 	cd e2e/s3 && go mod tidy -diff
 	cd e2e/suite && go mod tidy -diff
 	cd e2e/rules && go vet . && go mod tidy -diff
+	.ci/words
+	.ci/advisories check
 	$(CARGO_DENY) --locked check bans licenses sources
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 
 .PHONY: advisories
-advisories: $(CARGO_DENY) ## Look for known faults of the dependencies in RustSec's database, which is fetched from GitHub.
-	$(CARGO_DENY) --locked check advisories
+advisories: $(CARGO_DENY) ## Compare the dependencies with RustSec's database, which is fetched from GitHub, and record that for `make lint`.
+	.ci/advisories refresh $(CARGO_DENY)
 
 .PHONY: build
 build: deps $(ROCKSDB)/librocksdb.a ## Build all programs, quickly; the last line says where the server is. `make release` builds what people run.
@@ -104,6 +106,12 @@ run: build ## Start a server on port 2379 with its data in default.etcd.
 images: build release ## Make the OCI archives of server, operator and test tools; no container engine is needed.
 	CAIRN_PROGRAMS=$(RELEASE) $(K8S) images $(CACHE)/images
 
+# As in: make dist REPOSITORY=https://github.com/OWNER/cairn SIGNING_KEY=~/.ssh/release
+DIST := $(CACHE)/dist
+.PHONY: dist
+dist: build release $(CARGO_SBOM) ## Write a signed release for this architecture to DIST: packages, images, charts, SBOMs and checksums.
+	PROGRAMS=$(RELEASE) TOOLS=$(PROGRAMS) CARGO_SBOM=$(CARGO_SBOM) .ci/dist $(DIST)
+
 .PHONY: k8s-up
 k8s-up: build ## Start a Kubernetes of NODES=1 or 3 on STORE=cairn or etcd, in namespaces of its own (needs root).
 	$(K8S) up --nodes $(NODES) --store $(STORE)
@@ -113,7 +121,10 @@ k8s-down: ## End it and remove all of it.
 	@if [ -x $(K8S) ]; then $(K8S) down; else echo "nothing was built, so nothing runs"; fi
 
 .PHONY: demo
-demo: build ## Watch it: a Kubernetes of three nodes, the operator, a cluster of three, its leader lost (minutes; much longer the first time).
+demo: ## Watch it: three servers, then a Kubernetes of three nodes, the operator, and a cluster that loses its leader.
+	@echo "The first demo takes about 40 minutes on two cores, nearly all of it for builds. Later ones take about three."
+	@echo "0. Build RocksDB and Cairn (in a first run: about 23 of the remaining 40 min)"
+	@$(MAKE) --no-print-directory build
 	@$(PROGRAMS)/demo
 
 .PHONY: demo-down
@@ -155,6 +166,12 @@ bench: bench-client ## Measure Cairn beside real etcd, in turns, in one run (abo
 bench-foreign: export CAIRN_PROGRAMS = $(RELEASE)
 bench-foreign: bench-client ## The same with the load generator of etcd's own project, as a cross-check (about three minutes).
 	$(PROGRAMS)/bench --foreign --rounds 3 $(subst -cores,-cores-foreign,$(BENCH))
+
+.PHONY: pictures
+pictures: export CAIRN_PROGRAMS = $(RELEASE)
+pictures: bench-client ## Draw the pictures of docs/performance.md: the figures of `make bench`, a failover and a rolling restart (needs gnuplot).
+	$(PROGRAMS)/bench --timelines $(CACHE)/timelines
+	gnuplot -e 'timelines = "$(CACHE)/timelines"; figures = "e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt"' docs/pictures/draw.gnuplot
 
 # As in: make scale SCALE=--quick
 SCALE := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores-scale.txt
@@ -228,6 +245,7 @@ fuzz: deps $(ROCKSDB)/librocksdb.a ## Give arbitrary bytes to parsers, guided by
 		rmdir --ignore-fail-on-non-empty server/fuzz/found/$$target server/fuzz/found; \
 	done
 
-$(CARGO_DENY):
-	CARGO_TARGET_DIR=$(CACHE)/tools/target cargo install --locked --quiet --debug --root $(CACHE)/tools/cargo-deny-$(CARGO_DENY_VERSION) \
-		cargo-deny@$(CARGO_DENY_VERSION)
+# The folder of a tool is named after it and its version.
+$(CARGO_DENY) $(CARGO_SBOM): ROOT = $(abspath $@/../..)
+$(CARGO_DENY) $(CARGO_SBOM):
+	CARGO_TARGET_DIR=$(CACHE)/tools/target cargo install --locked --quiet --debug --root $(ROOT) $(@F)@$(lastword $(subst -, ,$(ROOT)))

@@ -76,6 +76,8 @@ enum Command {
         /// Only these: cairn, cairn-operator, tools.
         only: Vec<String>,
     },
+    /// Build the pinned helm, and print its path.
+    BuildHelm,
     #[command(hide = true)]
     Supervise {
         #[arg(long)]
@@ -130,6 +132,7 @@ fn run(command: Command) -> Result<()> {
         Command::Crash { node } => Kubernetes::attach()?.crash_node(node),
         Command::Return { node } => Kubernetes::attach()?.return_node(node),
         Command::Images { folder, only } => images(&folder, &only),
+        Command::BuildHelm => k8s::helm().map(|path| println!("{}", path.display())),
         Command::Supervise {
             dir,
             nodes,

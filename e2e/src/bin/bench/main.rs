@@ -5,6 +5,7 @@
 //! Start reading here, then `work.rs` (the workloads), `side.rs` (the servers) and `report.rs` (the table and the
 //! limits). `foreign.rs` is the cross-check with etcd's own load generator: `bench --foreign`. `scale.rs` measures how
 //! Cairn scales: `bench --scale`. `backups.rs` measures backups and restores: `bench --backups 1000`.
+//! `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -13,6 +14,7 @@ mod foreign;
 mod report;
 mod scale;
 mod side;
+mod timelines;
 mod work;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
@@ -66,6 +68,9 @@ struct Arguments {
     /// Measure backups and restores instead, on a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     backups: Option<u64>,
+    /// Record the latencies of one client during a failover and a rolling restart instead, into this folder
+    #[arg(long, value_name = "FOLDER", exclusive = true)]
+    timelines: Option<PathBuf>,
     /// Save the report to this file
     #[arg(long)]
     keep: Option<PathBuf>,
@@ -248,6 +253,10 @@ async fn prepare(kind: Kind, stage: Stage) -> Side {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if let Some(folder) = &arguments.timelines {
+        timelines::record_all(folder).await;
+        return ExitCode::SUCCESS;
+    }
     let known = LINES.iter().map(|line| line.name).chain([RESTART]);
     let known: Vec<&str> = known.chain(foreign::names()).collect();
     if let Some(unknown) = arguments
