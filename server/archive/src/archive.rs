@@ -78,9 +78,8 @@ impl Listing {
     /// When the history began, in milliseconds since 1970. The log corrects an archiver whose clock was ahead.
     pub fn since(&self) -> i64 {
         let first = self.logs.iter().find(|log| log.until != 0);
-        first.map_or(self.history.created, |log| {
-            log.until.min(self.history.created)
-        })
+        let older = first.filter(|log| log.until < self.history.created);
+        older.map_or(self.history.created, |log| log.since)
     }
 
     /// The time of its last entries. Earlier objects can have later times, by a clock that was ahead.
