@@ -23,6 +23,8 @@ LANGUAGES := python3:python3 node:nodejs npm:npm javac:default-jdk-headless mvn:
 # What tests, lints and the demo are built with: the same packages and features each time, or cargo compiles dependencies again.
 export CARGO_FLAGS := --locked --workspace --all-features
 PROGRAMS := $(CARGO_TARGET_DIR)/debug
+# Tests switch on more features of tokio and kube. With one small test each build has them, or most crates would be compiled twice.
+AS_IN_TESTS := --test schema
 # What people run.
 RELEASE := $(CACHE)/release
 K8S := $(PROGRAMS)/k8s
@@ -61,15 +63,16 @@ $(ROCKSDB)/librocksdb.a: | deps
 	cp "$$(ls -t $(CACHE)/tools/target/debug/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
 	mv $@.part $@
 
+# go vet has the flags with which tests build the same packages, so that Go compiles them once.
 .PHONY: lint
 lint: deps $(ROCKSDB)/librocksdb.a $(CARGO_DENY) ## Formatting, wording, clippy, vet; licenses, bans, sources and advisories of the dependencies.
 	cargo fmt --all --check
 	@unformatted=$$(gofmt -l e2e); if [ -n "$$unformatted" ]; then echo "gofmt these:" $$unformatted; exit 1; fi
-	cd e2e && go vet ./... && go mod tidy -diff
+	cd e2e && go vet -trimpath ./... && go mod tidy -diff
 	cd e2e/etcd36 && go mod tidy -diff
 	cd e2e/s3 && go mod tidy -diff
 	cd e2e/suite && go mod tidy -diff
-	cd e2e/rules && go vet . && go mod tidy -diff
+	cd e2e/rules && go vet -trimpath '-gcflags=all=-dwarf=false -l' . && go mod tidy -diff
 	.ci/words
 	.ci/advisories check
 	$(CARGO_DENY) --locked check bans licenses sources
@@ -81,13 +84,8 @@ advisories: $(CARGO_DENY) ## Compare the dependencies with RustSec's database, w
 
 .PHONY: build
 build: deps $(ROCKSDB)/librocksdb.a ## Build all programs, quickly; the last line says where the server is. `make release` builds what people run.
-	cargo build $(CARGO_FLAGS)
+	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bins
 	@echo $(PROGRAMS)/cairn
-
-# The programs with the features that tests switch on in dependencies. After `build`, a test would compile most crates a second time.
-.PHONY: test-programs
-test-programs: deps $(ROCKSDB)/librocksdb.a
-	cargo build $(CARGO_FLAGS) --bins --test e2e_tests
 
 .PHONY: release
 release: deps $(ROCKSDB)/librocksdb.a ## Build server and operator as people run them: fast and small, their symbols in files beside them (ten minutes and more).
@@ -142,11 +140,11 @@ gate: lint
 # As in: make full SHARD='crash power'.
 SHARD :=
 .PHONY: full
-full: test-programs ## Run every other check that passes or fails, in shards (hours), or those that SHARD names; results go to e2e/full.txt.
+full: build ## Run every other check that passes or fails, in shards (hours), or those that SHARD names; results go to e2e/full.txt.
 	@.ci/full $(SHARD)
 
 .PHONY: e2e
-e2e: test-programs ## Run the tests of the tree whose names contain ONLY, as in: make e2e ONLY=tls::
+e2e: build ## Run the tests of the tree whose names contain ONLY, as in: make e2e ONLY=tls::
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- $(ONLY)
 
 # As in: make bench BENCH='--quick --only put-1,list-1000'
@@ -155,7 +153,7 @@ BENCH := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt
 .PHONY: bench-client
 bench-client: build release
 	@mkdir -p e2e/bench/results
-	cargo build $(CARGO_FLAGS) --bin bench --config profile.dev.package.e2e.opt-level=3
+	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin bench --config profile.dev.package.e2e.opt-level=3
 
 .PHONY: bench
 bench: export CAIRN_PROGRAMS = $(RELEASE)
@@ -195,35 +193,35 @@ etcd-suite: build ## Run all of etcd's own client suite on Cairn, in all cluster
 # Of `make crash`: rounds of faults; SEED=n says which ones.
 ROUNDS ?= 320
 .PHONY: crash
-crash: test-programs ## Kill, stop and fail three members under load, ROUNDS=320 times (about 15 minutes), and judge all that clients saw.
+crash: build ## Kill, stop and fail three members under load, ROUNDS=320 times (about 15 minutes), and judge all that clients saw.
 	CAIRN_ROUNDS=$(ROUNDS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture crash::
 
 # Of `make differential`; SEED=n says which ones.
 REQUESTS ?= 200000
 .PHONY: differential
-differential: test-programs ## Ask Cairn and real etcd the same, REQUESTS=200000 times and a tenth of it with users, and compare every answer.
+differential: build ## Ask Cairn and real etcd the same, REQUESTS=200000 times and a tenth of it with users, and compare every answer.
 	CAIRN_REQUESTS=$(REQUESTS) CAIRN_AUTH_REQUESTS=$$(($(REQUESTS) / 10)) CAIRN_SEED=$(or $(SEED),1) \
 		cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture differential:: auth::
 
 # Of `make power`, of each kind; SEED=n says what they leave.
 CUTS ?= 500
 .PHONY: power
-power: test-programs ## Cut the power of a member CUTS=500 times under load, and as often in the middle of an install, a takeover or an export (root).
+power: build ## Cut the power of a member CUTS=500 times under load, and as often in the middle of an install, a takeover or an export (root).
 	CAIRN_CUTS=$(CUTS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture --include-ignored power:: power_moves::
 
 # Of `make operator-faults`: lives of random events and faults; SEED=n says which ones. ONLY=certificates:: is a part of it.
 LIVES ?= 5000
 .PHONY: operator-faults
-operator-faults: test-programs ## Live through LIVES=5000 lives of a cluster in the operator's model, and through every scenario with faults at every call, then again at a real kube-apiserver (hours).
+operator-faults: build ## Live through LIVES=5000 lives of a cluster in the operator's model, and through every scenario with faults at every call, then again at a real kube-apiserver (hours).
 	CAIRN_LIVES=$(LIVES) CAIRN_SEED=$(or $(SEED),0) CAIRN_FAULTS=all \
 		cargo test $(CARGO_FLAGS) --test operator_tests -- --nocapture --include-ignored --skip cost:: model::$(ONLY)
 
 .PHONY: operator-e2e
-operator-e2e: test-programs ## What takes long on a real Kubernetes: nodes that crash, are cut off or never come back, disks, full and damaged data, certificates, the chart before (an hour, root).
+operator-e2e: build ## What takes long on a real Kubernetes: nodes that crash, are cut off or never come back, disks, full and damaged data, certificates, the chart before (an hour, root).
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture --test-threads=1 operator::
 
 .PHONY: operator-cost
-operator-cost: test-programs ## Measure the operator's memory and requests with 200 clusters in the model and 20 at a real API server (eight minutes, root).
+operator-cost: build ## Measure the operator's memory and requests with 200 clusters in the model and 20 at a real API server (eight minutes, root).
 	cargo test $(CARGO_FLAGS) --test operator_tests -- --ignored --nocapture --test-threads=1 cost::
 
 # Of `make fuzz`: which parsers (all when none is named), and seconds for each.

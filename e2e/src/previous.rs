@@ -62,6 +62,9 @@ impl Release {
             target_folder()
         };
         let built = folder.join(&new_name);
+        // Tests that need it at the same time would each compile it, one after the other.
+        let lock = fs::File::create(target_folder().join("previous.lock")).unwrap();
+        lock.lock().unwrap();
         if built.exists() {
             return Some(built);
         }
@@ -93,7 +96,12 @@ impl Release {
         // Not locked: the lock file has the versions that were just changed.
         let status = Command::new("cargo")
             .args(["build", "--workspace", "--all-features", "--bin", &new_name])
-            .args(for_speed.then_some("--release"))
+            // With a test, dependencies have the features that the gate has compiled them with.
+            .arg(if for_speed {
+                "--release"
+            } else {
+                "--test=schema"
+            })
             .current_dir(tree.path())
             .env("CARGO_TARGET_DIR", target_folder().parent().unwrap())
             // The gate sets it to time tests. Here it would recompile all dependencies.
