@@ -566,7 +566,8 @@ fn systemd_is_notified_when_a_server_serves() {
         let mut datagram = [0; 64];
         let n = socket.recv(&mut datagram).unwrap();
         assert_eq!(&datagram[..n], b"READY=1", "{kind:?}");
-        assert!(process.log().contains("ready to serve client requests"));
+        // etcd notifies and logs in either order.
+        assert!(kind == Kind::Etcd || process.log().contains("ready to serve client requests"));
     }
 }
 

@@ -438,7 +438,7 @@ fn usage_errors_say_what_to_do() {
     let not_running = complaint(k8s().args(["kubectl", "get", "nodes"]));
     assert!(not_running.contains("make k8s-up"), "{not_running}");
     let even = complaint(k8s().args(["up", "--nodes=2"]));
-    assert!(even.contains("say 1 or 3"), "{even}");
+    assert!(even.contains("use 1 or 3"), "{even}");
     let folder = format!("/tmp/{}", "long".repeat(40));
     let supervise = [
         "supervise",

@@ -15,7 +15,11 @@ use super::{CLUSTER, documents, fields, file, only, render, try_render, used};
 const FOREIGN: [&str; 4] = ["/*", "/resources/", "/restore/s3/", "/restore/to/"];
 
 /// Commands that no story runs, and why.
-const EXCUSED: [(&str, &str); 26] = [
+const EXCUSED: [(&str, &str); 27] = [
+    (
+        "cargo install --locked --git URL cairn",
+        "it compiles for half an hour",
+    ),
     ("cairn backup", NAMED),
     ("cairn backup run", NAMED),
     ("cairn check", NAMED),
