@@ -144,8 +144,10 @@ impl Kubernetes {
             path.push(":");
             path.push(others);
         }
-        let mut shell = self.command("sh");
-        output(shell.args(["-c", script]).env("PATH", path), "")
+        // The instance's /proc does not show this process. kubectl needs /proc/self to run a plugin.
+        let mut shell = self.command("unshare");
+        shell.args(["--mount-proc", "--propagation=slave", "sh", "-c", script]);
+        output(shell.env("PATH", path), "")
     }
 
     /// Replaces this process with a program inside the instance. Returns only on failure.
