@@ -42,6 +42,7 @@ impl Story {
     /// No member is restarted. The features of the new operator arrive with the new server, on request.
     fn upgrade_the_chart(&self) {
         let pods = self.pods("db");
+        let has_tls = self.status("db")["tls"]["enabled"] == true;
         let load = self.load("db");
         let bin = programs();
         let operator = k8s::operator(&bin.join("cairn-operator")).unwrap();
@@ -53,7 +54,7 @@ impl Story {
         self.wait_ready("db", 3);
         load.wait(100);
         self.assert_not_restarted(&pods);
-        assert_eq!(self.status("db")["tls"]["enabled"], false);
+        assert_eq!(self.status("db")["tls"]["enabled"], has_tls);
         self.k8s
             .load_image(&k8s::cairn(&bin.join("cairn")).unwrap())
             .unwrap();
