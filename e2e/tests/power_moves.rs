@@ -107,6 +107,18 @@ fn cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
     true
 }
 
+/// Ends the cuts, and leaves the member running. A cut may have come after it was ready.
+fn run_without_cuts(power: &mut PowerFs, server: &mut Server) {
+    power.arm(Moment::Calls(u64::MAX));
+    if power.is_cut() {
+        server.kill();
+        power.power_on();
+    }
+    if server.ended().is_some() {
+        server.restart();
+    }
+}
+
 /// Copies a folder durably.
 fn copy_synced(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
@@ -171,11 +183,8 @@ async fn a_takeover_survives_power_cuts() {
             }
             done += 1;
         }
-        power.arm(Moment::Calls(u64::MAX));
         let mut server = server.unwrap();
-        if server.ended().is_some() {
-            server.restart();
-        }
+        run_without_cuts(&mut power, &mut server);
         assert_eq!(hash(server.url(), 0).await, expected, "takeover {moves}");
         assert!(data.join("member/snap/db.superseded").exists());
         server.kill();
@@ -304,10 +313,7 @@ async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
             done += 1;
             came += count(&behind, form);
         }
-        power.arm(Moment::Calls(u64::MAX));
-        if behind.ended().is_some() {
-            behind.restart();
-        }
+        run_without_cuts(&mut power, &mut behind);
         let expected = hash(others[0].url(), revision).await;
         assert_eq!(
             hash(behind.url(), revision).await,

@@ -120,15 +120,16 @@ fn count_connected_voters(
 
 /// Counts the voters with a stable connection, and all voters.
 ///
-/// etcd always waits for [`SETTLED`], so it refuses membership changes right after a start. Cairn waits only for
-/// flapping connections. A connection that was never lost counts as soon as its member has published its name. Before
-/// that, the member may have little of the log.
+/// In etcd each connection must have lasted for [`SETTLED`], and its test suite expects the refusal after a start. Cairn
+/// counts that time from its own start, so it never refuses for longer. After it, a connection that was never lost counts
+/// as soon as its member has published its name. Before that, the member may have little of the log.
 fn settled_voters(shared: &Shared) -> (usize, usize) {
     let traffic = shared.transport().map(|transport| transport.traffic());
     let traffic = traffic.unwrap_or_default();
     let was_lost = |id| traffic.iter().any(|link| link.id == id && link.lost > 0);
+    let has_settled = shared.now() >= SETTLED;
     count_connected_voters(shared, |member, since| {
-        since.elapsed() >= SETTLED || (member.is_started() && !was_lost(member.id))
+        since.elapsed() >= SETTLED || (has_settled && member.is_started() && !was_lost(member.id))
     })
 }
 
