@@ -288,24 +288,39 @@ impl Cluster {
         false
     }
 
-    /// Restarts the members that have exited, and waits until all serve.
+    /// Restarts the members that have exited, until all serve. On a busy machine a member reaches the `expected` failpoint
+    /// late, and takes a while to exit after it has logged its crash.
     fn heal(&mut self, expected: Option<&str>) {
-        for server in &mut self.servers {
-            // On a busy machine, a member takes a while to exit after it has logged its crash.
-            let began = Instant::now();
-            while died_at(&server.log()).is_some() && server.ended().is_none() {
-                assert!(began.elapsed() < LIMIT, "it does not die");
-                std::thread::sleep(POLL);
-            }
-            if server.ended().is_some() {
+        let (began, mut restarted) = (Instant::now(), [false; MEMBERS]);
+        let serves = |server: &mut Server| {
+            server.ended().is_none() && server.is_ready() && died_at(&server.log()).is_none()
+        };
+        // The members that this round has ended, in whichever way.
+        let was_down: Vec<bool> = self
+            .servers
+            .iter_mut()
+            .map(|server| server.ended().is_some())
+            .collect();
+        while let Some(at) = self.servers.iter_mut().position(|server| !serves(server)) {
+            assert!(
+                began.elapsed() < LIMIT,
+                "not ready:\n{}",
+                self.servers[at].log()
+            );
+            for (at, server) in self.servers.iter_mut().enumerate() {
+                if server.ended().is_none() {
+                    continue;
+                }
                 let log = server.log();
-                let point = died_at(&log);
-                assert!(point.is_none() || point == expected, "{log}");
+                let is_expected =
+                    died_at(&log).map_or(was_down[at], |point| Some(point) == expected);
+                assert!(is_expected && !restarted[at], "{log}");
+                restarted[at] = true;
                 server.failpoints().at_start("");
                 server.relaunch();
             }
+            std::thread::sleep(POLL);
         }
-        self.servers.iter_mut().for_each(Server::wait_ready);
     }
 
     async fn agree(&self) {
