@@ -553,7 +553,10 @@ mod tests {
                 &["restore", "--archive=/a", "--data-dir=d", "--snapshot=s"],
                 "mutually exclusive",
             ),
-            (&["run", "--archive=/a", "--base-interval=1s"], "a minute"),
+            (
+                &["run", "--archive=/a", "--base-interval=1s"],
+                "at least 1m",
+            ),
             (&["run", "--archive=/a", "--cert=c"], "--key"),
             (&["run", "--archive=/a", "--user=ann"], "ETCDCTL_PASSWORD"),
             (&["run", "--archive=/a", "--endpoints="], "--endpoints"),
