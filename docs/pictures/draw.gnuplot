@@ -8,6 +8,7 @@ etcd = "#e69f00"
 set output "docs/pictures/figures.svg"
 set title "Operations per second: Cairn as a multiple of etcd"
 rows = "< awk '$5 == \"|\" && $4 + 0 > 0 { print $1, $4 }' " . figures
+set key left
 set logscale y
 set yrange [0.5:2000]
 set xtics rotate by -35 noenhanced
@@ -23,7 +24,7 @@ unset rmargin
 set xlabel "seconds"
 set ylabel "latency of a put in ms"
 set yrange [0.1:10000]
-set key horizontal
+set key right horizontal
 # One line for each server: the slowest put of each tenth of a second.
 slowest(name) = "< awk '{ t = int($1 * 10); if ($2 > most[t]) most[t] = $2 } END { for (t in most) print t / 10, most[t] }' " \
     . timelines . "/" . name . ".tsv | sort -n"
