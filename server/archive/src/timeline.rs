@@ -48,8 +48,12 @@ pub fn index_at(objects: &[Vec<Moment>], time: i64) -> Result<u64, Unreachable> 
             (between.contains(&moment.index) && moment.until > late)
                 || (between.contains(&moment.index.wrapping_sub(1)) && moment.since < early)
         };
+        // The clock may return while the last of these entries is still the newest one.
         let jumps_back = |pair: &[Moment]| {
-            between.contains(&pair[0].index) && pair[0].until >= time && pair[1].until < early
+            !between.is_empty()
+                && (first.index..=last.index).contains(&pair[0].index)
+                && pair[0].until >= time
+                && pair[0].until.saturating_sub(pair[1].since) > MAX_STEP_MS
         };
         if all().any(is_far) || pairs().any(jumps_back) {
             return Err(Unreachable::TimeRepeated { first, last });
@@ -180,6 +184,16 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_clock_that_returns_to_the_very_time_shows_it_twice() {
+        let objects = [
+            moments(&[(30, 76_001, 76_001), (31, 77_001, 77_001)]),
+            moments(&[(40, 96_001, 96_001), (40, 77_000, 78_000)]),
+        ];
+        let found = index_at(&objects, 77_000);
+        assert!(matches!(found, Err(Unreachable::TimeRepeated { .. })));
     }
 
     #[test]
