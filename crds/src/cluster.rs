@@ -456,9 +456,46 @@ pub struct Storage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub storage_class_name: Option<String>,
+    /// A second volume for each member, for its write-ahead log (WAL). Each write waits for the WAL, so this small volume is the one that needs low latency. If you add or remove this field, members are replaced one by one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal: Option<WalStorage>,
     /// What happens to volumes that are no longer used.
     #[serde(default)]
     pub retain: Retain,
+}
+
+/// The volume of a member's write-ahead log. It is kept and deleted together with the member's data volume.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct WalStorage {
+    /// Size of the volume, at least 1Gi. It is expanded or replaced like the data volume.
+    #[serde(default = "default_wal_size")]
+    #[schemars(extend("nullable" = false))]
+    #[x_kube(validation = wal_size_rule())]
+    pub size: Quantity,
+    /// StorageClass of the volume. If unset, the default class of Kubernetes is used, not that of the data volume. After a change, members are replaced one by one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 253))]
+    pub storage_class_name: Option<String>,
+}
+
+impl Default for WalStorage {
+    fn default() -> Self {
+        Self {
+            size: default_wal_size(),
+            storage_class_name: None,
+        }
+    }
+}
+
+fn default_wal_size() -> Quantity {
+    Quantity("2Gi".to_owned())
+}
+
+/// The WAL that a member keeps for slow followers must fit, with the free space below which it refuses writes.
+fn wal_size_rule() -> Rule {
+    let rule = "isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Gi')) >= 0";
+    Rule::new(rule).message("the size of the WAL volume is at least 1Gi, written with its unit")
 }
 
 impl Default for Storage {
@@ -466,6 +503,7 @@ impl Default for Storage {
         Self {
             size: default_size(),
             storage_class_name: None,
+            wal: None,
             retain: Retain::default(),
         }
     }

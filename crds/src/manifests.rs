@@ -9,7 +9,7 @@ use crate::{EtcdBackup, EtcdCluster, EtcdRestore};
 /// does not start under a CRD with a lower one: fields that it relies on would be dropped.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate.
-pub const SCHEMA: u32 = 8;
+pub const SCHEMA: u32 = 9;
 
 /// One CRD file: its name and its content.
 #[derive(Debug)]

@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "8"
+    cairn.dev/schema: "9"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -2299,6 +2299,34 @@ spec:
                     minLength: 1
                     nullable: true
                     type: string
+                  wal:
+                    description: >-
+                      A second volume for each member, for its write-ahead log (WAL). Each write
+                      waits for the WAL, so this small volume is the one that needs low latency. If you add
+                      or remove this field, members are replaced one by one.
+                    nullable: true
+                    properties:
+                      size:
+                        default: 2Gi
+                        description: >-
+                          Size of the volume, at least 1Gi. It is expanded or replaced like the data
+                          volume.
+                        nullable: false
+                        x-kubernetes-int-or-string: true
+                        x-kubernetes-validations:
+                        - message: the size of the WAL volume is at least 1Gi, written with its unit
+                          rule: >-
+                            isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Gi'))
+                            >= 0
+                      storageClassName:
+                        description: >-
+                          StorageClass of the volume. If unset, the default class of Kubernetes is used,
+                          not that of the data volume. After a change, members are replaced one by one.
+                        maxLength: 253
+                        minLength: 1
+                        nullable: true
+                        type: string
+                    type: object
                 type: object
               tls:
                 default:

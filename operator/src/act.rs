@@ -12,7 +12,10 @@ use k8s_openapi::{
         networking::v1::NetworkPolicy,
         policy::v1::PodDisruptionBudget,
     },
-    apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
+    apimachinery::pkg::{
+        api::resource::Quantity,
+        apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
+    },
 };
 use kube::{
     Api, Client, Resource, ResourceExt,
@@ -35,7 +38,7 @@ use crate::{
     },
     observe::{Observed, Target},
     pki::mint::Mint,
-    plan::{Facts, Step, departing_members, record},
+    plan::{Facts, Step, WalStep, departing_members, record},
 };
 
 /// The operator's field manager name.
@@ -82,6 +85,31 @@ fn failed(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
         action: action.to_owned(),
         source: Box::new(source),
     }
+}
+
+/// A member's StatefulSet, with the volumes that the member has.
+fn member_set(
+    seen: &Observed,
+    desired: &Desired<'_>,
+    member: i64,
+    serving: bool,
+    stopped: bool,
+) -> Result<StatefulSet, Error> {
+    let mut set = desired.set(member, serving, stopped)?;
+    let pod = set.spec.as_mut().and_then(|set| set.template.spec.as_mut());
+    if let Some(pod) = pod.filter(|_| seen.has_wal_volume(member)) {
+        desired.mount_wal(member, pod);
+    }
+    Ok(set)
+}
+
+/// The patch that expands a PVC.
+fn expansion(size: &Quantity, now: Timestamp, volume: &Target) -> Value {
+    let change = json!({
+        "metadata": { "annotations": { SIZE: size, GROWN: now.to_string() } },
+        "spec": { "resources": { "requests": { "storage": size } } },
+    });
+    with_preconditions(volume, change)
 }
 
 /// Writes the status of exactly this version of an object.
@@ -196,7 +224,7 @@ impl<E: Etcd> Executor<'_, E> {
                     .await
             }
             Step::CreateSet(member) => {
-                let set = desired.set(*member, false, seen.should_stop(*member))?;
+                let set = member_set(seen, &desired, *member, false, seen.should_stop(*member))?;
                 let set = excluding_departing(
                     with_template_time(set, seen.now),
                     &seen.names,
@@ -223,7 +251,7 @@ impl<E: Etcd> Executor<'_, E> {
                 let old = seen.members.get(member).and_then(|seen| seen.set.as_ref());
                 let (serving, stopped) =
                     old.map_or_else(Default::default, |old| (old.serving, old.stopped));
-                let mut new = desired.set(*member, serving, stopped)?;
+                let mut new = member_set(seen, &desired, *member, serving, stopped)?;
                 new.metadata.uid = Some(set.uid.clone());
                 new.metadata.resource_version = Some(set.resource_version.clone());
                 let new = excluding_departing(
@@ -236,8 +264,46 @@ impl<E: Etcd> Executor<'_, E> {
             Step::Certificates(step) => self.certify(seen, &desired, step).await,
             Step::Relabel(object) => Box::pin(self.relabel(seen, object)).await,
             Step::Backup(step) => Box::pin(self.back_up(seen, &desired, step)).await,
+            Step::Wal(member, step) => {
+                Box::pin(self.change_wal_volume(seen, &desired, *member, step)).await
+            }
             other => self.patch_or_call_etcd(seen, &desired, other).await,
         }
+    }
+
+    /// Executes a step for a member's WAL PVC.
+    async fn change_wal_volume(
+        &self,
+        seen: &Observed,
+        desired: &Desired<'_>,
+        member: i64,
+        step: &WalStep,
+    ) -> Result<Outcome, Error> {
+        let (kind, name) = ("PersistentVolumeClaim", seen.names.wal_volume(member));
+        let (action, change) = match step {
+            WalStep::Create(data_uid) => {
+                let claim = desired.wal_volume(member, data_uid)?;
+                return self.create(kind, seen, claim).await;
+            }
+            WalStep::Delete(volume) => {
+                return self
+                    .delete::<PersistentVolumeClaim>(kind, seen, &name, volume)
+                    .await;
+            }
+            WalStep::Adopt(data_uid, volume) => {
+                let change = json!({ "metadata": {
+                    "labels": { CLUSTER_UID: seen.names.uid },
+                    "ownerReferences": [desired.wal_owner(member, data_uid)],
+                } });
+                ("adopt the WAL PVC", with_preconditions(volume, change))
+            }
+            WalStep::Grow(volume) => {
+                let size = seen.spec.storage.wal.clone().unwrap_or_default().size;
+                ("expand the WAL PVC", expansion(&size, seen.now, volume))
+            }
+        };
+        self.merge::<PersistentVolumeClaim>(action, seen, &name, change)
+            .await
     }
 
     /// Executes steps that patch one field of an existing object, and steps that call etcd.
@@ -326,18 +392,9 @@ impl<E: Etcd> Executor<'_, E> {
                 .await
             }
             Step::GrowVolume { member, volume } => {
-                let size = &seen.spec.storage.size;
-                let change = json!({
-                    "metadata": { "annotations": { SIZE: size, GROWN: seen.now.to_string() } },
-                    "spec": { "resources": { "requests": { "storage": size } } },
-                });
-                self.patch_pvc(
-                    "expand the PVC",
-                    seen,
-                    *member,
-                    with_preconditions(volume, change),
-                )
-                .await
+                let change = expansion(&seen.spec.storage.size, seen.now, volume);
+                self.patch_pvc("expand the PVC", seen, *member, change)
+                    .await
             }
             Step::OwnVolume {
                 member,

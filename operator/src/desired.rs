@@ -3,6 +3,7 @@
 mod backup;
 mod network;
 mod placement;
+mod wal;
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,7 @@ use crate::{
     common::Common,
     names::{
         CLASS, CLIENT_PORT, COVER, IDENTITY, METRICS_PORT, Names, PEER_PORT, RESTART, SERVING,
-        SIZE, SPEC_HASH, TEMPLATE_HASH, VERSION, VOLUME_UID, WANTED,
+        SIZE, SPEC_HASH, TEMPLATE_HASH, VERSION, VOLUME_UID, WAL_VOLUME, WANTED,
     },
     pki::TlsMode,
 };
@@ -343,6 +344,9 @@ impl Desired<'_> {
         metadata["annotations"] = json!({ SIZE: value(&storage.size) });
         if self.names.identity != self.names.uid {
             metadata["annotations"][IDENTITY] = json!(self.names.identity);
+        }
+        if storage.wal.is_some() {
+            metadata["annotations"][WAL_VOLUME] = json!(self.names.wal_volume(number));
         }
         let spec = claim_spec(&value(&storage.size), storage.storage_class_name.as_deref());
         if let Some(class) = &storage.storage_class_name {

@@ -59,6 +59,8 @@ pub const RECOVER: &str = "cairn.dev/recover-quorum";
 pub const SIZE: &str = "cairn.dev/size";
 /// Annotation of a PVC: the StorageClass in the spec when the PVC was created, if the spec named one.
 pub const CLASS: &str = "cairn.dev/storage-class";
+/// Annotation of a data PVC: the name of the PVC with its member's write-ahead log, if that has one of its own.
+pub const WAL_VOLUME: &str = "cairn.dev/wal-volume";
 /// Annotation of a PVC: when the operator last expanded it, in RFC 3339.
 pub const GROWN: &str = "cairn.dev/grown";
 
@@ -192,6 +194,16 @@ impl Names {
     pub fn meant(&self, name: &str) -> Option<i64> {
         let pod = || self.number(name.strip_suffix("-0")?);
         self.number(name).or_else(pod)
+    }
+
+    /// The PVC for a member's write-ahead log.
+    pub fn wal_volume(&self, number: i64) -> String {
+        format!("{}-wal", self.member(number))
+    }
+
+    /// The number of the member that a WAL PVC belongs to.
+    pub fn number_of_wal_volume(&self, claim: &str) -> Option<i64> {
+        self.number(claim.strip_suffix("-wal")?)
     }
 
     /// A member's pod.

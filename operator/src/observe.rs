@@ -53,7 +53,7 @@ use crate::{
 
 use self::{
     answers::{answers, members},
-    member::{record_seen, set_seen},
+    member::{record_seen, set_seen, wal_seen},
     node::nodes,
 };
 pub(crate) use self::{
@@ -61,7 +61,7 @@ pub(crate) use self::{
     pod::{pod_seen, task_end, trouble_of_backup},
 };
 pub use self::{
-    member::{MemberSeen, RecordSeen, Set, Volume},
+    member::{MemberSeen, RecordSeen, Set, Volume, Wal},
     node::NodeSeen,
     pod::{
         DATA_DAMAGED, DATA_LOST, DISK_FAILED, FOREIGN_DATA, INVALID_FLAGS, OUT_OF_MEMORY, PodSeen,
@@ -408,7 +408,10 @@ async fn objects(
         .chain(of_kind(Kind::PodDisruptionBudget, &budgets))
         .chain(of_kind(Kind::NetworkPolicy, &policies));
     let is_own_name = |name: &str| {
-        names.claims(name) || name == names.archiver() || name == names.archiver_secret()
+        names.claims(name)
+            || names.number_of_wal_volume(name).is_some()
+            || name == names.archiver()
+            || name == names.archiver_secret()
     };
     for (kind, metadata) in labelled {
         // A user's copy of one of these objects has the same labels.
@@ -455,10 +458,11 @@ async fn objects(
             seen.set = Some(set_seen(&set));
         }
     }
-    for volume in volumes {
+    for volume in &volumes {
         // A PVC that outlives the cluster has no owner reference, so its label identifies its cluster.
-        let seen = volume_seen(&volume, &names.uid);
-        if backup::observe::record_staged(to, &volume, &seen) {
+        let mut seen = volume_seen(volume, &names.uid);
+        seen.wal = wal_seen(volume, &volumes, names);
+        if backup::observe::record_staged(to, volume, &seen) {
             continue;
         }
         if seen.retired_by.is_some() && is_labelled(&volume.metadata, names) {
@@ -575,6 +579,16 @@ impl Observed {
             .filter(|version| !version.is_empty())
     }
 
+    /// Whether a member, or one that a restore prepares, has a PVC for its WAL.
+    pub fn has_wal_volume(&self, number: i64) -> bool {
+        let staged = self.backups.staged.as_ref();
+        let staged = staged.filter(|staged| staged.member == number);
+        let own = self.members.get(&number);
+        let own = own.and_then(|member| member.volume.as_ref());
+        let volume = own.or(staged.map(|staged| &staged.volume));
+        volume.is_some_and(|volume| volume.wal.is_some())
+    }
+
     /// The desired server version: that in the status; if the status was lost, the highest that members run; for a new
     /// cluster, the operator's own.
     pub fn version(&self) -> String {
@@ -660,7 +674,12 @@ async fn classes(client: &Client, to: &mut Observed) -> Result<(), Error> {
         return Ok(());
     }
     let volumes = to.members.values().filter_map(|seen| seen.volume.as_ref());
+    let wal = to.spec.storage.wal.as_ref();
+    let desired_wal = wal.and_then(|wal| quantity::bytes(&wal.size));
+    let small_wals = volumes.clone().filter_map(Volume::wal_volume);
+    let small_wals = small_wals.filter(|wal| wal.bytes() < desired_wal.unwrap_or_default());
     let small = volumes.filter(|volume| volume.bytes() < desired);
+    let small = small.chain(small_wals);
     let classes: Vec<String> = small.filter_map(|volume| volume.class.clone()).collect();
     for class in classes {
         if to.classes.contains_key(&class) {

@@ -36,6 +36,7 @@ mod storage;
 mod tls;
 mod upkeep;
 mod version;
+mod wal;
 
 use crds::EtcdClusterStatus;
 
@@ -47,7 +48,7 @@ pub use leave::{departing_members, leaving_member};
 pub use recover::{hash_recovery_request, recovery_message};
 pub use restore::is_restoring;
 pub use roll::{UpdateState, pod_creation_failure, update_state};
-pub use step::Step;
+pub use step::{Step, WalStep};
 pub use still::is_hibernated;
 pub use storage::are_volumes_retained;
 pub use tls::authentication_lockout;

@@ -17,7 +17,9 @@ const PAGE: &str = "docs/backups-kubernetes.md";
 fn deleted_keys_and_a_deleted_cluster_come_back() {
     let story = Story::begin();
     story.install(&[], "");
-    story.try_apply(&cluster("db", "{replicas: 3}")).unwrap();
+    // The restore in place then fills two volumes. The new cluster at the end has one for each member.
+    let spec = "{replicas: 3, storage: {wal: {}}}";
+    story.try_apply(&cluster("db", spec)).unwrap();
     story.wait_ready("db", 3);
     story.request(
         "EtcdBackup",

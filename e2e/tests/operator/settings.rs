@@ -20,6 +20,7 @@ fn user_mistakes_are_reported_and_recoverable() {
     story.fill_the_database();
     story.raise_a_false_alarm();
     story.damage_a_disk();
+    story.move_the_wal();
     story.change_to_tls();
     story.use_the_types_of_kubernetes();
     story.bring_own_certificates();
@@ -96,6 +97,48 @@ impl Story {
         );
         self.wait_replaced("db", &damaged_member);
         load.end("a member's data are damaged");
+    }
+
+    /// Each member gets a second PVC. Then one of these is emptied, and Kubernetes deletes it with its data PVC.
+    fn move_the_wal(&self) {
+        let refused = self.try_apply(&cluster("small", "{storage: {wal: {size: 100Mi}}}"));
+        assert!(refused.unwrap_err().contains("at least 1Gi"));
+        let before: Vec<String> = self.pods("db").into_keys().collect();
+        let load = self.load("db");
+        let spec = json!({ "spec": {
+            "repair": { "mode": "Auto", "maxPerHour": 10 },
+            "storage": { "wal": { "size": "1Gi" }, "retain": { "onReplace": "Delete" } },
+        } });
+        self.patch("db", &spec.to_string());
+        let replaced = || {
+            let pods = self.pods("db");
+            Ok(before
+                .iter()
+                .all(|pod| !pods.contains_key(pod))
+                .then_some(()))
+        };
+        self.k8s
+            .wait_for("new members", 3 * LIMIT, replaced)
+            .unwrap();
+        self.wait_ready("db", 3);
+        let member = self.a_follower("db");
+        let claim = format!("{member}-wal");
+        let (data, wal) = (self.disk_of(&member), self.disk_of(&claim));
+        let empty =
+            format!("ls {wal}/wal/*.wal && test ! -e {data}/data/member/wal && rm -r {wal}/wal");
+        let done = self.k8s.exec(&["sh", "-c", &empty]).unwrap();
+        assert!(done.ok, "{}", done.stderr);
+        self.restart(&member);
+        let deleted = || {
+            Ok(self
+                .k8s
+                .get(&["pvc", &claim, "-n", NS])
+                .is_err()
+                .then_some(()))
+        };
+        self.k8s.wait_for("its deletion", LIMIT, deleted).unwrap();
+        self.wait_ready("db", 3);
+        load.end("the WAL moves to volumes of its own, and one is lost");
     }
 
     fn change_to_tls(&self) {

@@ -109,12 +109,11 @@ impl<E: Etcd> Executor<'_, E> {
                 to,
                 keep_users,
             } => {
-                self.create(
-                    "Pod",
-                    seen,
-                    desired.restore_pod(*member, from, to, *keep_users)?,
-                )
-                .await
+                let mut pod = desired.restore_pod(*member, from, to, *keep_users)?;
+                if let Some(pod) = pod.spec.as_mut().filter(|_| seen.has_wal_volume(*member)) {
+                    desired.mount_wal(*member, pod);
+                }
+                self.create("Pod", seen, pod).await
             }
             Step::DeleteTask(pod, target) => self.delete::<Pod>("Pod", seen, pod, target).await,
             Step::CreateRequest(name, base) => {

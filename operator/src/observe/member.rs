@@ -16,11 +16,11 @@ use crate::{
     clause,
     desired::{QUOTA, TemplateId},
     etcd::StatusReport,
-    names,
+    names::{self, Names},
     pki::TlsMode,
 };
 
-use super::{PodSeen, Target, annotation, pod::SERVER};
+use super::{PodSeen, Target, annotation, is_labelled, pod::SERVER};
 
 /// Phase of a PVC whose volume is permanently lost.
 const LOST: &str = "Lost";
@@ -114,9 +114,40 @@ pub struct Volume {
     pub retired_at: Option<Timestamp>,
     /// When its member was last defragmented.
     pub defragmented: Option<Timestamp>,
+    /// For a data PVC: the state of its member's WAL PVC; `None` if the WAL is on this volume.
+    pub wal: Option<Wal>,
+}
+
+/// The state of the WAL PVC that belongs to a data PVC.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wal {
+    /// It does not exist.
+    Missing,
+    /// A PVC with its name belonged to an earlier data PVC, and Kubernetes is about to delete it.
+    Stale,
+    /// It exists. It counts as `owned` if the data PVC owns it and it has the cluster's labels.
+    Present(Box<Volume>),
 }
 
 impl Volume {
+    /// The WAL PVC that belongs to this data PVC, if it exists.
+    pub fn wal_volume(&self) -> Option<&Self> {
+        match self.wal.as_ref()? {
+            Wal::Present(wal) => Some(wal),
+            Wal::Missing | Wal::Stale => None,
+        }
+    }
+
+    /// Whether this PVC or its WAL PVC is terminating, or has lost its volume.
+    pub fn is_ending(&self) -> bool {
+        self.deleting || self.lost || self.wal_volume().is_some_and(Self::is_ending)
+    }
+
+    /// Whether it needs a WAL PVC that does not exist.
+    pub fn lacks_wal(&self) -> bool {
+        self.wal.is_some() && self.wal_volume().is_none()
+    }
+
     /// Its current or pending size, in bytes. A volume may be larger than requested: the provider has a minimum size,
     /// or the volume existed before.
     pub fn bytes(&self) -> u64 {
@@ -210,7 +241,33 @@ pub(crate) fn volume_seen(volume: &PersistentVolumeClaim, cluster_uid: &str) -> 
         retired_at: annotation(&volume.metadata, names::RETIRED).and_then(|at| at.parse().ok()),
         defragmented: annotation(&volume.metadata, names::DEFRAGMENTED)
             .and_then(|at| at.parse().ok()),
+        wal: None,
     }
+}
+
+/// The state of the WAL PVC of a data PVC, among the PVCs with the cluster's label.
+pub(super) fn wal_seen(
+    data: &PersistentVolumeClaim,
+    all: &[PersistentVolumeClaim],
+    names: &Names,
+) -> Option<Wal> {
+    annotation(&data.metadata, names::WAL_VOLUME)?;
+    let name = names.wal_volume(names.number(&data.name_any())?);
+    let Some(claim) = all.iter().find(|claim| claim.name_any() == name) else {
+        return Some(Wal::Missing);
+    };
+    let mut wal = volume_seen(claim, &data.uid().unwrap_or_default());
+    let is_labelled = is_labelled(&claim.metadata, names);
+    if !wal.owned && !claim.owner_references().is_empty() {
+        return Some(Wal::Stale);
+    }
+    // A backup tool restores both PVCs without owners. But a new member must never get an earlier cluster's WAL.
+    let has_started = annotation(&data.metadata, names::CLUSTER_ID).is_some();
+    if !wal.owned && !is_labelled && !has_started {
+        return Some(Wal::Missing);
+    }
+    wal.owned &= is_labelled;
+    Some(Wal::Present(Box::new(wal)))
 }
 
 pub(super) fn record_seen(map: &ConfigMap) -> RecordSeen {

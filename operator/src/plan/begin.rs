@@ -15,7 +15,8 @@ use super::{
     operation::after,
     repair::{flags_location, gets_freed_node, how_to_cancel},
     roll::{blocks_operator, pod_creation_failure},
-    storage::{needs_recreation, sizes_too_small},
+    storage::{Claim, sizes_too_small},
+    wal,
 };
 
 /// How long a pod may be unschedulable before that is reported: a node may be being provisioned.
@@ -26,7 +27,7 @@ const ANTI_AFFINITY: &str = "anti-affinity";
 /// that wait for a cluster give up when it is stalled.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Creates the bootstrap record, the PVC and the StatefulSet, in this order: no pod may ever see a volume without a
+/// Creates the bootstrap record, the PVCs and the StatefulSet, in this order: no pod may ever see a volume without a
 /// record.
 pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
     let nothing = MemberSeen::default();
@@ -58,9 +59,14 @@ pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
         None => Step::Wait,
         // The next PVC needs the same name.
         Some(volume) if volume.deleting && volume.pending => Step::Wait,
-        // Its certificates are issued as soon as a CA can sign them.
-        Some(_) if !facts.has_certificates(number) => Step::Wait,
-        Some(_) => Step::CreateSet(number),
+        // Nor must its WAL.
+        Some(volume) if volume.lacks_wal() && stored.action != Action::Hold => Step::Wait,
+        Some(volume) => match wal::create_volume(number, volume) {
+            Some(step) => step,
+            // Its certificates are issued as soon as a CA can sign them.
+            None if !facts.has_certificates(number) => Step::Wait,
+            None => Step::CreateSet(number),
+        },
     })
 }
 
@@ -72,20 +78,16 @@ pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
 fn recreate_pending_volume(facts: &Facts<'_>, member: i64, seen: &MemberSeen) -> Option<Step> {
     let volume = seen.volume.as_ref()?;
     let held = seen.bootstrap_record()?.action == Action::Hold && facts.listed(member).is_none();
-    if !held || !needs_recreation(facts, volume) {
-        return None;
-    }
+    let is_outdated = |claim: &Claim<'_>| held && claim.needs_recreation();
+    let claim = Claim::all(facts, member, volume).find(is_outdated)?;
     Some(match &seen.set {
         Some(set) if set.deleting => Step::Wait,
         Some(set) => Step::DeleteSet {
             member,
             set: set.target.clone(),
         },
-        None if volume.deleting => Step::Wait,
-        None => Step::DeleteVolume {
-            member,
-            volume: volume.target.clone(),
-        },
+        None if claim.volume.deleting => Step::Wait,
+        None => claim.deletion(),
     })
 }
 
@@ -125,7 +127,7 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
     }
     let volume = seen.volume.as_ref()?;
     // A Pending PVC may still be recreated for a changed spec, and the record would not be rewritten for the new PVC.
-    if volume.pending {
+    if volume.pending || volume.wal_volume().is_some_and(|wal| wal.pending) {
         return working(Step::Wait, "waiting for its volume");
     }
     if let Some(refused) = refuse_replaced_volume(&member, seen, &volume.target.uid) {

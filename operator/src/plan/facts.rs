@@ -453,7 +453,7 @@ impl<'a> Facts<'a> {
             .bootstrap_record()
             .is_some_and(|record| record.action != Action::Hold);
         let volume = seen.volume.as_ref();
-        let volume = volume.is_none_or(|volume| volume.deleting || volume.lost)
+        let volume = volume.is_none_or(|volume| volume.is_ending() || volume.lacks_wal())
             && (seen.set.is_some() || began);
         let refused = seen.pod.as_ref().and_then(|pod| pod.refused.as_ref());
         volume || refused.is_some_and(|refused| refused.reason == DATA_LOST)

@@ -2,7 +2,7 @@
 //! such a step fails it is retried after a backoff, and repairs and restarts continue meanwhile.
 
 use super::{
-    Because, Facts, Step, Verdict, certificates,
+    Because, Facts, Step, Verdict, WalStep, certificates,
     frame::shared_object_steps,
     leave::expired_volume_steps,
     storage::{retention_steps, volume_steps},
@@ -45,6 +45,9 @@ pub(super) fn refusal(facts: &Facts<'_>, step: &Step) -> Option<Because> {
         Step::ApplyPeerService => "Revert manual changes to the Service",
         Step::GrowVolume { .. } => {
             "Allow volume expansion in the StorageClass, or revert spec.storage.size"
+        }
+        Step::Wal(_, WalStep::Grow(_)) => {
+            "Allow volume expansion in the StorageClass, or revert spec.storage.wal.size"
         }
         Step::CreateSet(_) | Step::ReplaceSet { .. } => {
             "Correct spec.pod, or grant the operator's service account this permission"

@@ -155,8 +155,13 @@ pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<Because> {
         let message = format!("member {member} does not start: {}", refused.message);
         return Some(Because::new(reason, message));
     }
+    let data = seen.and_then(|seen| seen.volume.as_ref());
+    let pvc = match data.filter(|data| data.wal.is_some() && !data.deleting && !data.lost) {
+        Some(_) => facts.seen.names.wal_volume(number),
+        None => member.clone(),
+    };
     let message = format!(
-        "the PVC {member} or its volume is missing or being deleted, and with it the data of member {member}"
+        "the PVC {pvc} or its volume is missing or being deleted, and with it the data of member {member}"
     );
     facts
         .has_lost_data(number)

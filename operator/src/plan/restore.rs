@@ -28,7 +28,7 @@ use serde_json::json;
 
 use super::{
     Facts, Step, Verdict, hex, later, operation::after, quorum, record, still::scale_set,
-    version::refuse_version,
+    version::refuse_version, wal,
 };
 use crate::{
     backup::{
@@ -384,8 +384,8 @@ impl<'a> Restore<'a> {
     /// Fails the restore if it is no longer requested or possible.
     fn cancel(&self) -> Option<Step> {
         let (facts, progress, volume) = (self.facts, self.progress(), &self.staged.volume);
-        let why = if volume.deleting || volume.lost {
-            "the PVC of the restored member was deleted".to_owned()
+        let why = if volume.is_ending() {
+            "a PVC of the restored member was deleted".to_owned()
         } else if progress.peer_url != facts.seen.names.peer_url(self.staged.member) {
             "spec.tls.enabled changed during the restore".to_owned()
         } else if progress.is_bootstrap {
@@ -485,6 +485,11 @@ impl<'a> Restore<'a> {
                 };
                 let keep_users = request.is_some_and(|request| request.spec.keep_users);
                 let message = format!("pod {pod} restores the data to a new volume");
+                // Only the creation: while the old members run, a restore never makes other rules wait.
+                if self.staged.volume.lacks_wal() {
+                    let step = wal::create_volume(member, &self.staged.volume);
+                    return step.filter(|step| *step != Step::Wait);
+                }
                 self.await_task(
                     &pod,
                     Some(BackupStep::StartRestore {

@@ -224,6 +224,8 @@ pub enum Step {
         /// The PVC.
         volume: Target,
     },
+    /// A step for the WAL PVC of this member.
+    Wal(i64, WalStep),
     /// A step for certificates.
     Certificates(pki::Step),
     /// Correct the common labels and annotations of an object.
@@ -234,6 +236,19 @@ pub enum Step {
     Wait,
     /// Do nothing: the cluster is in the desired state, or a user has to act.
     Rest,
+}
+
+/// A step for a member's WAL PVC.
+#[derive(Clone, Debug, PartialEq)]
+pub enum WalStep {
+    /// Create it, owned by the data PVC with this UID.
+    Create(String),
+    /// Give it the cluster's labels, and the data PVC with this UID as its owner.
+    Adopt(String, Target),
+    /// Expand it.
+    Grow(Target),
+    /// Delete it while it is Pending.
+    Delete(Target),
 }
 
 impl From<backup::Step> for Step {
@@ -257,6 +272,7 @@ impl Step {
                 | Self::ApplyClientService
                 | Self::GrowVolume { .. }
                 | Self::OwnVolume { .. }
+                | Self::Wal(_, WalStep::Adopt(..) | WalStep::Grow(_))
                 | Self::DeleteVolume { .. }
                 | Self::CreateSet(_)
                 | Self::ReplaceSet { .. }
@@ -319,6 +335,10 @@ impl Step {
             Self::ScaleSet { .. } => "ScaleSet",
             Self::GrowVolume { .. } => "GrowVolume",
             Self::OwnVolume { .. } => "OwnVolume",
+            Self::Wal(_, WalStep::Create(_)) => "CreateWalVolume",
+            Self::Wal(_, WalStep::Adopt(..)) => "AdoptWalVolume",
+            Self::Wal(_, WalStep::Grow(_)) => "GrowWalVolume",
+            Self::Wal(_, WalStep::Delete(_)) => "DeleteWalVolume",
             Self::Certificates(step) => step.name(),
             Self::Relabel(_) => "Relabel",
             Self::Backup(step) => step.name(),

@@ -7,14 +7,124 @@ use std::time::Duration;
 
 use crds::{cluster::RetainPolicy, quantity};
 
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use record::room::Transfer;
 
 use crate::observe::Volume;
 
-use super::{Because, Facts, Step, Verdict, alarms::quota_too_small, later, operation::after};
+use super::{
+    Because, Facts, Step, Verdict, WalStep, alarms::quota_too_small, later, operation::after, wal,
+};
 
 /// How long a volume expansion may take before it is reported as stalled.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A member's data PVC or WAL PVC, with what the spec says about it.
+pub(super) struct Claim<'a> {
+    member: i64,
+    is_wal: bool,
+    pub volume: &'a Volume,
+    name: String,
+    size: Quantity,
+    class: Option<String>,
+}
+
+impl<'a> Claim<'a> {
+    /// A member's data PVC, then its WAL PVC if that exists.
+    pub fn all(
+        facts: &Facts<'_>,
+        member: i64,
+        data: &'a Volume,
+    ) -> impl Iterator<Item = Self> + use<'a> {
+        let (names, storage) = (&facts.seen.names, &facts.seen.spec.storage);
+        let wal = data.wal_volume().map(|volume| {
+            let spec = storage.wal.clone().unwrap_or_default();
+            Self {
+                member,
+                is_wal: true,
+                volume,
+                name: names.wal_volume(member),
+                size: spec.size,
+                class: spec.storage_class_name,
+            }
+        });
+        let data = Self {
+            member,
+            is_wal: false,
+            volume: data,
+            name: names.member(member),
+            size: storage.size.clone(),
+            class: storage.storage_class_name.clone(),
+        };
+        std::iter::once(data).chain(wal)
+    }
+
+    fn desired_bytes(&self) -> u64 {
+        quantity::bytes(&self.size).unwrap_or_default()
+    }
+
+    /// Whether its size in the spec was reduced. A PVC that a user expanded directly is left as it is.
+    fn is_size_reduced(&self) -> bool {
+        self.volume
+            .size
+            .is_some_and(|size| size > self.desired_bytes())
+    }
+
+    /// Whether it is Pending and differs from the spec. It may have a StorageClass that does not exist, or a size that
+    /// cannot be provisioned.
+    pub fn needs_recreation(&self) -> bool {
+        let volume = self.volume;
+        volume.pending && (volume.named != self.class || volume.asked != self.desired_bytes())
+    }
+
+    /// The step that deletes it.
+    pub fn deletion(&self) -> Step {
+        let (member, volume) = (self.member, self.volume.target.clone());
+        if self.is_wal {
+            Step::Wal(member, WalStep::Delete(volume))
+        } else {
+            Step::DeleteVolume { member, volume }
+        }
+    }
+
+    /// The step that expands it to its size in the spec, if that is due and possible.
+    fn expansion(&self, facts: &Facts<'_>) -> Option<Step> {
+        let is_wanted = !self.is_wal || facts.seen.spec.storage.wal.is_some();
+        let is_used = is_wanted && !self.volume.pending && !self.volume.deleting;
+        let is_small = self.volume.bytes() < self.desired_bytes();
+        (is_used && is_small && can_grow(facts, self.volume)).then(|| {
+            let (member, volume) = (self.member, self.volume.target.clone());
+            if self.is_wal {
+                Step::Wal(member, WalStep::Grow(volume))
+            } else {
+                Step::GrowVolume { member, volume }
+            }
+        })
+    }
+
+    /// Why it must be replaced to match the spec, if it must.
+    fn mismatch(&self, facts: &Facts<'_>) -> Option<String> {
+        let (pvc, size) = (&self.name, &self.size.0);
+        let class = self.volume.class.as_deref().unwrap_or_default();
+        if let Some(wanted) = self.class.as_ref().filter(|wanted| *wanted != class) {
+            return Some(format!(
+                "the PVC {pvc} has the StorageClass '{class}', but the spec sets '{wanted}'"
+            ));
+        }
+        if self.is_size_reduced() && (self.is_wal || self.desired_bytes() >= needed_bytes(facts)) {
+            let field = if self.is_wal { "wal.size" } else { "size" };
+            return Some(format!(
+                "the PVC {pvc} is larger than spec.storage.{field} ({size})"
+            ));
+        }
+        let stuck = self.volume.bytes() < self.desired_bytes() && !can_grow(facts, self.volume);
+        stuck.then(|| {
+            format!(
+                "the PVC {pvc} is smaller than {size}, and its StorageClass '{class}' does not allow volume expansion"
+            )
+        })
+    }
+}
 
 fn desired_bytes(facts: &Facts<'_>) -> u64 {
     quantity::bytes(&facts.seen.spec.storage.size).unwrap_or_default()
@@ -47,16 +157,16 @@ pub(super) fn retention_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     owner_steps(facts).filter(move |_| kept)
 }
 
-/// Steps that expand PVCs to `spec.storage.size`.
+/// Steps that expand PVCs to their sizes in the spec.
 fn expansion_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let small = all_volumes(facts).filter(|(_, volume)| {
-        let used = volume.retired_by.is_none() && !volume.pending;
-        used && volume.bytes() < desired_bytes(facts) && can_grow(facts, volume)
-    });
-    small.map(|(member, volume)| Step::GrowVolume {
-        member,
-        volume: volume.target.clone(),
-    })
+    let used = all_volumes(facts).filter(|(_, volume)| volume.retired_by.is_none());
+    let claims = used.flat_map(|(member, volume)| Claim::all(facts, member, volume));
+    claims.filter_map(|claim| claim.expansion(facts))
+}
+
+/// Steps for the owner references of data PVCs and WAL PVCs.
+fn all_owner_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
+    owner_steps(facts).chain(wal::adoption_steps(all_volumes(facts)))
 }
 
 /// Whether all PVCs that the spec retains would survive the deletion of the cluster.
@@ -66,7 +176,7 @@ pub fn are_volumes_retained(facts: &Facts<'_>) -> bool {
 
 /// All steps that are due for the PVCs' owner references and sizes.
 pub(super) fn volume_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    owner_steps(facts).chain(expansion_steps(facts))
+    all_owner_steps(facts).chain(expansion_steps(facts))
 }
 
 /// Removes the owner references of PVCs that the spec retains.
@@ -76,7 +186,7 @@ pub(super) fn keep_volumes(facts: &Facts<'_>) -> Option<Verdict> {
 
 /// Adds or removes the PVCs' owner references, as the spec says.
 pub(super) fn set_volume_owners(facts: &Facts<'_>) -> Option<Verdict> {
-    owner_verdict(later::first_not_deferred(facts, owner_steps(facts))?)
+    owner_verdict(later::first_not_deferred(facts, all_owner_steps(facts))?)
 }
 
 fn owner_verdict(step: Step) -> Option<Verdict> {
@@ -87,10 +197,11 @@ fn owner_verdict(step: Step) -> Option<Verdict> {
 /// Expands PVCs.
 pub(super) fn grow_volumes(facts: &Facts<'_>) -> Option<Verdict> {
     let step = later::first_not_deferred(facts, expansion_steps(facts))?;
-    let Step::GrowVolume { member, .. } = step else {
-        return None;
+    let pvc = match step {
+        Step::GrowVolume { member, .. } => facts.seen.names.member(member),
+        Step::Wal(member, _) => facts.seen.names.wal_volume(member),
+        _ => return None,
     };
-    let pvc = facts.seen.names.member(member);
     let message = format!("expanding the PVC {pvc}");
     Some(Verdict::working(step, "GrowingStorage", message))
 }
@@ -106,7 +217,7 @@ fn volume_too_small(facts: &Facts<'_>) -> Option<Because> {
     let mut disks = facts
         .voter_numbers()
         .filter_map(|number| volume_of(facts, number));
-    let shrinks = disks.any(|volume| is_size_reduced(facts, volume));
+    let shrinks = disks.any(|volume| volume.size.is_some_and(|size| size > desired_bytes(facts)));
     (shrinks && desired_bytes(facts) < needed_bytes(facts)).then(|| {
         let message = format!(
             "spec.storage.size is {}, but the members' databases need at least {}, so no volume is made smaller. \
@@ -133,15 +244,17 @@ fn can_grow(facts: &Facts<'_>, volume: &Volume) -> bool {
 /// performs it.
 pub(super) fn stalled_resize(facts: &Facts<'_>) -> Option<Because> {
     let members = facts.seen.members.iter();
-    let mut volumes = members.filter_map(|(number, seen)| Some((*number, seen.volume.as_ref()?)));
-    let (number, volume) = volumes.find(|(_, volume)| {
+    let volumes = members.filter_map(|(number, seen)| Some((*number, seen.volume.as_ref()?)));
+    let mut claims = volumes.flat_map(|(number, volume)| Claim::all(facts, number, volume));
+    let Claim {
+        name: pvc, volume, ..
+    } = claims.find(|Claim { volume, .. }| {
         let small = volume
             .capacity
             .is_some_and(|capacity| capacity < volume.asked);
         let asked = volume.grown.map(|grown| after(grown, RESIZE_TIMEOUT));
         small && asked.is_some_and(|until| until <= facts.seen.now)
     })?;
-    let pvc = facts.seen.names.member(number);
     let why = volume.resizing.as_deref();
     let message = format!(
         "the resize of PVC {pvc} to {} stalled; its volume still has {}: {}. See 'kubectl -n {} describe pvc \
@@ -152,11 +265,6 @@ pub(super) fn stalled_resize(facts: &Facts<'_>) -> Option<Because> {
         facts.seen.names.namespace,
     );
     Some(Because::new("DiskNotGrown", message))
-}
-
-/// Whether `spec.storage.size` was reduced. A PVC that a user expanded directly is left as it is.
-fn is_size_reduced(facts: &Facts<'_>, volume: &Volume) -> bool {
-    volume.size.is_some_and(|size| size > desired_bytes(facts))
 }
 
 /// The minimum size of a volume, in bytes.
@@ -195,36 +303,9 @@ pub(super) fn snapshot_does_not_fit(facts: &Facts<'_>) -> Option<Because> {
     Some(Because::new("SnapshotDoesNotFit", message))
 }
 
-/// Whether a Pending PVC differs from the spec. It may have a StorageClass that does not exist, or a size that cannot
-/// be provisioned.
-pub(super) fn needs_recreation(facts: &Facts<'_>, volume: &Volume) -> bool {
-    let class = &facts.seen.spec.storage.storage_class_name;
-    volume.pending && (volume.named != *class || volume.asked != desired_bytes(facts))
-}
-
-/// Why a member needs a new PVC to match the spec, if it does.
+/// Why a member needs new PVCs to match the spec, if it does.
 pub(super) fn volume_mismatch(facts: &Facts<'_>, number: i64) -> Option<String> {
     let volume = volume_of(facts, number).filter(|volume| !volume.deleting)?;
-    let storage = &facts.seen.spec.storage;
-    let pvc = facts.seen.names.member(number);
-    let class = volume.class.as_deref().unwrap_or_default();
-    if let Some(wanted) = &storage.storage_class_name
-        && wanted != class
-    {
-        return Some(format!(
-            "the PVC {pvc} has the StorageClass '{class}', but the spec sets '{wanted}'"
-        ));
-    }
-    let size = &storage.size.0;
-    if is_size_reduced(facts, volume) && desired_bytes(facts) >= needed_bytes(facts) {
-        return Some(format!(
-            "the PVC {pvc} is larger than spec.storage.size ({size})"
-        ));
-    }
-    let stuck = volume.bytes() < desired_bytes(facts) && !can_grow(facts, volume);
-    stuck.then(|| {
-        format!(
-            "the PVC {pvc} is smaller than {size}, and its StorageClass '{class}' does not allow volume expansion"
-        )
-    })
+    wal::layout_mismatch(facts, number, volume)
+        .or_else(|| Claim::all(facts, number, volume).find_map(|claim| claim.mismatch(facts)))
 }

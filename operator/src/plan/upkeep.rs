@@ -155,7 +155,8 @@ fn reset_peer_url(facts: &Facts<'_>, member: i64) -> Option<Step> {
 
 /// Recreates a member's deleted StatefulSet on its existing PVC.
 fn recreate_set(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
-    let volume = seen.volume.as_ref().is_some_and(|volume| !volume.deleting);
+    let volume = seen.volume.as_ref();
+    let volume = volume.is_some_and(|volume| !volume.deleting && !volume.lacks_wal());
     let runs = seen
         .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);

@@ -3,7 +3,8 @@
 //! tested.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, HashMap},
     hash::{Hash, Hasher},
     sync::Arc,
     task::{Context, Poll},
@@ -14,7 +15,6 @@ use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use kube::client::Body;
 use parking_lot::Mutex;
-use serde::Serialize;
 use serde_json::{Value, json};
 use tower::{BoxError, Service};
 
@@ -386,25 +386,25 @@ impl Store {
     /// Serves a GET of a list or an object.
     fn read(&self, path: &str, query: &str) -> (u16, Vec<u8>) {
         let (namespace, rest) = split_path(path);
-        let body = match rest[..] {
-            [plural] => serde_json::to_vec(&self.list(
-                plural,
-                namespace,
-                &query_parameter(query, "labelSelector"),
-            )),
-            [plural, name] => match self.get(plural, namespace, name) {
-                Some(object) => serde_json::to_vec(object.as_ref()),
-                None => {
-                    let (code, body) = failure(404, "NotFound", "not found");
-                    return (code, body.to_string().into_bytes());
-                }
-            },
+        let mut body = Vec::new();
+        match rest[..] {
+            [plural] => {
+                let selector = query_parameter(query, "labelSelector");
+                self.list(plural, namespace, &selector, &mut body);
+            }
+            [plural, name] => {
+                let key = (plural.to_owned(), namespace.to_owned(), name.to_owned());
+                let Some(object) = self.objects.get(&key) else {
+                    return encode(&failure(404, "NotFound", "not found"));
+                };
+                append_json(&key, object, &mut body);
+            }
             _ => panic!("the operator reads {path}, which the model does not support"),
-        };
-        (200, body.unwrap())
+        }
+        (200, body)
     }
 
-    fn list(&self, plural: &str, namespace: &str, selector: &str) -> List<'_> {
+    fn list(&self, plural: &str, namespace: &str, selector: &str, body: &mut Vec<u8>) {
         let wanted: Vec<(&str, &str)> = selector
             .split(',')
             .filter_map(|term| term.split_once('='))
@@ -416,23 +416,36 @@ impl Store {
                     .iter()
                     .all(|(key, value)| labels[*key].as_str() == Some(value))
         });
-        let (api_version, kind) = kind(plural);
-        List {
-            api_version,
-            kind: format!("{kind}List"),
-            metadata: json!({ "resourceVersion": self.version.to_string() }),
-            items: items.map(|(_, object)| object.as_ref()).collect(),
+        let ((api, kind), version) = (kind(plural), self.version);
+        let head = format!(
+            r#"{{"apiVersion":"{api}","kind":"{kind}List","metadata":{{"resourceVersion":"{version}"}},"items":["#
+        );
+        body.extend_from_slice(head.as_bytes());
+        for (position, (key, object)) in items.enumerate() {
+            if position > 0 {
+                body.push(b',');
+            }
+            append_json(key, object, body);
         }
+        body.extend_from_slice(b"]}");
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct List<'a> {
-    api_version: &'static str,
-    kind: String,
-    metadata: Value,
-    items: Vec<&'a Value>,
+/// Appends the JSON of an object. Most objects are read many times between two writes, and encoding them each time
+/// would be a third of the model's work.
+fn append_json(key: &Key, object: &Arc<Value>, body: &mut Vec<u8>) {
+    type Encoded = (Arc<Value>, Vec<u8>);
+    thread_local! {
+        static ENCODED: RefCell<HashMap<Key, Encoded>> = RefCell::default();
+    }
+    ENCODED.with_borrow_mut(|encoded| match encoded.get(key) {
+        Some((same, json)) if Arc::ptr_eq(same, object) => body.extend_from_slice(json),
+        _ => {
+            let json = serde_json::to_vec(object.as_ref()).unwrap();
+            body.extend_from_slice(&json);
+            encoded.insert(key.clone(), (object.clone(), json));
+        }
+    });
 }
 
 /// Returns a conflict if a write names a different UID or resource version.

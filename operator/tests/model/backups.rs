@@ -13,9 +13,9 @@ use crate::model::{
 };
 
 const HEALTHY: End = End::When(|world| has_reason(world, "Archiving"));
-const COMPLETED: End = End::When(|world| restore_status(world)["phase"] == "Completed");
+pub const COMPLETED: End = End::When(|world| restore_status(world)["phase"] == "Completed");
 const FAILED: End = End::When(|world| restore_status(world)["phase"] == "Failed");
-const RESTORE_IT: Do = Do::Hand(|world| restore(world, json!({ "to": { "revision": 7 } })));
+pub const RESTORE_IT: Do = Do::Hand(|world| restore(world, json!({ "to": { "revision": 7 } })));
 const BACK_UP: Do = Do::Hand(|world| create(world, "etcdbackups", "manual", json!({})));
 const SETTLE: (Do, End) = (Do::Passes(10), End::Ready);
 
@@ -27,7 +27,7 @@ pub fn backed_up(replicas: i32) -> Box<EtcdClusterSpec> {
 }
 
 /// A cluster with healthy backups, and then `more`, from step 2 on.
-fn with_backups(spec: Box<EtcdClusterSpec>, more: Scenario) -> Scenario {
+pub fn with_backups(spec: Box<EtcdClusterSpec>, more: Scenario) -> Scenario {
     [vec![(Do::Create(spec), HEALTHY), SETTLE], more].concat()
 }
 

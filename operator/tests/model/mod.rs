@@ -31,6 +31,7 @@ mod still;
 mod storage;
 mod strangers;
 mod together;
+mod wal;
 mod walk;
 mod world;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::model::world::{NAMESPACE, World, claim_of, text};
+use crate::model::world::{NAMESPACE, World, claim_of, claims_of, text};
 
 /// The number of nodes. They are in three zones.
 const NODES: usize = 7;
@@ -96,7 +96,7 @@ impl World {
         let claim = self
             .store
             .get("persistentvolumeclaims", NAMESPACE, &claim_of(pod));
-        if claim.is_some_and(|claim| claim["status"]["phase"] == "Pending") {
+        if self.has_pending_claim(pod) {
             return None;
         }
         let claim = claim.map(|claim| text(&claim["metadata"]["uid"]));
@@ -127,6 +127,12 @@ impl World {
         Some(node)
     }
 
+    fn has_pending_claim(&self, pod: &Value) -> bool {
+        let claim = |name: String| self.store.get("persistentvolumeclaims", NAMESPACE, &name);
+        let mut claims = claims_of(pod).filter_map(claim);
+        claims.any(|claim| claim["status"]["phase"] == "Pending")
+    }
+
     /// The schedulable nodes. A pod with a local volume can use only the node `pinned`.
     fn usable(&self, pinned: Option<&String>) -> BTreeSet<String> {
         let all = self.store.all("nodes").into_iter();
@@ -143,7 +149,7 @@ impl World {
         let claim = self
             .store
             .get("persistentvolumeclaims", NAMESPACE, &claim_of(pod));
-        if claim.is_some_and(|claim| claim["status"]["phase"] == "Pending") {
+        if self.has_pending_claim(pod) {
             return "pod has unbound immediate PersistentVolumeClaims.".to_owned();
         }
         let claim = claim.map(|claim| text(&claim["metadata"]["uid"]));

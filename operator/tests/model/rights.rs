@@ -90,6 +90,7 @@ pub fn lives() -> Vec<Scenario> {
     notes.insert("c".into(), "d".into());
     vec![
         backups::whole_life(),
+        crate::model::wal::whole_life(),
         vec![
             (Do::Create(elastic), End::Ready),
             (Do::Spec(labelled), End::Ready),

@@ -140,6 +140,16 @@ fn random_event(run: &Run, chance: &mut StdRng) -> Option<String> {
                 });
             Some(format!("lets it sleep: {sleeps}"))
         }
+        22 if chance.random_range(0..3) == 0 => {
+            let wal = chance.random_range(0..3) > 0;
+            world
+                .store
+                .change("etcdclusters", NAMESPACE, crate::model::NAME, |object| {
+                    object["spec"]["storage"]["wal"] =
+                        serde_json::json!(wal.then(|| serde_json::json!({})));
+                });
+            Some(format!("asks for WAL volumes: {wal}"))
+        }
         22 => {
             let size = ["8Gi", "16Gi", "32Gi"][chance.random_range(0..3)];
             world

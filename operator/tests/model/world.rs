@@ -84,6 +84,8 @@ struct Disk {
     identity: Option<Identity>,
     /// etcd's cluster and member ID.
     data: Option<(u64, u64)>,
+    /// The UID of the PVC with the WAL of this data, if that is another one.
+    wal: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -313,7 +315,7 @@ impl World {
         let uids = objects.filter_map(|object| object["metadata"]["uid"].as_str());
         let uids: BTreeSet<&str> = uids.collect();
         let pods = self.store.all("pods");
-        let used: BTreeSet<String> = pods.iter().map(|pod| claim_of(pod)).collect();
+        let used: BTreeSet<String> = pods.iter().flat_map(|pod| claims_of(pod)).collect();
         let mut gone = Vec::new();
         for (key, object) in &self.store.objects {
             let owners = object["metadata"]["ownerReferences"].as_array();
@@ -511,4 +513,16 @@ fn is_ready(pod: &Value) -> bool {
 
 pub fn claim_of(pod: &Value) -> String {
     text(&pod["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"])
+}
+
+/// The PVC for the WAL of a pod's member, if it has one.
+pub fn wal_claim_of(pod: &Value) -> Option<String> {
+    let mut volumes = pod["spec"]["volumes"].as_array()?.iter();
+    let wal = volumes.find(|volume| volume["name"] == "wal")?;
+    Some(text(&wal["persistentVolumeClaim"]["claimName"]))
+}
+
+/// The PVCs of a pod's member.
+pub fn claims_of(pod: &Value) -> impl Iterator<Item = String> + use<> {
+    std::iter::once(claim_of(pod)).chain(wal_claim_of(pod))
 }

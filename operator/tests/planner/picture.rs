@@ -218,6 +218,7 @@ fn anything(dice: &mut Dice, number: i64) -> MemberSeen {
             retired_by: None,
             retired_at: None,
             defragmented: None,
+            wal: None,
         }),
         record: dice.maybe(|dice| RecordSeen {
             target: target(dice, "record"),

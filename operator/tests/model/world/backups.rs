@@ -164,6 +164,7 @@ impl World {
                 Disk {
                     identity: Some(identity),
                     data: Some((cluster, id)),
+                    wal: self.wal_uid(pod),
                 },
             );
         }

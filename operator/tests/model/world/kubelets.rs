@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 
 use crate::model::{RELEASES, nodes::node_of, space::QUOTA};
 
-use super::{CLOSED, NAMESPACE, NO_IMAGE, World, backups::is_of_backups, claim_of, text};
+use super::{
+    CLOSED, NAMESPACE, NO_IMAGE, World, backups::is_of_backups, claim_of, text, wal_claim_of,
+};
 
 /// The interval at which a kubelet refreshes the mounted files of an unchanged pod, in ticks.
 const LAG: u64 = 12;
@@ -59,7 +61,8 @@ impl World {
             let claim_uid = text(&claim["metadata"]["uid"]);
             let gone = claim["metadata"]["deletionTimestamp"].is_string()
                 || claim["status"]["phase"] == "Lost"
-                || self.detached.contains(&claim_of(&pod));
+                || self.detached.contains(&claim_of(&pod))
+                || wal_claim_of(&pod).is_some_and(|_| self.wal_uid(&pod).is_none());
             if !self.lives.contains_key(&uid) && gone {
                 continue;
             }
@@ -90,6 +93,15 @@ impl World {
                 self.start(&pod, &uid, &claim_uid);
             }
         }
+    }
+
+    /// The UID of a pod's WAL PVC, if it has one that can be mounted.
+    pub(super) fn wal_uid(&self, pod: &Value) -> Option<String> {
+        let name = wal_claim_of(pod)?;
+        let claim = self.store.get("persistentvolumeclaims", NAMESPACE, &name)?;
+        let is_gone = claim["metadata"]["deletionTimestamp"].is_string()
+            || claim["status"]["phase"] == "Lost";
+        (!is_gone).then(|| text(&claim["metadata"]["uid"]))
     }
 
     fn has_image(&self, pod: &Value) -> bool {

@@ -95,7 +95,8 @@ impl World {
         {
             return;
         }
-        let claim = self.store.get("persistentvolumeclaims", NAMESPACE, name);
+        let member = name.strip_suffix("-wal").unwrap_or(name);
+        let claim = self.store.get("persistentvolumeclaims", NAMESPACE, member);
         let claim = claim.map(|claim| text(&claim["metadata"]["uid"]));
         let disk = claim.and_then(|uid| self.disks.get(&uid));
         let Some((cluster, member)) = disk.and_then(|disk| disk.data) else {

@@ -27,7 +27,19 @@ impl World {
                 .unwrap_or_default(),
             member: claim_of(pod),
         };
-        let disk = self.disks.entry(claim_uid.to_owned()).or_default().clone();
+        let wal = self.wal_uid(pod);
+        let is_unmountable = wal.is_none() && flag(pod, "wal-dir").is_some();
+        let disk = self.disks.entry(claim_uid.to_owned()).or_default();
+        if disk.data.is_none() {
+            disk.wal.clone_from(&wal);
+        }
+        let disk = disk.clone();
+        if is_unmountable {
+            return;
+        }
+        if disk.wal != wal {
+            self.record_violation(format!("{} starts with another WAL", own.member));
+        }
         let held = Held {
             data: disk.data.is_some(),
             identity: disk.identity.clone(),
@@ -145,9 +157,11 @@ impl World {
             _ => self.join(&listed, own, &url),
         };
         let Some(data) = data else { return };
+        let wal = self.disks.get(claim_uid).and_then(|disk| disk.wal.clone());
         self.disks.insert(
             claim_uid.to_owned(),
             Disk {
+                wal,
                 identity: Some(Identity {
                     cluster_uid: own.cluster_uid.clone(),
                     member: own.member.clone(),

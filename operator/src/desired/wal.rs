@@ -1,0 +1,71 @@
+//! The PVC for a member's write-ahead log, and its place in pods.
+
+use k8s_openapi::{
+    api::core::v1::{
+        PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodSpec, Volume, VolumeMount,
+    },
+    apimachinery::pkg::apis::meta::v1::OwnerReference,
+};
+use serde_json::json;
+
+use super::{Desired, claim_spec, object, value};
+use crate::{
+    Error,
+    names::{CLASS, SIZE},
+};
+
+/// The volume's name in pods.
+const NAME: &str = "wal";
+/// Mount path of the PVC. The WAL is in a subdirectory, because the server creates it by a rename.
+const MOUNT: &str = "/var/lib/cairn-wal";
+
+impl Desired<'_> {
+    /// The owner reference of a WAL PVC: the member's data PVC.
+    pub fn wal_owner(&self, number: i64, data_uid: &str) -> OwnerReference {
+        OwnerReference {
+            api_version: "v1".to_owned(),
+            kind: "PersistentVolumeClaim".to_owned(),
+            name: self.names.member(number),
+            uid: data_uid.to_owned(),
+            ..OwnerReference::default()
+        }
+    }
+
+    /// A member's WAL PVC. If `spec.storage.wal` was removed after the data PVC was created, the member starts with the
+    /// defaults and is replaced later.
+    pub fn wal_volume(&self, number: i64, data_uid: &str) -> Result<PersistentVolumeClaim, Error> {
+        let wal = self.spec.storage.wal.clone().unwrap_or_default();
+        let labels = self.names.member_labels(number);
+        let mut metadata = self.metadata(self.names.wal_volume(number), &labels);
+        metadata["ownerReferences"] = json!([self.wal_owner(number, data_uid)]);
+        metadata["annotations"] = json!({ SIZE: wal.size });
+        if let Some(class) = &wal.storage_class_name {
+            metadata["annotations"][CLASS] = json!(class);
+        }
+        let spec = claim_spec(&value(&wal.size), wal.storage_class_name.as_deref());
+        object("the WAL PVC", json!({ "metadata": metadata, "spec": spec }))
+    }
+
+    /// Makes the pod of a member, or of its restore, use the WAL PVC. The hashes of the pod template leave this out,
+    /// because it never changes for a member.
+    pub fn mount_wal(&self, number: i64, pod: &mut PodSpec) {
+        pod.volumes.get_or_insert_default().push(Volume {
+            name: NAME.to_owned(),
+            persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
+                claim_name: self.names.wal_volume(number),
+                read_only: None,
+            }),
+            ..Volume::default()
+        });
+        if let Some(container) = pod.containers.first_mut() {
+            let flag = format!("--wal-dir={MOUNT}/wal");
+            container.args.get_or_insert_default().push(flag);
+            let mounts = container.volume_mounts.get_or_insert_default();
+            mounts.push(VolumeMount {
+                name: NAME.to_owned(),
+                mount_path: MOUNT.to_owned(),
+                ..VolumeMount::default()
+            });
+        }
+    }
+}
