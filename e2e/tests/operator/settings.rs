@@ -106,6 +106,8 @@ impl Story {
         let before: Vec<String> = self.pods("db").into_keys().collect();
         let load = self.load("db");
         let spec = json!({ "spec": {
+            // Otherwise the load fills the small database, and writes pause.
+            "etcd": { "quotaBackendBytes": "128Mi" },
             "repair": { "mode": "Auto", "maxPerHour": 10 },
             "storage": { "wal": { "size": "1Gi" }, "retain": { "onReplace": "Delete" } },
         } });

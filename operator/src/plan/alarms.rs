@@ -84,8 +84,18 @@ fn clear_no_space_alarm(
              alarm disarm')",
         );
     }
-    let fresh = |reclaimed: &Reclaimed| seen.now < after(reclaimed.since.0, RECLAIM_INTERVAL);
     let members: Vec<(i64, &StatusReport)> = responding_voters(facts);
+    let limit = |answer: &StatusReport, percent: u64| {
+        let quota = Some(answer.db_quota).filter(|quota| *quota > 0);
+        quota.unwrap_or(DEFAULT_QUOTA) / 100 * percent
+    };
+    let is_large = |answer: &StatusReport| answer.db_size >= limit(answer, DISARM_BELOW_PERCENT);
+    let large = members.iter().find(|(_, answer)| is_large(answer));
+    // The alarm is disarmed only while no database is large. One that is large now has filled again.
+    let fresh = |reclaimed: &Reclaimed| {
+        let has_refilled = reclaimed.disarmed_at.is_some() && large.is_some();
+        seen.now < after(reclaimed.since.0, RECLAIM_INTERVAL) && !has_refilled
+    };
     let revision = members.iter().map(|(_, answer)| answer.revision).max()?;
     let reclaimed = status.reclaimed.take().filter(fresh);
     let reclaimed = status.reclaimed.insert(reclaimed.unwrap_or(Reclaimed {
@@ -109,16 +119,10 @@ fn clear_no_space_alarm(
             );
         }
     }
-    let limit = |answer: &StatusReport, percent: u64| {
-        let quota = Some(answer.db_quota).filter(|quota| *quota > 0);
-        quota.unwrap_or(DEFAULT_QUOTA) / 100 * percent
-    };
-    let is_large = |answer: &StatusReport| answer.db_size >= limit(answer, DISARM_BELOW_PERCENT);
     let can_reclaim = |answer: &StatusReport| {
         let free = answer.db_size.saturating_sub(answer.db_in_use);
         free > limit(answer, MIN_RECLAIM_PERCENT)
     };
-    let large = members.iter().find(|(_, answer)| is_large(answer));
     if let Some((member, _)) = members
         .iter()
         .find(|(_, answer)| is_large(answer) && can_reclaim(answer))

@@ -174,6 +174,21 @@ fn a_refused_quota_reaches_no_member() {
     }
 }
 
+#[test]
+fn a_database_that_fills_again_soon_is_compacted_again_at_once() {
+    let fill = || {
+        (
+            Do::Hand(|world| world.space("db-0").0.fill(100, 950)),
+            End::Any,
+        )
+    };
+    let wait = |passes| (Do::Passes(passes), End::Any);
+    let scenario = vec![created(3), fill(), wait(50), fill(), wait(50)];
+    let run = play_to_end(&scenario);
+    let alarms = run.world.lock().space("db-0").0.alarms.len();
+    assert_eq!(alarms, 0, "{}", run.story("the alarm stands"));
+}
+
 /// For example, a node with a local volume is drained. The member cannot be replaced, and will return.
 #[test]
 fn writes_are_let_in_again_while_a_member_is_away() {
