@@ -45,8 +45,6 @@ use crate::model::{
 
 /// Every n-th mutating call gets a fault.
 const EVERY: u64 = 5;
-/// The time budget for all runs with faults, added up.
-const BOUND: Duration = Duration::from_secs(90 * 60);
 
 /// Finds the first difference between the model's response and the real one. Fields that the real server adds do not
 /// count.
@@ -388,7 +386,7 @@ struct Total {
     took: Duration,
 }
 
-/// Plays a scenario of the fault matrix on the real server, unless [`BOUND`] is used up. Prints the totals so far.
+/// Plays a scenario of the fault matrix on the real server. Prints the totals so far.
 pub fn play_with_faults(name: &str, scenario: &Scenario, from: usize) {
     static TOTAL: Mutex<Total> = Mutex::new(Total {
         lives: 0,
@@ -396,10 +394,6 @@ pub fn play_with_faults(name: &str, scenario: &Scenario, from: usize) {
         answers: 0,
         took: Duration::ZERO,
     });
-    if TOTAL.lock().took > BOUND {
-        println!("{name}: left out at the real API server, since the others took long");
-        return;
-    }
     let began = Instant::now();
     let life = live(name, scenario, from);
     let mut total = TOTAL.lock();
