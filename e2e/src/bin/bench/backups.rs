@@ -11,6 +11,7 @@ use std::{
 use e2e::{Kind, Process, program, tool};
 use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 use rand::RngCore;
+use tokio::task::JoinSet;
 
 use crate::{
     Figure,
@@ -34,6 +35,8 @@ const ARCHIVER_LAG: Duration = Duration::from_secs(10);
 const LOAD_BYTES_PER_SECOND: usize = 20_000_000;
 /// Puts of one transaction of that load.
 const LOAD_PUTS: usize = 100;
+/// Transactions of that load that may be in flight, so that one slow commit does not lower the rate.
+const LOAD_IN_FLIGHT: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const ARCHIVE: &str = "--archive=archive --encryption-key-file=key --scratch-dir=.";
 
@@ -203,9 +206,13 @@ async fn measure_base_under_load(side: &Side) -> Loaded {
         BYTES as f64 / LOAD_BYTES_PER_SECOND as f64,
     ));
     let (began, mut written) = (Instant::now(), 0);
+    let mut in_flight = JoinSet::new();
     while !archiver.log().contains("archived a base") {
         assert!(archiver.is_running(), "{}", archiver.log());
         ticks.tick().await;
+        if in_flight.len() == LOAD_IN_FLIGHT {
+            in_flight.join_next().await.unwrap().unwrap();
+        }
         let puts = (0..LOAD_PUTS as u64).map(|key| RequestOp {
             request: Some(Request::RequestPut(half_random_put(
                 "load/",
@@ -217,9 +224,11 @@ async fn measure_base_under_load(side: &Side) -> Loaded {
             success: puts.collect(),
             ..TxnRequest::default()
         };
-        side.kv(0).txn(request).await.unwrap();
+        let mut kv = side.kv(0);
+        in_flight.spawn(async move { drop(kv.txn(request).await.unwrap()) });
         written += BYTES;
     }
+    in_flight.join_all().await;
     let seconds = began.elapsed().as_secs_f64();
     tokio::time::sleep(ARCHIVER_LAG).await;
     Loaded {
