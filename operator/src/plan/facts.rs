@@ -346,15 +346,17 @@ impl<'a> Facts<'a> {
     }
 
     /// Whether a member was removed from etcd. Its bootstrap record says that it belongs to the cluster, but the member
-    /// list, which was read after the record, lacks it.
+    /// list, which was read after the record, lacks it. A member that left before it joined is known by its retired PVC.
     pub fn is_removed(&self, number: i64) -> bool {
         let seen = self.seen.members.get(&number);
         let action = seen
             .and_then(MemberSeen::bootstrap_record)
             .map(|record| record.action);
+        let has_joined = matches!(action, Some(Action::Run | Action::Join | Action::ForceNew));
+        let is_retired = action.is_some() && self.seen.retired.contains_key(&number);
         self.seen.list.is_some()
             && self.cluster_id.is_some()
-            && matches!(action, Some(Action::Run | Action::Join | Action::ForceNew))
+            && (has_joined || is_retired)
             && self.listed(number).is_none()
     }
 

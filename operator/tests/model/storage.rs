@@ -5,7 +5,7 @@ use crds::{
     cluster::{AntiAffinity, LogLevel},
     status::condition,
 };
-use operator::names::{DEFRAGMENT, REPLACE};
+use operator::names::{DEFRAGMENT, REPLACE, RETIRED_BY};
 use serde_json::{Value, json};
 
 use crate::model::{
@@ -90,6 +90,38 @@ fn a_change_of_mind_about_disks_ends_as_the_spec_says() {
         let mut sizes = disks(&scenario).into_iter().map(|(_, _, size)| size);
         assert!(sizes.all(|size| size == "8Gi"), "after {passes} passes");
     }
+}
+
+/// Its record still says `hold`, and the operation that removed it is lost with the status.
+#[test]
+fn a_new_member_whose_pvc_is_retired_does_not_join_any_more() {
+    fn claim(world: &World) -> Option<Value> {
+        let claim = world.store.get("persistentvolumeclaims", NAMESPACE, "db-3");
+        claim.map(|claim| claim.as_ref().clone())
+    }
+    let is_retired: fn(&World) -> bool = |world| {
+        claim(world).is_some_and(|claim| claim["metadata"]["annotations"][RETIRED_BY].is_string())
+    };
+    let forget_and_grow: fn(&mut World) = |world| {
+        let record = world.store.get("configmaps", NAMESPACE, "db-3").unwrap();
+        assert!(text(&record["data"]["record.json"]).contains("hold"));
+        world
+            .store
+            .change("etcdclusters", NAMESPACE, "db", |cluster| {
+                (cluster["status"], cluster["spec"]["replicas"]) = (json!({}), json!(5));
+            });
+    };
+    let scenario = vec![
+        created(3),
+        (
+            Do::Spec(replicas(5)),
+            End::When(|world| claim(world).is_some()),
+        ),
+        (Do::Spec(replicas(3)), End::When(is_retired)),
+        (Do::Hand(forget_and_grow), End::Ready),
+    ];
+    let names = play_to_end(&scenario).world.lock().names();
+    assert!(!names.contains(&"db-3".to_owned()), "{names:?}");
 }
 
 /// A PVC of a StorageClass that does not exist is never bound, so its member has not started.
