@@ -28,6 +28,9 @@ spec:
   storage:
     size: 20Gi
     storageClassName: fast
+    wal:
+      size: 4Gi
+      storageClassName: fastest
     retain:
       onDelete: Delete
       onScaleDown: Retain
