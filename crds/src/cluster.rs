@@ -389,10 +389,15 @@ fn undescribed_schema<T: JsonSchema>(
 /// People forget the unit of a size, and a number without one counts bytes. The rules of a field hold only when it
 /// changes, so objects that were stored before stay usable.
 pub(crate) fn size_rule(field: &str) -> Rule {
-    let rule = "isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Mi')) >= 0";
     let message =
         format!("{field} is at least 1Mi. Write 8Gi, not 8: a number without a unit counts bytes");
-    Rule::new(rule).message(message.as_str())
+    min_quantity_rule("1Mi").message(message.as_str())
+}
+
+fn min_quantity_rule(min: &str) -> Rule {
+    Rule::new(format!(
+        "isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('{min}')) >= 0"
+    ))
 }
 
 /// The same of requests and limits: `512m` of memory is half a byte.
@@ -494,8 +499,8 @@ fn default_wal_size() -> Quantity {
 
 /// The WAL that a member keeps for slow followers must fit, with the free space below which it refuses writes.
 fn wal_size_rule() -> Rule {
-    let rule = "isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('1Gi')) >= 0";
-    Rule::new(rule).message("the size of the WAL volume is at least 1Gi, written with its unit")
+    min_quantity_rule("1Gi")
+        .message("the size of the WAL volume is at least 1Gi, written with its unit")
 }
 
 impl Default for Storage {

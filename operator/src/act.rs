@@ -87,20 +87,26 @@ fn failed(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
     }
 }
 
-/// A member's StatefulSet, with the volumes that the member has.
+/// A member's StatefulSet, with the volumes that the member has, as it is created or replaced now.
 fn member_set(
-    seen: &Observed,
+    facts: &Facts<'_>,
     desired: &Desired<'_>,
     member: i64,
     serving: bool,
     stopped: bool,
 ) -> Result<StatefulSet, Error> {
+    let seen = facts.seen;
     let mut set = desired.set(member, serving, stopped)?;
     let pod = set.spec.as_mut().and_then(|set| set.template.spec.as_mut());
     if let Some(pod) = pod.filter(|_| seen.has_wal_volume(member)) {
         desired.mount_wal(member, pod);
     }
-    Ok(set)
+    let set = with_template_time(set, seen.now);
+    Ok(excluding_departing(
+        set,
+        &seen.names,
+        &departing_members(facts),
+    ))
 }
 
 /// The patch that expands a PVC.
@@ -224,12 +230,7 @@ impl<E: Etcd> Executor<'_, E> {
                     .await
             }
             Step::CreateSet(member) => {
-                let set = member_set(seen, &desired, *member, false, seen.should_stop(*member))?;
-                let set = excluding_departing(
-                    with_template_time(set, seen.now),
-                    &seen.names,
-                    &departing_members(&facts),
-                );
+                let set = member_set(&facts, &desired, *member, false, seen.should_stop(*member))?;
                 self.create("StatefulSet", seen, set).await
             }
             Step::WriteRecord {
@@ -251,14 +252,9 @@ impl<E: Etcd> Executor<'_, E> {
                 let old = seen.members.get(member).and_then(|seen| seen.set.as_ref());
                 let (serving, stopped) =
                     old.map_or_else(Default::default, |old| (old.serving, old.stopped));
-                let mut new = member_set(seen, &desired, *member, serving, stopped)?;
+                let mut new = member_set(&facts, &desired, *member, serving, stopped)?;
                 new.metadata.uid = Some(set.uid.clone());
                 new.metadata.resource_version = Some(set.resource_version.clone());
-                let new = excluding_departing(
-                    with_template_time(new, seen.now),
-                    &seen.names,
-                    &departing_members(&facts),
-                );
                 self.replace("change the StatefulSet", seen, &new).await
             }
             Step::Certificates(step) => self.certify(seen, &desired, step).await,

@@ -341,18 +341,14 @@ impl Desired<'_> {
         if storage.retain.on_delete == RetainPolicy::Retain {
             metadata["ownerReferences"] = json!([]);
         }
-        metadata["annotations"] = json!({ SIZE: value(&storage.size) });
         if self.names.identity != self.names.uid {
             metadata["annotations"][IDENTITY] = json!(self.names.identity);
         }
         if storage.wal.is_some() {
             metadata["annotations"][WAL_VOLUME] = json!(self.names.wal_volume(number));
         }
-        let spec = claim_spec(&value(&storage.size), storage.storage_class_name.as_deref());
-        if let Some(class) = &storage.storage_class_name {
-            metadata["annotations"][CLASS] = json!(class);
-        }
-        object("the PVC", json!({ "metadata": metadata, "spec": spec }))
+        let class = storage.storage_class_name.as_deref();
+        object("the PVC", member_claim(metadata, &storage.size, class))
     }
 
     /// A member's StatefulSet: one pod on the PVC that the operator created. It has no volume claim templates, which
@@ -656,6 +652,15 @@ impl Desired<'_> {
         );
         arguments
     }
+}
+
+/// A PVC of a member. Its annotations record the size and StorageClass that the spec asked for.
+fn member_claim(mut metadata: Value, size: &Quantity, class: Option<&str>) -> Value {
+    metadata["annotations"][SIZE] = value(size);
+    if let Some(class) = class {
+        metadata["annotations"][CLASS] = json!(class);
+    }
+    json!({ "metadata": metadata, "spec": claim_spec(&value(size), class) })
 }
 
 fn claim_spec(size: &Value, class: Option<&str>) -> Value {

@@ -8,11 +8,8 @@ use k8s_openapi::{
 };
 use serde_json::json;
 
-use super::{Desired, claim_spec, object, value};
-use crate::{
-    Error,
-    names::{CLASS, SIZE},
-};
+use super::{Desired, member_claim, object};
+use crate::Error;
 
 /// The volume's name in pods.
 const NAME: &str = "wal";
@@ -38,12 +35,8 @@ impl Desired<'_> {
         let labels = self.names.member_labels(number);
         let mut metadata = self.metadata(self.names.wal_volume(number), &labels);
         metadata["ownerReferences"] = json!([self.wal_owner(number, data_uid)]);
-        metadata["annotations"] = json!({ SIZE: wal.size });
-        if let Some(class) = &wal.storage_class_name {
-            metadata["annotations"][CLASS] = json!(class);
-        }
-        let spec = claim_spec(&value(&wal.size), wal.storage_class_name.as_deref());
-        object("the WAL PVC", json!({ "metadata": metadata, "spec": spec }))
+        let class = wal.storage_class_name.as_deref();
+        object("the WAL PVC", member_claim(metadata, &wal.size, class))
     }
 
     /// Makes the pod of a member, or of its restore, use the WAL PVC. The hashes of the pod template leave this out,

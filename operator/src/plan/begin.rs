@@ -59,7 +59,7 @@ pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
         None => Step::Wait,
         // The next PVC needs the same name.
         Some(volume) if volume.deleting && volume.pending => Step::Wait,
-        // Nor must its WAL.
+        // Its WAL is lost, and must not be replaced by an empty one.
         Some(volume) if volume.lacks_wal() && stored.action != Action::Hold => Step::Wait,
         Some(volume) => match wal::create_volume(number, volume) {
             Some(step) => step,

@@ -63,13 +63,6 @@ impl<'a> Claim<'a> {
         quantity::bytes(&self.size).unwrap_or_default()
     }
 
-    /// Whether its size in the spec was reduced. A PVC that a user expanded directly is left as it is.
-    fn is_size_reduced(&self) -> bool {
-        self.volume
-            .size
-            .is_some_and(|size| size > self.desired_bytes())
-    }
-
     /// Whether it is Pending and differs from the spec. It may have a StorageClass that does not exist, or a size that
     /// cannot be provisioned.
     pub fn needs_recreation(&self) -> bool {
@@ -111,7 +104,8 @@ impl<'a> Claim<'a> {
                 "the PVC {pvc} has the StorageClass '{class}', but the spec sets '{wanted}'"
             ));
         }
-        if self.is_size_reduced() && (self.is_wal || self.desired_bytes() >= needed_bytes(facts)) {
+        let is_reduced = is_size_reduced(self.volume, self.desired_bytes());
+        if is_reduced && (self.is_wal || self.desired_bytes() >= needed_bytes(facts)) {
             let field = if self.is_wal { "wal.size" } else { "size" };
             return Some(format!(
                 "the PVC {pvc} is larger than spec.storage.{field} ({size})"
@@ -217,7 +211,7 @@ fn volume_too_small(facts: &Facts<'_>) -> Option<Because> {
     let mut disks = facts
         .voter_numbers()
         .filter_map(|number| volume_of(facts, number));
-    let shrinks = disks.any(|volume| volume.size.is_some_and(|size| size > desired_bytes(facts)));
+    let shrinks = disks.any(|volume| is_size_reduced(volume, desired_bytes(facts)));
     (shrinks && desired_bytes(facts) < needed_bytes(facts)).then(|| {
         let message = format!(
             "spec.storage.size is {}, but the members' databases need at least {}, so no volume is made smaller. \
@@ -265,6 +259,11 @@ pub(super) fn stalled_resize(facts: &Facts<'_>) -> Option<Because> {
         facts.seen.names.namespace,
     );
     Some(Because::new("DiskNotGrown", message))
+}
+
+/// Whether a PVC's size in the spec was reduced. A PVC that a user expanded directly is left as it is.
+fn is_size_reduced(volume: &Volume, desired_bytes: u64) -> bool {
+    volume.size.is_some_and(|size| size > desired_bytes)
 }
 
 /// The minimum size of a volume, in bytes.
