@@ -9,10 +9,10 @@ use e2e::{
     previous,
 };
 
+use crate::lag::Lag;
+
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
-/// The number of log truncations on the other members after which the member needs a snapshot.
-const SHORTENED: usize = 3;
 /// Ten keys are written in each round.
 const ROUNDS: usize = 10;
 /// How a Cairn logs the format of a received snapshot.
@@ -28,14 +28,11 @@ async fn catch_up(others: Kind, behind: Kind) -> String {
     let value = "v".repeat(8000);
     put(servers[0].url(), "first", &value).await;
     servers[2].kill();
-    let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
-    let before = [0, 1].map(|at| shortened(&servers[at]));
+    let lag = Lag::begin(&servers[0]);
     let (began, mut round) = (Instant::now(), 0);
     // etcd does not log truncations. It truncates its log every 20 entries.
     let logs_truncation = !matches!(others, Kind::Etcd | Kind::Etcd36);
-    while round < ROUNDS
-        || logs_truncation && (0..2).any(|at| shortened(&servers[at]) < before[at] + SHORTENED)
-    {
+    while round < ROUNDS || logs_truncation && !lag.needs_snapshot(&servers[..2]) {
         assert!(began.elapsed() < LIMIT, "the logs are not shortened");
         for key in 0..10 {
             put(servers[0].url(), &format!("{round}/{key}"), &value).await;

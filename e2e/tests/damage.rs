@@ -30,6 +30,8 @@ use proto::etcdserverpb::{
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::Value;
 
+use crate::lag::Lag;
+
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 /// The number of flips in addition to one in every file. `CAIRN_FLIPS` overrides it.
@@ -405,15 +407,9 @@ async fn used_only_as_it_came(others: Kind) {
     let (data, old) = (folder.path().join("c"), folder.path().join("old"));
     copy(&data, &old);
     // Write until both other members have truncated the entries that this one lacks.
-    let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
-    let before: Vec<usize> = servers[..2].iter().map(shortened).collect();
+    let lag = Lag::begin(&servers[0]);
     let (began, mut round) = (Instant::now(), 0);
-    while round < 4
-        || servers[..2]
-            .iter()
-            .zip(&before)
-            .any(|(server, before)| shortened(server) < before + 3)
-    {
+    while round < 4 || !lag.needs_snapshot(&servers[..2]) {
         assert!(began.elapsed() < LIMIT, "the log is not shortened");
         put(servers[0].url(), "led", "1").await;
         work(servers[0].url(), round).await;

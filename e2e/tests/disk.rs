@@ -16,6 +16,8 @@ use proto::etcdserverpb::{
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use tonic::Status;
 
+use crate::lag::Lag;
+
 /// The size of a disk, and the free space that a member needs with segments of 1 MiB.
 const DISK: u64 = 96 << 20;
 const LOW: u64 = 16 << 20;
@@ -592,14 +594,12 @@ async fn one_is_behind(volume: &Volume, rest: &std::path::Path) -> Vec<Server> {
     }
     agree(&[servers[0].url(), &url]).await;
     servers[0].kill();
-    let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
-    let before = [1, 2].map(|at| shortened(&servers[at]));
+    let lag = Lag::begin(&servers[1]);
     for number in 0.. {
         let value = random(&mut rng);
         let key = format!("k{}", number % KEYS);
         eventually("put", async || try_put(&url, &key, value.clone()).await).await;
-        let cuts = [1, 2].map(|at| shortened(&servers[at]) - before[at - 1]);
-        if number >= KEYS && cuts.iter().all(|cuts| *cuts >= 3) {
+        if number >= KEYS && lag.needs_snapshot(&servers[1..]) {
             break;
         }
         tokio::time::sleep(POLL).await;

@@ -34,6 +34,7 @@ mod hash;
 mod hostile;
 mod kubernetes;
 mod kubernetes_api;
+mod lag;
 mod limits;
 mod listen;
 mod locks;

@@ -23,6 +23,8 @@ use proto::etcdserverpb::{
 };
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 
+use crate::lag::Lag;
+
 /// Cuts in the gate.
 const CUTS: u64 = 9;
 /// The maximum number of cuts for one transfer. The next attempt may finish.
@@ -35,8 +37,6 @@ const LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(5);
 /// The name of the exported directory.
 const EXPORTED: &str = "exported";
-/// The number of log truncations on the other members after which a stopped member needs a snapshot.
-const SHORTENED: usize = 3;
 const SHORT: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
@@ -275,7 +275,6 @@ async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
     let mut behind = launch(2);
     others.iter_mut().for_each(Server::wait_ready);
     behind.wait_ready();
-    let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
     let (mut done, mut came, mut installs) = (0, 0, 0);
     // Each start of a process begins a new log file.
     let count = |server: &Server, line: &str| server.log().matches(line).count();
@@ -284,14 +283,10 @@ async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
         power.cut();
         behind.kill();
         power.power_on();
-        let before = others.each_ref().map(shortened);
+        let lag = Lag::begin(&others[0]);
         let mut revision = write(others[0].url(), rng).await;
         let began = Instant::now();
-        while others
-            .iter()
-            .zip(before)
-            .any(|(other, before)| shortened(other) < before + SHORTENED)
-        {
+        while !lag.needs_snapshot(&others) {
             assert!(began.elapsed() < LIMIT, "the log is not shortened");
             revision = write(others[0].url(), rng).await;
             tokio::time::sleep(10 * POLL).await;

@@ -20,6 +20,8 @@ use prost::Message as _;
 use proto::raftpb::{ConfState, Message, MessageType, Snapshot, SnapshotMetadata};
 use serde_json::Value;
 
+use crate::lag::Lag;
+
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
 
@@ -534,13 +536,11 @@ fn a_received_snapshot_that_cannot_be_synced_ends_the_member() {
     let (_, mut servers) = three(folder.path());
     work(&servers[0], 1);
     servers[2].kill();
-    let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
-    let before: Vec<usize> = servers.iter().map(shortened).collect();
+    let lag = Lag::begin(&servers[0]);
     let value = "v".repeat(8000);
     until("short logs", || {
         let put = etcdctl(&servers[0]).run_with(&["put", "k"], &value);
-        let mut others = servers.iter().zip(&before).take(2);
-        put.code == 0 && others.all(|(one, before)| shortened(one) >= before + 3)
+        put.code == 0 && lag.needs_snapshot(&servers[..2])
     });
     let terms = "snapDBDirSyncError=return(\"no\")";
     servers[2].failpoints().at_start(terms);
