@@ -279,12 +279,6 @@ async fn a_restore_that_dies_at_any_step_leaves_all_or_nothing() {
         let output = String::from_utf8_lossy(&died.stderr).into_owned();
         assert_eq!(died_at(&output), Some(named(terms)), "{output}");
         if !folder.join(&name).join("member").exists() {
-            if log.exists() {
-                let refused = restore("");
-                let output = String::from_utf8_lossy(&refused.stderr);
-                assert!(output.contains("delete it and try again"), "{output}");
-                fs::remove_dir_all(&log).unwrap();
-            }
             let again = restore("");
             assert!(again.status.success(), "{terms}: {again:?}");
         }

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, BufWriter, ErrorKind, Write},
+    io::{self, BufRead, BufReader, BufWriter, ErrorKind, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -31,47 +31,66 @@ const LOST_FOUND: &str = "lost+found";
 const LOG: &str = "wal";
 /// The suffix of a log outside the data directory, until it is complete.
 const LOG_DRAFT: &str = ".restoring";
+/// How the name of the only segment of a restored log begins.
+const RESTORED_SEGMENT: &str = "0000000000000001-";
 /// Mode of all files.
 const FILE_MODE: u32 = 0o600;
 /// Bytes that go to the database file together.
 const BUFFER_BYTES: usize = 1 << 20;
 
 impl Target {
-    /// Refuses folders that hold anything.
+    /// Refuses folders that hold anything but what an interrupted restore may have left.
     ///
     /// # Errors
     /// What is in the way, and what to do.
     pub fn check(&self) -> Result<(), Error> {
-        let occupied = |what, path: &Path, problem: &str| Error::Occupied {
-            what,
-            path: path.to_owned(),
-            problem: problem.to_owned(),
-        };
         let names = names_in(&self.data_dir)?;
         if names.iter().any(|name| name != DRAFT && name != LOST_FOUND) {
-            let problem =
-                "not empty or could not be read: name a directory that does not exist yet";
-            return Err(occupied("data-dir", &self.data_dir, problem));
+            return Err(Error::Occupied {
+                what: "data-dir",
+                path: self.data_dir.clone(),
+                problem: "not empty or could not be read: name a directory that does not exist yet"
+                    .to_owned(),
+            });
         }
         let Some(log) = self.outer_log() else {
             return Ok(());
         };
-        if names_in(log)?.is_empty() {
-            return Ok(());
+        match names_in(log)?.as_slice() {
+            [] => Ok(()),
+            // A restore may have crashed between placing the log and placing the data. `Draft::place_log` decides.
+            [only] if only.to_string_lossy().starts_with(RESTORED_SEGMENT) => Ok(()),
+            _ => Err(log_exists(log)),
         }
-        let problem = if names.iter().any(|name| name == DRAFT) {
-            // The last restore may have crashed between renaming the log and renaming the data.
-            "exists: if an interrupted restore has left it, delete it and try again"
-        } else {
-            "exists: name a directory that does not exist yet"
-        };
-        Err(occupied("wal-dir", log, problem))
     }
 
     /// The folder of the log, unless it is the usual one.
     fn outer_log(&self) -> Option<&Path> {
         let usual = self.data_dir.join(MEMBER).join(LOG);
         self.wal_dir.as_deref().filter(|log| *log != usual)
+    }
+}
+
+fn log_exists(log: &Path) -> Error {
+    Error::Occupied {
+        what: "wal-dir",
+        path: log.to_owned(),
+        problem: "exists: name a directory that does not exist yet".to_owned(),
+    }
+}
+
+/// Whether two files have the same bytes.
+fn is_same(one: &Path, other: &Path) -> io::Result<bool> {
+    let mut one = BufReader::with_capacity(BUFFER_BYTES, File::open(one)?);
+    let mut other = BufReader::with_capacity(BUFFER_BYTES, File::open(other)?);
+    loop {
+        let (ours, theirs) = (one.fill_buf()?, other.fill_buf()?);
+        let length = ours.len().min(theirs.len());
+        if length == 0 || ours[..length] != theirs[..length] {
+            return Ok(ours.is_empty() && theirs.is_empty());
+        }
+        one.consume(length);
+        other.consume(length);
     }
 }
 
@@ -171,8 +190,7 @@ impl<'a> Draft<'a> {
         if let Some(log) = self.target.outer_log() {
             // Before the data. Both etcd and Cairn refuse to start on a log without its snapshot, but etcd would treat
             // data without a log as a new cluster.
-            self.rename(&self.log, log)?;
-            self.is_log_placed = true;
+            self.place_log(log)?;
             self.sync(log.parent().unwrap_or(log))?;
             failpoint::RESTORE_AFTER_LOG_RENAME.hit();
         }
@@ -248,6 +266,27 @@ impl<'a> Draft<'a> {
         log.restart_at(mark, refound.members.conf_state(), &hard_state)?;
         log.release(mark.index)?;
         Ok(())
+    }
+
+    /// Renames the new log to `log`. If an interrupted restore has put the same bytes there, they stay instead. Any other
+    /// log belongs to a member, and is refused.
+    fn place_log(&mut self, log: &Path) -> Result<(), Error> {
+        let found = names_in(log)?;
+        if found.is_empty() {
+            self.rename(&self.log, log)?;
+            self.is_log_placed = true;
+            return Ok(());
+        }
+        if found != names_in(&self.log)? {
+            return Err(log_exists(log));
+        }
+        for name in found {
+            let same = is_same(&self.log.join(&name), &log.join(&name));
+            if !same.map_err(Error::disk("read", log))? {
+                return Err(log_exists(log));
+            }
+        }
+        remove(&self.log).map_err(Error::disk("remove", &*self.log))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {

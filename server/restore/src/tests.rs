@@ -123,6 +123,49 @@ fn a_log_elsewhere_and_what_an_interrupted_restore_left() {
 }
 
 #[test]
+fn only_the_log_of_the_same_restore_is_taken_over() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let database = empty(folder);
+    let target = Target {
+        wal_dir: Some(folder.join("log/wal")),
+        ..target(folder)
+    };
+    let run = |founding: &Founding| restore(&database, founding, &Revisions::default(), &target);
+    run(&founding()).unwrap();
+    let segment = folder.join("log/wal/0000000000000001-0000000000000002.wal");
+    let placed = fs::read(&segment).unwrap();
+    fs::remove_dir_all(&target.data_dir).unwrap();
+
+    let refuses = |founding: &Founding, bytes: &[u8]| {
+        fs::write(&segment, bytes).unwrap();
+        let refused = run(founding).unwrap_err().to_string();
+        assert!(
+            refused.contains("wal-dir") && refused.contains("exists"),
+            "{refused}"
+        );
+        assert!(!target.data_dir.exists());
+        assert_eq!(names(&folder.join("log")), ["wal"]);
+        assert!(fs::read(&segment).unwrap() == bytes);
+    };
+    let other_cluster = Founding {
+        token: "other".to_owned(),
+        ..founding()
+    };
+    refuses(&other_cluster, &placed);
+    // A member has run on it.
+    let mut used = placed.clone();
+    *used.last_mut().unwrap() ^= 1;
+    refuses(&founding(), &used);
+    refuses(&founding(), &[&placed[..], b"more"].concat());
+
+    fs::write(&segment, &placed).unwrap();
+    run(&founding()).unwrap();
+    assert_eq!(names(&target.data_dir), ["member"]);
+    assert_eq!(names(&folder.join("log")), ["wal"]);
+}
+
+#[test]
 fn bad_input_is_refused_and_leaves_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
