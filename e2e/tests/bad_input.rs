@@ -629,7 +629,7 @@ async fn a_termination_signal_is_handled_at_any_time_of_the_start() {
         ["TERM", "INT"]
     };
     // Random delays, because the timing of a start differs from run to run.
-    let mut random = StdRng::from_rng(&mut rand::rng());
+    let mut random = StdRng::seed_from_u64(e2e::setting("CAIRN_SEED", 1));
     let mut by_itself = 0;
     for round in 0..24 {
         let mut process = place.start();

@@ -20,7 +20,7 @@ use e2e::{
     client::{channel, put, status},
     pages, previous,
     process::copy,
-    target_folder, tool,
+    setting, target_folder, tool,
 };
 use proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest,
@@ -253,9 +253,8 @@ async fn outcome(data: &Path, expected: &State, what: &str) -> Outcome {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flipped_bits_are_refused_or_change_nothing() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
-    let seed = number("CAIRN_SEED").unwrap_or_else(|| rand::rng().random::<u64>());
-    let flips = number("CAIRN_FLIPS").map_or(FLIPS, |flips| flips as usize);
+    let seed = setting("CAIRN_SEED", 1);
+    let flips = setting("CAIRN_FLIPS", FLIPS as u64) as usize;
     println!("CAIRN_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let folder = tempfile::tempdir().unwrap();
@@ -439,7 +438,7 @@ async fn used_only_as_it_came(others: Kind) {
     let whole = check(&data, &[]);
     assert_eq!(whole.status.code(), Some(0), "{}", output_text(&whole));
 
-    let seed = rand::rng().random::<u64>();
+    let seed = setting("CAIRN_SEED", 1);
     let mut rng = StdRng::seed_from_u64(seed);
     for _ in 0..6 {
         let damaged = folder.path().join("c-damaged");
