@@ -194,8 +194,13 @@ impl Story {
         self.lasting(&[OPERATOR_NS, &selector])
     }
 
-    fn operator_metrics(&self, pod: &Value) -> String {
-        let address = text(&pod["status"]["podIP"]);
+    fn operator_metrics(&self, pod: &str) -> String {
+        // A new operator can take the Lease before the kubelet reports the address of its pod.
+        let address = self.k8s.wait_for("the address of the operator", LIMIT, || {
+            let pod = self.k8s.get(&["pod", pod, OPERATOR_NS])?;
+            Ok(pod["status"]["podIP"].as_str().map(str::to_owned))
+        });
+        let address = address.unwrap();
         self.shell(&format!("wget -q -O - http://{address}:8080/metrics"))
     }
 

@@ -178,8 +178,8 @@ impl Story {
         let pods = self.operator_pods();
         assert_eq!(pods.len(), 2, "{pods:?}");
         assert!(pods.contains_key(&leader), "{leader} leads: {pods:?}");
-        for (name, pod) in &pods {
-            let metrics = self.operator_metrics(pod);
+        for name in pods.keys() {
+            let metrics = self.operator_metrics(name);
             let works = metrics.contains("cairn_operator_reconciles_total{");
             let leads = metrics.contains("cairn_operator_leader 1\n");
             assert_eq!(
@@ -236,7 +236,7 @@ impl Story {
                 Ok((service["metadata"]["labels"]["handed"] == "over").then_some(()))
             })
             .unwrap();
-        let metrics = self.operator_metrics(&self.operator_pods()[&next]);
+        let metrics = self.operator_metrics(&next);
         assert!(metrics.contains("cairn_operator_leader 1\n"), "{metrics}");
         self.wait_ready("db", 3);
     }
@@ -757,8 +757,8 @@ impl Story {
         self.k8s
             .wait_for("the series of what is deleted to go", LIMIT, || {
                 let pods = self.operator_pods();
-                let shown = |pod| self.operator_metrics(pod).contains("name=\"db\"");
-                Ok((!pods.values().any(shown)).then_some(()))
+                let shown = |pod: &String| self.operator_metrics(pod).contains("name=\"db\"");
+                Ok((!pods.keys().any(shown)).then_some(()))
             })
             .unwrap();
     }

@@ -285,10 +285,11 @@ mod tests {
     proptest! {
         #[test]
         fn names_are_read_as_they_were_written(
-            before in position(), last in position(), times in any::<(u32, u32)>(),
+            one in position(), other in position(), times in any::<(u32, u32)>(),
             revision in 0..i64::MAX, unique in any::<u32>(), sealed in any::<bool>(),
         ) {
-            prop_assume!(before.index < last.index);
+            prop_assume!(one.index != other.index);
+            let (before, last) = if one.index < other.index { (one, other) } else { (other, one) };
             let (since, until) = (times.0.into(), times.1.into());
             let name = LogName { before, last, since, until, revision, unique, sealed };
             prop_assert_eq!(LogName::parse(&name.to_string()), Some(name));
