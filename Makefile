@@ -4,8 +4,23 @@ SHELL := /bin/bash
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/cairn
 export CARGO_TARGET_DIR ?= $(CACHE)/target
 
+# What `make release` builds for, amd64 or arm64. Another architecture than the machine's is cross-compiled.
+NATIVE := $(shell dpkg --print-architecture)
+RELEASE_ARCH := $(NATIVE)
+ifneq ($(RELEASE_ARCH),$(NATIVE))
+CPU_amd64 := x86_64
+CPU_arm64 := aarch64
+CPU := $(or $(CPU_$(RELEASE_ARCH)),$(error RELEASE_ARCH is amd64 or arm64, not $(RELEASE_ARCH)))
+RUST_TARGET := $(CPU)-unknown-linux-gnu
+export CROSS_COMPILE := $(CPU)-linux-gnu-
+export CARGO_TARGET_$(shell tr a-z- A-Z_ <<< $(RUST_TARGET))_LINKER := $(CROSS_COMPILE)gcc
+CROSS_PACKAGES := g++-$(subst _,-,$(CPU))-linux-gnu
+CROSS_FLAGS := --target $(RUST_TARGET)
+CROSS_SUFFIX := -$(RELEASE_ARCH)
+endif
+
 # RocksDB takes most of a first build. It is compiled once, for all profiles, and again when its version changes.
-ROCKSDB := $(CACHE)/rocksdb-$(shell sed -n '/^name = "librocksdb-sys"/{n;s/.*"\(.*\)"/\1/p}' Cargo.lock)
+ROCKSDB := $(CACHE)/rocksdb-$(shell sed -n '/^name = "librocksdb-sys"/{n;s/.*"\(.*\)"/\1/p}' Cargo.lock)$(CROSS_SUFFIX)
 export ROCKSDB_LIB_DIR := $(ROCKSDB)
 export ROCKSDB_STATIC := 1
 
@@ -26,7 +41,7 @@ PROGRAMS := $(CARGO_TARGET_DIR)/debug
 # Tests switch on more features of tokio and kube. With one small test each build has them, or most crates would be compiled twice.
 AS_IN_TESTS := --test schema
 # What people run.
-RELEASE := $(CACHE)/release
+RELEASE := $(CACHE)/release$(CROSS_SUFFIX)
 K8S := $(PROGRAMS)/k8s
 # Of `make k8s-up`: 1 or 3 nodes; what kube-apiserver keeps its objects in, cairn or etcd.
 NODES ?= 3
@@ -43,7 +58,7 @@ fmt: ## Format every crate and Go package.
 
 .PHONY: deps
 deps: ## Install the Debian packages that are missing, by name (needs root).
-	@missing=$$(for package in $(DEBIAN_PACKAGES); do \
+	@missing=$$(for package in $(DEBIAN_PACKAGES) $(CROSS_PACKAGES); do \
 		[ "$$(dpkg-query -W -f='$${Status}' $$package 2>/dev/null)" = 'install ok installed' ] || echo $$package; done; \
 		for language in $(LANGUAGES); do command -v $${language%%:*} >/dev/null || echo $${language##*:}; done; \
 		python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv); \
@@ -52,15 +67,16 @@ deps: ## Install the Debian packages that are missing, by name (needs root).
 		apt-get update -qq; \
 		DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$missing; \
 	fi
+	$(if $(RUST_TARGET),rustup target add $(RUST_TARGET))
 
 .PHONY: env
 env: ## Print what a shell needs to run cargo as make does: eval "$$(make -s env)".
 	@printf "export %s='%s'\n" CARGO_TARGET_DIR '$(CARGO_TARGET_DIR)' ROCKSDB_LIB_DIR '$(ROCKSDB_LIB_DIR)' ROCKSDB_STATIC 1
 
 $(ROCKSDB)/librocksdb.a: | deps
-	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked -p rocksdb
+	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked $(CROSS_FLAGS) -p rocksdb
 	mkdir -p $(ROCKSDB)
-	cp "$$(ls -t $(CACHE)/tools/target/debug/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
+	cp "$$(ls -t $(CACHE)/tools/target/$(RUST_TARGET)/debug/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
 	mv $@.part $@
 
 # go vet has the flags with which tests build the same packages, so that Go compiles them once.
@@ -89,11 +105,12 @@ build: deps $(ROCKSDB)/librocksdb.a ## Build all programs, quickly; the last lin
 
 .PHONY: release
 release: deps $(ROCKSDB)/librocksdb.a ## Build server and operator as people run them: fast and small, their symbols in files beside them (ten minutes and more).
-	cargo build --locked --release -p cairn -p operator --bins
+	cargo build --locked --release $(CROSS_FLAGS) -p cairn -p operator --bins
 	@mkdir -p $(RELEASE)
 	@for program in cairn cairn-operator; do \
-		objcopy --only-keep-debug $(CARGO_TARGET_DIR)/release/$$program $(RELEASE)/$$program.debug; \
-		objcopy --strip-all --add-gnu-debuglink=$(RELEASE)/$$program.debug $(CARGO_TARGET_DIR)/release/$$program $(RELEASE)/$$program; \
+		built=$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/$$program; \
+		$(CROSS_COMPILE)objcopy --only-keep-debug $$built $(RELEASE)/$$program.debug; \
+		$(CROSS_COMPILE)objcopy --strip-all --add-gnu-debuglink=$(RELEASE)/$$program.debug $$built $(RELEASE)/$$program; \
 		echo $(RELEASE)/$$program; done
 
 .PHONY: run
@@ -106,9 +123,10 @@ images: build release ## Make the OCI archives of server, operator and test tool
 
 # As in: make dist REPOSITORY=https://github.com/OWNER/cairn SIGNING_KEY=~/.ssh/release
 DIST := $(CACHE)/dist
+ARCHITECTURES := amd64 arm64
 .PHONY: dist
-dist: build release $(CARGO_SBOM) ## Write a signed release for this architecture to DIST: packages, images, charts, SBOMs and checksums.
-	PROGRAMS=$(RELEASE) TOOLS=$(PROGRAMS) CARGO_SBOM=$(CARGO_SBOM) .ci/dist $(DIST)
+dist: ## Write a signed release for ARCHITECTURES='amd64 arm64' to DIST: packages, images, charts, SBOMs and checksums.
+	@MAKE='$(MAKE)' RELEASE=$(RELEASE) TOOLS=$(PROGRAMS) CARGO_SBOM=$(CARGO_SBOM) .ci/dist $(DIST) $(ARCHITECTURES)
 
 .PHONY: k8s-up
 k8s-up: build ## Start a Kubernetes of NODES=1 or 3 on STORE=cairn or etcd, in namespaces of its own (needs root).

@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use crate::{
     failpoints::{self, Failpoints},
+    k8s::elf::Architecture,
     previous::Release,
     process::{self, assert_no_panic},
 };
@@ -70,11 +71,22 @@ pub struct Server {
 pub fn tool(name: &str) -> PathBuf {
     static BUILT: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
     let mut built = BUILT.lock();
-    let binary = built.entry(name.to_owned()).or_insert_with(|| build(name));
+    let binary = built
+        .entry(name.to_owned())
+        .or_insert_with(|| build(name, Architecture::NATIVE));
     binary.clone()
 }
 
-fn build(name: &str) -> PathBuf {
+/// The same, for the image of any architecture.
+pub(crate) fn tool_for(name: &str, architecture: Architecture) -> PathBuf {
+    if architecture == Architecture::NATIVE {
+        tool(name)
+    } else {
+        build(name, architecture)
+    }
+}
+
+fn build(name: &str, architecture: Architecture) -> PathBuf {
     let modules = Path::new(env!("CARGO_MANIFEST_DIR"));
     let modules = match name {
         "etcd36" => modules.join(name),
@@ -88,12 +100,17 @@ fn build(name: &str) -> PathBuf {
         "bolttool" | "certtool" | "unseal" | "waltool" | "clients/go" => format!("./{name}"),
         name => format!("go.etcd.io/etcd/{name}/v3"),
     };
-    let binary = target_folder().join("tools").join(name);
+    let mut binary = target_folder().join("tools");
+    if architecture != Architecture::NATIVE {
+        binary.push(architecture.name());
+    }
+    binary.push(name);
     fs::create_dir_all(binary.parent().unwrap()).unwrap();
     let status = Command::new("go")
         .args(["build", "-trimpath", "-o"])
         .arg(&binary)
         .arg(package)
+        .env("GOARCH", architecture.name())
         .current_dir(modules)
         .status()
         .unwrap();

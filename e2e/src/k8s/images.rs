@@ -7,15 +7,20 @@ use std::{
     io::{self, BufWriter, Read, Write},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    process::Command,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use flate2::{Compression, write::GzEncoder};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::k8s::process;
+use crate::{
+    k8s::{
+        elf::{self, Architecture},
+        process,
+    },
+    server::tool_for,
+};
 
 /// The superuser.
 const ROOT: u32 = 0;
@@ -58,6 +63,7 @@ pub struct Image {
     command: Vec<String>,
     folder: String,
     user: u32,
+    architecture: Architecture,
     entries: BTreeMap<String, Entry>,
 }
 
@@ -68,7 +74,8 @@ pub fn cairn(binary: &Path) -> Result<Image> {
     image.program("/usr/local/bin/cairn", binary)?;
     image.add("/usr/local/bin/etcd", Entry::Link("cairn".to_owned()));
     for tool in ["etcdctl", "etcdutl"] {
-        image.program(&format!("/usr/local/bin/{tool}"), &crate::tool(tool))?;
+        let built = tool_for(tool, image.architecture);
+        image.program(&format!("/usr/local/bin/{tool}"), &built)?;
     }
     let authorities = fs::read_to_string(CA_BUNDLE);
     let authorities =
@@ -125,6 +132,7 @@ impl Image {
             command: Vec::new(),
             folder: "/".to_owned(),
             user,
+            architecture: Architecture::NATIVE,
             entries: BTreeMap::new(),
         };
         image.add("/etc/passwd", Entry::Text(PASSWD.to_owned()));
@@ -149,10 +157,11 @@ impl Image {
         self.entries.insert(path.to_owned(), entry);
     }
 
-    /// Adds a program with the shared libraries that it names, each at its own path.
+    /// Adds a program with the shared libraries that it names. The image gets the architecture of the program.
     pub fn program(&mut self, path: &str, binary: &Path) -> Result<()> {
-        for library in libraries(binary)? {
-            self.add(&library, Entry::Program(PathBuf::from(&library)));
+        self.architecture = Architecture::of(binary)?;
+        for (inside, library) in elf::libraries(binary)? {
+            self.add(&inside, Entry::Program(library));
         }
         self.add(path, Entry::Program(binary.to_owned()));
         Ok(())
@@ -205,7 +214,7 @@ impl Image {
     fn config(&self, content: &str) -> serde_json::Value {
         json!({
             "created": CREATED,
-            "architecture": architecture(),
+            "architecture": self.architecture.name(),
             "os": "linux",
             "config": {
                 "User": format!("{0}:{0}", self.user),
@@ -228,7 +237,7 @@ impl Image {
                 "mediaType": "application/vnd.oci.image.manifest.v1+json",
                 "digest": format!("sha256:{digest}"),
                 "size": size,
-                "platform": { "architecture": architecture(), "os": "linux" },
+                "platform": { "architecture": self.architecture.name(), "os": "linux" },
                 "annotations": {
                     "io.containerd.image.name": self.reference(),
                     "org.opencontainers.image.ref.name": self.tag,
@@ -308,43 +317,6 @@ fn header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
     header.set_gid(0);
     header.set_mtime(0);
     header
-}
-
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
-}
-
-/// The shared libraries and the loader that a program names, as absolute paths.
-fn libraries(binary: &Path) -> Result<Vec<String>> {
-    ensure!(
-        binary.exists(),
-        "no {} to put into an image",
-        binary.display()
-    );
-    let output = Command::new("ldd").arg(binary).output()?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    // A static program names none, for which ldd fails.
-    if !output.status.success() {
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        let fixed = complaint.contains("not a dynamic executable");
-        ensure!(fixed, "ldd {}: {complaint}", binary.display());
-        return Ok(Vec::new());
-    }
-    let mut found = Vec::new();
-    for line in text.lines() {
-        ensure!(
-            !line.contains("not found"),
-            "{} lacks a library: {}",
-            binary.display(),
-            line.trim()
-        );
-        found.extend(line.split_whitespace().find(|word| word.starts_with('/')));
-    }
-    Ok(found.into_iter().map(str::to_owned).collect())
 }
 
 /// Hashes what goes through.

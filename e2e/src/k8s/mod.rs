@@ -15,6 +15,7 @@ mod cgroups;
 mod cluster;
 mod config;
 mod control;
+pub(crate) mod elf;
 mod images;
 mod layout;
 mod machine;
