@@ -93,6 +93,12 @@ impl Etcdctl {
         self.run_with(arguments, "")
     }
 
+    /// The member's status, as `endpoint status` prints it with these flags.
+    pub fn status(&self, flags: &[&str]) -> Value {
+        let printed = ok(self.run(&[&["endpoint", "status", "--write-out=json"], flags].concat()));
+        serde_json::from_str::<Value>(&printed).unwrap()[0]["Status"].take()
+    }
+
     /// Runs a command that reads `input`.
     pub fn run_with(&self, arguments: &[&str], input: &str) -> Outcome {
         let mut child = self

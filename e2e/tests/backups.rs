@@ -260,10 +260,7 @@ fn json(text: &str) -> Value {
 }
 
 fn revision(etcdctl: &Etcdctl, more: &[&str]) -> i64 {
-    let status = ok(etcdctl.run(&[&["endpoint", "status", "-w", "json"], more].concat()));
-    json(&status)[0]["Status"]["header"]["revision"]
-        .as_i64()
-        .unwrap()
+    etcdctl.status(more)["header"]["revision"].as_i64().unwrap()
 }
 
 /// All keys with their revisions, versions and leases; all leases; all users with their roles.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use e2e::{Etcdctl, Server, etcdctl::ok, tool};
+use e2e::{Etcdctl, Server, tool};
 use serde_json::Value;
 
 /// How long an election may take on a busy machine.
@@ -25,9 +25,7 @@ impl Lag {
         while etcdctl.run(&["get", "none"]).code != 0 {
             assert!(began.elapsed() < LIMIT, "no leader: {}", running.log());
         }
-        let status = ok(etcdctl.run(&["endpoint", "status", "--write-out=json"]));
-        let status: Value = serde_json::from_str(&status).unwrap();
-        let index = status[0]["Status"]["raftIndex"].as_u64().unwrap();
+        let index = etcdctl.status(&[])["raftIndex"].as_u64().unwrap();
         Self { index }
     }
 

@@ -71,15 +71,9 @@ pub(crate) fn work(server: &Server, round: usize) {
     }
 }
 
-fn status(server: &Server) -> Value {
-    json(&ok(
-        etcdctl(server).run(&["endpoint", "status", "-w", "json"])
-    ))[0]["Status"]
-        .clone()
-}
-
 pub(crate) fn revision(server: &Server) -> i64 {
-    status(server)["header"]["revision"].as_i64().unwrap()
+    let status = etcdctl(server).status(&[]);
+    status["header"]["revision"].as_i64().unwrap()
 }
 
 /// What must be equal for equal states: the hash, revisions, all keys with their revisions, and leases.
@@ -593,7 +587,7 @@ fn a_snapshot_that_cannot_be_installed_changes_nothing() {
     let mut database = fs::read(&file).unwrap();
     database.truncate(database.len() - SUM);
 
-    let found: Vec<Value> = servers.iter().map(status).collect();
+    let found: Vec<Value> = servers.iter().map(|one| etcdctl(one).status(&[])).collect();
     let number = |value: &Value| value.as_u64().unwrap();
     let ids = found.iter().map(|one| number(&one["header"]["member_id"]));
     let ids: Vec<u64> = ids.collect();

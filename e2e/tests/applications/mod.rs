@@ -12,7 +12,6 @@ use std::{
 };
 
 use e2e::{Etcdctl, Kind, Member, Server, etcdctl::ok, tool};
-use serde_json::Value;
 
 use crate::clients::{FETCH, fetched, run, secured};
 
@@ -82,11 +81,7 @@ impl Cluster {
     fn leader(&self) -> usize {
         let user = format!("--user=root:{ROOT_PASSWORD}");
         let leads = |member: &usize| {
-            let output = ok(self
-                .etcdctl(*member)
-                .run(&["endpoint", "status", "-w=json", &user]));
-            let output: Value = serde_json::from_str(&output).unwrap();
-            let status = &output[0]["Status"];
+            let status = self.etcdctl(*member).status(&[&user]);
             status["leader"] == status["header"]["member_id"]
         };
         (0..self.servers.len()).find(leads).expect("a leader")

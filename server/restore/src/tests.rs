@@ -24,6 +24,13 @@ fn target(folder: &Path) -> Target {
     }
 }
 
+fn target_with_separate_log(folder: &Path) -> Target {
+    Target {
+        wal_dir: Some(folder.join("log/wal")),
+        ..target(folder)
+    }
+}
+
 fn names(folder: &Path) -> Vec<String> {
     let names = fs::read_dir(folder).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -106,10 +113,7 @@ fn a_log_elsewhere_and_what_an_interrupted_restore_left() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let database = empty(folder);
-    let target = Target {
-        wal_dir: Some(folder.join("log/wal")),
-        ..target(folder)
-    };
+    let target = target_with_separate_log(folder);
     let left = target.data_dir.join("member.restoring/snap");
     fs::create_dir_all(&left).unwrap();
     fs::write(left.join("db"), "half").unwrap();
@@ -127,10 +131,7 @@ fn only_the_log_of_the_same_restore_is_taken_over() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let database = empty(folder);
-    let target = Target {
-        wal_dir: Some(folder.join("log/wal")),
-        ..target(folder)
-    };
+    let target = target_with_separate_log(folder);
     let run = |founding: &Founding| restore(&database, founding, &Revisions::default(), &target);
     run(&founding()).unwrap();
     let segment = folder.join("log/wal/0000000000000001-0000000000000002.wal");
