@@ -149,6 +149,10 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
         backup("restore --data-dir=restored"),
     );
     let verifying = row("cairn backup verify", backup("verify"));
+    // A snapshot is twice as large as its values. What is no longer needed is deleted early, to save disk space.
+    drop(workspace);
+
+    let workspace = Workspace::new();
     let save = |side: &Side| format!("snapshot save saved.db --endpoints={}", side.url());
     let restore = "snapshot restore saved.db --data-dir=restored";
     row(
@@ -173,6 +177,7 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
         "etcdctl snapshot save, of etcd",
         workspace.measure(&tool("etcdctl"), &save(&side)),
     );
+    drop(side);
     row(
         "etcdutl snapshot restore",
         workspace.measure(&tool("etcdutl"), restore),
