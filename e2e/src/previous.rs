@@ -15,28 +15,39 @@ const RELEASED: &str = include_str!("../previous");
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release(&'static str);
 
-/// The newest release or, with `CAIRN_PREVIOUS=all`, each one.
-///
-/// # Panics
-/// When `CAIRN_PREVIOUS` has another value, or `e2e/previous` names no commit.
-pub fn tried() -> Vec<Release> {
+/// All releases, the newest first.
+fn all() -> Vec<Release> {
     let commits = RELEASED.lines().filter_map(|line| {
         let commit = line.split_whitespace().next()?;
         (!commit.starts_with('#')).then_some(Release(commit))
     });
-    let mut commits: Vec<Release> = commits.collect();
+    let commits: Vec<Release> = commits.collect();
     assert!(!commits.is_empty(), "e2e/previous names no commit");
+    commits
+}
+
+/// The newest and the oldest release or, with `CAIRN_PREVIOUS=all`, each one.
+///
+/// # Panics
+/// When `CAIRN_PREVIOUS` has another value, or `e2e/previous` names no commit.
+pub fn tried() -> Vec<Release> {
+    let mut commits = all();
     match std::env::var("CAIRN_PREVIOUS").as_deref() {
-        Err(_) => commits.truncate(1),
+        Err(_) => commits.retain(|&release| release == newest() || release == oldest()),
         Ok("all") => {}
-        Ok(other) => panic!("CAIRN_PREVIOUS={other}: all, or unset for the newest"),
+        Ok(other) => panic!("CAIRN_PREVIOUS={other}: all, or unset for the newest and the oldest"),
     }
     commits
 }
 
 /// The newest release.
 pub fn newest() -> Release {
-    tried()[0]
+    all()[0]
+}
+
+/// The first release. It sends snapshots only as etcd's database, and its operator sets no resource requests.
+pub fn oldest() -> Release {
+    *all().last().unwrap()
 }
 
 impl Release {
@@ -93,15 +104,16 @@ impl Release {
         change(manifest, &|text| {
             text.replacen(&called(name), &called(&new_name), 1)
         });
+        // The packages of `make release` or of the gate, so that dependencies keep the features they were compiled with.
+        let packages: &[&str] = if for_speed {
+            &["--release", "--package=cairn", "--package=operator"]
+        } else {
+            &["--workspace", "--all-features", "--test=schema"]
+        };
         // Not locked: the lock file has the versions that were just changed.
         let status = Command::new("cargo")
-            .args(["build", "--workspace", "--all-features", "--bin", &new_name])
-            // With a test, dependencies have the features that the gate has compiled them with.
-            .arg(if for_speed {
-                "--release"
-            } else {
-                "--test=schema"
-            })
+            .args(["build", "--bin", &new_name])
+            .args(packages)
             .current_dir(tree.path())
             .env("CARGO_TARGET_DIR", target_folder().parent().unwrap())
             // The gate sets it to time tests. Here it would recompile all dependencies.

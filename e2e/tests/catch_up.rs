@@ -1,5 +1,5 @@
-//! A member that fell behind receives a snapshot: engine files between two Cairns of this version, etcd's database file
-//! otherwise.
+//! A member that fell behind receives a snapshot: engine files between two Cairns, etcd's database file with etcd and
+//! with Cairn's first release.
 
 use std::time::{Duration, Instant};
 
@@ -94,18 +94,21 @@ async fn a_cairn_receives_a_database_from_an_etcd() {
 }
 
 #[tokio::test]
-async fn a_released_cairn_sends_and_receives_databases() {
+async fn a_released_cairn_sends_and_receives_snapshots() {
     for release in previous::tried() {
         if release.program("cairn").is_none() {
             println!("{} is not in this clone: not tried", release.commit());
             continue;
         }
+        // What this version logs, what it must not log, and what the release logs.
+        let (form, other_form, received) = if release == previous::oldest() {
+            (AS_DATABASE, AS_FILES, "saved a received snapshot")
+        } else {
+            (AS_FILES, AS_DATABASE, AS_FILES)
+        };
         let log = catch_up(Kind::CairnBefore(release), Kind::Cairn).await;
-        assert!(
-            log.contains(AS_DATABASE) && !log.contains(AS_FILES),
-            "{log}"
-        );
+        assert!(log.contains(form) && !log.contains(other_form), "{log}");
         let log = catch_up(Kind::Cairn, Kind::CairnBefore(release)).await;
-        assert!(log.contains("saved a received snapshot"), "{log}");
+        assert!(log.contains(received), "{log}");
     }
 }

@@ -380,10 +380,10 @@ async fn a_received_snapshot_is_used_only_as_it_came() {
     used_only_as_it_came(Kind::Cairn).await;
 }
 
-/// An earlier version sends a database instead of the engine's files.
+/// The first release sends a database instead of the engine's files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_received_database_is_used_only_as_it_came() {
-    let before = previous::newest();
+    let before = previous::oldest();
     if before.program("cairn").is_some() {
         used_only_as_it_came(Kind::CairnBefore(before)).await;
     }

@@ -247,8 +247,8 @@ async fn an_install_survives_power_cuts() {
     let (cuts, mut rng) = begin("install");
     let files = r#""form":"EngineFiles""#;
     install(Kind::Cairn, files, cuts.div_ceil(2), &mut rng).await;
-    // An earlier version sends a database.
-    let before = previous::newest();
+    // The first release sends a database.
+    let before = previous::oldest();
     if before.program("cairn").is_some() {
         let database = r#""form":"Database""#;
         install(Kind::CairnBefore(before), database, cuts / 2, &mut rng).await;

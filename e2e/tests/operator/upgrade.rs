@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::operator::{LIMIT, NS, OPERATOR_NS, OPERATOR_PODS, Story, cluster, text, uid};
 
 #[test]
-#[ignore = "about ten minutes: make full SHARD=operator-upgrade"]
+#[ignore = "about five minutes for each release: make full SHARD=operator-upgrade"]
 fn an_operator_takes_over_the_clusters_of_the_one_before() {
     for release in previous::tried() {
         match ["cairn", "cairn-operator"].map(|name| release.program(name)) {
@@ -34,13 +34,13 @@ fn take_over(release: Release, programs: [&Path; 2]) {
     let spec = format!("{{replicas: 3, version: {version}, storage: {{size: 1Gi}}}}");
     story.try_apply(&cluster("db", &spec)).unwrap();
     story.wait_ready("db", 3);
-    story.upgrade_the_chart();
+    story.upgrade_the_chart(release);
     story.watch_one_namespace();
 }
 
 impl Story {
     /// No member is restarted. The features of the new operator arrive with the new server, on request.
-    fn upgrade_the_chart(&self) {
+    fn upgrade_the_chart(&self, from: Release) {
         let pods = self.pods("db");
         let has_tls = self.status("db")["tls"]["enabled"] == true;
         let load = self.load("db");
@@ -67,7 +67,9 @@ impl Story {
             })
             .unwrap();
         self.wait_ready("db", 3);
-        self.give_an_older_cluster_requests();
+        if from == previous::oldest() {
+            self.give_an_older_cluster_requests();
+        }
         load.end("operator and members are upgraded");
     }
 
