@@ -57,7 +57,7 @@ fn multiplier(suffix: &str) -> Option<(u128, u128)> {
 
 /// A size for people: rounded up to mebibytes, and above 32 MiB to a sixteenth of its magnitude,
 /// so that a status that shows it is not rewritten for every key.
-pub fn rounded(bytes: u64) -> String {
+pub fn format_rounded(bytes: u64) -> String {
     const MI: u64 = 1 << 20;
     let step = (bytes.max(1).ilog2().saturating_sub(4)).max(20);
     let unit = 1u64 << step;
@@ -107,7 +107,7 @@ mod tests {
             (1 << 30, "1024Mi"),
             ((1 << 30) + 1, "1088Mi"),
         ] {
-            assert_eq!(rounded(bytes), expected, "{bytes}");
+            assert_eq!(format_rounded(bytes), expected, "{bytes}");
         }
     }
 }

@@ -386,13 +386,13 @@ impl Operation {
     }
 
     /// The member that is replaced because it cannot come back, or must not.
-    pub fn lost(&self) -> Option<i64> {
+    pub fn lost_member(&self) -> Option<i64> {
         let replaced = self.r#type == OperationType::Replace && self.partner.is_none();
         replaced.then_some(self.member)
     }
 
     /// Those of them that are to join.
-    pub fn joining(&self) -> impl Iterator<Item = i64> {
+    pub fn joining_members(&self) -> impl Iterator<Item = i64> {
         let joins = matches!(self.r#type, OperationType::Bootstrap | OperationType::Grow);
         let member = joins.then_some(self.member);
         member.into_iter().chain(self.partner)
@@ -422,7 +422,7 @@ pub enum OperationType {
 
 impl OperationType {
     /// Whether its member leaves the cluster.
-    pub fn removes(self) -> bool {
+    pub fn removes_member(self) -> bool {
         matches!(self, Self::Shrink | Self::Replace | Self::Abandon)
     }
 

@@ -25,11 +25,11 @@ const QUANTITY: &str = "^[0-9]+([.][0-9]+)?([numkMGTPE]|[KMGTPE]i|[eE][0-9]+)?$"
 
 /// The file's content.
 pub fn schema() -> Result<String, Unwritable> {
-    let mut spec = closed(&spec_of_the_crd()?);
+    let mut spec = close_schema(&spec_of_the_crd()?);
     // A rule of the CRD that JSON Schema can say too, and the one that is broken most.
     let odd: Vec<i32> = (1..=9).step_by(2).collect();
     spec["properties"]["replicas"]["enum"] = json!(odd);
-    let mut text = serde_json::to_string_pretty(&whole(&spec))
+    let mut text = serde_json::to_string_pretty(&values_schema(&spec))
         .map_err(|error| Unwritable(error.to_string()))?;
     text.push('\n');
     Ok(text)
@@ -45,7 +45,7 @@ fn spec_of_the_crd() -> Result<Value, Unwritable> {
     Ok(spec.take())
 }
 
-fn whole(spec: &Value) -> Value {
+fn values_schema(spec: &Value) -> Value {
     let strings = json!({ "type": "object", "additionalProperties": { "type": "string" } });
     let tag = "^([A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?$";
     json!({
@@ -115,7 +115,7 @@ fn whole(spec: &Value) -> Value {
 
 /// A CRD's schema as JSON Schema, in which an object has no other fields than those named: what
 /// the API server would drop without a word is refused.
-fn closed(schema: &Value) -> Value {
+fn close_schema(schema: &Value) -> Value {
     let Value::Object(fields) = schema else {
         return schema.clone();
     };
@@ -135,11 +135,12 @@ fn closed(schema: &Value) -> Value {
             }
             "properties" => {
                 let properties = value.as_object().into_iter().flatten();
-                let properties = properties.map(|(name, schema)| (name.clone(), closed(schema)));
+                let properties =
+                    properties.map(|(name, schema)| (name.clone(), close_schema(schema)));
                 out.insert(name.clone(), Value::Object(properties.collect()));
             }
             "items" | "additionalProperties" => {
-                out.insert(name.clone(), closed(value));
+                out.insert(name.clone(), close_schema(value));
             }
             kept if KEPT.contains(&kept) => {
                 out.insert(name.clone(), value.clone());
@@ -170,7 +171,7 @@ mod tests {
 
     #[test]
     fn objects_are_closed_and_rules_of_the_server_left_out() {
-        let closed = closed(&json!({
+        let closed = close_schema(&json!({
             "type": "object",
             "description": "First.\n\nSecond.",
             "nullable": true,

@@ -29,15 +29,15 @@ use serde_json::{Value, json};
 use crate::{
     Error,
     common::{Common, Relabel},
-    desired::{Desired, covers},
-    etcd::{Changed, Etcd},
+    desired::{Desired, has_desired_fields},
+    etcd::{CallOutcome, Etcd},
     lease::Fence,
     names::{
         CLUSTER, CLUSTER_ID, CLUSTER_UID, COVER, DEFRAGMENTED, GROWN, IDENTITY, MEMBER, Names,
         RECORD, RETIRED, RETIRED_BY, SERVING, SIZE, TEMPLATE_SINCE,
     },
     observe::{Observed, Target},
-    pki::mint::Mint,
+    pki::issue::IssueFn,
     plan::{Facts, Step, WalStep, departing_members, record},
 };
 
@@ -64,7 +64,7 @@ pub struct Executor<'a, E> {
     /// Bounds each call by the Lease.
     pub fence: &'a Fence,
     /// Generates certificates.
-    pub mint: &'a Mint,
+    pub mint: &'a IssueFn,
 }
 
 /// Runs a call with a timeout that ends before the Lease does.
@@ -80,7 +80,7 @@ async fn within_lease<T>(
     }
 }
 
-fn failed(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
+fn api_error(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
     move |source| Error::Api {
         action: action.to_owned(),
         source: Box::new(source),
@@ -110,7 +110,7 @@ fn member_set(
 }
 
 /// The patch that expands a PVC.
-fn expansion(size: &Quantity, now: Timestamp, volume: &Target) -> Value {
+fn expansion_patch(size: &Quantity, now: Timestamp, volume: &Target) -> Value {
     let change = json!({
         "metadata": { "annotations": { SIZE: size, GROWN: now.to_string() } },
         "spec": { "resources": { "requests": { "storage": size } } },
@@ -137,7 +137,7 @@ where
         let written = api
             .replace_status(&object.name_any(), &as_manager(), object)
             .await;
-        written.map_err(failed(action))
+        written.map_err(api_error(action))
     };
     within_lease(fence, action, write)
         .await
@@ -176,7 +176,7 @@ impl<E: Etcd> Executor<'_, E> {
     /// # Errors
     /// The request was refused or timed out, or the Lease is lost. The step may have taken effect anyway; the next
     /// observation shows that.
-    pub async fn act(&self, seen: &Observed, step: &Step) -> Result<Outcome, Error> {
+    pub async fn execute_step(&self, seen: &Observed, step: &Step) -> Result<Outcome, Error> {
         let version = seen.status.version.clone().unwrap_or_default();
         let desired = Desired {
             names: &seen.names,
@@ -198,12 +198,19 @@ impl<E: Etcd> Executor<'_, E> {
                 self.apply("Service", seen, desired.client_service()?).await
             }
             Step::CreateBudget(least) => {
-                self.create("PodDisruptionBudget", seen, desired.budget(*least)?)
+                self.create(
+                    "PodDisruptionBudget",
+                    seen,
+                    desired.disruption_budget(*least)?,
+                )
+                .await
+            }
+            Step::ApplyBudget(least) => {
+                self.change_budget(seen, &desired.disruption_budget(*least)?)
                     .await
             }
-            Step::ApplyBudget(least) => self.change_budget(seen, &desired.budget(*least)?).await,
             Step::DeleteBudget(target) => {
-                let name = seen.names.budget();
+                let name = seen.names.disruption_budget();
                 self.delete::<PodDisruptionBudget>("PodDisruptionBudget", seen, &name, target)
                     .await
             }
@@ -226,7 +233,7 @@ impl<E: Etcd> Executor<'_, E> {
                 self.create("ConfigMap", seen, map).await
             }
             Step::CreateVolume(member) => {
-                self.create("PersistentVolumeClaim", seen, desired.volume(*member)?)
+                self.create("PersistentVolumeClaim", seen, desired.data_pvc(*member)?)
                     .await
             }
             Step::CreateSet(member) => {
@@ -257,7 +264,7 @@ impl<E: Etcd> Executor<'_, E> {
                 new.metadata.resource_version = Some(set.resource_version.clone());
                 self.replace("change the StatefulSet", seen, &new).await
             }
-            Step::Certificates(step) => self.certify(seen, &desired, step).await,
+            Step::Certificates(step) => self.execute_certificate_step(seen, &desired, step).await,
             Step::Relabel(object) => Box::pin(self.relabel(seen, object)).await,
             Step::Backup(step) => Box::pin(self.back_up(seen, &desired, step)).await,
             Step::Wal(member, step) => {
@@ -295,7 +302,10 @@ impl<E: Etcd> Executor<'_, E> {
             }
             WalStep::Grow(volume) => {
                 let size = seen.spec.storage.wal.clone().unwrap_or_default().size;
-                ("expand the WAL PVC", expansion(&size, seen.now, volume))
+                (
+                    "expand the WAL PVC",
+                    expansion_patch(&size, seen.now, volume),
+                )
             }
         };
         self.merge::<PersistentVolumeClaim>(action, seen, &name, change)
@@ -359,7 +369,7 @@ impl<E: Etcd> Executor<'_, E> {
                 cluster_id,
                 volume,
             } => {
-                let notes = json!({ CLUSTER_ID: cluster_id, COVER: names.cover().name() });
+                let notes = json!({ CLUSTER_ID: cluster_id, COVER: names.tls_mode().name() });
                 let note = json!({ "metadata": { "annotations": notes } });
                 self.patch_pvc(
                     "annotate the PVC with the cluster ID",
@@ -388,7 +398,7 @@ impl<E: Etcd> Executor<'_, E> {
                 .await
             }
             Step::GrowVolume { member, volume } => {
-                let change = expansion(&seen.spec.storage.size, seen.now, volume);
+                let change = expansion_patch(&seen.spec.storage.size, seen.now, volume);
                 self.patch_pvc("expand the PVC", seen, *member, change)
                     .await
             }
@@ -412,18 +422,18 @@ impl<E: Etcd> Executor<'_, E> {
                 .await
             }
             Step::AddLearner(member) => {
-                let addresses = seen.addresses(None);
+                let addresses = seen.voter_addresses(None);
                 let url = names.peer_url(*member);
                 let add = self.etcd.add_learner(&addresses, &url);
                 self.call_etcd("add the member as a learner", add).await
             }
             Step::Promote { id, .. } => {
-                let addresses = seen.addresses(None);
+                let addresses = seen.voter_addresses(None);
                 let promote = self.etcd.promote(&addresses, *id);
                 self.call_etcd("promote the learner", promote).await
             }
             Step::MoveMember { member, id } => {
-                let addresses = seen.addresses(None);
+                let addresses = seen.voter_addresses(None);
                 let url = names.called_url(*member);
                 let moved = self.etcd.update_peer_url(&addresses, *id, &url);
                 self.call_etcd("update the member's peer URL", moved).await
@@ -433,7 +443,7 @@ impl<E: Etcd> Executor<'_, E> {
                 self.call_etcd("transfer leadership", moved).await
             }
             Step::Compact(revision) => {
-                let addresses = seen.addresses(None);
+                let addresses = seen.voter_addresses(None);
                 let compact = self.etcd.compact(&addresses, *revision);
                 self.call_etcd("compact the history", compact).await
             }
@@ -460,18 +470,18 @@ impl<E: Etcd> Executor<'_, E> {
                 .await
             }
             Step::Disarm(alarm) => {
-                let addresses = seen.addresses(None);
+                let addresses = seen.voter_addresses(None);
                 let disarm = self.etcd.disarm(&addresses, *alarm);
                 self.call_etcd("disarm the alarm", disarm).await
             }
             Step::Downgrade(to) => {
-                let addresses = seen.addresses(None);
+                let addresses = seen.voter_addresses(None);
                 let downgrade = self.etcd.downgrade(&addresses, to.as_deref());
                 self.call_etcd("enable or cancel the downgrade", downgrade)
                     .await
             }
             Step::RemoveMember { member, id } => {
-                let addresses = seen.addresses(Some(*member));
+                let addresses = seen.voter_addresses(Some(*member));
                 let remove = self.etcd.remove(&addresses, *id);
                 self.call_etcd("remove the member from etcd's member list", remove)
                     .await
@@ -536,7 +546,7 @@ impl<E: Etcd> Executor<'_, E> {
             match api.create(&parameters, &object).await {
                 Ok(_) => Ok(true),
                 Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(false),
-                Err(error) => Err(failed(&action)(error)),
+                Err(error) => Err(api_error(&action)(error)),
             }
         };
         if within_lease(self.fence, &action, create).await? {
@@ -556,7 +566,7 @@ impl<E: Etcd> Executor<'_, E> {
         K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
     {
         let action = format!("read {kind} {name}");
-        let read = async { api.get_opt(name).await.map_err(failed(&action)) };
+        let read = async { api.get_opt(name).await.map_err(api_error(&action)) };
         let Some(there) = within_lease(self.fence, &action, read).await? else {
             return Ok(Outcome::Done);
         };
@@ -605,7 +615,7 @@ impl<E: Etcd> Executor<'_, E> {
         if let Some(there) = &seen.budget {
             change = with_preconditions(&there.target, change);
         }
-        let (parameters, change) = (merging(), Patch::Merge(&change));
+        let (parameters, change) = (merge_params(), Patch::Merge(&change));
         self.patch_and_verify("PodDisruptionBudget", seen, budget, &parameters, &change)
             .await
     }
@@ -631,7 +641,7 @@ impl<E: Etcd> Executor<'_, E> {
         let name = object.name_any();
         let action = format!("apply {kind} {name}");
         let there: K = self.patch(&action, seen, &name, parameters, patch).await?;
-        if covers(&there, object) {
+        if has_desired_fields(&there, object) {
             Ok(Outcome::Done)
         } else {
             Err(Error::NotKept { kind, name })
@@ -659,7 +669,7 @@ impl<E: Etcd> Executor<'_, E> {
         Common::of(&seen.spec, &seen.names).add_to(object.meta_mut());
         let write = async {
             let written = api.replace(&name, &parameters, &object).await;
-            written.map_err(failed(action))
+            written.map_err(api_error(action))
         };
         within_lease(self.fence, action, write)
             .await
@@ -689,7 +699,7 @@ impl<E: Etcd> Executor<'_, E> {
         let delete = async {
             match api.delete(name, &parameters).await {
                 Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-                answer => answer.map(|_| ()).map_err(failed(&action)),
+                answer => answer.map(|_| ()).map_err(api_error(&action)),
             }
         };
         within_lease(self.fence, &action, delete)
@@ -708,8 +718,8 @@ impl<E: Etcd> Executor<'_, E> {
             kind.name()
         );
         let change = async {
-            let changed = api.patch(name, &merging(), &Patch::Merge(patch)).await;
-            changed.map_err(failed(&action))
+            let changed = api.patch(name, &merge_params(), &Patch::Merge(patch)).await;
+            changed.map_err(api_error(&action))
         };
         let changed = within_lease(self.fence, &action, change).await?;
         // An admission webhook may revert it. The same step would then be repeated for ever.
@@ -744,7 +754,7 @@ impl<E: Etcd> Executor<'_, E> {
                 Ok(_) => Ok(Outcome::Done),
                 Err(kube::Error::Api(status)) if status.is_not_found() => Ok(Outcome::Done),
                 Err(kube::Error::Api(status)) if status.code == 429 => Ok(Outcome::NotYet),
-                Err(error) => Err(failed(&action)(error)),
+                Err(error) => Err(api_error(&action)(error)),
             }
         };
         within_lease(self.fence, &action, evict).await
@@ -775,7 +785,7 @@ impl<E: Etcd> Executor<'_, E> {
             + DeserializeOwned
             + Debug,
     {
-        let (parameters, change) = (merging(), Patch::Merge(&change));
+        let (parameters, change) = (merge_params(), Patch::Merge(&change));
         let merged: Result<K, Error> = self.patch(action, seen, name, &parameters, &change).await;
         merged.map(|_| Outcome::Done)
     }
@@ -799,7 +809,7 @@ impl<E: Etcd> Executor<'_, E> {
         let api: Api<K> = self.api(seen);
         let change = async {
             let changed = api.patch(name, parameters, patch).await;
-            changed.map_err(failed(action))
+            changed.map_err(api_error(action))
         };
         within_lease(self.fence, action, change).await
     }
@@ -807,7 +817,7 @@ impl<E: Etcd> Executor<'_, E> {
     async fn call_etcd(
         &self,
         action: &str,
-        call: impl Future<Output = Result<Changed, String>>,
+        call: impl Future<Output = Result<CallOutcome, String>>,
     ) -> Result<Outcome, Error> {
         let call = async {
             call.await.map_err(|answer| Error::Etcd {
@@ -816,8 +826,8 @@ impl<E: Etcd> Executor<'_, E> {
             })
         };
         Ok(match within_lease(self.fence, action, call).await? {
-            Changed::Done => Outcome::Done,
-            Changed::NotYet => Outcome::NotYet,
+            CallOutcome::Done => Outcome::Done,
+            CallOutcome::NotYet => Outcome::NotYet,
         })
     }
 }
@@ -894,7 +904,7 @@ fn as_manager() -> PostParams {
 }
 
 /// Parameters to patch single fields as the operator's field manager.
-fn merging() -> PatchParams {
+fn merge_params() -> PatchParams {
     PatchParams {
         field_manager: Some(MANAGER.to_owned()),
         ..PatchParams::default()

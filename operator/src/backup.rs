@@ -54,7 +54,7 @@ pub struct Backups {
     /// Why EtcdBackups and EtcdRestores cannot be listed: a CRD or a permission is missing.
     pub unreadable: Option<String>,
     /// The member that is being restored.
-    pub staged: Option<Staged>,
+    pub staged: Option<StagedMember>,
     /// The cluster's finalizers.
     pub finalizers: Vec<String>,
     /// When the cluster was created.
@@ -112,7 +112,7 @@ impl Task {
 
 /// The first member of a restored cluster, until the restore has ended.
 #[derive(Clone, Debug)]
-pub struct Staged {
+pub struct StagedMember {
     /// Its number.
     pub member: i64,
     /// Its PVC.

@@ -81,7 +81,10 @@ pub type Requests = BTreeMap<String, Quantity>;
 
 /// The resource requests of members when `spec.pod.resources` is unset: those recorded in the status. A status without
 /// a version is new or was lost. Then the requests of existing StatefulSets are kept, so that no member restarts.
-pub(crate) fn requests(status: &EtcdClusterStatus, sets: &[&StatefulSet]) -> Option<Requests> {
+pub(crate) fn resource_requests(
+    status: &EtcdClusterStatus,
+    sets: &[&StatefulSet],
+) -> Option<Requests> {
     if status.version.is_some() {
         return status.requests.clone();
     }
@@ -142,7 +145,10 @@ impl TemplateId {
     }
 }
 
-pub(crate) fn object<K: DeserializeOwned>(what: &'static str, value: Value) -> Result<K, Error> {
+pub(crate) fn parse_object<K: DeserializeOwned>(
+    what: &'static str,
+    value: Value,
+) -> Result<K, Error> {
     serde_json::from_value(value).map_err(|source| Error::Spec {
         object: what,
         source,
@@ -153,11 +159,11 @@ pub(crate) fn object<K: DeserializeOwned>(what: &'static str, value: Value) -> R
 /// type later changes no hash while it is unset.
 pub(crate) fn hash(value: &Value) -> String {
     let mut text = String::new();
-    canonical(value, &mut text);
+    write_canonical(value, &mut text);
     hex::encode(&Sha256::digest(text.as_bytes())[..8])
 }
 
-fn canonical(value: &Value, text: &mut String) {
+fn write_canonical(value: &Value, text: &mut String) {
     match value {
         Value::Object(fields) => {
             let sorted: BTreeMap<_, _> = fields
@@ -168,7 +174,7 @@ fn canonical(value: &Value, text: &mut String) {
             for (key, field) in sorted {
                 text.push_str(&json!(key).to_string());
                 text.push(':');
-                canonical(field, text);
+                write_canonical(field, text);
                 text.push(',');
             }
             text.push('}');
@@ -176,7 +182,7 @@ fn canonical(value: &Value, text: &mut String) {
         Value::Array(items) => {
             text.push('[');
             for item in items {
-                canonical(item, text);
+                write_canonical(item, text);
                 text.push(',');
             }
             text.push(']');
@@ -203,7 +209,7 @@ impl Desired<'_> {
     }
 
     /// Identifies the desired pod template.
-    pub fn made(&self) -> TemplateId {
+    pub fn template_id(&self) -> TemplateId {
         let pod = PodSettings {
             labels: self.configured_pod_labels(),
             annotations: self.configured_pod_annotations(),
@@ -222,7 +228,7 @@ impl Desired<'_> {
             whole: hash(&json!([self.pod_labels(0), pod.annotations, self.pod(0)])),
             version: self.version.to_owned(),
             restart: self.restart.map(str::to_owned),
-            cover: Some(self.names.cover()),
+            cover: Some(self.names.tls_mode()),
         }
     }
 
@@ -258,7 +264,7 @@ impl Desired<'_> {
             },
         });
         mark_wanted(&mut service);
-        object("the peer Service", service)
+        parse_object("the peer Service", service)
     }
 
     /// The client Service. It selects only the pods of voters.
@@ -289,14 +295,14 @@ impl Desired<'_> {
             },
         });
         mark_wanted(&mut service);
-        object("the client Service", service)
+        parse_object("the client Service", service)
     }
 
     /// The PodDisruptionBudget. It uses a number, because the disruption controller would take a percentage of each
     /// StatefulSet.
-    pub fn budget(&self, min_available: i32) -> Result<PodDisruptionBudget, Error> {
+    pub fn disruption_budget(&self, min_available: i32) -> Result<PodDisruptionBudget, Error> {
         let mut budget = json!({
-            "metadata": self.metadata(self.names.budget(), &self.names.labels()),
+            "metadata": self.metadata(self.names.disruption_budget(), &self.names.labels()),
             "spec": {
                 "minAvailable": min_available,
                 "selector": { "matchLabels": self.names.pod_selector() },
@@ -304,7 +310,7 @@ impl Desired<'_> {
             },
         });
         mark_wanted(&mut budget);
-        object("the PodDisruptionBudget", budget)
+        parse_object("the PodDisruptionBudget", budget)
     }
 
     /// The ConfigMap with a member's bootstrap record. `resource_version` is that of the ConfigMap that it replaces.
@@ -327,14 +333,14 @@ impl Desired<'_> {
             object: "the bootstrap record",
             source,
         })?;
-        object(
+        parse_object(
             "the bootstrap record",
             json!({ "metadata": metadata, "data": { RECORD_FILE: text } }),
         )
     }
 
     /// A member's PVC. It is retained when the cluster is deleted, unless the spec says otherwise.
-    pub fn volume(&self, number: i64) -> Result<PersistentVolumeClaim, Error> {
+    pub fn data_pvc(&self, number: i64) -> Result<PersistentVolumeClaim, Error> {
         let storage = &self.spec.storage;
         let mut metadata =
             self.metadata(self.names.member(number), &self.names.member_labels(number));
@@ -348,7 +354,7 @@ impl Desired<'_> {
             metadata["annotations"][WAL_VOLUME] = json!(self.names.wal_volume(number));
         }
         let class = storage.storage_class_name.as_deref();
-        object("the PVC", member_claim(metadata, &storage.size, class))
+        parse_object("the PVC", member_claim(metadata, &storage.size, class))
     }
 
     /// A member's StatefulSet: one pod on the PVC that the operator created. It has no volume claim templates, which
@@ -359,7 +365,7 @@ impl Desired<'_> {
         let labels = self.names.member_labels(number);
         let metadata = self.metadata(self.names.member(number), &labels);
         let mut annotations = self.configured_pod_annotations();
-        annotations.extend(self.made().annotations());
+        annotations.extend(self.template_id().annotations());
         let mut pod_labels = self.pod_labels(number);
         if serving {
             pod_labels.insert(SERVING.to_owned(), "true".to_owned());
@@ -370,7 +376,7 @@ impl Desired<'_> {
                 .get_key_value(crate::names::MEMBER)
                 .map(|(k, v)| (k.clone(), v.clone())),
         );
-        object(
+        parse_object(
             "the StatefulSet",
             json!({
                 "metadata": metadata,
@@ -457,7 +463,7 @@ impl Desired<'_> {
         if !image.pull_secrets.is_empty() {
             set("imagePullSecrets", value(&image.pull_secrets));
         }
-        extended(spec, own)
+        merge_fields(spec, own)
     }
 
     fn pod(&self, number: i64) -> Value {
@@ -475,7 +481,7 @@ impl Desired<'_> {
         if let Some(affinity) = self.affinity() {
             spec["affinity"] = value(&affinity);
         }
-        if self.names.cover().has_certificates()
+        if self.names.tls_mode().has_certificates()
             && let Some(volumes) = spec["volumes"].as_array_mut()
         {
             volumes.push(self.certificates_volume(number));
@@ -507,7 +513,7 @@ impl Desired<'_> {
         if let Some(context) = &self.spec.pod.container_security_context {
             container["securityContext"] = value(context);
         }
-        extended(container, own)
+        merge_fields(container, own)
     }
 
     fn container(&self, number: i64) -> Value {
@@ -556,7 +562,7 @@ impl Desired<'_> {
             (None, Some(requests)) => container["resources"] = json!({ "requests": requests }),
             (None, None) => {}
         }
-        if self.names.cover().has_certificates()
+        if self.names.tls_mode().has_certificates()
             && let Some(mounts) = container["volumeMounts"].as_array_mut()
         {
             mounts.push(self.certificates_mount());
@@ -578,7 +584,7 @@ impl Desired<'_> {
 
     fn arguments(&self, number: i64) -> Vec<String> {
         let names = self.names;
-        let cover = names.cover();
+        let cover = names.tls_mode();
         let listen = |port: i32| {
             cover
                 .schemes()
@@ -671,7 +677,7 @@ fn claim_spec(size: &Value, class: Option<&str>) -> Value {
     })
 }
 
-fn extended(mut object: Value, more: Value) -> Value {
+fn merge_fields(mut object: Value, more: Value) -> Value {
     if let (Some(fields), Value::Object(more)) = (object.as_object_mut(), more) {
         fields.extend(more);
     }
@@ -699,7 +705,7 @@ fn mark_wanted(object: &mut Value) {
 const SHARED: [&str; 2] = ["/metadata/ownerReferences", "/spec/ports"];
 
 /// Whether an object has all desired fields. Fields that the API server or others added are ignored.
-pub fn covers<K: Serialize>(seen: &K, desired: &K) -> bool {
+pub fn has_desired_fields<K: Serialize>(seen: &K, desired: &K) -> bool {
     let (seen, mut desired) = (value(seen), value(desired));
     let shared = SHARED.iter().all(|list| {
         let desired = desired.pointer_mut(list).map(Value::take);
@@ -798,7 +804,7 @@ mod tests {
     #[test]
     fn only_members_of_new_clusters_request_what_the_spec_does_not_say() {
         let requested = |status: &EtcdClusterStatus, sets: &[&StatefulSet], own: Option<Value>| {
-            let requests = requests(status, sets);
+            let requests = resource_requests(status, sets);
             let resources = own.map(|own| serde_json::from_value(own).unwrap());
             let set = with(
                 |spec| spec.pod.resources = resources,
@@ -808,7 +814,7 @@ mod tests {
                         requests,
                         ..desired
                     };
-                    (desired.set(0, false, false).unwrap(), desired.made())
+                    (desired.set(0, false, false).unwrap(), desired.template_id())
                 },
             );
             let pod = value(&set.0)["spec"]["template"]["spec"].clone();
@@ -825,7 +831,7 @@ mod tests {
         let (resources, (bare, before)) = requested(&older, &[], None);
         assert_eq!(resources, Value::Null);
         // Neither a newer operator nor a lost status adds requests to running members.
-        assert_eq!(before, with(|_| {}, |desired| desired.made()));
+        assert_eq!(before, with(|_| {}, |desired| desired.template_id()));
         assert_eq!(requested(&new, &[&set], None).1.1, made);
         assert_eq!(requested(&new, &[&bare], None).1.1, before);
         // Resources in the spec replace the defaults entirely, even when they are empty.
@@ -952,11 +958,11 @@ mod tests {
 
     #[test]
     fn user_settings_and_operator_settings_have_separate_hashes() {
-        let plain = with(|_| {}, |desired| desired.made());
-        let bigger = with(|spec| spec.replicas = 5, |desired| desired.made());
+        let plain = with(|_| {}, |desired| desired.template_id());
+        let bigger = with(|spec| spec.replicas = 5, |desired| desired.template_id());
         let level = with(
             |spec| spec.etcd.log_level = LogLevel::Debug,
-            |desired| desired.made(),
+            |desired| desired.template_id(),
         );
         let other = Settings {
             server_image: "elsewhere.example/cairn".into(),
@@ -970,7 +976,7 @@ mod tests {
                     settings,
                     ..desired
                 }
-                .made()
+                .template_id()
             },
         );
         assert_eq!(plain, bigger);
@@ -988,7 +994,7 @@ mod tests {
             |desired| {
                 let restart = Some("today");
                 let desired = Desired { restart, ..desired };
-                (desired.made(), desired.set(3, false, false).unwrap())
+                (desired.template_id(), desired.set(3, false, false).unwrap())
             },
         );
         let metadata = set.spec.unwrap().template.metadata.unwrap();
@@ -998,7 +1004,7 @@ mod tests {
 
     #[test]
     fn pvcs_outlive_the_cluster_by_default() {
-        let kept = with(|_| {}, |desired| desired.volume(0).unwrap());
+        let kept = with(|_| {}, |desired| desired.data_pvc(0).unwrap());
         assert!(
             kept.metadata
                 .owner_references
@@ -1007,7 +1013,7 @@ mod tests {
         );
         let gone = with(
             |spec| spec.storage.retain.on_delete = RetainPolicy::Delete,
-            |desired| desired.volume(0).unwrap(),
+            |desired| desired.data_pvc(0).unwrap(),
         );
         assert_eq!(gone.metadata.owner_references.unwrap()[0].uid, "uid-1");
     }
@@ -1024,11 +1030,11 @@ mod tests {
                 |desired| desired.client_service().unwrap(),
             )
         };
-        assert!(covers(&labelled(true), &labelled(true)));
-        assert!(!covers(&labelled(true), &labelled(false)));
+        assert!(has_desired_fields(&labelled(true), &labelled(true)));
+        assert!(!has_desired_fields(&labelled(true), &labelled(false)));
         let mut defaulted = labelled(false);
         defaulted.spec.as_mut().unwrap().cluster_ip = Some("10.0.0.1".into());
-        assert!(covers(&defaulted, &labelled(false)));
+        assert!(has_desired_fields(&defaulted, &labelled(false)));
     }
 
     #[test]
@@ -1037,16 +1043,19 @@ mod tests {
         let edited = |edit: fn(&mut Value)| {
             let mut service = value(&desired);
             edit(&mut service["spec"]["ports"]);
-            object::<Service>("the edited Service", service).unwrap()
+            parse_object::<Service>("the edited Service", service).unwrap()
         };
         let added = edited(|ports| {
             let ports = ports.as_array_mut().unwrap();
             ports.insert(0, json!({ "name": "own", "port": 9100 }));
         });
-        assert!(covers(&added, &desired));
-        assert!(!covers(&desired, &added));
+        assert!(has_desired_fields(&added, &desired));
+        assert!(!has_desired_fields(&desired, &added));
         let moved = edited(|ports| ports[0]["port"] = json!(9100));
-        assert!(!covers(&moved, &desired));
-        assert!(!covers(&edited(|ports| *ports = json!([])), &desired));
+        assert!(!has_desired_fields(&moved, &desired));
+        assert!(!has_desired_fields(
+            &edited(|ports| *ports = json!([])),
+            &desired
+        ));
     }
 }

@@ -14,7 +14,7 @@ use kube::{
 
 /// Yields an item for each newly cordoned node. Only cordoned nodes are watched, because all nodes update their status
 /// constantly.
-pub fn cordons(client: Client) -> impl Stream<Item = ()> + Send + 'static {
+pub fn watch_cordons(client: Client) -> impl Stream<Item = ()> + Send + 'static {
     let cordoned = watcher::Config::default().fields("spec.unschedulable=true");
     let events = watcher(Api::<Node>::all(client), cordoned).default_backoff();
     let mut known = BTreeSet::new();

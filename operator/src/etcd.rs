@@ -26,8 +26,8 @@ use tower::Service;
 
 use crate::{
     pki::{
-        Shown,
-        reach::{Dialer, Ports, Reach},
+        PresentedCertificates,
+        connect::{ConnectionSettings, Dialer, Ports},
     },
     slow::SlowCalls,
     versions,
@@ -176,7 +176,7 @@ pub type Hashes = BTreeMap<String, Hash>;
 
 /// The result of a mutating call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Changed {
+pub enum CallOutcome {
     /// It is done.
     Done,
     /// The cluster cannot do it yet. Nothing changed.
@@ -186,13 +186,13 @@ pub enum Changed {
 /// A client for etcd members. Addresses are pod IPs.
 pub trait Etcd: Send + Sync + Sized + 'static {
     /// Returns a client with the connection settings of one cluster.
-    fn reaching(&self, reach: &Reach) -> Self;
+    fn for_cluster(&self, reach: &ConnectionSettings) -> Self;
     /// Fetches hashes of the certificates that a member presents and of its CA bundles. `limit` applies to each port.
     fn fetch_certificates(
         &self,
         address: &str,
         limit: Duration,
-    ) -> impl Future<Output = Result<Shown, String>> + Send;
+    ) -> impl Future<Output = Result<PresentedCertificates, String>> + Send;
     /// Fetches the report of the archiver at this address, within `limit`.
     fn backup_report(
         &self,
@@ -220,32 +220,32 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         &self,
         addresses: &[String],
         peer_url: &str,
-    ) -> impl Future<Output = Result<Changed, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Promotes a learner to a voter.
     fn promote(
         &self,
         addresses: &[String],
         id: u64,
-    ) -> impl Future<Output = Result<Changed, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Updates a member's peer URL.
     fn update_peer_url(
         &self,
         addresses: &[String],
         id: u64,
         peer_url: &str,
-    ) -> impl Future<Output = Result<Changed, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Removes a member. If it is not in the list, that counts as done.
     fn remove(
         &self,
         addresses: &[String],
         id: u64,
-    ) -> impl Future<Output = Result<Changed, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Transfers leadership from the leader at this address to a voter.
     fn move_leader(
         &self,
         leader: &str,
         to: u64,
-    ) -> impl Future<Output = Result<Changed, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Lists the active alarms.
     fn alarms(
         &self,
@@ -256,19 +256,19 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         &self,
         addresses: &[String],
         alarm: Alarm,
-    ) -> impl Future<Output = Result<Changed, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Enables a downgrade to a version, or cancels it with `None`. If one is already in progress, that counts as done.
     fn downgrade(
         &self,
         addresses: &[String],
         to: Option<&str>,
-    ) -> impl Future<Output = Result<Changed, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Compacts the history before this revision. If it is already compacted, that counts as done.
     fn compact(
         &self,
         addresses: &[String],
         revision: i64,
-    ) -> impl Future<Output = Result<Changed, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Whether the history before this revision is compacted.
     fn is_compacted(
         &self,
@@ -277,7 +277,8 @@ pub trait Etcd: Send + Sync + Sized + 'static {
     ) -> impl Future<Output = Result<bool, String>> + Send;
     /// Defragments one member, which may take minutes. `NotYet` means that it is still running; a repeated call waits
     /// for the same defragmentation.
-    fn defragment(&self, address: &str) -> impl Future<Output = Result<Changed, String>> + Send;
+    fn defragment(&self, address: &str)
+    -> impl Future<Output = Result<CallOutcome, String>> + Send;
     /// Hashes the keys of the members at these addresses. Members that fail are omitted from the result.
     ///
     /// This reads all keys, which may take minutes. `None` means that it is still running. A repeated call waits for
@@ -312,7 +313,7 @@ impl Service<Request<Body>> for Traced {
             let member = attribute("server.address", self.address.clone());
             (method, [system, member])
         });
-        part.announce(request.headers_mut());
+        part.inject_context(request.headers_mut());
         part.run(self.channel.call(request))
     }
 }
@@ -327,9 +328,9 @@ pub struct Grpc {
 
 impl Grpc {
     /// A client for members that listen on other ports than the default ones.
-    pub fn on(ports: Ports) -> Self {
+    pub fn with_ports(ports: Ports) -> Self {
         Self {
-            dialer: Dialer::on(ports),
+            dialer: Dialer::with_ports(ports),
             ..Self::default()
         }
     }
@@ -384,15 +385,19 @@ impl Grpc {
 }
 
 impl Etcd for Grpc {
-    fn reaching(&self, reach: &Reach) -> Self {
+    fn for_cluster(&self, reach: &ConnectionSettings) -> Self {
         Self {
-            dialer: self.dialer.reaching(reach),
+            dialer: self.dialer.for_cluster(reach),
             defragmentations: self.defragmentations.clone(),
             hash_calls: self.hash_calls.clone(),
         }
     }
 
-    async fn fetch_certificates(&self, address: &str, limit: Duration) -> Result<Shown, String> {
+    async fn fetch_certificates(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> Result<PresentedCertificates, String> {
         self.dialer.fetch_certificates(address, limit).await
     }
 
@@ -432,11 +437,11 @@ impl Etcd for Grpc {
             last_entry,
             snapshot_room,
             errors: answer.errors,
-            storage: versions::number(&answer.storage_version),
+            storage: versions::parse_version(&answer.storage_version),
             downgrade_target: answer
                 .downgrade_info
                 .filter(|info| info.enabled)
-                .and_then(|info| versions::number(&info.target_version)),
+                .and_then(|info| versions::parse_version(&info.target_version)),
         })
     }
 
@@ -469,7 +474,11 @@ impl Etcd for Grpc {
         }
     }
 
-    async fn add_learner(&self, addresses: &[String], peer_url: &str) -> Result<Changed, String> {
+    async fn add_learner(
+        &self,
+        addresses: &[String],
+        peer_url: &str,
+    ) -> Result<CallOutcome, String> {
         let added = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = MemberAddRequest {
                 peer_ur_ls: vec![peer_url.to_owned()],
@@ -479,10 +488,10 @@ impl Etcd for Grpc {
         });
         let added = added.await.map(|_| ());
         let known = ["Peer URLs already exist"];
-        outcome(added, &known)
+        classify_result(added, &known)
     }
 
-    async fn promote(&self, addresses: &[String], id: u64) -> Result<Changed, String> {
+    async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
         let promoted = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             ClusterClient::new(channel)
                 .member_promote(MemberPromoteRequest { id })
@@ -490,7 +499,7 @@ impl Etcd for Grpc {
         });
         let promoted = promoted.await.map(|_| ());
         let known = ["can only promote a learner member"];
-        outcome(promoted, &known)
+        classify_result(promoted, &known)
     }
 
     async fn update_peer_url(
@@ -498,7 +507,7 @@ impl Etcd for Grpc {
         addresses: &[String],
         id: u64,
         peer_url: &str,
-    ) -> Result<Changed, String> {
+    ) -> Result<CallOutcome, String> {
         let moved = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = MemberUpdateRequest {
                 id,
@@ -506,20 +515,20 @@ impl Etcd for Grpc {
             };
             ClusterClient::new(channel).member_update(request).await
         });
-        outcome(moved.await.map(|_| ()), &[])
+        classify_result(moved.await.map(|_| ()), &[])
     }
 
-    async fn remove(&self, addresses: &[String], id: u64) -> Result<Changed, String> {
+    async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
         let removed = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             ClusterClient::new(channel)
                 .member_remove(MemberRemoveRequest { id })
                 .await
         });
         let removed = removed.await.map(|_| ());
-        outcome(removed, &["member not found"])
+        classify_result(removed, &["member not found"])
     }
 
-    async fn move_leader(&self, leader: &str, to: u64) -> Result<Changed, String> {
+    async fn move_leader(&self, leader: &str, to: u64) -> Result<CallOutcome, String> {
         let addresses = [leader.to_owned()];
         let moved = self.first(&addresses, CHANGE_TIMEOUT, |channel| async move {
             MaintenanceClient::new(channel)
@@ -527,8 +536,8 @@ impl Etcd for Grpc {
                 .await
         });
         match moved.await {
-            Err(error) if error.contains(TIMED_OUT) => Ok(Changed::NotYet),
-            moved => outcome(moved.map(|_| ()), &[]),
+            Err(error) if error.contains(TIMED_OUT) => Ok(CallOutcome::NotYet),
+            moved => classify_result(moved.map(|_| ()), &[]),
         }
     }
 
@@ -551,7 +560,7 @@ impl Etcd for Grpc {
         Ok(known.collect())
     }
 
-    async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<Changed, String> {
+    async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, String> {
         let kind = match alarm.kind {
             AlarmKind::NoSpace => AlarmType::Nospace,
             AlarmKind::Corrupt => AlarmType::Corrupt,
@@ -564,10 +573,14 @@ impl Etcd for Grpc {
             };
             MaintenanceClient::new(channel).alarm(request).await
         });
-        outcome(disarmed.await.map(|_| ()), &[])
+        classify_result(disarmed.await.map(|_| ()), &[])
     }
 
-    async fn downgrade(&self, addresses: &[String], to: Option<&str>) -> Result<Changed, String> {
+    async fn downgrade(
+        &self,
+        addresses: &[String],
+        to: Option<&str>,
+    ) -> Result<CallOutcome, String> {
         let result = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let action = match to {
                 Some(_) => DowngradeAction::Enable,
@@ -579,10 +592,10 @@ impl Etcd for Grpc {
             };
             MaintenanceClient::new(channel).downgrade(request).await
         });
-        outcome(result.await.map(|_| ()), &["a downgrade job in progress"])
+        classify_result(result.await.map(|_| ()), &["a downgrade job in progress"])
     }
 
-    async fn compact(&self, addresses: &[String], revision: i64) -> Result<Changed, String> {
+    async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, String> {
         let compacted = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = CompactionRequest {
                 revision,
@@ -590,7 +603,7 @@ impl Etcd for Grpc {
             };
             KvClient::new(channel).compact(request).await
         });
-        outcome(compacted.await.map(|_| ()), &[COMPACTED])
+        classify_result(compacted.await.map(|_| ()), &[COMPACTED])
     }
 
     async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, String> {
@@ -615,7 +628,7 @@ impl Etcd for Grpc {
         }
     }
 
-    async fn defragment(&self, address: &str) -> Result<Changed, String> {
+    async fn defragment(&self, address: &str) -> Result<CallOutcome, String> {
         let (own, addresses) = (self.clone(), [address.to_owned()]);
         let call = || async move {
             let done = own.first(&addresses, DEFRAGMENT_TIMEOUT, |channel| async {
@@ -625,8 +638,8 @@ impl Etcd for Grpc {
             });
             done.await.map(|_| ())
         };
-        let ended = self.defragmentations.ask(address, call).await?;
-        Ok(ended.map_or(Changed::NotYet, |()| Changed::Done))
+        let ended = self.defragmentations.start_or_join(address, call).await?;
+        Ok(ended.map_or(CallOutcome::NotYet, |()| CallOutcome::Done))
     }
 
     async fn hashes(
@@ -641,7 +654,7 @@ impl Etcd for Grpc {
             Ok(join_all(hashes).await.into_iter().flatten().collect())
         };
         let name = format!("{addresses:?} {alarms:?}");
-        self.hash_calls.ask(&name, call).await
+        self.hash_calls.start_or_join(&name, call).await
     }
 }
 
@@ -666,11 +679,11 @@ const RETRYABLE: [&str; 6] = [
 ];
 
 /// Maps expected errors to `NotYet`, and those in `done` to `Done`. etcd distinguishes them only by their text.
-fn outcome(result: Result<(), String>, done: &[&str]) -> Result<Changed, String> {
+fn classify_result(result: Result<(), String>, done: &[&str]) -> Result<CallOutcome, String> {
     match result {
-        Ok(()) => Ok(Changed::Done),
-        Err(error) if RETRYABLE.iter().any(|text| error.contains(text)) => Ok(Changed::NotYet),
-        Err(error) if done.iter().any(|text| error.contains(text)) => Ok(Changed::Done),
+        Ok(()) => Ok(CallOutcome::Done),
+        Err(error) if RETRYABLE.iter().any(|text| error.contains(text)) => Ok(CallOutcome::NotYet),
+        Err(error) if done.iter().any(|text| error.contains(text)) => Ok(CallOutcome::Done),
         Err(error) => Err(error),
     }
 }
@@ -681,16 +694,16 @@ mod tests {
 
     #[test]
     fn refusals_that_are_answers() {
-        let classify = |text: &str| outcome(Err(text.into()), &["Peer URLs already exist"]);
+        let classify = |text: &str| classify_result(Err(text.into()), &["Peer URLs already exist"]);
         assert_eq!(
             classify("etcdserver: Peer URLs already exists"),
-            Ok(Changed::Done)
+            Ok(CallOutcome::Done)
         );
         let behind = "etcdserver: can only promote a learner member which is in sync with leader";
-        assert_eq!(classify(behind), Ok(Changed::NotYet));
+        assert_eq!(classify(behind), Ok(CallOutcome::NotYet));
         assert_eq!(
             classify("etcdserver: unhealthy cluster"),
-            Ok(Changed::NotYet)
+            Ok(CallOutcome::NotYet)
         );
         assert!(classify("etcdserver: permission denied").is_err());
     }

@@ -49,7 +49,7 @@ pub struct EventContent<'a> {
 /// Identifies a repeated event: the cluster's UID, the reason and the note.
 type Key = (String, String, String);
 
-struct Known {
+struct PublishedEvent {
     name: String,
     count: i32,
     last: Timestamp,
@@ -60,7 +60,7 @@ pub struct Events {
     client: Client,
     /// Names this process.
     instance: String,
-    known: Mutex<BTreeMap<Key, Known>>,
+    known: Mutex<BTreeMap<Key, PublishedEvent>>,
 }
 
 impl Events {
@@ -83,7 +83,7 @@ impl Events {
         content: EventContent<'_>,
     ) -> kube::Result<()> {
         let now = Timestamp::now();
-        let note = shortened(content.note);
+        let note = truncate_note(content.note);
         let uid = regarding.uid.clone().unwrap_or_default();
         let key = (uid, content.reason.to_owned(), note.to_owned());
         let namespace = regarding.namespace.clone().unwrap_or_default();
@@ -117,7 +117,9 @@ impl Events {
         };
         events.create(&PostParams::default(), &event).await?;
         let (count, last) = (1, now);
-        self.known.lock().insert(key, Known { name, count, last });
+        self.known
+            .lock()
+            .insert(key, PublishedEvent { name, count, last });
         Ok(())
     }
 
@@ -132,7 +134,7 @@ impl Events {
     }
 }
 
-fn shortened(note: &str) -> &str {
+fn truncate_note(note: &str) -> &str {
     &note[..note.floor_char_boundary(MAX_NOTE_BYTES)]
 }
 
@@ -143,7 +145,7 @@ mod tests {
     #[test]
     fn a_long_note_is_cut_between_two_characters() {
         let long = format!("a{}", "ä".repeat(MAX_NOTE_BYTES));
-        assert_eq!(shortened(&long).len(), MAX_NOTE_BYTES - 1);
-        assert_eq!(shortened("short"), "short");
+        assert_eq!(truncate_note(&long).len(), MAX_NOTE_BYTES - 1);
+        assert_eq!(truncate_note("short"), "short");
     }
 }

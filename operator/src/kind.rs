@@ -55,7 +55,7 @@ pub async fn check(client: &Client) -> Result<(), Error> {
 }
 
 /// Returns when the CRD has been replaced by an outdated one. A missing CRD or a failed request is tolerated.
-pub async fn outdated(client: &Client) -> Error {
+pub async fn wait_until_outdated(client: &Client) -> Error {
     loop {
         sleep(CHECK_INTERVAL).await;
         match is_served(client).await {

@@ -35,13 +35,13 @@ pub struct Fence(Arc<Mutex<Option<Instant>>>);
 
 impl Fence {
     /// A fence that is closed until the Lease is held.
-    pub fn shut() -> Self {
+    pub fn closed() -> Self {
         Self(Arc::new(Mutex::new(None)))
     }
 
     /// A fence that stays open this long.
     pub fn open_for(time: Duration) -> Self {
-        let fence = Self::shut();
+        let fence = Self::closed();
         fence.extend(Instant::now() + time);
         fence
     }
@@ -97,7 +97,7 @@ impl Candidate {
     /// The API server forbids the request.
     pub async fn acquire(&mut self) -> Result<(), Error> {
         loop {
-            match self.attempt().await {
+            match self.try_acquire().await {
                 Ok(true) => {
                     info!(
                         lease = self.name,
@@ -115,10 +115,10 @@ impl Candidate {
     }
 
     /// Renews the Lease periodically. Returns when it is lost.
-    pub async fn keep(&mut self) -> Error {
+    pub async fn keep_renewing(&mut self) -> Error {
         loop {
             sleep(RENEW_INTERVAL).await;
-            match self.attempt().await {
+            match self.try_acquire().await {
                 Ok(true) => {}
                 Ok(false) => {
                     self.fence.close();
@@ -156,7 +156,7 @@ impl Candidate {
     }
 
     /// Acquires or renews the Lease. Returns `false` if another operator holds it.
-    async fn attempt(&mut self) -> Result<bool, Error> {
+    async fn try_acquire(&mut self) -> Result<bool, Error> {
         let sent = Instant::now();
         let result = timeout(CALL_TIMEOUT, self.write()).await;
         let held = match result {
@@ -179,7 +179,7 @@ impl Candidate {
         let Some(lease) = self.api.get_opt(&self.name).await? else {
             let mut lease = Lease::default();
             lease.metadata.name = Some(self.name.clone());
-            lease.spec = Some(self.held(0, None));
+            lease.spec = Some(self.lease_spec(0, None));
             let made = self.api.create(&PostParams::default(), &lease).await;
             return is_won(made);
         };
@@ -192,7 +192,7 @@ impl Candidate {
         let changes = spec.lease_transitions.unwrap_or_default();
         let since = spec.acquire_time.clone().filter(|_| ours);
         let mut next = lease;
-        next.spec = Some(self.held(changes + i32::from(!ours), since));
+        next.spec = Some(self.lease_spec(changes + i32::from(!ours), since));
         // The update names the version that was read, so only one of two competing candidates succeeds.
         is_won(
             self.api
@@ -219,7 +219,7 @@ impl Candidate {
         }
     }
 
-    fn held(&self, changes: i32, since: Option<MicroTime>) -> LeaseSpec {
+    fn lease_spec(&self, changes: i32, since: Option<MicroTime>) -> LeaseSpec {
         let now = MicroTime(Timestamp::now());
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),

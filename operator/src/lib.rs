@@ -56,7 +56,7 @@ pub struct Settings {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The API server refused a request or did not respond.
-    #[error("could not {action}: {}", answer(.source))]
+    #[error("could not {action}: {}", api_message(.source))]
     Api {
         /// The attempted action.
         action: String,
@@ -147,7 +147,7 @@ impl Error {
 
     /// The reason, if retrying cannot succeed until a user acts: the request is invalid or forbidden, or the object is
     /// foreign.
-    pub fn refusal(&self) -> Option<&'static str> {
+    pub fn refusal_reason(&self) -> Option<&'static str> {
         let refused = match self {
             Self::Api { .. } => matches!(self.status_code(), Some(400 | 403 | 422)),
             Self::Spec { .. } | Self::NameConflict { .. } => true,
@@ -175,16 +175,18 @@ impl Error {
 }
 
 /// The API server's message, without the client library's dump of the whole response.
-fn answer(error: &kube::Error) -> String {
+fn api_message(error: &kube::Error) -> String {
     match error {
-        kube::Error::Api(status) if !status.message.is_empty() => clause(&status.message),
+        kube::Error::Api(status) if !status.message.is_empty() => {
+            normalize_message(&status.message)
+        }
         kube::Error::Api(status) => format!("code {} {}", status.code, status.reason),
-        other => clause(&other.to_string()),
+        other => normalize_message(&other.to_string()),
     }
 }
 
 /// Normalizes an external message for use inside one of ours: one line, no trailing full stop.
-pub(crate) fn clause(text: &str) -> String {
+pub(crate) fn normalize_message(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     let text = words.join(" ");
     text.trim_end_matches(['.', ' ']).to_owned()

@@ -45,7 +45,7 @@ use operator::{
     lease::{Candidate, Fence},
     names, probe,
     reconcile::{Context, on_error, run},
-    telemetry::{Counted, Telemetry},
+    telemetry::{RequestCounterLayer, Telemetry},
     versions::RELEASES,
 };
 use snafu::CleanedErrorText;
@@ -147,7 +147,7 @@ impl RunArgs {
     }
 
     /// The namespaces to watch. `None` means all.
-    fn scopes(&self) -> Vec<Option<String>> {
+    fn watched_namespaces(&self) -> Vec<Option<String>> {
         let named = self.watch_namespaces.iter().filter(|name| !name.is_empty());
         let named: BTreeSet<&String> = named.collect();
         if named.is_empty() {
@@ -250,12 +250,12 @@ fn run_operator(args: &RunArgs) -> anyhow::Result<()> {
     let collector = collector.transpose()?;
     let traces = collector
         .as_ref()
-        .map(|collector| collector.work("cairn-operator"));
-    let result = runtime.block_on(operate(args, &identity, traces));
+        .map(|collector| collector.background_tracer("cairn-operator"));
+    let result = runtime.block_on(lead_and_reconcile(args, &identity, traces));
     // No running task may outlive the Lease.
     runtime.shutdown_background();
     match (collector, &result) {
-        (Some(collector), Ok(())) => collector.end(),
+        (Some(collector), Ok(())) => collector.shut_down(),
         (Some(collector), Err(_)) => collector.abandon(),
         (None, _) => {}
     }
@@ -322,17 +322,21 @@ impl Shutdown {
         Ok(Self(stopped))
     }
 
-    async fn requested(mut self) {
+    async fn wait_for_signal(mut self) {
         // A dropped sender also means shutdown.
         let _ = self.0.wait_for(|stopped| *stopped).await;
     }
 }
 
-async fn operate(args: &RunArgs, identity: &str, traces: Option<Work>) -> anyhow::Result<()> {
+async fn lead_and_reconcile(
+    args: &RunArgs,
+    identity: &str,
+    traces: Option<Work>,
+) -> anyhow::Result<()> {
     let shutdown = Shutdown::on_signals()?;
     let leader = tokio::select! {
         leader = become_leader(args, identity, traces) => leader?,
-        () = shutdown.clone().requested() => {
+        () = shutdown.clone().wait_for_signal() => {
             info!("stopped by a signal");
             return Ok(());
         }
@@ -401,7 +405,7 @@ async fn become_leader(
         kind::wait_unseen(&client).await?
     }
     telemetry.serve();
-    let fence = Fence::shut();
+    let fence = Fence::closed();
     let mut candidate = Candidate::new(
         client.clone(),
         &namespace,
@@ -421,7 +425,7 @@ async fn become_leader(
         candidate.release().await;
         return Err(error.into());
     }
-    telemetry.lead();
+    telemetry.record_leadership();
     let settings = Settings {
         server_image: args.server_image.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -454,8 +458,8 @@ async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> an
         mut candidate,
     } = leader;
     let context = Arc::new(context);
-    let work = args.scopes().into_iter().map(|scope| {
-        let ended = shutdown.clone().requested();
+    let work = args.watched_namespaces().into_iter().map(|scope| {
+        let ended = shutdown.clone().wait_for_signal();
         let apis = Apis {
             client: client.clone(),
             scope,
@@ -465,19 +469,19 @@ async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> an
     let mut work = tokio::spawn(join_all(work.collect::<Vec<_>>()));
     let outdated = async {
         if args.watches_all_namespaces() {
-            kind::outdated(&client).await
+            kind::wait_until_outdated(&client).await
         } else {
             std::future::pending().await
         }
     };
     tokio::select! {
         // The process exits, which ends all running reconciliations.
-        lost = candidate.keep() => return Err(lost.into()),
+        lost = candidate.keep_renewing() => return Err(lost.into()),
         old = outdated => return Err(old.into()),
-        () = shutdown.requested() => info!("shutting down: no new reconciliations are started"),
+        () = shutdown.wait_for_signal() => info!("shutting down: no new reconciliations are started"),
         done = &mut work => bail!("the controller stopped unexpectedly: {done:?}"),
     }
-    context.end();
+    context.begin_shutdown();
     if tokio::time::timeout(SHUTDOWN_GRACE, &mut work)
         .await
         .is_ok()
@@ -492,7 +496,9 @@ fn build_client(config: Config, telemetry: &Telemetry) -> anyhow::Result<Client>
     // A failed request is not retried: the next reconciliation plans again from the current state.
     config.default_retry = false;
     let builder = ClientBuilder::try_from(config).context("could not use the kubeconfig")?;
-    Ok(builder.with_layer(&Counted(telemetry.clone())).build())
+    Ok(builder
+        .with_layer(&RequestCounterLayer(telemetry.clone()))
+        .build())
 }
 
 /// The APIs of one namespace, or of all.
@@ -514,9 +520,9 @@ impl Apis {
     }
 
     /// Yields when a node is cordoned. With `--watch-namespaces` the operator may not read nodes, so it never yields.
-    fn cordons(&self) -> impl Stream<Item = ()> + Send + 'static {
+    fn watch_cordons(&self) -> impl Stream<Item = ()> + Send + 'static {
         match self.scope {
-            None => drain::cordons(self.client.clone()).left_stream(),
+            None => drain::watch_cordons(self.client.clone()).left_stream(),
             Some(_) => stream::pending().right_stream(),
         }
     }
@@ -547,13 +553,13 @@ async fn run_controller(
         })
         .reconcile_on(requests::watch(apis.of::<EtcdBackup>(), context.fence()))
         .reconcile_on(requests::watch(apis.of::<EtcdRestore>(), context.fence()))
-        .reconcile_all_on(apis.cordons())
+        .reconcile_all_on(apis.watch_cordons())
         .graceful_shutdown_on(ended)
         .run(run, on_error, context.clone())
         .for_each(|ended| {
             // The reconciler is not called for a cluster that is gone.
             if let Err(controller::Error::ObjectNotFound(gone)) = ended {
-                context.forget(gone.namespace.as_deref().unwrap_or_default(), &gone.name);
+                context.forget_cluster(gone.namespace.as_deref().unwrap_or_default(), &gone.name);
             }
             ready(())
         })

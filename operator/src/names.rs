@@ -160,7 +160,7 @@ impl Names {
     }
 
     /// The desired TLS mode of the members' ports.
-    pub fn cover(&self) -> TlsMode {
+    pub fn tls_mode(&self) -> TlsMode {
         match (self.both, self.secure) {
             (true, _) => TlsMode::Both,
             (false, true) => TlsMode::Tls,
@@ -183,17 +183,17 @@ impl Names {
     }
 
     /// The number of the member that a name belongs to.
-    pub fn number(&self, member: &str) -> Option<i64> {
+    pub fn member_number(&self, member: &str) -> Option<i64> {
         let number = member.strip_prefix(&self.cluster)?.strip_prefix('-')?;
         let plain = number.bytes().all(|byte| byte.is_ascii_digit());
         number.parse().ok().filter(|_| plain)
     }
 
-    /// Like [`Self::number`], for user input. It also accepts the name of the member's pod, as `kubectl get pods`
+    /// Like [`Self::member_number`], for user input. It also accepts the name of the member's pod, as `kubectl get pods`
     /// prints it.
-    pub fn meant(&self, name: &str) -> Option<i64> {
-        let pod = || self.number(name.strip_suffix("-0")?);
-        self.number(name).or_else(pod)
+    pub fn parse_member_name(&self, name: &str) -> Option<i64> {
+        let pod = || self.member_number(name.strip_suffix("-0")?);
+        self.member_number(name).or_else(pod)
     }
 
     /// The PVC for a member's write-ahead log.
@@ -203,7 +203,7 @@ impl Names {
 
     /// The number of the member that a WAL PVC belongs to.
     pub fn number_of_wal_volume(&self, claim: &str) -> Option<i64> {
-        self.number(claim.strip_suffix("-wal")?)
+        self.member_number(claim.strip_suffix("-wal")?)
     }
 
     /// A member's pod.
@@ -227,7 +227,7 @@ impl Names {
     }
 
     /// The PodDisruptionBudget.
-    pub fn budget(&self) -> String {
+    pub fn disruption_budget(&self) -> String {
         self.cluster.clone()
     }
 
@@ -237,7 +237,7 @@ impl Names {
     }
 
     /// The ConfigMap with the CA bundles that members trust.
-    pub fn trust(&self) -> String {
+    pub fn ca_config_map(&self) -> String {
         format!("{}-trust", self.cluster)
     }
 
@@ -248,7 +248,7 @@ impl Names {
 
     /// The number of the member that a certificate Secret belongs to.
     pub fn number_of_certificates(&self, secret: &str) -> Option<i64> {
-        self.number(secret.strip_suffix("-tls")?)
+        self.member_number(secret.strip_suffix("-tls")?)
     }
 
     /// The Secret with the client certificate and CA bundle for applications.
@@ -282,19 +282,19 @@ impl Names {
     }
 
     /// Whether the cluster needs this name for one of its own objects.
-    pub fn claims(&self, name: &str) -> bool {
+    pub fn is_reserved(&self, name: &str) -> bool {
         let [client, peer] = Side::ALL.map(|side| self.authority(side));
         let around = [
             self.peer_service(),
             self.client_service(),
-            self.budget(),
-            self.trust(),
+            self.disruption_budget(),
+            self.ca_config_map(),
             self.client_secret(),
             self.caller_secret(),
             client,
             peer,
         ];
-        self.number(name).is_some()
+        self.member_number(name).is_some()
             || self.number_of_certificates(name).is_some()
             || around.iter().any(|own| own == name)
     }
@@ -307,7 +307,7 @@ impl Names {
     /// The scheme in the members' flags. While they accept both, it is `http`, which every caller can use. etcd's
     /// member list differs once it has been updated.
     fn first_scheme(&self) -> &'static str {
-        match self.cover() {
+        match self.tls_mode() {
             TlsMode::Tls => "https",
             TlsMode::Both | TlsMode::Plain => "http",
         }
@@ -346,7 +346,7 @@ impl Names {
             .strip_prefix("https://")
             .or_else(|| url.strip_prefix("http://"))?;
         let pod = address.split('.').next()?;
-        let number = self.number(pod.strip_suffix("-0")?)?;
+        let number = self.member_number(pod.strip_suffix("-0")?)?;
         (format!("{}:{PEER_PORT}", self.host(number)) == address).then_some(number)
     }
 
@@ -438,7 +438,7 @@ mod tests {
             ("dbs-1", None),
             ("other-1", None),
         ] {
-            assert_eq!(names.number(name), number, "{name}");
+            assert_eq!(names.member_number(name), number, "{name}");
         }
         assert_eq!(names.peer_url(3), "http://db-3-0.db-peer.prod.svc:2380");
         assert_eq!(names.number_of_url(&names.peer_url(3)), Some(3));
@@ -462,8 +462,8 @@ mod tests {
             assert_eq!(names.number_of_url(url), None, "{url}");
         }
         for own in ["db-3", "db-3-tls", "db-client-ca", "db-peer-ca", "db-trust"] {
-            assert!(names.claims(own), "{own}");
+            assert!(names.is_reserved(own), "{own}");
         }
-        assert!(!names.claims("db-3-0-tls") && !names.claims("db-tls"));
+        assert!(!names.is_reserved("db-3-0-tls") && !names.is_reserved("db-tls"));
     }
 }

@@ -3,12 +3,12 @@
 //! Nothing comes from a watch cache: a list that lags behind our own write would cause a member to be created twice.
 //!
 //! This file reads the cluster's objects and assembles [`Observed`]. `member.rs` and `pod.rs` cover a member's objects,
-//! `node.rs` its node, and `answers.rs` its responses.
+//! `node.rs` its node, and `statuses.rs` its responses.
 
-mod answers;
 mod member;
 mod node;
 mod pod;
+mod statuses;
 
 use std::{
     borrow::Cow,
@@ -43,19 +43,14 @@ use crate::{
     Error, Settings,
     backup::{self, Backups},
     common::{Kind, Relabel, is_affected},
-    desired::{self, Desired, TemplateId, covers},
+    desired::{self, Desired, TemplateId, has_desired_fields},
     etcd::{Alarm, Etcd, Hash, Member},
     names::{self, Names},
-    pki::{Pki, TlsMode, given, look},
+    pki::{Pki, TlsMode, external, read},
     schedule::Maintenance,
     versions,
 };
 
-use self::{
-    answers::{answers, members},
-    member::{record_seen, set_seen, wal_seen},
-    node::nodes,
-};
 pub(crate) use self::{
     member::volume_seen,
     pod::{pod_seen, task_end, trouble_of_backup},
@@ -67,6 +62,11 @@ pub use self::{
         DATA_DAMAGED, DATA_LOST, DISK_FAILED, FOREIGN_DATA, INVALID_FLAGS, OUT_OF_MEMORY, PodSeen,
         SERVER,
     },
+};
+use self::{
+    member::{record_seen, set_seen, wal_seen},
+    node::read_relevant_nodes,
+    statuses::{fetch_statuses, members},
 };
 
 /// Timeout of a read.
@@ -271,7 +271,7 @@ pub async fn observe<E: Etcd>(
         maintenance: Maintenance::of(&cluster.spec.maintenance_windows, now),
         settings: settings.clone(),
         template: TemplateId::default(),
-        fenced: named(&cluster.metadata, names::FENCE, &names),
+        fenced: annotated_members(&cluster.metadata, names::FENCE, &names),
         spec_hash: desired.spec_hash(),
         members: BTreeMap::new(),
         foreign: Vec::new(),
@@ -284,7 +284,7 @@ pub async fn observe<E: Etcd>(
         retired: BTreeMap::new(),
         classes: BTreeMap::new(),
         nodes: BTreeMap::new(),
-        replace: named(&cluster.metadata, names::REPLACE, &names),
+        replace: annotated_members(&cluster.metadata, names::REPLACE, &names),
         authenticates: None,
         alarms: Vec::new(),
         hashes: BTreeMap::new(),
@@ -308,14 +308,14 @@ pub async fn observe<E: Etcd>(
         names: names.clone(),
     };
     observed.pki.take_cluster(&cluster.metadata);
-    let pods = objects(client, &desired, &mut observed).await?;
+    let pods = read_objects(client, &desired, &mut observed).await?;
     // The TLS mode and the version are known only after the objects were read.
     let (own, version) = (observed.names.clone(), observed.version());
     let requests = observed.status.requests.clone();
     (desired.names, desired.version) = (&own, &version);
     desired.requests = requests.as_ref();
-    observed.template = desired.made();
-    given::take(client, &mut observed).await?;
+    observed.template = desired.template_id();
+    external::take(client, &mut observed).await?;
     Box::pin(backup::observe::take(
         client,
         &desired,
@@ -323,12 +323,12 @@ pub async fn observe<E: Etcd>(
         &mut observed,
     ))
     .await?;
-    classes(client, &mut observed).await?;
-    nodes(client, &mut observed).await?;
-    let etcd = etcd.reaching(&observed.reach());
+    read_storage_classes(client, &mut observed).await?;
+    read_relevant_nodes(client, &mut observed).await?;
+    let etcd = etcd.for_cluster(&observed.connection_settings());
     let questions = join3(
-        answers(&etcd, &observed),
-        look::shown(&etcd, &observed),
+        fetch_statuses(&etcd, &observed),
+        read::fetch_presented(&etcd, &observed),
         backup::observe::ask_archiver(&etcd, &observed),
     );
     let (answers, shown, report) = questions.await;
@@ -366,7 +366,7 @@ where
 }
 
 /// Lists the Secrets of a cluster that uses TLS, or may use it.
-async fn secrets(
+async fn list_secrets(
     client: &Client,
     names: &Names,
     latched: Option<&TlsStatus>,
@@ -379,7 +379,7 @@ async fn secrets(
 }
 
 /// Reads the objects with the cluster's label. Returns the pods that are not members.
-async fn objects(
+async fn read_objects(
     client: &Client,
     desired: &Desired<'_>,
     to: &mut Observed,
@@ -387,7 +387,7 @@ async fn objects(
     let names = desired.names;
     let (sets, secrets, volumes, maps, pods, services, budgets, policies) = tokio::try_join!(
         list::<StatefulSet>(client, names, "StatefulSets"),
-        secrets(client, names, to.status.tls.as_ref()),
+        list_secrets(client, names, to.status.tls.as_ref()),
         list::<PersistentVolumeClaim>(client, names, "PVCs"),
         list::<ConfigMap>(client, names, "ConfigMaps"),
         list::<Pod>(client, names, "pods"),
@@ -395,7 +395,7 @@ async fn objects(
         list::<PodDisruptionBudget>(client, names, "PodDisruptionBudgets"),
         list::<NetworkPolicy>(client, names, "NetworkPolicies"),
     )?;
-    let number_of = |pod: &Pod| names.number(pod.name_any().strip_suffix("-0")?);
+    let number_of = |pod: &Pod| names.member_number(pod.name_any().strip_suffix("-0")?);
     let (pods, other_pods): (Vec<Pod>, Vec<Pod>) =
         pods.into_iter().partition(|pod| number_of(pod).is_some());
     // Ignore objects of an earlier cluster with the same name.
@@ -408,7 +408,7 @@ async fn objects(
         .chain(of_kind(Kind::PodDisruptionBudget, &budgets))
         .chain(of_kind(Kind::NetworkPolicy, &policies));
     let is_own_name = |name: &str| {
-        names.claims(name)
+        names.is_reserved(name)
             || names.number_of_wal_volume(name).is_some()
             || name == names.archiver()
             || name == names.archiver_secret()
@@ -423,13 +423,13 @@ async fn objects(
         }
     }
     let own_sets: Vec<&StatefulSet> = sets.iter().filter(|set| own(&set.metadata)).collect();
-    to.status.requests = desired::requests(&to.status, &own_sets);
+    to.status.requests = desired::resource_requests(&to.status, &own_sets);
     let templates = own_sets
         .iter()
         .filter_map(|set| Some(&set.spec.as_ref()?.template))
-        .map(|pod| look::cover(pod.metadata.as_ref(), pod.spec.as_ref()));
+        .map(|pod| read::pod_tls_mode(pod.metadata.as_ref(), pod.spec.as_ref()));
     let own_pods = pods.iter().filter(|pod| own(&pod.metadata));
-    let running = own_pods.map(|pod| look::cover(Some(&pod.metadata), pod.spec.as_ref()));
+    let running = own_pods.map(|pod| read::pod_tls_mode(Some(&pod.metadata), pod.spec.as_ref()));
     let mut made: Vec<TlsMode> = templates.chain(running).collect();
     let own_volumes = || volumes.iter().filter(|volume| own(&volume.metadata));
     if made.is_empty() {
@@ -454,7 +454,7 @@ async fn objects(
         }
     }
     for set in sets {
-        if let Some(seen) = to.owned("StatefulSet", &set.metadata) {
+        if let Some(seen) = to.member_if_owned("StatefulSet", &set.metadata) {
             seen.set = Some(set_seen(&set));
         }
     }
@@ -466,14 +466,16 @@ async fn objects(
             continue;
         }
         if seen.retired_by.is_some() && is_labelled(&volume.metadata, names) {
-            let number = names.number(&volume.name_any());
+            let number = names.member_number(&volume.name_any());
             to.retired.extend(number.map(|number| (number, seen)));
-        } else if let Some(member) = to.labelled("PersistentVolumeClaim", &volume.metadata) {
+        } else if let Some(member) =
+            to.member_if_labelled("PersistentVolumeClaim", &volume.metadata)
+        {
             member.volume = Some(seen);
         }
     }
     for map in maps {
-        if let Some(seen) = to.owned("ConfigMap", &map.metadata) {
+        if let Some(seen) = to.member_if_owned("ConfigMap", &map.metadata) {
             seen.record = Some(record_seen(&map));
         } else if is_labelled(&map.metadata, names) {
             to.pki.take_trust(names, &map);
@@ -499,12 +501,12 @@ async fn objects(
             && policy.name_any() == names.network_policy()
         {
             to.network_policy = Some(Policy {
-                intact: covers(&policy, &desired.network_policy()?),
+                intact: has_desired_fields(&policy, &desired.network_policy()?),
                 target: Target::of(&policy.metadata),
             });
         } else if own(&policy.metadata) && policy.name_any() == names.archiver() {
             to.backups.policy = Some(Policy {
-                intact: covers(&policy, &desired.backup_policy()?),
+                intact: has_desired_fields(&policy, &desired.backup_policy()?),
                 target: Target::of(&policy.metadata),
             });
         }
@@ -519,9 +521,9 @@ fn service_seen(service: &Service, desired: &Desired<'_>, to: &mut Observed) -> 
     }
     let name = service.name_any();
     if name == desired.names.peer_service() {
-        to.peer_service = Some(covers(service, &desired.peer_service()?));
+        to.peer_service = Some(has_desired_fields(service, &desired.peer_service()?));
     } else if name == desired.names.client_service() {
-        to.client_service = Some(covers(service, &desired.client_service()?));
+        to.client_service = Some(has_desired_fields(service, &desired.client_service()?));
     }
     Ok(())
 }
@@ -532,7 +534,7 @@ fn budget_seen(
     to: &mut Observed,
 ) -> Result<(), Error> {
     if !to.is_owned("PodDisruptionBudget", &budget.metadata)
-        || budget.name_any() != desired.names.budget()
+        || budget.name_any() != desired.names.disruption_budget()
     {
         return Ok(());
     }
@@ -546,7 +548,7 @@ fn budget_seen(
     };
     to.budget = Some(Budget {
         min_available,
-        intact: covers(budget, &desired.budget(min_available)?),
+        intact: has_desired_fields(budget, &desired.disruption_budget(min_available)?),
         target: Target::of(&budget.metadata),
     });
     Ok(())
@@ -593,7 +595,7 @@ impl Observed {
     /// cluster, the operator's own.
     pub fn version(&self) -> String {
         let latched = self.status.version.as_deref();
-        let known = latched.or_else(|| versions::highest(self.versions()));
+        let known = latched.or_else(|| versions::highest_version(self.versions()));
         known.unwrap_or(&self.settings.version).to_owned()
     }
 
@@ -610,7 +612,7 @@ impl Observed {
     fn note_foreign(&mut self, kind: &'static str, metadata: &ObjectMeta) {
         let name = metadata.name.clone().unwrap_or_default();
         // Labelled objects with other names do not conflict.
-        if !self.names.claims(&name) {
+        if !self.names.is_reserved(&name) {
             return;
         }
         let labels = metadata.labels.as_ref();
@@ -634,7 +636,11 @@ impl Observed {
         });
     }
 
-    fn owned(&mut self, kind: &'static str, metadata: &ObjectMeta) -> Option<&mut MemberSeen> {
+    fn member_if_owned(
+        &mut self,
+        kind: &'static str,
+        metadata: &ObjectMeta,
+    ) -> Option<&mut MemberSeen> {
         if self.is_owned(kind, metadata) {
             self.member(metadata)
         } else {
@@ -642,7 +648,11 @@ impl Observed {
         }
     }
 
-    fn labelled(&mut self, kind: &'static str, metadata: &ObjectMeta) -> Option<&mut MemberSeen> {
+    fn member_if_labelled(
+        &mut self,
+        kind: &'static str,
+        metadata: &ObjectMeta,
+    ) -> Option<&mut MemberSeen> {
         if is_labelled(metadata, &self.names) {
             return self.member(metadata);
         }
@@ -651,7 +661,7 @@ impl Observed {
     }
 
     fn member(&mut self, metadata: &ObjectMeta) -> Option<&mut MemberSeen> {
-        let number = self.names.number(metadata.name.as_deref()?)?;
+        let number = self.names.member_number(metadata.name.as_deref()?)?;
         Some(self.members.entry(number).or_default())
     }
 }
@@ -661,14 +671,16 @@ pub(crate) fn annotation(metadata: &ObjectMeta, key: &str) -> Option<String> {
 }
 
 /// The members that an annotation names.
-fn named(metadata: &ObjectMeta, key: &str, names: &Names) -> BTreeSet<i64> {
+fn annotated_members(metadata: &ObjectMeta, key: &str, names: &Names) -> BTreeSet<i64> {
     let annotated = annotation(metadata, key).unwrap_or_default();
     let members = annotated.split(',').map(str::trim);
-    members.filter_map(|member| names.meant(member)).collect()
+    members
+        .filter_map(|member| names.parse_member_name(member))
+        .collect()
 }
 
 /// Reads the StorageClasses of PVCs that need expansion.
-async fn classes(client: &Client, to: &mut Observed) -> Result<(), Error> {
+async fn read_storage_classes(client: &Client, to: &mut Observed) -> Result<(), Error> {
     let desired = quantity::bytes(&to.spec.storage.size).unwrap_or_default();
     if !to.settings.everywhere {
         return Ok(());
@@ -696,7 +708,7 @@ async fn classes(client: &Client, to: &mut Observed) -> Result<(), Error> {
 }
 
 /// Adds a timeout, so that an unresponsive member does not block the reconciliation of its cluster.
-pub(crate) async fn bounded<T>(
+pub(crate) async fn with_timeout<T>(
     question: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
     let answer = tokio::time::timeout(READ_TIMEOUT, question).await;

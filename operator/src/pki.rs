@@ -1,8 +1,8 @@
 //! A cluster's certificates: its client CA and peer CA, the certificates that they sign, and the CA bundles.
 //!
-//! Owns: the observed state of certificates, Secrets and CA bundles ([`Pki`]), generating certificates ([`mint`];
+//! Owns: the observed state of certificates, Secrets and CA bundles ([`Pki`]), generating certificates ([`issue`];
 //! random, so never part of a plan), the objects that hold them, and TLS connections to members with the operator's own
-//! client certificate ([`reach`]).
+//! client certificate ([`connect`]).
 //!
 //! A member never presents a certificate that another member does not trust yet. First all members trust a new CA, then
 //! it signs, and only then is the old CA removed. The operator verifies at each member that it has loaded new files.
@@ -21,19 +21,19 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use sha2::{Digest, Sha256};
 use tls::X509;
 
-mod certify;
-pub mod given;
-pub mod look;
-pub mod mint;
+pub mod connect;
+mod execute;
+pub mod external;
+pub mod issue;
 mod objects;
-pub mod reach;
+pub mod read;
 
 use crate::{
     names::{COVER, Names},
     observe::Target,
 };
 
-use self::given::{ExternalCertificates, Pair};
+use self::external::{ExternalCertificates, Pair};
 
 /// Whether a new cluster uses TLS if its spec does not say.
 pub const BY_DEFAULT: bool = true;
@@ -73,7 +73,7 @@ impl Side {
     }
 
     /// The file name of the CA bundle.
-    pub fn bundle(self) -> &'static str {
+    pub fn bundle_file(self) -> &'static str {
         match self {
             Self::Client => "client-ca.crt",
             Self::Peer => "peer-ca.crt",
@@ -215,16 +215,16 @@ impl Certificate {
     }
 
     /// When it is due for renewal: after two thirds of its lifetime.
-    pub fn renewal(&self) -> Timestamp {
-        self.at(2, 3)
+    pub fn renewal_time(&self) -> Timestamp {
+        self.at_fraction_of_lifetime(2, 3)
     }
 
     /// When no time is left to renew members one at a time: after five sixths of its lifetime.
     pub fn urgent_renewal(&self) -> Timestamp {
-        self.at(5, 6)
+        self.at_fraction_of_lifetime(5, 6)
     }
 
-    fn at(&self, part: i64, of: i64) -> Timestamp {
+    fn at_fraction_of_lifetime(&self, part: i64, of: i64) -> Timestamp {
         let (from, until) = (self.from.as_second(), self.until.as_second());
         let seconds = until.saturating_sub(from) / of * part;
         Timestamp::from_second(from.saturating_add(seconds)).unwrap_or(self.until)
@@ -259,7 +259,7 @@ pub struct Authority {
 
 impl Authority {
     /// All trusted CAs, oldest first. A CA keeps its position when its role changes.
-    pub fn trusted(&self) -> Vec<&Certificate> {
+    pub fn trusted_cas(&self) -> Vec<&Certificate> {
         let issuers = self.current.iter().chain(&self.next);
         let issuers = issuers.map(|issuer| &issuer.certificate);
         self.old.iter().chain(issuers).collect()
@@ -267,7 +267,7 @@ impl Authority {
 
     /// The CA bundle for members, in PEM form.
     pub fn bundle(&self) -> String {
-        let believed = self.trusted();
+        let believed = self.trusted_cas();
         believed.into_iter().map(Certificate::pem).collect()
     }
 }
@@ -373,14 +373,14 @@ pub struct Port {
 
 /// The certificates and CA bundles that a member uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shown {
+pub struct PresentedCertificates {
     /// On its client port.
     pub client: Port,
     /// On its peer port.
     pub peer: Port,
 }
 
-impl Shown {
+impl PresentedCertificates {
     /// One side's port.
     pub fn of(&self, side: Side) -> &Port {
         match side {
@@ -391,7 +391,7 @@ impl Shown {
 }
 
 /// The form that is used in pod annotations.
-impl fmt::Display for Shown {
+impl fmt::Display for PresentedCertificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let short = |hash: &str| hash.chars().take(DIGITS).collect::<String>();
         let [client, peer] = [&self.client, &self.peer]
@@ -408,7 +408,7 @@ pub struct Pod {
     /// The certificates that it was last seen to use, from its annotation.
     pub noted: Option<String>,
     /// The certificates that it uses now; `None` if it does not report them.
-    pub shown: Option<Shown>,
+    pub shown: Option<PresentedCertificates>,
 }
 
 /// The observed state of a cluster's certificates.
@@ -504,7 +504,7 @@ impl Pki {
             None => Vec::new(),
         };
         if let Some(authority) = self.authority(side) {
-            known.extend(authority.trusted().into_iter().cloned());
+            known.extend(authority.trusted_cas().into_iter().cloned());
         }
         let members = self.members.values();
         known.extend(
@@ -519,7 +519,7 @@ impl Pki {
     }
 
     /// The certificates and CA bundles that a member should use, from its Secret and the ConfigMap.
-    pub fn expected(&self, number: i64) -> Option<Shown> {
+    pub fn expected_certificates(&self, number: i64) -> Option<PresentedCertificates> {
         let (trust, leaves) = (self.trust.as_ref()?, self.members.get(&number)?);
         let port = |side| {
             Some(Port {
@@ -527,7 +527,7 @@ impl Pki {
                 bundle: trust.sha256(side),
             })
         };
-        Some(Shown {
+        Some(PresentedCertificates {
             client: port(Side::Client)?,
             peer: port(Side::Peer)?,
         })
@@ -542,7 +542,7 @@ fn own_hosts(names: &Names, number: i64, domain: &str) -> BTreeSet<String> {
 
 /// The subject alternative names of a member's certificate. It has no wildcards and no pod IPs, so that it is valid for
 /// one member only.
-pub fn hosts(
+pub fn subject_alt_names(
     names: &Names,
     number: i64,
     side: Side,

@@ -18,23 +18,23 @@ mod backup;
 mod backup_status;
 mod begin;
 mod certificates;
+mod deferred;
 mod defrag;
 mod facts;
-mod frame;
 mod grow;
-mod later;
 mod leave;
+mod member_objects;
 mod operation;
 mod recover;
 mod remount;
 mod repair;
 mod restore;
 mod roll;
+mod shared;
 mod step;
-mod still;
+mod stopped;
 mod storage;
 mod tls;
-mod upkeep;
 mod version;
 mod wal;
 
@@ -49,7 +49,7 @@ pub use recover::{hash_recovery_request, recovery_message};
 pub use restore::is_restoring;
 pub use roll::{UpdateState, pod_creation_failure, update_state};
 pub use step::{Step, WalStep};
-pub use still::is_hibernated;
+pub use stopped::is_hibernated;
 pub use storage::are_volumes_retained;
 pub use tls::authentication_lockout;
 
@@ -64,26 +64,26 @@ use self::{
     backup::{back_up_before_deletion, maintain_backups},
     begin::{blocked_drain, missing_pod, pod_not_running, unresponsive_member, unschedulable_pod},
     certificates::{is_reload_pending, next_certificate_step, renew_certificates},
+    deferred::report_failed_requests,
     defrag::defragment,
-    frame::{
-        cluster_id_mismatch, is_tls_mode_known, isolate_foreign_members, maintain_shared_objects,
-        resolve_conflicts,
-    },
     grow::scale_out,
-    later::report_failed_requests,
     leave::{delete_retired_volumes, move_leadership, report_unknown_members, scale_in},
+    member_objects::maintain_member_objects,
     operation::{run_operation, select_operation},
     recover::{record_recovery_state, recover_quorum, refuse_recovery, report_stale_recovery},
     remount::remount_volumes,
     repair::{invalid_flags, replace_member, report_lost_quorum, unknown_name_in_annotation},
     restore::{prepare_restore, switch_to_restored_member},
     roll::{record_halt, update_crowding_members, update_failed_members, update_member},
-    still::{report_refused_fence, stop_or_start_members},
+    shared::{
+        cluster_id_mismatch, is_tls_mode_known, isolate_foreign_members, maintain_shared_objects,
+        resolve_conflicts,
+    },
+    stopped::{report_refused_fence, stop_or_start_members},
     storage::{
         grow_volumes, keep_volumes, set_volume_owners, sizes_too_small, snapshot_does_not_fit,
         stalled_resize,
     },
-    upkeep::maintain_member_objects,
     version::{prepare_downgrade, refuse_version, target_version},
 };
 
@@ -100,14 +100,14 @@ pub struct Plan {
 
 /// The reason and message of a condition: why the operator is stalled, or what is in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Because {
+pub struct ConditionReason {
     /// One word in CamelCase, listed in `docs/conditions.md`.
     pub reason: &'static str,
     /// What the user should do, or what the operator waits for.
     pub message: String,
 }
 
-impl Because {
+impl ConditionReason {
     /// Pairs a reason with its message.
     pub fn new(reason: &'static str, message: impl Into<String>) -> Self {
         Self {
@@ -218,7 +218,7 @@ pub const RULES: &[Rule] = &[
     Rule::new("RefuseVersion", ReadOnly(refuse_version)),
     // The etcd cluster must be downgraded before a member starts with an older etcd version.
     Rule::new("PrepareDowngrade", ReadOnly(prepare_downgrade)),
-    Rule::new("ChangeTLS", WithStatus(tls::change)),
+    Rule::new("ChangeTLS", WithStatus(tls::plan_tls_change)),
     Rule::new("UpdateMember", WithStatus(update_member)),
     // Members that the operator did not add count towards the quorum, so they block scaling.
     Rule::new("ReportUnknownMembers", ReadOnly(report_unknown_members)),
@@ -249,12 +249,12 @@ pub fn plan(seen: &Observed) -> Plan {
     record_known_state(&facts, &mut status);
     let (rule, mut verdict) = decide(&facts, &mut status);
     if verdict.stalled.is_none() {
-        let refusal = later::refusal(&facts, &verdict.step);
+        let refusal = deferred::report_refusal(&facts, &verdict.step);
         // Problems that need a user, whichever rule decided. They block any step that waits for a new pod or volume.
         verdict.stalled = refusal
             .or_else(|| sizes_too_small(&facts))
-            .or_else(|| later::certificate_refusal(&facts))
-            .or_else(|| later::retention_refusal(&facts))
+            .or_else(|| deferred::certificate_refusal(&facts))
+            .or_else(|| deferred::retention_refusal(&facts))
             .or_else(|| invalid_flags(&facts))
             .or_else(|| blocked_drain(&facts))
             .or_else(|| unschedulable_pod(&facts))
@@ -289,22 +289,22 @@ pub struct Verdict {
     /// The step to execute.
     pub step: Step,
     /// Why a user has to act.
-    pub stalled: Option<Because>,
+    pub stalled: Option<ConditionReason>,
     /// What is in progress.
-    pub working: Option<Because>,
+    pub working: Option<ConditionReason>,
 }
 
 impl Verdict {
     fn stalled(reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             step: Step::Rest,
-            stalled: Some(Because::new(reason, message)),
+            stalled: Some(ConditionReason::new(reason, message)),
             working: None,
         }
     }
 
     /// A step that reports no reason.
-    fn waiting(step: Step) -> Self {
+    fn without_reason(step: Step) -> Self {
         Self {
             step,
             stalled: None,
@@ -313,7 +313,7 @@ impl Verdict {
     }
 
     /// Whether the step changes anything.
-    pub(crate) fn acts(&self) -> bool {
+    pub(crate) fn changes_anything(&self) -> bool {
         !matches!(self.step, Step::Wait | Step::Rest)
     }
 
@@ -321,7 +321,7 @@ impl Verdict {
         Self {
             step,
             stalled: None,
-            working: Some(Because::new(reason, message)),
+            working: Some(ConditionReason::new(reason, message)),
         }
     }
 }
@@ -354,14 +354,14 @@ fn decide(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> (&'static str, V
         let Some(verdict) = rule.decide(facts, status) else {
             continue;
         };
-        if rule.yields && !verdict.acts() {
+        if rule.yields && !verdict.changes_anything() {
             reported = verdict.stalled;
             continue;
         }
         let stalled = reported.or(verdict.stalled);
         return (rule.name, Verdict { stalled, ..verdict });
     }
-    (AT_REST, Verdict::waiting(Step::Rest))
+    (AT_REST, Verdict::without_reason(Step::Rest))
 }
 
 fn await_deletion(facts: &Facts<'_>) -> Option<Verdict> {
@@ -383,14 +383,14 @@ fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
     let is_stopped = |seen: &MemberSeen| seen.set.as_ref().is_some_and(|set| set.stopped);
     let all_stopped = facts.seen.members.values().all(is_stopped);
     let problem = problem.or_else(|| stalled(report_lost_quorum(facts).filter(|_| !all_stopped)));
-    let with_hint = problem.map(|Because { reason, message }| {
+    let with_hint = problem.map(|ConditionReason { reason, message }| {
         let message = format!(
             "{message}. spec.paused is true: the operator repairs nothing and follows no annotation until you set it \
              to false"
         );
-        Because::new(reason, message)
+        ConditionReason::new(reason, message)
     });
-    let suspended = Verdict::waiting(Step::Rest);
+    let suspended = Verdict::without_reason(Step::Rest);
     Some(with_renewal(
         facts,
         Verdict {
@@ -487,5 +487,5 @@ fn await_members(facts: &Facts<'_>) -> Option<Verdict> {
         let message = "waiting for members to become ready";
         return Some(Verdict::working(Step::Wait, "MembersNotReady", message));
     }
-    is_reload_pending(facts).then(|| Verdict::waiting(Step::Wait))
+    is_reload_pending(facts).then(|| Verdict::without_reason(Step::Wait))
 }

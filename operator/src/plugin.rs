@@ -80,7 +80,7 @@ fn block_on(work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
             result
         });
     result.unwrap_or_else(|error| {
-        terminal::note(&format!("error: {}", crate::error_chain(&error)));
+        terminal::print_note(&format!("error: {}", crate::error_chain(&error)));
         ExitCode::FAILURE
     })
 }

@@ -11,7 +11,7 @@ use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_clien
 use rustls_pki_types::ServerName;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::pki::reach::secured;
+use crate::pki::connect::connect_tls;
 
 /// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -38,7 +38,7 @@ struct Destination {
 }
 
 impl Destination {
-    fn to(endpoint: &str, certificates: Option<&Certificates>) -> Result<Self, String> {
+    fn parse(endpoint: &str, certificates: Option<&Certificates>) -> Result<Self, String> {
         let refused = |what: &str| Err(format!("--endpoint {endpoint}: {what}"));
         let uri: Result<Uri, _> = endpoint.parse();
         let is_url = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https"));
@@ -87,7 +87,7 @@ impl Destination {
         let host = host.trim_matches(['[', ']']).to_owned();
         let name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
         let port = uri.port_u16().unwrap_or(CLIENT_PORT);
-        secured(self.endpoint.clone(), (host, port), name, config).await
+        connect_tls(self.endpoint.clone(), (host, port), name, config).await
     }
 }
 
@@ -100,11 +100,11 @@ pub async fn probe(
     certificates: Option<&Certificates>,
     limit: Duration,
 ) -> Result<String, String> {
-    let destination = Destination::to(endpoint, certificates)?;
+    let destination = Destination::parse(endpoint, certificates)?;
     let mut failed = "nothing was tried".to_owned();
     let tries = async {
         loop {
-            match once(&destination).await {
+            match probe_once(&destination).await {
                 Ok(summary) => return summary,
                 Err(error) => failed = error,
             }
@@ -119,7 +119,7 @@ pub async fn probe(
     }
 }
 
-async fn once(destination: &Destination) -> Result<String, String> {
+async fn probe_once(destination: &Destination) -> Result<String, String> {
     let mut kv: KvClient<Channel> = KvClient::new(destination.connect().await?);
     // A random key, so that concurrent probes do not interfere.
     let key = format!("cairn.dev/probe/{:016x}", rand::random::<u64>()).into_bytes();

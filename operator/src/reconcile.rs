@@ -17,7 +17,7 @@ use kube::{
     runtime::controller::Action,
 };
 use parking_lot::Mutex;
-use spans::{Work, attribute, part};
+use spans::{Work, attribute, start_child};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug, error_span, field::Empty, info, warn};
@@ -32,7 +32,7 @@ use crate::{
     lease::Fence,
     names::Names,
     observe::{DeferredStep, Failure, OUT_OF_MEMORY, Observed, observe},
-    pki::mint::{Mint, mint},
+    pki::issue::{IssueFn, issue_certificate},
     plan::{Plan, Step, plan, recovery_message},
     telemetry::Telemetry,
 };
@@ -65,7 +65,7 @@ pub struct Context<E> {
     memory: Mutex<BTreeMap<(String, String), Memory>>,
     planner: fn(&Observed) -> Plan,
     clock: Clock,
-    mint: Mint,
+    mint: IssueFn,
     traces: Option<Work>,
     ending: CancellationToken,
 }
@@ -94,7 +94,7 @@ struct Memory {
 
 impl Memory {
     /// Updates this state from an observation, and adds what earlier passes saw to the observation.
-    fn complete(&mut self, seen: &mut Observed) {
+    fn merge_observation(&mut self, seen: &mut Observed) {
         if seen.list.is_some() {
             self.last_seen = seen.newest_entry();
         }
@@ -133,22 +133,22 @@ impl Memory {
         }
     }
 
-    fn done(&mut self, step: &Step) {
+    fn record_success(&mut self, step: &Step) {
         self.failure = None;
         self.deferred.remove(step.key().as_ref());
     }
 
     /// Records a step that was not possible yet. That is not a failure.
-    fn postponed(&mut self, step: &Step, now: Timestamp) {
+    fn record_postponed(&mut self, step: &Step, now: Timestamp) {
         self.failure = None;
         if matches!(step, Step::MoveLeader { .. }) {
             self.defer(step.key(), (String::new(), None), now);
         }
     }
 
-    fn failed(&mut self, step: &Step, error: &Error, now: Timestamp) {
+    fn record_failure(&mut self, step: &Step, error: &Error, now: Timestamp) {
         if step.can_wait() {
-            self.defer(step.key(), (error.to_string(), error.refusal()), now);
+            self.defer(step.key(), (error.to_string(), error.refusal_reason()), now);
         }
         let before = self.failure.take();
         let before = before.filter(|failure| failure.step == step.name());
@@ -215,7 +215,7 @@ impl<E: Etcd> Context<E> {
             memory: Mutex::default(),
             planner: plan,
             clock: Box::new(Timestamp::now),
-            mint: Box::new(mint),
+            mint: Box::new(issue_certificate),
             traces: None,
             ending: CancellationToken::new(),
         }
@@ -234,13 +234,13 @@ impl<E: Etcd> Context<E> {
     }
 
     /// Replaces the certificate generator, so that tests get reproducible certificates.
-    pub fn with_mint(mut self, mint: Mint) -> Self {
+    pub fn with_mint(mut self, mint: IssueFn) -> Self {
         self.mint = mint;
         self
     }
 
     /// Copies the in-memory state, so that a test can continue with it in another context.
-    pub fn memories(&self) -> Memories {
+    pub fn clone_memories(&self) -> Memories {
         Memories(self.memory.lock().clone())
     }
 
@@ -260,7 +260,7 @@ impl<E: Etcd> Context<E> {
     ///
     /// # Errors
     /// A request failed or timed out. The next pass observes whether it took effect.
-    pub async fn pass(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
+    pub async fn run_pass(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
         let key = (namespace.to_owned(), name.to_owned());
         let failure = self
             .memory
@@ -280,10 +280,10 @@ impl<E: Etcd> Context<E> {
         let looked = tokio::select! {
             biased;
             () = self.ending.cancelled() => return Ok(PassOutcome::Waiting),
-            looked = part("observe", || []).run(looked) => looked?,
+            looked = start_child("observe", || []).run(looked) => looked?,
         };
         let Some(mut seen) = looked else {
-            self.forget(namespace, name);
+            self.forget_cluster(namespace, name);
             return Ok(PassOutcome::Gone);
         };
         let known = key.clone();
@@ -291,7 +291,7 @@ impl<E: Etcd> Context<E> {
             .lock()
             .entry(known)
             .or_default()
-            .complete(&mut seen);
+            .merge_observation(&mut seen);
         let operation = seen.status.operation.as_ref();
         let operation = operation.map_or("", |operation| operation.id.as_str());
         // Adds the operation's ID to each log line about it.
@@ -299,7 +299,7 @@ impl<E: Etcd> Context<E> {
         let plan = (self.planner)(&seen);
         self.telemetry.cluster(namespace, name, &plan.status);
         self.note_rule(key.clone(), plan.rule);
-        let etcd = self.etcd.reaching(&seen.reach());
+        let etcd = self.etcd.for_cluster(&seen.connection_settings());
         let executor = Executor {
             client: &self.client,
             etcd: &etcd,
@@ -313,37 +313,41 @@ impl<E: Etcd> Context<E> {
         }
         match plan.step {
             Step::Wait => return Ok(PassOutcome::Waiting),
-            Step::Rest => return Ok(self.rest(key)),
+            Step::Rest => return Ok(self.clear_failure(key)),
             _ => {}
         }
         let step = plan.step.name();
         debug!(step, "doing");
         self.telemetry.step(step);
-        let traced = part(step, || {
+        let traced = start_child(step, || {
             [attribute("cairn.operation", operation.to_owned())]
         });
-        match traced.clone().run(executor.act(&seen, &plan.step)).await {
+        match traced
+            .clone()
+            .run(executor.execute_step(&seen, &plan.step))
+            .await
+        {
             Ok(outcome) => {
-                traced.note(|| attribute("cairn.outcome", format!("{outcome:?}")));
+                traced.add_attribute(|| attribute("cairn.outcome", format!("{outcome:?}")));
                 info!(step, ?outcome, "done");
                 {
                     let mut memory = self.memory.lock();
                     let memory = memory.entry(key).or_default();
                     if outcome == Outcome::NotYet {
-                        memory.postponed(&plan.step, seen.now);
+                        memory.record_postponed(&plan.step, seen.now);
                         return Ok(PassOutcome::Waiting);
                     }
-                    memory.done(&plan.step);
+                    memory.record_success(&plan.step);
                 }
                 self.announce_step(&seen, &plan.step).await;
                 Ok(PassOutcome::Again)
             }
             Err(error) => {
-                traced.fail(&error);
+                traced.mark_failed(&error);
                 if !error.is_conflict() {
                     let mut memory = self.memory.lock();
                     let memory = memory.entry(key).or_default();
-                    memory.failed(&plan.step, &error, seen.now);
+                    memory.record_failure(&plan.step, &error, seen.now);
                 }
                 Err(error)
             }
@@ -352,7 +356,7 @@ impl<E: Etcd> Context<E> {
 
     /// Logs the deciding rule only when it changes, because passes run constantly.
     fn note_rule(&self, key: (String, String), rule: &'static str) {
-        self.telemetry.rule(rule);
+        self.telemetry.record_rule(rule);
         let mut memory = self.memory.lock();
         let last = &mut memory.entry(key).or_default().rule;
         if std::mem::replace(last, rule) != rule {
@@ -362,7 +366,7 @@ impl<E: Etcd> Context<E> {
 
     /// Clears the last failure, because nothing is left to do. If there was one, another pass removes it from the
     /// status.
-    fn rest(&self, key: (String, String)) -> PassOutcome {
+    fn clear_failure(&self, key: (String, String)) -> PassOutcome {
         let failed = self.memory.lock().entry(key).or_default().failure.take();
         failed.map_or(PassOutcome::Resting, |_| PassOutcome::Again)
     }
@@ -373,15 +377,15 @@ impl<E: Etcd> Context<E> {
     }
 
     /// Begins the shutdown: no new step is started.
-    pub fn end(&self) {
+    pub fn begin_shutdown(&self) {
         self.ending.cancel();
     }
 
     /// Drops the in-memory state and the metrics of a deleted cluster.
-    pub fn forget(&self, namespace: &str, name: &str) {
+    pub fn forget_cluster(&self, namespace: &str, name: &str) {
         let key = (namespace.to_owned(), name.to_owned());
         self.memory.lock().remove(&key);
-        self.telemetry.forget(namespace, name);
+        self.telemetry.forget_cluster(namespace, name);
     }
 
     /// Runs passes until there is something to wait for.
@@ -395,18 +399,18 @@ impl<E: Etcd> Context<E> {
             traces.begin("reconcile", [cluster, namespace])
         });
         let traced = traced.unwrap_or_default();
-        let result = traced.clone().run(self.passes(namespace, name)).await;
+        let result = traced.clone().run(self.run_passes(namespace, name)).await;
         if let Err(error) = &result {
-            traced.fail(error);
+            traced.mark_failed(error);
         }
         result
     }
 
-    async fn passes(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
+    async fn run_passes(&self, namespace: &str, name: &str) -> Result<PassOutcome, Error> {
         let began = Instant::now();
         let mut result = Ok(PassOutcome::Again);
         for _ in 0..MAX_PASSES {
-            result = self.pass(namespace, name).await;
+            result = self.run_pass(namespace, name).await;
             match &result {
                 Ok(PassOutcome::Again) => {}
                 // The object changed since it was observed.
@@ -418,7 +422,7 @@ impl<E: Etcd> Context<E> {
             Ok(_) => "success",
             Err(error) => error.reason(),
         };
-        self.telemetry.reconciled(word, began.elapsed());
+        self.telemetry.record_reconciliation(word, began.elapsed());
         result
     }
 
@@ -630,7 +634,7 @@ impl<E: Etcd> Context<E> {
         let Ok(left) = self.fence.remaining() else {
             return;
         };
-        let reference = reference(&seen.names);
+        let reference = object_reference(&seen.names);
         let limit = left.min(EVENT_TIMEOUT);
         let published = tokio::time::timeout(limit, self.events.publish(&reference, content)).await;
         // Events are informational, so a failure is ignored.
@@ -640,7 +644,7 @@ impl<E: Etcd> Context<E> {
     }
 }
 
-fn reference(names: &Names) -> ObjectReference {
+fn object_reference(names: &Names) -> ObjectReference {
     ObjectReference {
         api_version: Some(format!("{}/{}", crds::GROUP, crds::VERSION)),
         kind: Some("EtcdCluster".to_owned()),
@@ -652,7 +656,7 @@ fn reference(names: &Names) -> ObjectReference {
 }
 
 /// Adds jitter, so that many clusters are not requeued at once.
-fn jittered(time: Duration) -> Duration {
+fn add_jitter(time: Duration) -> Duration {
     time.mul_f64(rand::random_range(0.8..1.2))
 }
 
@@ -678,7 +682,7 @@ pub async fn run<E: Etcd>(
         );
         context
             .telemetry
-            .reconciled("InvalidObject", Duration::ZERO);
+            .record_reconciliation("InvalidObject", Duration::ZERO);
         return Ok(Action::await_change());
     }
     // A span of the level `error` is always enabled, so each log line names its cluster.
@@ -694,8 +698,8 @@ pub async fn run<E: Etcd>(
     Ok(match passed.instrument(span).await? {
         PassOutcome::Gone => Action::await_change(),
         PassOutcome::Again => Action::requeue(Duration::from_millis(10)),
-        PassOutcome::Waiting => Action::requeue(jittered(POLL_INTERVAL)),
-        PassOutcome::Resting => Action::requeue(jittered(REST)),
+        PassOutcome::Waiting => Action::requeue(add_jitter(POLL_INTERVAL)),
+        PassOutcome::Resting => Action::requeue(add_jitter(REST)),
     })
 }
 
@@ -709,5 +713,5 @@ pub fn on_error<E: Etcd>(
     let memory = context.memory.lock();
     let errors = memory.get(&key).map_or(0, |memory| memory.errors);
     let delay = backoff(Duration::from_millis(500), errors, MAX_BACKOFF);
-    Action::requeue(jittered(delay))
+    Action::requeue(add_jitter(delay))
 }

@@ -9,11 +9,11 @@ use crds::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use crate::{
-    clause,
     etcd::AlarmKind,
+    normalize_message,
     observe::MemberSeen,
     plan::{
-        Because, Facts, UpdateState, Verdict, are_volumes_retained, authentication_lockout,
+        ConditionReason, Facts, UpdateState, Verdict, are_volumes_retained, authentication_lockout,
         backup_condition, backup_status, certificates_condition, is_hibernated, is_restoring,
         leaving_member, pod_creation_failure, quorum, update_state,
     },
@@ -130,7 +130,7 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
         .values()
         .filter_map(|seen| seen.answer.as_ref()?.as_ref().ok());
     if let Some(largest) = answers.map(|answer| answer.db_size).max() {
-        status.db_size = Some(quantity::rounded(largest));
+        status.db_size = Some(quantity::format_rounded(largest));
     }
     status.endpoints = endpoints(facts);
     status.conditions = conditions(facts, verdict, status);
@@ -143,11 +143,14 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
 fn write_backups(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatus) {
     let name = condition::BACKUP_HEALTHY;
     let before = facts.seen.status.condition(name);
-    let healthy = before.filter(|_| verdict.acts()).cloned().or_else(|| {
-        status.backup = backup_status(facts);
-        backup_condition(facts)
-            .map(|healthy| build_condition(facts, name, healthy, status.observed_generation))
-    });
+    let healthy = before
+        .filter(|_| verdict.changes_anything())
+        .cloned()
+        .or_else(|| {
+            status.backup = backup_status(facts);
+            backup_condition(facts)
+                .map(|healthy| build_condition(facts, name, healthy, status.observed_generation))
+        });
     status.conditions.extend(healthy);
 }
 
@@ -191,7 +194,7 @@ fn endpoint_host(facts: &Facts<'_>, host: String, members: &[i64]) -> String {
 
 fn member(facts: &Facts<'_>, number: i64, seen: &MemberSeen, leaving: bool) -> MemberStatus {
     let names = &facts.seen.names;
-    let listed = facts.listed(number);
+    let listed = facts.list_entry(number);
     let answer = seen.answer.as_ref().and_then(|answer| answer.as_ref().ok());
     let before = facts.last_status(number);
     let role = match (listed, answer) {
@@ -233,7 +236,7 @@ fn member(facts: &Facts<'_>, number: i64, seen: &MemberSeen, leaving: bool) -> M
         version: answer
             .map(|answer| answer.version.clone())
             .filter(|version| !version.is_empty()),
-        db_size: answer.map(|answer| quantity::rounded(answer.db_size)),
+        db_size: answer.map(|answer| quantity::format_rounded(answer.db_size)),
         node: node.or_else(|| before.and_then(|before| before.node.clone())),
         // A member that a user stopped does not count as down.
         down_since: (!ready && role != Role::Learner && phase != MemberPhase::Stopped)
@@ -263,7 +266,9 @@ fn message(
             let unmade = pod_creation_failure(facts, number, seen);
             unmade.unwrap_or_else(|| "it has no pod yet".to_owned())
         }
-        (None, _) if facts.listed(number).is_some() => "all of its objects are missing".to_owned(),
+        (None, _) if facts.list_entry(number).is_some() => {
+            "all of its objects are missing".to_owned()
+        }
         (None, _) => return None,
         (Some(pod), _) if pod.deleting => "its pod is terminating".to_owned(),
         (Some(pod), _) if pod.refused.is_some() => {
@@ -276,10 +281,10 @@ fn message(
             let last = pod.last_end.as_ref()?;
             format!("its server restarts after it ended with {last}")
         }
-        (_, Some(Err(_))) if facts.listed(number).is_some() => "it does not answer".to_owned(),
+        (_, Some(Err(_))) if facts.list_entry(number).is_some() => "it does not answer".to_owned(),
         (_, Some(Ok(answer))) if answer.leader == 0 => "it has no leader".to_owned(),
         (_, Some(Ok(answer))) if !answer.errors.is_empty() => {
-            let errors = answer.errors.iter().map(|error| clause(error));
+            let errors = answer.errors.iter().map(|error| normalize_message(error));
             errors.collect::<Vec<String>>().join("; ")
         }
         (Some(pod), Some(Ok(_))) if !pod.ready && phase == MemberPhase::Unhealthy => {
@@ -287,10 +292,10 @@ fn message(
         }
         _ => return None,
     };
-    Some(shortened(text))
+    Some(truncate_message(text))
 }
 
-fn shortened(mut text: String) -> String {
+fn truncate_message(mut text: String) -> String {
     if text.len() > MAX_MESSAGE_BYTES {
         let mut end = MAX_MESSAGE_BYTES;
         while !text.is_char_boundary(end) {
@@ -377,7 +382,7 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
     let outlook = update_state(facts);
     // An update that the spec holds back counts as settled.
     let held = matches!(outlook, UpdateState::Held(_));
-    let updated = updated(facts, outlook);
+    let updated = updated_condition(facts, outlook);
     // Members serve while they are defragmented.
     let changing = status.operation.as_ref();
     let changing = changing.filter(|operation| operation.r#type != OperationType::Defragment);
@@ -392,7 +397,7 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
         "{} of {} members are ready",
         status.ready_replicas, seen.spec.replicas
     );
-    let failed = seen.failure.as_ref().map(|failure| Because {
+    let failed = seen.failure.as_ref().map(|failure| ConditionReason {
         reason: "RequestFailed",
         message: format!(
             "{} failed ({}): {}",
@@ -405,7 +410,10 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
         .filter(|failure| failure.reason == "NameConflict");
     let stalled = match (&verdict.stalled, conflict) {
         (Some(because), _) => Some(because.clone()),
-        (None, Some(failure)) => Some(Because::new("NameConflict", failure.message.clone())),
+        (None, Some(failure)) => Some(ConditionReason::new(
+            "NameConflict",
+            failure.message.clone(),
+        )),
         (None, None) => None,
     };
     let overdue = status
@@ -416,7 +424,7 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
         let under_way = because
             .map(|because| because.message.clone())
             .unwrap_or_default();
-        Because::new(
+        ConditionReason::new(
             "OperationOverdue",
             format!("{} takes longer than expected: {under_way}", operation.id),
         )
@@ -425,9 +433,9 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
     let mismatches = cluster_id_mismatches(facts);
     let fact = |holds: bool, yes: (&'static str, &str), no: (&'static str, String)| {
         if holds {
-            (true, Because::new(yes.0, yes.1))
+            (true, ConditionReason::new(yes.0, yes.1))
         } else {
-            (false, Because::new(no.0, no.1))
+            (false, ConditionReason::new(no.0, no.1))
         }
     };
     let reason = because.map_or("MembersNotReady", |because| because.reason);
@@ -439,7 +447,7 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
     let states = [
         if asleep {
             // This is the desired state, and tools that wait for `Ready` must not wait forever.
-            (true, Because::new("Hibernated", HIBERNATED))
+            (true, ConditionReason::new("Hibernated", HIBERNATED))
         } else {
             fact(
                 whole && settled && available,
@@ -451,17 +459,23 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
             (true, Some(because)) => (true, because),
             _ if paused => (
                 false,
-                Because::new("Paused", "spec.paused is true: nothing is changed"),
+                ConditionReason::new("Paused", "spec.paused is true: nothing is changed"),
             ),
             (true, None) => (
                 false,
-                Because::new("Settled", "no operation is in progress"),
+                ConditionReason::new("Settled", "no operation is in progress"),
             ),
-            (false, _) => (false, Because::new("Stalled", "see the condition Stalled")),
+            (false, _) => (
+                false,
+                ConditionReason::new("Stalled", "see the condition Stalled"),
+            ),
         },
         match stalled {
             Some(because) => (true, because),
-            None => (false, Because::new("NotStalled", "no action is needed")),
+            None => (
+                false,
+                ConditionReason::new("NotStalled", "no action is needed"),
+            ),
         },
         fact(
             available,
@@ -469,28 +483,28 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
             if asleep {
                 ("Hibernated", HIBERNATED.to_owned())
             } else {
-                ("NoQuorum", unavailable(facts))
+                ("NoQuorum", describe_unavailable(facts))
             },
         ),
         fact(
             whole,
             ("AllMembersReady", &count),
-            ("MembersNotReady", unready(status, &count)),
+            ("MembersNotReady", describe_unready(status, &count)),
         ),
         if !mismatches.is_empty() {
             (
                 false,
-                Because::new("ClusterIDMismatch", mismatches.join("; ")),
+                ConditionReason::new("ClusterIDMismatch", mismatches.join("; ")),
             )
         } else if facts.cluster_id.is_some() {
             (
                 true,
-                Because::new("OneCluster", "all members report the same cluster ID"),
+                ConditionReason::new("OneCluster", "all members report the same cluster ID"),
             )
         } else {
             (
                 false,
-                Because::new("NotFounded", "the cluster is not created yet"),
+                ConditionReason::new("NotFounded", "the cluster is not created yet"),
             )
         },
         alarms(facts),
@@ -514,15 +528,15 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
 }
 
 /// The condition about alarms: true if none is active.
-fn alarms(facts: &Facts<'_>) -> (bool, Because) {
+fn alarms(facts: &Facts<'_>) -> (bool, ConditionReason) {
     if facts.seen.list.is_none() {
-        let unknown = || Because::new("NoQuorum", unavailable(facts));
+        let unknown = || ConditionReason::new("NoQuorum", describe_unavailable(facts));
         return (false, authentication_lockout(facts).unwrap_or_else(unknown));
     }
     let member = |id: u64| {
         let mut all = facts.voters.iter().chain(&facts.learners);
         let found = all.find(|member| member.id == id);
-        let number = found.and_then(|member| facts.number(member));
+        let number = found.and_then(|member| facts.member_number(member));
         number.map_or_else(
             || format!("{id:x}"),
             |number| facts.seen.names.member(number),
@@ -534,17 +548,17 @@ fn alarms(facts: &Facts<'_>) -> (bool, Because) {
     });
     let message = messages.collect::<Vec<String>>().join("; ");
     match facts.seen.alarms.first().map(|alarm| alarm.kind) {
-        None => (true, Because::new("NoAlarms", "no alarm is active")),
-        Some(AlarmKind::NoSpace) => (false, Because::new("NoSpace", message)),
-        Some(AlarmKind::Corrupt) => (false, Because::new("Corrupt", message)),
+        None => (true, ConditionReason::new("NoAlarms", "no alarm is active")),
+        Some(AlarmKind::NoSpace) => (false, ConditionReason::new("NoSpace", message)),
+        Some(AlarmKind::Corrupt) => (false, ConditionReason::new("Corrupt", message)),
     }
 }
 
 /// The condition about updates: true if all members run with the pod settings of the spec.
-fn updated(facts: &Facts<'_>, outlook: UpdateState) -> (bool, Because) {
+fn updated_condition(facts: &Facts<'_>, outlook: UpdateState) -> (bool, ConditionReason) {
     let all = "all members run with the current spec";
     match outlook {
-        UpdateState::Current => (true, Because::new("AllMembersUpdated", all)),
+        UpdateState::Current => (true, ConditionReason::new("AllMembersUpdated", all)),
         UpdateState::Pending => {
             let when = match facts.seen.maintenance.open {
                 Some(_) => facts.seen.maintenance.describe_next(),
@@ -552,7 +566,7 @@ fn updated(facts: &Facts<'_>, outlook: UpdateState) -> (bool, Because) {
             };
             let message =
                 format!("{all}. Pod settings of this operator version take effect with {when}");
-            (true, Because::new("RestartPending", message))
+            (true, ConditionReason::new("RestartPending", message))
         }
         UpdateState::Held(because) | UpdateState::Halted(because) | UpdateState::Waits(because) => {
             (false, because)
@@ -560,12 +574,12 @@ fn updated(facts: &Facts<'_>, outlook: UpdateState) -> (bool, Because) {
         UpdateState::Next(number) => {
             let member = facts.seen.names.member(number);
             let message = format!("member {member} is updated next");
-            (false, Because::new("Updating", message))
+            (false, ConditionReason::new("Updating", message))
         }
     }
 }
 
-fn unavailable(facts: &Facts<'_>) -> String {
+fn describe_unavailable(facts: &Facts<'_>) -> String {
     if facts.cluster_id.is_none() {
         return "the cluster is not created yet".to_owned();
     }
@@ -597,7 +611,7 @@ pub fn no_quorum(facts: &Facts<'_>) -> String {
     }
 }
 
-fn unready(status: &EtcdClusterStatus, count: &str) -> String {
+fn describe_unready(status: &EtcdClusterStatus, count: &str) -> String {
     let wrong = status.members.iter().filter_map(|member| {
         let message = member.message.as_ref()?;
         Some(format!("{}: {message}", member.name))
@@ -609,7 +623,7 @@ fn unready(status: &EtcdClusterStatus, count: &str) -> String {
 fn build_condition(
     facts: &Facts<'_>,
     name: &str,
-    (holds, because): (bool, Because),
+    (holds, because): (bool, ConditionReason),
     observed_generation: Option<i64>,
 ) -> Condition {
     let status = if holds { "True" } else { "False" };
@@ -621,7 +635,7 @@ fn build_condition(
         type_: name.to_owned(),
         status: status.to_owned(),
         reason: because.reason.to_owned(),
-        message: shortened(because.message),
+        message: truncate_message(because.message),
         observed_generation,
         last_transition_time: since.unwrap_or(Time(facts.seen.now)),
     }

@@ -39,7 +39,7 @@ impl Schedule {
             crontab,
             zone: time_zone(zone.unwrap_or("UTC"))?,
         };
-        match schedule.after(Timestamp::UNIX_EPOCH) {
+        match schedule.next_after(Timestamp::UNIX_EPOCH) {
             Some(_) => Ok(schedule),
             None => Err(format!(
                 "the schedule {cron:?} names a day that never comes"
@@ -49,7 +49,7 @@ impl Schedule {
 
     /// The next scheduled time after this one. A time that daylight saving time skips is delayed by the length of the
     /// gap. A repeated time counts once.
-    pub fn after(&self, time: Timestamp) -> Option<Timestamp> {
+    pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
         let shown = time.to_zoned(self.zone.clone()).datetime();
         let shown: Zoned = shown.to_zoned(TimeZone::UTC).ok()?;
         let times = self.crontab.iter_after(shown.timestamp()).ok()?;
@@ -88,9 +88,11 @@ impl Maintenance {
                     let length = duration::of(&window.duration).unwrap_or_default();
                     // The window is open now if it opened after this time.
                     let since = now.checked_sub(length).unwrap_or(Timestamp::MIN);
-                    let opened = schedule.after(since).is_some_and(|opened| opened <= now);
+                    let opened = schedule
+                        .next_after(since)
+                        .is_some_and(|opened| opened <= now);
                     found.open = found.open.map(|open| open || opened);
-                    let next = schedule.after(now).into_iter().chain(found.next);
+                    let next = schedule.next_after(now).into_iter().chain(found.next);
                     found.next = next.min();
                 }
                 Err(error) => found.wrong = Some(error),
@@ -128,7 +130,10 @@ mod tests {
 
     fn following(cron: &str, zone: &str, after: &str) -> String {
         let schedule = Schedule::read(cron, Some(zone)).unwrap();
-        schedule.after(after.parse().unwrap()).unwrap().to_string()
+        schedule
+            .next_after(after.parse().unwrap())
+            .unwrap()
+            .to_string()
     }
 
     #[test]

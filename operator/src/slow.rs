@@ -31,7 +31,11 @@ impl<T: Clone + Send + Sync + 'static> SlowCalls<T> {
     ///
     /// # Errors
     /// The error of the call.
-    pub async fn ask<F>(&self, name: &str, call: impl FnOnce() -> F) -> Result<Option<T>, String>
+    pub async fn start_or_join<F>(
+        &self,
+        name: &str,
+        call: impl FnOnce() -> F,
+    ) -> Result<Option<T>, String>
     where
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
@@ -74,7 +78,7 @@ mod tests {
         let (slow, begun) = (SlowCalls::default(), Arc::new(AtomicU32::new(0)));
         let ask = |seconds: u64, result: Result<u32, String>| {
             let begun = begun.clone();
-            slow.ask("db-0", move || async move {
+            slow.start_or_join("db-0", move || async move {
                 begun.fetch_add(1, Ordering::Relaxed);
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 result
@@ -96,7 +100,7 @@ mod tests {
     async fn a_stale_call_does_not_answer_a_later_request() {
         let slow = SlowCalls::default();
         let ask = |name: &'static str, seconds: u64, result: u32| {
-            slow.ask(name, move || async move {
+            slow.start_or_join(name, move || async move {
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 Ok(result)
             })

@@ -201,7 +201,7 @@ impl Telemetry {
     }
 
     /// Counts a reconciliation.
-    pub fn reconciled(&self, result: &str, took: Duration) {
+    pub fn record_reconciliation(&self, result: &str, took: Duration) {
         let label = ResultLabel {
             result: result.to_owned(),
         };
@@ -218,7 +218,7 @@ impl Telemetry {
     }
 
     /// Counts a pass by the rule that decided.
-    pub fn rule(&self, rule: &'static str) {
+    pub fn record_rule(&self, rule: &'static str) {
         self.0.rules.get_or_create(&RuleLabel { rule }).inc();
     }
 
@@ -258,7 +258,7 @@ impl Telemetry {
     }
 
     /// Drops the metrics of a deleted cluster.
-    pub fn forget(&self, namespace: &str, name: &str) {
+    pub fn forget_cluster(&self, namespace: &str, name: &str) {
         let label = ClusterLabel {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
@@ -286,7 +286,7 @@ impl Telemetry {
     }
 
     /// Records that this process holds the Lease, which it does until it exits.
-    pub fn lead(&self) {
+    pub fn record_leadership(&self) {
         self.0.leader.set(1);
     }
 
@@ -344,27 +344,27 @@ fn resident_memory() -> Option<i64> {
 
 /// Counts the requests of a client.
 #[derive(Clone)]
-pub struct Counted(pub Telemetry);
+pub struct RequestCounterLayer(pub Telemetry);
 
 /// A client whose requests are counted.
 #[derive(Clone)]
-pub struct Counting<S> {
+pub struct RequestCounter<S> {
     inner: S,
     telemetry: Telemetry,
 }
 
-impl<S> Layer<S> for Counted {
-    type Service = Counting<S>;
+impl<S> Layer<S> for RequestCounterLayer {
+    type Service = RequestCounter<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        Counting {
+        RequestCounter {
             inner,
             telemetry: self.0.clone(),
         }
     }
 }
 
-impl<S, A, B> Service<Request<A>> for Counting<S>
+impl<S, A, B> Service<Request<A>> for RequestCounter<S>
 where
     S: Service<Request<A>, Response = Response<B>>,
     S::Future: Send + 'static,
@@ -396,7 +396,7 @@ where
             };
             if let Ok(response) = &answer {
                 let code = i64::from(response.status().as_u16());
-                part.note(|| attribute("http.response.status_code", code));
+                part.add_attribute(|| attribute("http.response.status_code", code));
             }
             requests.get_or_create(&RequestLabel { method, code }).inc();
             answer
@@ -424,7 +424,7 @@ mod tests {
         let running = r#"cairn_operator_clusters{phase="Running"} "#;
         assert!(telemetry.text().contains(series), "{}", telemetry.text());
         assert!(telemetry.text().contains(&format!("{running}1")));
-        telemetry.forget("prod", "db");
+        telemetry.forget_cluster("prod", "db");
         assert!(!telemetry.text().contains("prod"));
         assert!(telemetry.text().contains(&format!("{running}0")));
     }
@@ -441,9 +441,9 @@ mod tests {
             }],
         }));
         telemetry.cluster("prod", "db", &status.unwrap());
-        telemetry.reconciled("success", Duration::ZERO);
+        telemetry.record_reconciliation("success", Duration::ZERO);
         telemetry.step("Hold");
-        telemetry.rule("ScaleOut");
+        telemetry.record_rule("ScaleOut");
         let request = RequestLabel {
             method: String::new(),
             code: String::new(),

@@ -23,7 +23,7 @@ pub const RELEASES: &[Release] = &[Release {
 }];
 
 /// Parses the major and minor number of a version.
-pub fn number(version: &str) -> Option<Number> {
+pub fn parse_version(version: &str) -> Option<Number> {
     let version = Version::parse(version).ok()?;
     Some((version.major, version.minor))
 }
@@ -34,9 +34,9 @@ pub fn text((major, minor): Number) -> String {
 }
 
 /// The index of a version in `releases`.
-fn place(releases: &[Release], version: &str) -> Result<usize, String> {
-    let number =
-        number(version).ok_or_else(|| format!("{version} is not a version such as 0.1.0"))?;
+fn release_index(releases: &[Release], version: &str) -> Result<usize, String> {
+    let number = parse_version(version)
+        .ok_or_else(|| format!("{version} is not a version such as 0.1.0"))?;
     let place = releases.iter().position(|release| release.cairn == number);
     place.ok_or_else(|| match releases.last() {
         // Cairn's own numbers are far below etcd's.
@@ -59,8 +59,8 @@ fn place(releases: &[Release], version: &str) -> Result<usize, String> {
 }
 
 /// The etcd release that a version matches, if it is known.
-pub fn etcd(releases: &[Release], version: &str) -> Option<Number> {
-    Some(releases[place(releases, version).ok()?].etcd)
+pub fn etcd_version(releases: &[Release], version: &str) -> Option<Number> {
+    Some(releases[release_index(releases, version).ok()?].etcd)
 }
 
 /// Checks that a cluster whose members run the versions `from` can change to `to`. It can move by one Cairn release, up
@@ -69,10 +69,10 @@ pub fn etcd(releases: &[Release], version: &str) -> Option<Number> {
 /// # Errors
 /// Why it cannot, and what to do.
 pub fn check(releases: &[Release], from: &[&str], to: &str) -> Result<(), String> {
-    let there = place(releases, to)?;
+    let there = release_index(releases, to)?;
     let mut oldest: Option<Number> = None;
     for version in from {
-        let here = place(releases, version)?;
+        let here = release_index(releases, version)?;
         let next = match here.cmp(&there) {
             Ordering::Less => here + 1,
             Ordering::Equal => here,
@@ -101,7 +101,7 @@ pub fn check(releases: &[Release], from: &[&str], to: &str) -> Result<(), String
 }
 
 /// The highest of some versions.
-pub fn highest<'a>(versions: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn highest_version<'a>(versions: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let known = versions.filter_map(|version| Some((Version::parse(version).ok()?, version)));
     known.max().map(|(_, version)| version)
 }
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn this_very_release_is_known() {
         assert_eq!(
-            place(RELEASES, env!("CARGO_PKG_VERSION")),
+            release_index(RELEASES, env!("CARGO_PKG_VERSION")),
             Ok(RELEASES.len() - 1)
         );
     }
@@ -174,7 +174,7 @@ mod tests {
             assert!(error.contains(refused), "{from:?} {to}: {error}");
         }
         assert_eq!(
-            highest(["0.9.0", "x", "0.10.0"].into_iter()),
+            highest_version(["0.9.0", "x", "0.10.0"].into_iter()),
             Some("0.10.0")
         );
     }

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use e2e::{Kind, Server};
 use operator::{
-    etcd::{Changed, Entry, Etcd, Grpc, StatusReport},
-    pki::reach::Ports,
+    etcd::{CallOutcome, Entry, Etcd, Grpc, StatusReport},
+    pki::connect::Ports,
 };
 
 /// Timeout for a response, and for a cluster to change its version.
@@ -27,7 +27,7 @@ async fn wait_for(etcd: &Grpc, address: &str, is_so: impl Fn(&StatusReport) -> b
 /// The operator's client for a single local server.
 fn reach(server: &Server) -> Grpc {
     let (_, port) = server.url().rsplit_once(':').unwrap();
-    Grpc::on(Ports {
+    Grpc::with_ports(Ports {
         client: port.parse().unwrap(),
         ..Ports::default()
     })
@@ -68,14 +68,14 @@ async fn a_downgrade_is_enabled_and_cancelled() {
         // The call is idempotent, because it is retried after a lost response.
         for _ in 0..2 {
             let result = etcd.downgrade(&all, Some("3.6")).await;
-            assert_eq!(result, Ok(Changed::Done));
+            assert_eq!(result, Ok(CallOutcome::Done));
         }
         let goes = |answer: &StatusReport| {
             answer.storage == Some((3, 6)) && answer.downgrade_target == Some((3, 6))
         };
         wait_for(&etcd, &all[0], goes).await;
         for _ in 0..2 {
-            assert_eq!(etcd.downgrade(&all, None).await, Ok(Changed::Done));
+            assert_eq!(etcd.downgrade(&all, None).await, Ok(CallOutcome::Done));
         }
         wait_for(&etcd, &all[0], is_at((3, 7))).await;
     }

@@ -11,9 +11,11 @@ use jiff::{SignedDuration, Timestamp};
 use operator::{
     names::Names,
     pki::{
-        Authority, Certificate, Issuer, MemberCertificates, Pki, Shown, Side, Trust, hosts,
-        mint::{self, LEAF_LIFE, Use},
-        reach::{Dialer, Ports, Reach},
+        Authority, Certificate, Issuer, MemberCertificates, Pki, PresentedCertificates, Side,
+        Trust,
+        connect::{ConnectionSettings, Dialer, Ports},
+        issue::{self, LEAF_LIFE, Use},
+        subject_alt_names,
     },
 };
 use tls::{Acceptor, Options, Pair, Tls};
@@ -34,7 +36,7 @@ fn names() -> Names {
 }
 
 fn issuer(side: Side) -> Issuer {
-    let minted = mint::authority(side, Timestamp::now()).unwrap();
+    let minted = issue::authority(side, Timestamp::now()).unwrap();
     Issuer::read(&minted.certificate, &minted.key).unwrap()
 }
 
@@ -75,11 +77,12 @@ impl Member {
         let mut leaves = MemberCertificates::default();
         for side in Side::ALL {
             let issuer = pki.authority(side).unwrap().current.clone().unwrap();
-            let hosts = hosts(&names(), 0, side, "cluster.local", &["db.example".into()]);
+            let hosts =
+                subject_alt_names(&names(), 0, side, "cluster.local", &["db.example".into()]);
             let minted = issuer
                 .sign("db-0", &hosts, Use::Member, now, LEAF_LIFE)
                 .unwrap();
-            assert!(mint::is_key_of(
+            assert!(issue::is_key_of(
                 &Certificate::read(&minted.certificate)[0],
                 &minted.key
             ));
@@ -94,7 +97,7 @@ impl Member {
                 (format!("{}.key", side.leaf()), minted.key),
                 (format!("{}.crt", side.leaf()), minted.certificate),
                 (
-                    side.bundle().to_owned(),
+                    side.bundle_file().to_owned(),
                     pki.trust.as_ref().unwrap().of(side).to_owned(),
                 ),
             ] {
@@ -113,12 +116,12 @@ impl Member {
                     certificate: file(&format!("{}.crt", side.leaf())),
                     key: file(&format!("{}.key", side.leaf())),
                 }),
-                trusted_ca: Some(file(side.bundle())),
+                trusted_ca: Some(file(side.bundle_file())),
                 client_cert_auth: true,
                 ..Options::default()
             };
             let tls = Tls::load(side.name(), options).unwrap();
-            tokio::spawn(Arc::clone(&tls).follow());
+            tokio::spawn(Arc::clone(&tls).reload_on_change());
             tls
         };
         let all = Side::ALL.map(load);
@@ -155,7 +158,7 @@ impl Member {
 /// Formats the TLS metrics as the server does.
 fn metrics(all: &[Arc<Tls>]) -> String {
     let lines = all.iter().map(|tls| {
-        let standing = tls.standing();
+        let standing = tls.status();
         format!(
             "cairn_tls_bundle_info{{listener=\"{}\",sha256=\"{}\"}} 1\n",
             standing.name,
@@ -182,11 +185,11 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, body: &str) {
 
 fn dialer(ports: Ports, host: String, pki: &Pki) -> Dialer {
     let hosts = BTreeMap::from([(ADDRESS.to_owned(), host)]);
-    Dialer::on(ports).reaching(&Reach::new(hosts, pki))
+    Dialer::with_ports(ports).for_cluster(&ConnectionSettings::new(hosts, pki))
 }
 
 /// Waits until a member presents these certificates. It reloads changed files within seconds.
-async fn wait(dialer: &Dialer, wanted: &Shown) {
+async fn wait(dialer: &Dialer, wanted: &PresentedCertificates) {
     let look = async {
         while dialer.fetch_certificates(ADDRESS, LIMIT).await.as_ref() != Ok(wanted) {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -221,7 +224,7 @@ async fn a_member_takes_what_the_operator_makes_and_shows_it_without_a_restart()
     member.write(&mut first, Timestamp::now());
     let ports = member.serve().await;
     let own = dialer(ports, names().host(0), &first);
-    wait(&own, &first.expected(0).unwrap()).await;
+    wait(&own, &first.expected_certificates(0).unwrap()).await;
 
     // With the wrong host name or unrelated CAs, the handshake fails on both ports.
     let strangers = pki(of(&issuer(Side::Client)), of(&issuer(Side::Peer)));
@@ -234,7 +237,7 @@ async fn a_member_takes_what_the_operator_makes_and_shows_it_without_a_restart()
         assert_eq!(certificates, ["", ""]);
         assert_eq!(
             shown.client.bundle,
-            first.expected(0).unwrap().client.bundle
+            first.expected_certificates(0).unwrap().client.bundle
         );
     }
 
@@ -253,14 +256,14 @@ async fn a_member_takes_what_the_operator_makes_and_shows_it_without_a_restart()
         ""
     );
     member.write(&mut announced, Timestamp::now());
-    wait(&early, &announced.expected(0).unwrap()).await;
+    wait(&early, &announced.expected_certificates(0).unwrap()).await;
     let mut switched = pki(next_client, next_peer);
     member.write(&mut switched, Timestamp::now());
     let late = dialer(ports, names().host(0), &switched);
-    wait(&late, &switched.expected(0).unwrap()).await;
+    wait(&late, &switched.expected_certificates(0).unwrap()).await;
     // The earlier client still trusts the member, because its bundle has the new CAs.
     let shown = early.fetch_certificates(ADDRESS, LIMIT).await.unwrap();
-    assert_eq!(Some(&shown), switched.expected(0).as_ref());
+    assert_eq!(Some(&shown), switched.expected_certificates(0).as_ref());
 }
 
 #[tokio::test]
@@ -277,12 +280,12 @@ async fn an_expired_certificate_is_noticed_and_a_new_one_heals_it() {
     assert_eq!(shown.client.certificate, "");
     assert!(!shown.client.bundle.is_empty());
     member.write(&mut pki, Timestamp::now());
-    wait(&dialer, &pki.expected(0).unwrap()).await;
+    wait(&dialer, &pki.expected_certificates(0).unwrap()).await;
 }
 
 #[test]
 fn keys_and_certificates_that_do_not_belong_together_are_no_ca() {
-    let [one, other] = [(), ()].map(|()| mint::authority(Side::Peer, Timestamp::now()).unwrap());
+    let [one, other] = [(), ()].map(|()| issue::authority(Side::Peer, Timestamp::now()).unwrap());
     assert!(Issuer::read(&one.certificate, &one.key).is_some());
     assert!(Issuer::read(&one.certificate, &other.key).is_none());
     assert!(Issuer::read(&one.certificate, "").is_none());
@@ -306,7 +309,7 @@ fn a_ca_without_an_end_date_is_one() {
     let read = Certificate::read(&endless);
     assert_eq!(read.len(), 1, "it counts as none");
     let now = Timestamp::now();
-    assert!(read[0].until > now && read[0].renewal() > now && !read[0].is_early(now));
+    assert!(read[0].until > now && read[0].renewal_time() > now && !read[0].is_early(now));
     assert_eq!(read[0].pem().lines().count(), endless.lines().count());
     // It can sign, and its certificates expire normally.
     let issuer = Issuer::read(&endless, &key.serialize_pem()).unwrap();

@@ -35,12 +35,12 @@ pub struct Framed<const FIELD: u32> {
 }
 
 /// Bytes that keep another value alive.
-struct Keeping<T> {
+struct GuardedBytes<T> {
     bytes: Bytes,
     _kept: T,
 }
 
-impl<T> AsRef<[u8]> for Keeping<T> {
+impl<T> AsRef<[u8]> for GuardedBytes<T> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -110,8 +110,8 @@ impl<const FIELD: u32> Framed<FIELD> {
 
     /// Returns the same messages, which keep `kept` alive until their last clone is dropped.
     #[must_use]
-    pub fn keeping(self, kept: impl Send + 'static) -> Self {
-        let bytes = Keeping {
+    pub fn with_guard(self, kept: impl Send + 'static) -> Self {
+        let bytes = GuardedBytes {
             bytes: self.bytes,
             _kept: kept,
         };
@@ -139,7 +139,7 @@ impl<const FIELD: u32> Framed<FIELD> {
             count: self.count,
         };
         gather.push(&message);
-        *self = gather.done();
+        *self = gather.finish();
         Ok(())
     }
 }
@@ -167,7 +167,7 @@ impl<const FIELD: u32> Gather<FIELD> {
     }
 
     /// Returns the gathered messages.
-    pub fn done(self) -> Framed<FIELD> {
+    pub fn finish(self) -> Framed<FIELD> {
         Framed {
             bytes: self.bytes.freeze(),
             count: self.count,
@@ -222,7 +222,7 @@ fn field_bytes(field: u32, length: usize) -> usize {
     encoding::key_len(field) + encoding::encoded_len_varint(length as u64) + length
 }
 
-fn gathered<'a, const FIELD: u32, M: Message + 'a>(
+fn gather_messages<'a, const FIELD: u32, M: Message + 'a>(
     messages: impl IntoIterator<Item = &'a M>,
 ) -> Framed<FIELD> {
     let mut gather = Gather::default();
@@ -232,18 +232,18 @@ fn gathered<'a, const FIELD: u32, M: Message + 'a>(
         gather.begin(length);
         message.encode_raw(&mut gather.bytes);
     }
-    gather.done()
+    gather.finish()
 }
 
 impl<'a> FromIterator<&'a mvccpb::KeyValue> for KeyValues {
     fn from_iter<I: IntoIterator<Item = &'a mvccpb::KeyValue>>(kvs: I) -> Self {
-        gathered(kvs)
+        gather_messages(kvs)
     }
 }
 
 impl<'a> FromIterator<&'a mvccpb::Event> for Events {
     fn from_iter<I: IntoIterator<Item = &'a mvccpb::Event>>(events: I) -> Self {
-        gathered(events)
+        gather_messages(events)
     }
 }
 
@@ -469,7 +469,7 @@ mod tests {
             let added = gather.byte_len() - before;
             assert_eq!(added, event_bytes(kind, &kv, prev.as_deref()));
         }
-        let gathered = gather.done();
+        let gathered = gather.finish();
         assert_eq!(gathered, events.iter().collect());
         for (header, flag, number, reason) in [(None, false, 0, ""), (header(), true, -1, "gone")] {
             let plain = etcdserverpb::WatchResponse {

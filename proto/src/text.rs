@@ -85,7 +85,7 @@ impl<'a, 'b> Fields<'a, 'b> {
         }
     }
 
-    fn octal(&mut self, name: &str, value: &[u8]) -> fmt::Result {
+    fn put_octal(&mut self, name: &str, value: &[u8]) -> fmt::Result {
         if value.is_empty() {
             Ok(())
         } else {
@@ -93,14 +93,14 @@ impl<'a, 'b> Fields<'a, 'b> {
         }
     }
 
-    fn number(&mut self, name: &str, value: i64) -> fmt::Result {
+    fn put_number(&mut self, name: &str, value: i64) -> fmt::Result {
         match value {
             0 => Ok(()),
             value => self.put(name, &value),
         }
     }
 
-    fn flag(&mut self, name: &str, value: bool) -> fmt::Result {
+    fn put_flag(&mut self, name: &str, value: bool) -> fmt::Result {
         if value { self.put(name, &true) } else { Ok(()) }
     }
 }
@@ -111,21 +111,21 @@ impl Display for Text<'_, RangeRequest> {
         let mut fields = Fields::of(f);
         fields.bytes("key", &r.key)?;
         fields.bytes("range_end", &r.range_end)?;
-        fields.number("limit", r.limit)?;
-        fields.number("revision", r.revision)?;
+        fields.put_number("limit", r.limit)?;
+        fields.put_number("revision", r.revision)?;
         if r.sort_order != 0 {
             fields.put("sort_order", &r.sort_order().as_str_name())?;
         }
         if r.sort_target != 0 {
             fields.put("sort_target", &r.sort_target().as_str_name())?;
         }
-        fields.flag("serializable", r.serializable)?;
-        fields.flag("keys_only", r.keys_only)?;
-        fields.flag("count_only", r.count_only)?;
-        fields.number("min_mod_revision", r.min_mod_revision)?;
-        fields.number("max_mod_revision", r.max_mod_revision)?;
-        fields.number("min_create_revision", r.min_create_revision)?;
-        fields.number("max_create_revision", r.max_create_revision)
+        fields.put_flag("serializable", r.serializable)?;
+        fields.put_flag("keys_only", r.keys_only)?;
+        fields.put_flag("count_only", r.count_only)?;
+        fields.put_number("min_mod_revision", r.min_mod_revision)?;
+        fields.put_number("max_mod_revision", r.max_mod_revision)?;
+        fields.put_number("min_create_revision", r.min_create_revision)?;
+        fields.put_number("max_create_revision", r.max_create_revision)
     }
 }
 
@@ -133,12 +133,12 @@ impl Display for Text<'_, PutRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let r = self.0;
         let mut fields = Fields::of(f);
-        fields.octal("key", &r.key)?;
+        fields.put_octal("key", &r.key)?;
         fields.put("value_size", &r.value.len())?;
-        fields.number("lease", r.lease)?;
-        fields.flag("prev_kv", r.prev_kv)?;
-        fields.flag("ignore_value", r.ignore_value)?;
-        fields.flag("ignore_lease", r.ignore_lease)
+        fields.put_number("lease", r.lease)?;
+        fields.put_flag("prev_kv", r.prev_kv)?;
+        fields.put_flag("ignore_value", r.ignore_value)?;
+        fields.put_flag("ignore_lease", r.ignore_lease)
     }
 }
 
@@ -148,15 +148,15 @@ impl Display for Text<'_, DeleteRangeRequest> {
         let mut fields = Fields::of(f);
         fields.bytes("key", &r.key)?;
         fields.bytes("range_end", &r.range_end)?;
-        fields.flag("prev_kv", r.prev_kv)
+        fields.put_flag("prev_kv", r.prev_kv)
     }
 }
 
 impl Display for Text<'_, CompactionRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let mut fields = Fields::of(f);
-        fields.number("revision", self.0.revision)?;
-        fields.flag("physical", self.0.physical)
+        fields.put_number("revision", self.0.revision)?;
+        fields.put_flag("physical", self.0.physical)
     }
 }
 
@@ -206,7 +206,7 @@ impl Display for Text<'_, Compare> {
         }
         let redacted = matches!(compare.target_union, Some(TargetUnion::Value(_)));
         if redacted {
-            fields.octal("key", &compare.key)?
+            fields.put_octal("key", &compare.key)?
         } else {
             fields.bytes("key", &compare.key)?
         }
@@ -221,7 +221,7 @@ impl Display for Text<'_, Compare> {
             None => {}
         }
         if redacted {
-            fields.octal("range_end", &compare.range_end)
+            fields.put_octal("range_end", &compare.range_end)
         } else {
             fields.bytes("range_end", &compare.range_end)
         }

@@ -31,7 +31,8 @@ impl HttpBody for CountedBody {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let piece = |bytes: Bytes| {
             let budget = budget_for(bytes.len()).filter(|_| self.counted);
-            let answer = budget.map(|budget| Box::new(self.call.answer(budget, bytes.len())));
+            let answer =
+                budget.map(|budget| Box::new(self.call.count_response(budget, bytes.len())));
             Chunk { bytes, answer }
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(piece))))

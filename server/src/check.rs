@@ -16,7 +16,7 @@ use config::Config;
 use engine::{OpenError, RocksEngine};
 use serde_json::{Map, Value, json};
 use state::Machine;
-use wal::{OsVfs, Verified, Wal};
+use wal::{LogSummary, OsVfs, Wal};
 
 use crate::{database, engine_files, failure, node};
 
@@ -119,7 +119,7 @@ fn verdict_name(verdict: Verdict) -> &'static str {
 
 /// Checks the data directory that `config` names.
 pub(crate) fn run(config: &Config) -> Report {
-    let places = node::Places::of(config);
+    let places = node::DataPaths::of(config);
     let mut report = Report {
         parts: Vec::new(),
         notes: Vec::new(),
@@ -135,7 +135,7 @@ pub(crate) fn run(config: &Config) -> Report {
     if left.exists() {
         report.add_etcd_database(&left, places.engines().exists());
     }
-    match node::received(&places.snapshots()) {
+    match node::list_received(&places.snapshot_folder()) {
         Ok(received) => {
             for (_, path) in received {
                 let found = if path.is_dir() {
@@ -146,7 +146,7 @@ pub(crate) fn run(config: &Config) -> Report {
                 report.add("received snapshot", &path, found);
             }
         }
-        Err(error) => report.add("snapshots", &places.snapshots(), Err(error.into())),
+        Err(error) => report.add("snapshots", &places.snapshot_folder(), Err(error.into())),
     }
     if report.parts.len() == 1 {
         let none = io::Error::new(
@@ -157,7 +157,7 @@ pub(crate) fn run(config: &Config) -> Report {
     }
     for folder in [
         &places.log,
-        &places.snapshots(),
+        &places.snapshot_folder(),
         &places.folder().to_owned(),
     ] {
         report.note_leftovers(folder);
@@ -238,15 +238,15 @@ fn verdict_of(error: &anyhow::Error) -> Verdict {
     }
 }
 
-fn facts(json: Value) -> Facts {
+fn into_facts(json: Value) -> Facts {
     match json {
         Value::Object(facts) => facts,
         _ => Map::new(),
     }
 }
 
-fn log_facts(log: &Verified) -> Facts {
-    let mut found = facts(json!({
+fn log_facts(log: &LogSummary) -> Facts {
+    let mut found = into_facts(json!({
         "member": format!("{:x}", log.metadata.node_id),
         "cluster": format!("{:x}", log.metadata.cluster_id),
         "segments": log.segments,
@@ -266,7 +266,7 @@ fn log_facts(log: &Verified) -> Facts {
 }
 
 /// Reads the engine, and compares it with the WAL if that is intact.
-fn check_engine(places: &node::Places, log: Option<Verified>) -> anyhow::Result<Facts> {
+fn check_engine(places: &node::DataPaths, log: Option<LogSummary>) -> anyhow::Result<Facts> {
     let folder = places.engine();
     let engine = RocksEngine::open_to_read(&folder, &engine::Options::default())?;
     let rows = engine.verify()?;
@@ -288,7 +288,7 @@ fn check_engine(places: &node::Places, log: Option<Verified>) -> anyhow::Result<
     if let Some(log) = log {
         check_log_continues(places, &log, applied)?;
     }
-    Ok(facts(json!({
+    Ok(into_facts(json!({
         "rows": rows,
         "applied": applied,
         "revision": checked.revision,
@@ -303,7 +303,11 @@ fn check_engine(places: &node::Places, log: Option<Verified>) -> anyhow::Result<
 }
 
 /// Checks that the WAL continues the engine, as a start requires.
-fn check_log_continues(places: &node::Places, log: &Verified, applied: u64) -> anyhow::Result<()> {
+fn check_log_continues(
+    places: &node::DataPaths,
+    log: &LogSummary,
+    applied: u64,
+) -> anyhow::Result<()> {
     let folder = places.engine();
     let owner = engine::owner(&folder)?.unwrap_or_default();
     let wanted = node::owner(&log.metadata);
@@ -314,7 +318,7 @@ fn check_log_continues(places: &node::Places, log: &Verified, applied: u64) -> a
     );
     if applied < log.start.index {
         // The WAL must reach further back, unless the snapshot of its record is waiting to be installed.
-        let received = node::received(&places.snapshots())?;
+        let received = node::list_received(&places.snapshot_folder())?;
         if !received.iter().any(|(index, _)| *index == log.start.index) {
             Wal::verify(&OsVfs::new(), &places.log, applied)?;
         }
@@ -331,7 +335,7 @@ fn check_log_continues(places: &node::Places, log: &Verified, applied: u64) -> a
 fn check_files(folder: &Path) -> anyhow::Result<Facts> {
     database::Source::open(folder)?;
     let checked = engine_files::check(folder)?;
-    Ok(facts(json!({
+    Ok(into_facts(json!({
         "applied": checked.applied.index,
         "rows": checked.rows,
         "checksum": "fits",
@@ -341,7 +345,7 @@ fn check_files(folder: &Path) -> anyhow::Result<Facts> {
 /// Reads a database in etcd's format.
 fn check_database(file: &Path) -> anyhow::Result<Facts> {
     let checked = database::check(file)?;
-    Ok(facts(json!({
+    Ok(into_facts(json!({
         "applied": checked.applied,
         "buckets": checked.buckets,
         "rows": checked.rows,

@@ -23,7 +23,7 @@ const GATHER_BYTES: usize = 128 << 10;
 const IDLE_BYTES: usize = 4 << 10;
 
 /// The buffering stream that the connection uses.
-pub(crate) struct Gathered<S>(Arc<Mutex<Inner<S>>>);
+pub(crate) struct BufferedStream<S>(Arc<Mutex<Inner<S>>>);
 
 /// Writes the buffer of a connection to the socket.
 pub(crate) struct Writer<S>(Arc<Mutex<Inner<S>>>);
@@ -45,12 +45,12 @@ struct Inner<S> {
 
 /// Splits a stream into the half that the connection uses and its writer. `opening` was already read from the stream.
 /// `tracker` is notified of all input. A client that violates the policy in `pings` gets a GOAWAY and is disconnected.
-pub(crate) fn gather<S>(
+pub(crate) fn split_stream<S>(
     stream: S,
     opening: Bytes,
     tracker: Arc<ConnectionTracker>,
     pings: Option<Pings>,
-) -> (Gathered<S>, Writer<S>) {
+) -> (BufferedStream<S>, Writer<S>) {
     let inner = Arc::new(Mutex::new(Inner {
         stream,
         opening,
@@ -60,7 +60,7 @@ pub(crate) fn gather<S>(
         written: 0,
         deferred: true,
     }));
-    (Gathered(Arc::clone(&inner)), Writer(inner))
+    (BufferedStream(Arc::clone(&inner)), Writer(inner))
 }
 
 impl<S: AsyncWrite + Unpin> Writer<S> {
@@ -171,7 +171,7 @@ impl<S: AsyncWrite + Unpin> Inner<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Gathered<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for BufferedStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -181,7 +181,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gathered<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -243,7 +243,7 @@ mod tests {
 
     /// A connection that writes pieces and flushes after each, as h2 does.
     async fn pieces(
-        mut stream: Gathered<impl AsyncWrite + Unpin>,
+        mut stream: BufferedStream<impl AsyncWrite + Unpin>,
         sizes: &[usize],
     ) -> io::Result<()> {
         for (n, size) in sizes.iter().enumerate() {
@@ -273,7 +273,7 @@ mod tests {
         // The peer accepts less at a time than the buffer holds.
         for capacity in [100, 20_000, 1 << 20] {
             let (ours, mut theirs) = duplex(capacity);
-            let (gathered, writer) = gather(ours, Bytes::new(), Arc::default(), None);
+            let (gathered, writer) = split_stream(ours, Bytes::new(), Arc::default(), None);
             let served = tokio::spawn(writer.serve(async move { pieces(gathered, &sizes).await }));
             let mut read = Vec::new();
             theirs.read_to_end(&mut read).await.unwrap();
@@ -285,7 +285,7 @@ mod tests {
     #[tokio::test]
     async fn what_is_flushed_leaves_while_the_connection_waits() {
         let (ours, mut theirs) = duplex(1 << 20);
-        let (mut gathered, writer) = gather(ours, Bytes::new(), Arc::default(), None);
+        let (mut gathered, writer) = split_stream(ours, Bytes::new(), Arc::default(), None);
         let connection = async move {
             gathered.write_all(b"question").await?;
             gathered.flush().await?;
@@ -304,7 +304,7 @@ mod tests {
     #[tokio::test]
     async fn an_upgraded_stream_writes_on_flush() {
         let (ours, mut theirs) = duplex(1 << 20);
-        let (mut gathered, writer) = gather(ours, Bytes::new(), Arc::default(), None);
+        let (mut gathered, writer) = split_stream(ours, Bytes::new(), Arc::default(), None);
         writer.serve(async { io::Result::Ok(()) }).await.unwrap();
         gathered.write_all(b"upgraded").await.unwrap();
         gathered.flush().await.unwrap();
@@ -317,7 +317,7 @@ mod tests {
     async fn a_peer_that_is_gone_ends_the_connection() {
         let (ours, theirs) = duplex(16);
         drop(theirs);
-        let (mut gathered, writer) = gather(ours, Bytes::new(), Arc::default(), None);
+        let (mut gathered, writer) = split_stream(ours, Bytes::new(), Arc::default(), None);
         let connection = async move {
             gathered.write_all(b"unread").await?;
             std::future::pending().await

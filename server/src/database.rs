@@ -88,7 +88,7 @@ impl Engines {
                 without_free_space(engine)?
             }
         };
-        engine.switch()?;
+        engine.make_current()?;
         Ok(engine)
     }
 
@@ -114,7 +114,7 @@ impl Engines {
 /// Resets the free space in `dbSize`, as an import does. It is the only value in an engine that depends on the member.
 fn without_free_space(engine: RocksEngine) -> anyhow::Result<RocksEngine> {
     let engine = Arc::new(engine);
-    Store::open(Arc::clone(&engine))?.defragmented()?;
+    Store::open(Arc::clone(&engine))?.record_defragmentation()?;
     Arc::into_inner(engine).context("the new engine is in use already")
 }
 
@@ -139,7 +139,7 @@ impl Source {
     /// The data is damaged, or the file is not etcd's.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let (content, applied) = if path.is_dir() {
-            let applied = engine_files::verify(path).with_context(|| damaged(path))?;
+            let applied = engine_files::verify(path).with_context(|| damage_error(path))?;
             (Content::Files, applied)
         } else {
             let database = open(path)?;
@@ -246,7 +246,7 @@ pub(crate) fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
 }
 
 /// Statistics about an intact database.
-pub(crate) struct Checked {
+pub(crate) struct DatabaseSummary {
     /// The applied index.
     pub applied: u64,
     pub buckets: usize,
@@ -259,7 +259,7 @@ pub(crate) struct Checked {
 ///
 /// # Errors
 /// The file is damaged or unreadable.
-pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
+pub(crate) fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
     let database = open(file)?;
     let summed = verify(&database, file)?;
     let buckets = database.buckets()?;
@@ -270,7 +270,7 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
             rows += 1;
         }
     }
-    Ok(Checked {
+    Ok(DatabaseSummary {
         applied: applied_in(&database)?.index,
         buckets: buckets.len(),
         rows,
@@ -285,14 +285,14 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<Checked> {
 /// The file is damaged. The error says what to do.
 pub(crate) fn verify(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
     let summed = File::open(path).and_then(|file| has_intact_sum(&file));
-    let summed = summed.with_context(|| damaged(path))?;
+    let summed = summed.with_context(|| damage_error(path))?;
     if !summed {
-        database.check().with_context(|| damaged(path))?;
+        database.check().with_context(|| damage_error(path))?;
     }
     Ok(summed)
 }
 
-fn damaged(path: &Path) -> Damaged {
+fn damage_error(path: &Path) -> Damaged {
     Damaged(format!(
         "{} is damaged. Check the disk; put the file back from a copy, or remove this member \
          from the cluster, delete its data directory and add it again",

@@ -17,14 +17,14 @@ pub(crate) fn router(node: &Node) -> Router {
     let raft: Arc<dyn Fn() -> Value + Send + Sync> = Arc::new(raft);
     let vars = move || {
         let raft = Arc::clone(&raft);
-        async move { vars(&raft()) }
+        async move { render_vars(&raft()) }
     };
     Router::new().route("/debug/vars", api::get(vars))
 }
 
 /// The variables of Go's expvar, in its format: one on each line, sorted by name. Variables specific to the Go runtime
 /// are omitted.
-fn vars(raft: &Value) -> Response {
+fn render_vars(raft: &Value) -> Response {
     let arguments: Vec<String> = std::env::args_os()
         .map(|argument| argument.to_string_lossy().into_owned())
         .collect();
@@ -35,7 +35,7 @@ fn vars(raft: &Value) -> Response {
             "file_descriptor_limit",
             json!(limit.current.unwrap_or(u64::MAX)),
         ),
-        ("memstats", memory()),
+        ("memstats", memory_stats()),
         ("raft.status", raft.clone()),
     ];
     let lines = variables.map(|(name, value)| format!("{}: {value}", json!(name)));
@@ -45,7 +45,7 @@ fn vars(raft: &Value) -> Response {
 }
 
 /// The resident memory of the process, under Go's name for it.
-fn memory() -> Value {
+fn memory_stats() -> Value {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let resident = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok());
     let resident: u64 = resident.unwrap_or_default();

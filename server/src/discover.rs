@@ -5,7 +5,7 @@ use anyhow::{Context, ensure};
 use config::{Config, Discovery, Registry, Srv};
 use discovery::Resolver;
 use std::time::Duration;
-use tls::{Called, Pair, ServerName, Tls};
+use tls::{ExpectedName, Pair, ServerName, Tls};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -17,9 +17,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs SRV discovery if it is configured and this member has no data yet. Returns the name that peer certificates must
 /// be valid for.
-pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<Called> {
+pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<ExpectedName> {
     let Some(Discovery::Srv(srv)) = config.discovery.clone() else {
-        return Ok(Called::Host);
+        return Ok(ExpectedName::Host);
     };
     let domain = || {
         let domain = srv.domain.trim_end_matches('.').to_owned();
@@ -31,23 +31,23 @@ pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<Called> {
         // The membership is already known. On a restart etcd accepts only the host names of the peer URLs, which
         // rejects certificates that were issued for the first start. Accept both.
         return Ok(if trusts_system {
-            Called::Either(domain()?)
+            ExpectedName::Either(domain()?)
         } else {
-            Called::Host
+            ExpectedName::Host
         });
     }
     let secure = discover_by_srv(config, &srv).await?;
     Ok(if secure && trusts_system {
-        Called::Only(domain()?)
+        ExpectedName::Only(domain()?)
     } else {
-        Called::Host
+        ExpectedName::Host
     })
 }
 
 /// Reads the initial cluster from SRV records. Returns whether any member uses TLS.
 pub(crate) async fn discover_by_srv(config: &mut Config, srv: &Srv) -> anyhow::Result<bool> {
-    let resolver = Resolver::system()?;
-    let found = resolver.servers(
+    let resolver = Resolver::from_system()?;
+    let found = resolver.lookup_members(
         &srv.domain,
         &srv.service_name,
         &config.name,
@@ -84,7 +84,7 @@ pub(crate) async fn discover_by_registry(
         .iter()
         .map(|url| format!("{}={url}", config.name))
         .collect();
-    let options = options(registry).map_err(|error| failed(&error))?;
+    let options = options(registry).map_err(|error| discovery_error(&error))?;
     let joined = discovery::join(&options, member_id, &pairs.join(",")).await;
     if joined == Err(discovery::Error::Full) {
         warn!(
@@ -94,10 +94,10 @@ pub(crate) async fn discover_by_registry(
         );
         warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
     }
-    let cluster = joined.map_err(|error| failed(&error))?;
+    let cluster = joined.map_err(|error| discovery_error(&error))?;
     config
         .discovered(&cluster)
-        .map_err(|_| failed(&"discovery: invalid peer URL"))?;
+        .map_err(|_| discovery_error(&"discovery: invalid peer URL"))?;
     ensure!(
         !config.has_duplicate_url(),
         "discovery cluster {cluster} has duplicate url"
@@ -105,7 +105,7 @@ pub(crate) async fn discover_by_registry(
     Ok(())
 }
 
-fn failed(why: &dyn std::fmt::Display) -> anyhow::Error {
+fn discovery_error(why: &dyn std::fmt::Display) -> anyhow::Error {
     anyhow::anyhow!("failed to join discovery cluster ({why})")
 }
 
@@ -123,7 +123,7 @@ fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
         tls::Options {
             client_certificate: certificate,
             trusted_ca: registry.ca.clone(),
-            self_made: registry.insecure_skip_verify,
+            self_signed_pair: registry.insecure_skip_verify,
             ..tls::Options::default()
         },
     )?;

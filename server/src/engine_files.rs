@@ -17,7 +17,7 @@ use engine::{Checkpoint, RocksEngine};
 use peer::ListedFile;
 use state::{Applied, Machine, Published};
 
-use crate::node::{SaveError, Saved, Snapshot};
+use crate::node::{SaveError, SavedSnapshot, Snapshot};
 
 /// The list of checksums, in the format of the list that comes before the files.
 const SUMS: &str = "CAIRN_SUMS";
@@ -46,7 +46,7 @@ fn open(folder: &Path) -> anyhow::Result<RocksEngine> {
 ///
 /// # Errors
 /// The engine fails.
-pub(crate) fn published(checkpoint: &Checkpoint) -> anyhow::Result<Arc<Published<Snapshot>>> {
+pub(crate) fn read_checkpoint(checkpoint: &Checkpoint) -> anyhow::Result<Arc<Published<Snapshot>>> {
     let engine = Arc::new(open(checkpoint.folder())?);
     Ok(Machine::open(engine, READ_ONLY)?.published())
 }
@@ -81,7 +81,7 @@ pub(crate) fn receive(
     source: &mut impl Read,
     folder: &Path,
     check_space: impl Fn(u64) -> anyhow::Result<()>,
-) -> Result<Saved, SaveError> {
+) -> Result<SavedSnapshot, SaveError> {
     /// Bytes received between two checks of the free space.
     const SPACE_CHECK_BYTES: u64 = 16 << 20;
     let files = peer::read_list(source)?;
@@ -116,11 +116,11 @@ pub(crate) fn receive(
     let mut list = File::create_new(folder.join(SUMS))?;
     list.write_all(text.as_bytes())?;
     list.sync_all().map_err(SaveError::of_sync)?;
-    engine::complete(folder).map_err(|error| match error.kind() {
+    engine::complete_checkpoint(folder).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => error.into(),
         _ => SaveError::of_sync(error),
     })?;
-    Ok(Saved { bytes, sync })
+    Ok(SavedSnapshot { bytes, sync })
 }
 
 /// Refuses data after the announced files. A truncated body fails in the read itself.
@@ -135,7 +135,7 @@ fn ensure_end(source: &mut impl Read) -> io::Result<()> {
 }
 
 /// Statistics about intact engine files.
-pub(crate) struct Checked {
+pub(crate) struct FilesSummary {
     /// The last applied entry.
     pub applied: Applied,
     pub rows: u64,
@@ -146,11 +146,11 @@ pub(crate) struct Checked {
 ///
 /// # Errors
 /// The files are damaged, or hold no state.
-pub(crate) fn check(folder: &Path) -> anyhow::Result<Checked> {
+pub(crate) fn check(folder: &Path) -> anyhow::Result<FilesSummary> {
     let engine = open(folder)?;
     let rows = engine.verify()?;
     let state = state::persisted(&engine)?.context("the engine's files hold no state")?;
-    Ok(Checked {
+    Ok(FilesSummary {
         applied: state.applied,
         rows,
     })
@@ -219,13 +219,13 @@ mod tests {
         };
         machine.apply(&[entry], Duration::ZERO, &|_| false).unwrap();
         let checkpoint = engine.checkpoint().unwrap();
-        assert_eq!(published(&checkpoint).unwrap().applied.index, 1);
+        assert_eq!(read_checkpoint(&checkpoint).unwrap().applied.index, 1);
         let mut sent = Vec::new();
         send(&checkpoint, &mut sent).unwrap();
         sent
     }
 
-    fn received(root: &Path, mut sent: &[u8], free: u64) -> Result<Saved, SaveError> {
+    fn received(root: &Path, mut sent: &[u8], free: u64) -> Result<SavedSnapshot, SaveError> {
         let folder = root.join("received");
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir(&folder).unwrap();

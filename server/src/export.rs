@@ -29,7 +29,7 @@ const DRAFT: &str = ".cairn-export";
 /// The export failed. `output` does not exist then.
 pub(crate) fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
     files::keep_private();
-    let places = node::Places::of(config);
+    let places = node::DataPaths::of(config);
     ensure!(
         !output.exists(),
         "{} is there already; name a directory that is not",
@@ -43,7 +43,7 @@ pub(crate) fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
     // Build under a temporary name, so that a directory with the final name is always complete.
     let draft = draft_of(output)?;
     clear(&draft)?;
-    let made = make(&places, &draft, config.wal_segment_bytes)
+    let made = write_data_dir(&places, &draft, config.wal_segment_bytes)
         .inspect(|()| failpoint::EXPORT_BEFORE_RENAME.hit())
         .and_then(|()| Ok(fs::rename(&draft, output)?))
         .inspect(|()| failpoint::EXPORT_BEFORE_DIR_SYNC.hit())
@@ -89,7 +89,11 @@ pub(crate) fn folder_of(path: &Path) -> &Path {
     folder.unwrap_or(Path::new("."))
 }
 
-fn make(places: &node::Places, draft: &Path, segment_bytes: u64) -> anyhow::Result<()> {
+fn write_data_dir(
+    places: &node::DataPaths,
+    draft: &Path,
+    segment_bytes: u64,
+) -> anyhow::Result<()> {
     // RocksDB's lock keeps other processes out.
     let engine = Arc::new(places.engines().open()?);
     let persisted = state::persisted(&*engine)?.context("nothing is in it yet")?;

@@ -54,14 +54,14 @@ pub(crate) fn raise_limit() -> anyhow::Result<()> {
 
 /// The number of file descriptors for connections.
 pub(crate) fn for_connections() -> usize {
-    let free = share(*LIMIT);
+    let free = client_share(*LIMIT);
     usize::try_from(free).unwrap_or(usize::MAX)
 }
 
 /// Maximum number of open engine files under a low limit: half of the reserved descriptors. The engine can have
 /// hundreds of small files while the WAL is long, and a write that cannot open a file is fatal.
 pub(crate) fn for_engine() -> Option<i32> {
-    let left = (*LIMIT - share(*LIMIT)) / 2;
+    let left = (*LIMIT - client_share(*LIMIT)) / 2;
     (*LIMIT < PLENTY).then(|| i32::try_from(left).unwrap_or(i32::MAX))
 }
 
@@ -104,7 +104,7 @@ fn go_mode(mode: u32, kind: &str) -> String {
     text
 }
 
-fn share(limit: u64) -> u64 {
+fn client_share(limit: u64) -> u64 {
     limit.saturating_sub(RESERVED).max(limit / 2)
 }
 
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn connections_leave_files_to_the_rest() {
-        let shares = [0, 1024, 2048, 4096, u64::MAX].map(share);
+        let shares = [0, 1024, 2048, 4096, u64::MAX].map(client_share);
         assert_eq!(shares, [0, 512, 1024, 3072, u64::MAX - RESERVED]);
     }
 }

@@ -54,12 +54,12 @@ impl Front {
                     let served = router.oneshot(request).await;
                     served.unwrap_or_else(|never| match never {})
                 }
-                None => front.waiting(request.uri().path()),
+                None => front.respond_while_waiting(request.uri().path()),
             }
         })
     }
 
-    fn waiting(&self, path: &str) -> Response {
+    fn respond_while_waiting(&self, path: &str) -> Response {
         let why = self.wait_reason.load();
         let body = match path {
             "/livez" => return "ok\n".into_response(),

@@ -4,7 +4,7 @@ use std::{process::ExitCode, sync::Arc, time::Duration};
 
 use address::resolve;
 use anyhow::{Context, anyhow, bail, ensure};
-use api::{Meter, Remote, Serves, Slow, counted, failed, get};
+use api::{Meter, Remote, Serves, SlowThresholds, error_response, get, with_metrics};
 use axum::{
     Router,
     extract::Request,
@@ -24,13 +24,13 @@ use tracing::{info, warn};
 use crate::{
     addresses::leads_to,
     front::METRICS_TYPE,
-    listen::{self, Bound, TlsMode},
+    listen::{self, BoundSockets, TlsMode},
     node::process_metrics,
     pings::Rule,
     profile,
     records::Records,
     run_command,
-    security::{SELF_MADE, described, self_made},
+    security::{SELF_MADE, describe_options, self_signed_pair},
     systemd,
 };
 
@@ -52,8 +52,8 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
     };
     let options = listen::Options {
         max_concurrent_streams: proxy.max_concurrent_streams,
-        keepalive_interval: or(proxy.keepalive_interval, KEEPALIVE),
-        keepalive_timeout: or(proxy.keepalive_timeout, KEEPALIVE_TIMEOUT),
+        keepalive_interval: or_default(proxy.keepalive_interval, KEEPALIVE),
+        keepalive_timeout: or_default(proxy.keepalive_timeout, KEEPALIVE_TIMEOUT),
         reuse_port: false,
         names_local: false,
         write_timeout: None,
@@ -66,10 +66,10 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
         address = proxy.listen_addr,
         "listening for gRPC proxy client requests"
     );
-    let calls = calls(proxy).await?;
-    tasks.spawn(Arc::clone(&calls.tls).follow());
+    let calls = call_settings(proxy).await?;
+    tasks.spawn(Arc::clone(&calls.tls).reload_on_change());
     if let Some(tls) = &tls {
-        tasks.spawn(Arc::clone(tls).follow());
+        tasks.spawn(Arc::clone(tls).reload_on_change());
     }
     check_endpoints(&calls.endpoints, &bound, &proxy.listen_addr).await?;
     let endpoints = calls.endpoints.clone();
@@ -117,11 +117,11 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
         other = other.merge(profile::router());
         info!(path = "/debug/pprof", "gRPC proxy enabled pprof");
     }
-    let never = Slow {
+    let never = SlowThresholds {
         unary: Duration::MAX,
         apply: Duration::MAX,
     };
-    let mut router = grpc.router(|calls| counted(calls, meter, never, None), other);
+    let mut router = grpc.router(|calls| with_metrics(calls, meter, never, None), other);
     if proxy.log_requests {
         router = router.layer(from_fn(log_request));
     }
@@ -135,17 +135,17 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn or(time: Duration, default: Duration) -> Duration {
+fn or_default(time: Duration, default: Duration) -> Duration {
     if time.is_zero() { default } else { time }
 }
 
 /// Refuses endpoints that resolve to this proxy. Each call would loop forever.
 async fn check_endpoints(
     endpoints: &[String],
-    bound: &Bound,
+    bound: &BoundSockets,
     listen_addr: &str,
 ) -> anyhow::Result<()> {
-    let Bound::Tcp(listener) = bound else {
+    let BoundSockets::Tcp(listener) = bound else {
         return Ok(());
     };
     let own = listener.local_addr()?;
@@ -173,7 +173,7 @@ async fn check_endpoints(
 }
 
 /// Binds `host:port`. An empty host means all addresses of the machine.
-fn bind(address: &str, options: listen::Options) -> anyhow::Result<Bound> {
+fn bind(address: &str, options: listen::Options) -> anyhow::Result<BoundSockets> {
     let missing = || anyhow!("listen tcp: address {address}: missing port in address");
     let (host, port) = address.rsplit_once(':').ok_or_else(missing)?;
     let listen = |host: &str| {
@@ -189,14 +189,14 @@ fn bind(address: &str, options: listen::Options) -> anyhow::Result<Bound> {
     }
 }
 
-fn bind_metrics(address: &str, options: listen::Options) -> anyhow::Result<Bound> {
+fn bind_metrics(address: &str, options: listen::Options) -> anyhow::Result<BoundSockets> {
     let url = Url::parse(address).ok();
     let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
     let url = url.with_context(|| format!("cannot parse {address:?}"))?;
     listen::bind(&url, options)
 }
 
-fn pair(pair: &KeyPair) -> Pair {
+fn to_tls_pair(pair: &KeyPair) -> Pair {
     Pair {
         certificate: pair.certificate.clone(),
         key: pair.key.clone(),
@@ -206,12 +206,12 @@ fn pair(pair: &KeyPair) -> Pair {
 /// The TLS settings for client connections.
 fn listen_tls(proxy: &GrpcProxy, tls: &ListenTls) -> anyhow::Result<Arc<Tls>> {
     let certificate = match &tls.certificate {
-        Some(certificate) => pair(certificate),
+        Some(certificate) => to_tls_pair(certificate),
         None => {
             let folder = proxy.data_dir.join(SELF_MADE).join("proxy");
             let url = Url::parse(&format!("https://{}", proxy.listen_addr));
             let url = url.with_context(|| format!("cannot parse {:?}", proxy.listen_addr))?;
-            self_made(&folder, &[url], tls.self_made_years)?
+            self_signed_pair(&folder, &[url], tls.self_made_years)?
         }
     };
     let version = |is: bool, version: Version| is.then_some(version);
@@ -224,12 +224,15 @@ fn listen_tls(proxy: &GrpcProxy, tls: &ListenTls) -> anyhow::Result<Arc<Tls>> {
         cipher_suites: tls.cipher_suites.clone(),
         ..tls::Options::default()
     };
-    info!("tls-info" = described(&options), "gRPC proxy server TLS");
+    info!(
+        "tls-info" = describe_options(&options),
+        "gRPC proxy server TLS"
+    );
     Ok(Tls::load("proxy", options)?)
 }
 
 /// The endpoints of the members, and the settings for calling them.
-async fn calls(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
+async fn call_settings(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
     let calls = &proxy.calls;
     let mut endpoints = proxy.endpoints.clone();
     if !proxy.discovery_srv.is_empty() {
@@ -248,12 +251,12 @@ async fn calls(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
         bail!("etcdclient: no available endpoints");
     }
     let options = tls::Options {
-        client_certificate: calls.certificate.as_ref().map(pair),
+        client_certificate: calls.certificate.as_ref().map(to_tls_pair),
         nameless_calls: true,
         trusted_ca: calls.ca.clone(),
         // A revocation list from another CA does not affect the members' certificates.
         revoked: proxy.listen_tls.as_ref().and_then(|tls| tls.crl.clone()),
-        self_made: calls.insecure_skip_verify,
+        self_signed_pair: calls.insecure_skip_verify,
         ..tls::Options::default()
     };
     let secure = calls.certificate.is_some() || calls.ca.is_some() || calls.insecure_skip_verify;
@@ -264,14 +267,17 @@ async fn calls(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
         );
     }
     if secure {
-        info!("tls-info" = described(&options), "gRPC proxy client TLS");
+        info!(
+            "tls-info" = describe_options(&options),
+            "gRPC proxy client TLS"
+        );
     }
     Ok(Calls {
         endpoints,
         secure,
         tls: Tls::load("members", options)?,
         keepalive_time: (!calls.keepalive_time.is_zero()).then_some(calls.keepalive_time),
-        keepalive_timeout: or(calls.keepalive_timeout, KEEPALIVE_TIMEOUT),
+        keepalive_timeout: or_default(calls.keepalive_timeout, KEEPALIVE_TIMEOUT),
         keepalive_while_idle: calls.permit_without_stream,
         max_send_bytes: calls.max_send_bytes,
         max_recv_bytes: calls.max_recv_bytes,
@@ -299,7 +305,7 @@ fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
                 Err(error) => {
                     warn!(%error, "could not get metrics from any member");
                     let text = "Internal server error".to_owned();
-                    failed(StatusCode::INTERNAL_SERVER_ERROR, text)
+                    error_response(StatusCode::INTERNAL_SERVER_ERROR, text)
                 }
             }
         }
@@ -316,7 +322,9 @@ fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
         .route("/proxy/health", get(proxy_health))
         .route("/metrics", any(metrics))
         .route("/proxy/metrics", any(proxy_metrics))
-        .fallback(|| async { failed(StatusCode::NOT_FOUND, "404 page not found".to_owned()) })
+        .fallback(|| async {
+            error_response(StatusCode::NOT_FOUND, "404 page not found".to_owned())
+        })
 }
 
 /// A health response in etcd's format.
@@ -327,7 +335,7 @@ fn health_response(health: Result<(), String>) -> Response {
         return ([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response();
     }
     warn!(output = body, "/health error");
-    failed(StatusCode::SERVICE_UNAVAILABLE, body)
+    error_response(StatusCode::SERVICE_UNAVAILABLE, body)
 }
 
 /// Logs each call. The request body is not logged, because it may contain a password.

@@ -20,14 +20,14 @@ use std::{
 
 use anyhow::{Context, bail};
 use config::{Config, Guard};
-use record::{Decision, Disk, IDENTITY_FILE, Identity, Pod, Record, Refusal, decide};
+use record::{Decision, Disk, IDENTITY_FILE, Identity, Pod, Record, Refusal, decide_start};
 use tracing::{info, warn};
 
 use crate::{
     failure,
     front::Front,
     node::{self, Node},
-    security::Secured,
+    security::MemberTls,
 };
 
 /// How often a waiting member reads its record.
@@ -45,7 +45,7 @@ pub(crate) async fn start(
     config: &mut Config,
     guard: &Guard,
     front: &Front,
-    secured: &Secured,
+    secured: &MemberTls,
 ) -> anyhow::Result<Node> {
     loop {
         let guarded = wait(config, guard, front).await?;
@@ -84,7 +84,7 @@ pub(crate) fn write_termination_message(guard: &Guard, refusal: &Refusal) {
 }
 
 /// Waits until the member may start, and sets the bootstrap flags in `config`.
-async fn wait(config: &mut Config, guard: &Guard, front: &Front) -> anyhow::Result<Guarded> {
+async fn wait(config: &mut Config, guard: &Guard, front: &Front) -> anyhow::Result<AdmittedMember> {
     let pod = Pod {
         uid: guard.pod_uid.clone(),
         cluster_uid: guard.cluster_uid.clone(),
@@ -110,7 +110,7 @@ async fn wait(config: &mut Config, guard: &Guard, front: &Front) -> anyhow::Resu
 }
 
 enum Evaluation {
-    Start(Box<Guarded>),
+    Start(Box<AdmittedMember>),
     Wait(String),
 }
 
@@ -129,7 +129,7 @@ fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Eva
         Some(record) if !disk.data => is_marked(&guard.marks, record)?,
         _ => false,
     };
-    match decide(&disk, record.as_ref(), used, pod) {
+    match decide_start(&disk, record.as_ref(), used, pod) {
         Decision::Run => {
             if let Some(problem) = problem {
                 warn!(
@@ -140,21 +140,21 @@ fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Eva
             let own = |record: &Record| record.member_pod_uid.as_ref() == Some(&pod.uid);
             let record = record
                 .filter(own)
-                .filter(|record| record.begins().is_some());
-            let guarded = Guarded::new(config, guard, disk, record, pod);
+                .filter(|record| record.bootstrap_settings().is_some());
+            let guarded = AdmittedMember::new(config, guard, disk, record, pod);
             guarded.restore_bootstrap_flags(config);
             Ok(Evaluation::Start(guarded))
         }
         Decision::Begin => {
-            let mut guarded = Guarded::new(config, guard, disk, record, pod);
+            let mut guarded = AdmittedMember::new(config, guard, disk, record, pod);
             match guarded.begin(config)? {
                 Some(problem) => Ok(Evaluation::Wait(problem)),
                 None => Ok(Evaluation::Start(guarded)),
             }
         }
         Decision::Force(record) => {
-            let mut guarded = Guarded::new(config, guard, disk, None, pod);
-            guarded.force(config, record)?;
+            let mut guarded = AdmittedMember::new(config, guard, disk, None, pod);
+            guarded.force_new_cluster(config, record)?;
             Ok(Evaluation::Start(guarded))
         }
         Decision::Wait(why) => Ok(Evaluation::Wait(problem.unwrap_or(why))),
@@ -163,7 +163,7 @@ fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Eva
 }
 
 /// A member that may start.
-struct Guarded {
+struct AdmittedMember {
     data_dir: PathBuf,
     marks: PathBuf,
     identity: Identity,
@@ -173,7 +173,7 @@ struct Guarded {
     fresh: bool,
 }
 
-impl Guarded {
+impl AdmittedMember {
     fn new(
         config: &Config,
         guard: &Guard,
@@ -209,7 +209,10 @@ impl Guarded {
 
     /// Writes the identity and sets the flags from the record. Returns the problem if the record is unusable.
     fn begin(&mut self, config: &mut Config) -> anyhow::Result<Option<String>> {
-        let Some((record, begun)) = self.record.as_ref().and_then(|r| Some((r, r.begins()?)))
+        let Some((record, begun)) = self
+            .record
+            .as_ref()
+            .and_then(|r| Some((r, r.bootstrap_settings()?)))
         else {
             bail!("a member cannot begin without a record");
         };
@@ -231,7 +234,7 @@ impl Guarded {
     }
 
     /// Records the intent to force a new cluster, and sets `--force-new-cluster`.
-    fn force(&mut self, config: &mut Config, record: String) -> anyhow::Result<()> {
+    fn force_new_cluster(&mut self, config: &mut Config, record: String) -> anyhow::Result<()> {
         self.restore_bootstrap_flags(config);
         info!(record, "forcing a new cluster as the bootstrap record says");
         self.identity.forcing = Some(record);

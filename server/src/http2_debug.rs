@@ -15,23 +15,23 @@ const SECRET: [&str; 2] = ["token", "authorization"];
 pub(crate) fn wrap(router: Router) -> Router {
     let settings = std::env::var(VARIABLE).unwrap_or_default();
     if settings.split(',').any(|setting| setting == SETTING) {
-        router.layer(axum::middleware::from_fn(show))
+        router.layer(axum::middleware::from_fn(print_headers))
     } else {
         router
     }
 }
 
-async fn show(request: Request, next: Next) -> Response {
+async fn print_headers(request: Request, next: Next) -> Response {
     if request.version() == Version::HTTP_2 {
         let now = jiff::Zoned::now();
-        let text = lines(&request, &now.strftime("%Y/%m/%d %H:%M:%S").to_string());
+        let text = format_headers(&request, &now.strftime("%Y/%m/%d %H:%M:%S").to_string());
         // A failed debug write is harmless.
         let _ = std::io::stderr().write_all(text.as_bytes());
     }
     next.run(request).await
 }
 
-fn lines<B>(request: &axum::http::Request<B>, time: &str) -> String {
+fn format_headers<B>(request: &axum::http::Request<B>, time: &str) -> String {
     let uri = request.uri();
     let own = [
         (":method", request.method().as_str()),
@@ -64,7 +64,7 @@ mod tests {
         let request = Request::post("http://localhost:20000/etcdserverpb.KV/Put")
             .header("te", "trailers")
             .header("token", "letters.7");
-        let text = lines(&request.body(()).unwrap(), "2026/11/25 12:00:00");
+        let text = format_headers(&request.body(()).unwrap(), "2026/11/25 12:00:00");
         let of = "2026/11/25 12:00:00 http2: decoded hpack field header field ";
         let expected = [
             ":method\" = \"POST",

@@ -65,20 +65,20 @@ impl Journal {
         let package = Path::new(text("caller")).parent();
         let package = package.map(|of| of.to_string_lossy().into_owned());
         let mut entry = Vec::with_capacity(line.len() + 128);
-        field(&mut entry, "PRIORITY", priority.to_string().as_bytes());
-        field(&mut entry, "MESSAGE", line);
-        field(
+        encode_field(&mut entry, "PRIORITY", priority.to_string().as_bytes());
+        encode_field(&mut entry, "MESSAGE", line);
+        encode_field(
             &mut entry,
             "PACKAGE",
             package.unwrap_or_default().as_bytes(),
         );
-        field(&mut entry, "SYSLOG_IDENTIFIER", self.program.as_bytes());
+        encode_field(&mut entry, "SYSLOG_IDENTIFIER", self.program.as_bytes());
         entry
     }
 }
 
 /// Encodes a field in the journal's format. A value with a newline needs a length prefix.
-fn field(entry: &mut Vec<u8>, name: &str, value: &[u8]) {
+fn encode_field(entry: &mut Vec<u8>, name: &str, value: &[u8]) {
     entry.extend(name.as_bytes());
     if value.contains(&b'\n') {
         entry.push(b'\n');

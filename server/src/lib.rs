@@ -50,10 +50,10 @@ use failure::Failure;
 use front::Front;
 use mvcc::Fault;
 use nix::sys::signal::{SigSet, Signal};
-use node::{Ended, Node};
+use node::{Node, StopReason};
 use record::Refusal;
 use rustix::mm::{MlockAllFlags, mlockall};
-use security::Secured;
+use security::MemberTls;
 use serde_json::json;
 use spans::{Collector, Tracer};
 use tokio::{
@@ -221,14 +221,14 @@ fn start(mut config: Config) -> ExitCode {
             .context("could not start the runtime")
     });
     let ended = runtime.and_then(|runtime| {
-        let collector = collector(&config)?;
+        let collector = start_collector(&config)?;
         let tracer = collector.as_ref().map(Collector::tracer);
         let ended = runtime.block_on(run(&mut config, tracer));
         match (collector, &ended) {
-            (Some(collector), Ok(Ended::Asked | Ended::Removed)) => {
+            (Some(collector), Ok(StopReason::Asked | StopReason::Removed)) => {
                 // Interrupted calls end with their tasks, and so do their spans.
                 runtime.shutdown_timeout(SPAN_DRAIN_TIMEOUT);
-                collector.end();
+                collector.shut_down();
             }
             // Do not wait: a thread may hang in the call that failed.
             (collector, _) => {
@@ -241,8 +241,8 @@ fn start(mut config: Config) -> ExitCode {
         ended
     });
     match ended {
-        Ok(Ended::Asked) => ExitCode::SUCCESS,
-        Ok(Ended::Removed) => {
+        Ok(StopReason::Asked) => ExitCode::SUCCESS,
+        Ok(StopReason::Removed) => {
             error!("the member has been permanently removed from the cluster");
             match &config.guard {
                 // Under the operator, a plain exit would restart the member. etcd's launchers expect success.
@@ -250,7 +250,7 @@ fn start(mut config: Config) -> ExitCode {
                 None => ExitCode::SUCCESS,
             }
         }
-        Ok(Ended::Fatal(failure)) => {
+        Ok(StopReason::Fatal(failure)) => {
             error!(error = failure.why, "cairn cannot go on");
             report_failure(&config, failure)
         }
@@ -306,7 +306,7 @@ fn report_refusal(guard: &Guard, refusal: &Refusal) -> ExitCode {
 }
 
 /// Runs the server until a signal or a fatal error.
-async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ended> {
+async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<StopReason> {
     if let Some(path) = &config.file {
         info!(
             path,
@@ -346,7 +346,7 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
         ..options
     };
     // Bind sockets first, so that a port in use fails the start before the data is touched.
-    let bind = |urls: &[Url]| -> anyhow::Result<Vec<(Url, listen::Bound)>> {
+    let bind = |urls: &[Url]| -> anyhow::Result<Vec<(Url, listen::BoundSockets)>> {
         let bound = urls
             .iter()
             .map(|url| Ok((url.clone(), listen::bind(url, options)?)));
@@ -358,22 +358,22 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
         Serves::Grpc
     };
     let for_clients = |urls: &[Url], serves: Serves| -> anyhow::Result<_> {
-        let listeners = listeners(urls, options)?.into_iter();
+        let listeners = bind_listeners(urls, options)?.into_iter();
         Ok(listeners.map(move |listener| (listener, serves)))
     };
     let clients = for_clients(&config.listen_client, grpc)?;
     let clients = clients.chain(for_clients(&config.listen_client_http, Serves::Http)?);
     let metrics = bind(&config.listen_metrics)?;
-    let peers = listeners(&config.listen_peer, options)?;
+    let peers = bind_listeners(&config.listen_peer, options)?;
     files::keep_private();
     let called = tokio::select! {
         called = discover::begin(config) => called?,
-        _ = interrupt.recv() => return Ok(Ended::Asked),
-        _ = terminate.recv() => return Ok(Ended::Asked),
+        _ = interrupt.recv() => return Ok(StopReason::Asked),
+        _ = terminate.recv() => return Ok(StopReason::Asked),
     };
-    let effective = settings::effective(config, node::has_data(config)?);
+    let effective = settings::effective_settings(config, node::has_data(config)?);
     info!(settings = %json!(effective), "starting an etcd server");
-    let secured = Secured::load(config, called)?;
+    let secured = MemberTls::load(config, called)?;
     let (stop, stopped) = watch::channel(false);
     let mut servers = JoinSet::new();
     // Serve probes from the start: a member that waits, or replays its WAL, is alive.
@@ -394,8 +394,8 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
     };
     let node = tokio::select! {
         started = start => started?,
-        _ = interrupt.recv() => return Ok(Ended::Asked),
-        _ = terminate.recv() => return Ok(Ended::Asked),
+        _ = interrupt.recv() => return Ok(StopReason::Asked),
+        _ = terminate.recv() => return Ok(StopReason::Asked),
     };
     front.open(api::metrics_router(node.backend()));
     for Listener {
@@ -441,7 +441,7 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
         .map(|serves| edge_of(serves).map(|router| (serves, http2_debug::wrap(router))));
     let routers: Vec<(Serves, Router)> = routers.into_iter().collect::<Result<_, _>>()?;
     let serving = async {
-        node.ready().await;
+        node.wait_ready().await;
         for (listener, serves) in clients {
             let (plain, secure) = (listener.plain, listener.secure);
             let tls_mode = secured.client_tls_mode(plain.is_some(), secure.is_some());
@@ -483,19 +483,19 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
         }
         // A systemd unit of type "notify" counts as started only now.
         systemd::notify_ready();
-        node.ended().await
+        node.wait_ended().await
     };
     let ended = tokio::select! {
         ended = serving => ended,
-        ended = node.ended() => ended,
-        _ = interrupt.recv() => Ended::Asked,
-        _ = terminate.recv() => Ended::Asked,
+        ended = node.wait_ended() => ended,
+        _ = interrupt.recv() => StopReason::Asked,
+        _ = terminate.recv() => StopReason::Asked,
     };
-    if let Ended::Fatal(_) = ended {
+    if let StopReason::Fatal(_) = ended {
         // Do not wait: a thread may hang in the call that failed.
         return Ok(ended);
     }
-    if ended == Ended::Asked {
+    if ended == StopReason::Asked {
         info!("received signal; shutting down");
         node.transfer_leadership().await;
     }
@@ -507,7 +507,7 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Ende
 }
 
 /// Starts the span exporter, if tracing is enabled.
-fn collector(config: &Config) -> anyhow::Result<Option<Collector>> {
+fn start_collector(config: &Config) -> anyhow::Result<Option<Collector>> {
     let Some(tracing) = &config.tracing else {
         return Ok(None);
     };
@@ -540,14 +540,14 @@ fn display_address(url: &Url) -> String {
 
 /// A socket, with its plain URL, its TLS URL, or both.
 struct Listener {
-    bound: listen::Bound,
+    bound: listen::BoundSockets,
     plain: Option<Url>,
     secure: Option<Url>,
 }
 
 /// Binds sockets. An address that is listed both plain and with TLS accepts both. etcd allows that for clients. Peers
 /// use it to migrate to or from TLS.
-fn listeners(urls: &[Url], options: listen::Options) -> anyhow::Result<Vec<Listener>> {
+fn bind_listeners(urls: &[Url], options: listen::Options) -> anyhow::Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     let address = |url: &Url| {
         let tcp = matches!(url.scheme(), "http" | "https");

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use api::{CommonName, Remote, Secured};
+use api::{CommonName, OverTls, Remote};
 use axum::Router;
 use bytes::Bytes;
 use config::{Config, Url};
@@ -87,14 +87,14 @@ static CONNECTION_LIMITS: LazyLock<[Arc<Semaphore>; 3]> = LazyLock::new(|| {
 static CLIENTS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// How many connections clients have open, with TLS or without.
-pub(crate) fn clients(secured: bool) -> u64 {
+pub(crate) fn count_clients(secured: bool) -> u64 {
     CLIENTS[usize::from(secured)].load(Relaxed)
 }
 
 /// Counts a connection in [`CLIENTS`] until it is dropped.
-struct Open(&'static AtomicU64);
+struct ConnectionGuard(&'static AtomicU64);
 
-impl Open {
+impl ConnectionGuard {
     fn new(secured: bool) -> Self {
         let count = &CLIENTS[usize::from(secured)];
         count.fetch_add(1, Relaxed);
@@ -102,7 +102,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
@@ -165,7 +165,7 @@ impl Options {
 }
 
 /// Sockets that are bound and do not accept yet.
-pub(crate) enum Bound {
+pub(crate) enum BoundSockets {
     Tcp(TcpListener),
     Unix(UnixListener),
 }
@@ -182,13 +182,13 @@ pub(crate) enum TlsMode {
 }
 
 /// Binds the address of a URL.
-pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<Bound> {
+pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<BoundSockets> {
     if let Some(path) = url.socket_path() {
         // Remove a stale socket of an earlier process.
         let _ = std::fs::remove_file(&path);
         let listener =
             UnixListener::bind(path).with_context(|| format!("could not listen on {url}"))?;
-        return Ok(Bound::Unix(listener));
+        return Ok(BoundSockets::Unix(listener));
     }
     let (Some(host), Some(port)) = (url.host_str(), url.port_or_known_default()) else {
         bail!("{url} has no host and port to listen on");
@@ -203,7 +203,7 @@ pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<Bound> {
     let listener = bind_tcp(address, options.reuse_port).with_context(|| {
         format!("could not listen on {url}; is another server running on that port?")
     })?;
-    Ok(Bound::Tcp(listener))
+    Ok(BoundSockets::Tcp(listener))
 }
 
 /// Binds an address. As with Go's `net.Listen`, both `0.0.0.0` and `[::]` listen on IPv4 and IPv6. On a machine without
@@ -253,7 +253,7 @@ fn bind_one(address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListene
 /// Serves a router on a bound socket until `stop` turns true, then drains open requests briefly. `name` is the kind of
 /// listener.
 pub(crate) async fn serve(
-    bound: Bound,
+    bound: BoundSockets,
     name: &'static str,
     tls_mode: TlsMode,
     router: Router,
@@ -313,13 +313,13 @@ struct Connections {
 }
 
 impl Connections {
-    async fn accept(self, listener: Bound, mut stop: watch::Receiver<bool>) {
+    async fn accept(self, listener: BoundSockets, mut stop: watch::Receiver<bool>) {
         loop {
             let Ok(permit) = Arc::clone(&self.connection_limit).acquire_owned().await else {
                 break;
             };
             tokio::select! {
-                () = stopped(&mut stop) => break,
+                () = wait_for_stop(&mut stop) => break,
                 accepted = accept(&listener, self.write_timeout) => match accepted {
                     Ok((stream, remote)) => self.serve(stream, remote, permit),
                     Err(error) => {
@@ -419,7 +419,7 @@ impl Connection {
         let opening = tokio::select! {
             biased;
             opening = read_opening(&mut stream) => opening,
-            () = stopped(&mut self.http.stop) => return,
+            () = wait_for_stop(&mut self.http.stop) => return,
         };
         let opening = match opening {
             Ok(opening) => opening,
@@ -428,7 +428,7 @@ impl Connection {
                 return;
             }
         };
-        let _open = self.is_client.then(|| Open::new(peer.secured));
+        let _open = self.is_client.then(|| ConnectionGuard::new(peer.secured));
         let is_http2 = opening[..] == *PREFACE;
         let rule = self.http.pings.filter(|rule| {
             let holds = rule.with_tls || !peer.secured;
@@ -436,7 +436,7 @@ impl Connection {
         });
         let tracker = Arc::clone(&self.tracker);
         let pings = rule.map(|rule| Pings::new(rule.min_interval, Arc::clone(&tracker)));
-        let (stream, writer) = coalesce::gather(stream, opening, Arc::clone(&tracker), pings);
+        let (stream, writer) = coalesce::split_stream(stream, opening, Arc::clone(&tracker), pings);
         let Http {
             router, counted, ..
         } = self.http;
@@ -524,7 +524,7 @@ impl Peer {
             extensions.insert(local.clone());
         }
         if self.secured {
-            extensions.insert(Secured);
+            extensions.insert(OverTls);
         }
         if let Some(user) = &self.user {
             extensions.insert(user.clone());
@@ -544,7 +544,7 @@ fn local_of(stream: &Plain) -> Option<Local> {
 }
 
 /// Waits until the server is stopped or the sender is dropped.
-async fn stopped(stop: &mut watch::Receiver<bool>) {
+async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
@@ -582,11 +582,11 @@ type Plain = Either<TcpStream, UnixStream>;
 type Stream = Either<Plain, Box<TlsStream<Plain>>>;
 
 async fn accept(
-    listener: &Bound,
+    listener: &BoundSockets,
     write_timeout: Option<Duration>,
 ) -> std::io::Result<(Plain, Option<SocketAddr>)> {
     match listener {
-        Bound::Tcp(listener) => {
+        BoundSockets::Tcp(listener) => {
             let (stream, remote) = listener.accept().await?;
             stream.set_nodelay(true)?;
             if write_timeout.is_some() {
@@ -597,7 +597,7 @@ async fn accept(
             let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
             Ok((Either::Left(stream), Some(remote)))
         }
-        Bound::Unix(listener) => Ok((Either::Right(listener.accept().await?.0), None)),
+        BoundSockets::Unix(listener) => Ok((Either::Right(listener.accept().await?.0), None)),
     }
 }
 
@@ -629,7 +629,7 @@ mod tests {
             counted: true,
         };
         let bound = bind(&"http://127.0.0.1:0".parse().unwrap(), options).unwrap();
-        let Bound::Tcp(listener) = &bound else {
+        let BoundSockets::Tcp(listener) = &bound else {
             panic!("no port")
         };
         let address = listener.local_addr().unwrap();

@@ -3,7 +3,7 @@
 use std::{fmt, fs::OpenOptions, io, path::Path, sync::Mutex};
 
 use anyhow::Context;
-use api::stamp;
+use api::format_timestamp;
 use config::{JOURNAL, Log, LogRotation};
 use jiff::{Timestamp, tz::TimeZone};
 use serde_json::{Map, Value, json};
@@ -21,7 +21,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::{journal::Journal, rotation::Rotating};
+use crate::{journal::Journal, rotation::RotatingFile};
 
 /// The flag whose value must not be logged.
 const PASSWORD: &str = "discovery-password";
@@ -96,7 +96,7 @@ fn writer(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMak
         ("stdout", _) => BoxMakeWriter::new(io::stdout),
         (JOURNAL, _) => BoxMakeWriter::new(Mutex::new(Journal::open()?)),
         (path, Some(rotation)) => {
-            let file = Rotating::open(Path::new(path), rotation)?;
+            let file = RotatingFile::open(Path::new(path), rotation)?;
             BoxMakeWriter::new(Mutex::new(file))
         }
         (path, None) => {
@@ -144,23 +144,23 @@ where
         let file = metadata.file().unwrap_or_default();
         let file = file.rsplit_once("src/").map_or(file, |(_, file)| file);
         let caller = format!("{file}:{}", metadata.line().unwrap_or_default());
-        let time = stamp(Timestamp::now(), &self.zone);
+        let time = format_timestamp(Timestamp::now(), &self.zone);
         let message = &fields.message;
         if self.json {
-            let (caller, message) = (quoted(&caller), quoted(message));
+            let (caller, message) = (json_string(&caller), json_string(message));
             write!(
                 writer,
                 "{{\"level\":\"{level}\",\"ts\":\"{time}\",\"caller\":{caller},\"msg\":{message}"
             )?;
             for (name, value) in &fields.rest {
-                write!(writer, ",{}:{value}", quoted(name))?;
+                write!(writer, ",{}:{value}", json_string(name))?;
             }
             return writeln!(writer, "}}");
         }
         write!(writer, "{time}\t{level}\t{caller}\t{message}")?;
         for (at, (name, value)) in fields.rest.iter().enumerate() {
             let before = if at == 0 { "\t{" } else { ", " };
-            write!(writer, "{before}{}: {value}", quoted(name))?;
+            write!(writer, "{before}{}: {value}", json_string(name))?;
         }
         writeln!(writer, "{}", if fields.rest.is_empty() { "" } else { "}" })
     }
@@ -196,12 +196,12 @@ impl Visit for Fields {
             }
             // Lists of strings are JSON arrays, as in etcd's log.
             _ if serde_json::from_str::<Vec<String>>(&value).is_ok() => self.add(field, value),
-            _ => self.add(field, quoted(&value)),
+            _ => self.add(field, json_string(&value)),
         }
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.add(field, quoted(value));
+        self.add(field, json_string(value));
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
@@ -218,7 +218,7 @@ impl Visit for Fields {
 }
 
 /// A JSON string.
-fn quoted(text: &str) -> String {
+fn json_string(text: &str) -> String {
     Value::from(text).to_string()
 }
 

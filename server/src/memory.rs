@@ -36,14 +36,14 @@ impl Shares {
 
 /// The default budget: a part of the machine's memory or of the cgroup limit.
 pub(crate) fn for_clients() -> u64 {
-    let usable = usable().unwrap_or_else(|error| {
+    let usable = usable_bytes().unwrap_or_else(|error| {
         warn!(%error, "could not determine the available memory; using the minimum memory budget for clients");
         0
     });
     (usable / DEFAULT_DIVISOR).max(MIN_DEFAULT_BYTES)
 }
 
-fn usable() -> Result<u64, sysinfo::Error> {
+fn usable_bytes() -> Result<u64, sysinfo::Error> {
     let mut system = System::new()?;
     system.refresh_memory();
     let own = Pid::from_u32(std::process::id());
@@ -71,6 +71,6 @@ mod tests {
         } = shares;
         assert_eq!(large_responses + responses + requests + events, 800);
         assert!(for_clients() >= MIN_DEFAULT_BYTES);
-        assert!(usable().unwrap() > MIN_DEFAULT_BYTES);
+        assert!(usable_bytes().unwrap() > MIN_DEFAULT_BYTES);
     }
 }

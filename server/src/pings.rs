@@ -93,7 +93,7 @@ impl Pings {
     /// Inspects bytes from the client.
     pub fn receive(&mut self, bytes: &[u8]) {
         let (mut pings, mut last_stream) = (0, self.last_stream);
-        self.received.pass(bytes, |head| match head.kind {
+        self.received.scan_headers(bytes, |head| match head.kind {
             PING if head.flags & ACK == 0 => pings += 1,
             HEADERS => last_stream = last_stream.max(head.stream),
             _ => {}
@@ -107,7 +107,7 @@ impl Pings {
     /// Inspects bytes to the client.
     pub fn send(&mut self, bytes: &[u8]) {
         let mut answered = false;
-        self.sent.pass(bytes, |head| {
+        self.sent.scan_headers(bytes, |head| {
             answered |= matches!(head.kind, DATA | HEADERS);
         });
         self.answered |= answered;
@@ -161,7 +161,7 @@ struct Head {
 
 impl Frames {
     /// Calls `see` for each frame header that ends in `piece`.
-    fn pass(&mut self, mut piece: &[u8], mut see: impl FnMut(Head)) {
+    fn scan_headers(&mut self, mut piece: &[u8], mut see: impl FnMut(Head)) {
         while !piece.is_empty() {
             if self.left > 0 {
                 let passed = self.left.min(piece.len());

@@ -28,8 +28,8 @@ impl Records<'_> {
     /// Looks up the members. Unless `insecure` is set, keeps only those that use TLS and are reachable.
     pub async fn members(&self) -> anyhow::Result<Clients> {
         let domain = self.domain;
-        let resolver = Resolver::system()?;
-        let found = resolver.clients(domain, self.service_name).await?;
+        let resolver = Resolver::from_system()?;
+        let found = resolver.lookup_endpoints(domain, self.service_name).await?;
         let endpoints = found.urls();
         info!(
             "srv-server" = domain,

@@ -216,7 +216,7 @@ pub(crate) struct Call(Arc<ConnectionTracker>);
 
 impl Call {
     /// Counts a response, or a chunk of one, until the client has read it.
-    pub fn answer(&self, budget: &'static Budget, bytes: usize) -> UnreadResponse {
+    pub fn count_response(&self, budget: &'static Budget, bytes: usize) -> UnreadResponse {
         self.0.waiting.fetch_add(bytes, Relaxed);
         UnreadResponse {
             tracker: Arc::clone(&self.0),
@@ -334,7 +334,7 @@ mod tests {
     ) -> (tokio::task::JoinHandle<()>, Arc<ConnectionTracker>) {
         let tracker = Arc::new(ConnectionTracker::default());
         budget.open(&tracker);
-        let answer = tracker.call().answer(budget, 100);
+        let answer = tracker.call().count_response(budget, 100);
         let task = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_secs(1)).await;

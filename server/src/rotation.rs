@@ -36,7 +36,7 @@ const COMPRESSED: &str = ".gz";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A rotating log file. Each write is one line, and no line is split between files.
-pub(crate) struct Rotating {
+pub(crate) struct RotatingFile {
     path: PathBuf,
     rotation: LogRotation,
     file: File,
@@ -45,7 +45,7 @@ pub(crate) struct Rotating {
     full: SyncSender<()>,
 }
 
-impl Rotating {
+impl RotatingFile {
     /// Opens `path` for appending, or creates it.
     ///
     /// # Errors
@@ -122,7 +122,7 @@ fn append_to(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-impl Write for Rotating {
+impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let max = self.rotation.megabytes.saturating_mul(MEGABYTE);
         let is_full = self.bytes.saturating_add(line.len() as u64) > max;
@@ -144,7 +144,7 @@ impl Write for Rotating {
 }
 
 /// The parts of a rotated file's name before and after the time.
-fn parts(path: &Path) -> (String, String) {
+fn split_name(path: &Path) -> (String, String) {
     let text = |of: Option<&std::ffi::OsStr>| of.unwrap_or_default().to_string_lossy().into_owned();
     let name = text(path.file_name());
     // As in Go, a name that begins with its only dot is all extension.
@@ -161,7 +161,7 @@ fn rotated_name(path: &Path, local: bool, now: Timestamp) -> PathBuf {
         TimeZone::UTC
     };
     let time = now.to_zoned(zone).strftime(TIME).to_string();
-    let (before, after) = parts(path);
+    let (before, after) = split_name(path);
     path.with_file_name(format!("{before}{time}{after}"))
 }
 
@@ -220,7 +220,7 @@ impl Cleanup {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
             _ => Path::new("."),
         };
-        let (before, after) = parts(&self.path);
+        let (before, after) = split_name(&self.path);
         let mut found = Vec::new();
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
@@ -323,7 +323,7 @@ mod tests {
             ..LogRotation::default()
         };
         let line = vec![b'x'; 400 << 10];
-        let mut log = Rotating::open(&path, &rotation).unwrap();
+        let mut log = RotatingFile::open(&path, &rotation).unwrap();
         for _ in 0..3 {
             log.write_all(&line).unwrap();
         }
@@ -335,7 +335,7 @@ mod tests {
         log.write_all(&vec![b'y'; 2 << 20]).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 2 << 20);
         drop(log);
-        let mut log = Rotating::open(&path, &rotation).unwrap();
+        let mut log = RotatingFile::open(&path, &rotation).unwrap();
         log.write_all(b"after a restart\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"after a restart\n");
         // Two in one millisecond would share a name.

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use anyhow::Context;
 use config::{Config, Security, Url, is_secure};
-use tls::{Acceptor, Allowed, Called, Options, Pair, Tls, Version};
+use tls::{Acceptor, Allowed, ExpectedName, Options, Pair, Tls, Version};
 use tokio::task::JoinSet;
 use tracing::info;
 
@@ -14,7 +14,7 @@ use crate::listen::TlsMode;
 pub(crate) const SELF_MADE: &str = "fixtures";
 
 /// Client and peer TLS, and the tasks that reload their files.
-pub(crate) struct Secured {
+pub(crate) struct MemberTls {
     /// `None` if no client or metrics listener uses TLS.
     client: Option<Arc<Tls>>,
     peer: Arc<Tls>,
@@ -24,28 +24,28 @@ pub(crate) struct Secured {
     _following: JoinSet<()>,
 }
 
-impl Secured {
+impl MemberTls {
     /// Reads all TLS files, and creates self-signed certificates if the flags ask for them. `called` is the name that
     /// peer certificates must be valid for.
     ///
     /// # Errors
     /// A file or a setting is unusable. The error says what to do.
-    pub fn load(config: &Config, called: Called) -> anyhow::Result<Self> {
+    pub fn load(config: &Config, called: ExpectedName) -> anyhow::Result<Self> {
         let clients = config.listen_client.iter();
         let clients: Vec<Url> = clients.chain(&config.listen_client_http).cloned().collect();
         let mut all = clients.iter().chain(&config.listen_metrics);
         let client = if all.any(is_secure) {
-            Some(side(
+            Some(load_tls(
                 config,
                 "client",
                 &config.client_tls,
                 &clients,
-                Called::Host,
+                ExpectedName::Host,
             )?)
         } else {
             None
         };
-        let peer = side(
+        let peer = load_tls(
             config,
             "peer",
             &config.peer_tls,
@@ -54,7 +54,7 @@ impl Secured {
         )?;
         let mut following = JoinSet::new();
         for tls in client.iter().chain([&peer]) {
-            following.spawn(Arc::clone(tls).follow());
+            following.spawn(Arc::clone(tls).reload_on_change());
         }
         Ok(Self {
             client,
@@ -106,12 +106,12 @@ impl Secured {
     }
 }
 
-fn side(
+fn load_tls(
     config: &Config,
     name: &'static str,
     security: &Security,
     listeners: &[Url],
-    called: Called,
+    called: ExpectedName,
 ) -> anyhow::Result<Arc<Tls>> {
     let pair = |pair: &config::KeyPair| Pair {
         certificate: pair.certificate.clone(),
@@ -120,9 +120,13 @@ fn side(
     let limits = &config.tls;
     let version = |is: bool, version: Version| is.then_some(version);
     let options = Options {
-        certificate: if security.self_made {
+        certificate: if security.self_signed_pair {
             let folder = config.data_dir.join(SELF_MADE).join(name);
-            Some(self_made(&folder, listeners, limits.self_made_years)?)
+            Some(self_signed_pair(
+                &folder,
+                listeners,
+                limits.self_made_years,
+            )?)
         } else {
             security.certificate.as_ref().map(pair)
         },
@@ -136,7 +140,7 @@ fn side(
             (_, names) if !names.is_empty() => Allowed::Hostnames(names.clone()),
             _ => Allowed::All,
         },
-        self_made: security.self_made,
+        self_signed_pair: security.self_signed_pair,
         called,
         min_version: version(limits.min_is_13, Version::Tls13).unwrap_or_default(),
         max_version: version(limits.max_is_12, Version::Tls12),
@@ -144,7 +148,7 @@ fn side(
     };
     if options.certificate.is_some() {
         info!(
-            "tls-info" = described(&options),
+            "tls-info" = describe_options(&options),
             "cipher-suites" = ?options.cipher_suites,
             "starting with {name} TLS"
         );
@@ -153,15 +157,19 @@ fn side(
 }
 
 /// Self-signed certificates for these listeners. They are created if they are missing or no longer valid.
-pub(crate) fn self_made(folder: &Path, listeners: &[Url], years: u32) -> anyhow::Result<Pair> {
+pub(crate) fn self_signed_pair(
+    folder: &Path,
+    listeners: &[Url],
+    years: u32,
+) -> anyhow::Result<Pair> {
     let hosts = listeners.iter().filter_map(Url::host_str);
     let hosts = hosts.map(|host| host.trim_matches(['[', ']']).to_owned());
     let hosts: Vec<String> = hosts.collect();
-    tls::self_made(folder, &hosts, years).context("could not make certificates")
+    tls::self_signed_pair(folder, &hosts, years).context("could not make certificates")
 }
 
 /// Formats the settings as in etcd's log.
-pub(crate) fn described(options: &Options) -> String {
+pub(crate) fn describe_options(options: &Options) -> String {
     let text = |path: Option<&Path>| path.unwrap_or(Path::new("")).display().to_string();
     let pair = |pair: &Option<Pair>| {
         let pair = pair.as_ref();

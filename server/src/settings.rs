@@ -19,7 +19,7 @@ pub(crate) const SERVED: [&str; 5] = [
 
 /// The effective settings, with etcd's names and formats. The bootstrap flags are empty for a member that has data
 /// already (`initialized`).
-pub(crate) fn effective(config: &Config, initialized: bool) -> Map<String, Value> {
+pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<String, Value> {
     let dir = |path: &Path| json!(path.display().to_string());
     let wal_dir = dir(config.wal_dir.as_deref().unwrap_or(Path::new("")));
     let cluster = config.initial_cluster.iter();
@@ -49,8 +49,8 @@ pub(crate) fn effective(config: &Config, initialized: bool) -> Map<String, Value
         ("wal-dir-dedicated", wal_dir),
         ("member-dir", dir(&config.data_dir.join("member"))),
         ("force-new-cluster", json!(config.force_new_cluster)),
-        ("heartbeat-interval", time(config.heartbeat)),
-        ("election-timeout", time(election)),
+        ("heartbeat-interval", format_duration(config.heartbeat)),
+        ("election-timeout", format_duration(election)),
         (
             "initial-election-tick-advance",
             json!(config.election_tick_advance),
@@ -78,18 +78,18 @@ pub(crate) fn effective(config: &Config, initialized: bool) -> Map<String, Value
             json!(config.max_concurrent_streams),
         ),
         ("pre-vote", json!(config.pre_vote)),
-        ("feature-gates", json!(gates(&config.feature_gates))),
+        ("feature-gates", json!(changed_gates(&config.feature_gates))),
         ("initial-corrupt-check", json!(config.initial_corrupt_check)),
         (
             "corrupt-check-time-interval",
-            time(config.corrupt_check_time),
+            format_duration(config.corrupt_check_time),
         ),
         ("auto-compaction-mode", json!(mode)),
-        ("auto-compaction-retention", time(retention)),
-        ("auto-compaction-interval", time(retention)),
+        ("auto-compaction-retention", format_duration(retention)),
+        ("auto-compaction-interval", format_duration(retention)),
         (
             "downgrade-check-interval",
-            time(config.downgrade_check_time),
+            format_duration(config.downgrade_check_time),
         ),
         ("max-learners", json!(config.max_learners)),
     ];
@@ -98,7 +98,10 @@ pub(crate) fn effective(config: &Config, initialized: bool) -> Map<String, Value
         .into_iter()
         .collect();
     if let Some(every) = config.compact_hash_check_time {
-        settings.insert("compact-check-time-interval".to_owned(), time(every));
+        settings.insert(
+            "compact-check-time-interval".to_owned(),
+            format_duration(every),
+        );
     }
     if let Some(Discovery::Registry(registry)) = &config.discovery {
         let endpoints = registry.endpoints.join(",");
@@ -125,7 +128,7 @@ fn urls(urls: &[Url]) -> Value {
 }
 
 /// The feature gates that differ from their defaults.
-fn gates(gates: &[(&str, &str, bool)]) -> String {
+fn changed_gates(gates: &[(&str, &str, bool)]) -> String {
     let changed = gates.iter().filter(|(name, stage, open)| {
         // `AllAlpha` and `AllBeta` are off by default.
         let default = *stage == "BETA" && !name.starts_with("All");
@@ -137,7 +140,7 @@ fn gates(gates: &[(&str, &str, bool)]) -> String {
 }
 
 /// Formats a duration as Go does.
-fn time(time: Duration) -> Value {
+fn format_duration(time: Duration) -> Value {
     if time.is_zero() {
         return json!("0s");
     }
@@ -169,7 +172,10 @@ mod tests {
             (90_500, "1m30.5s"),
             (7_200_000, "2h0m0s"),
         ] {
-            assert_eq!(time(Duration::from_millis(millis)), json!(expected));
+            assert_eq!(
+                format_duration(Duration::from_millis(millis)),
+                json!(expected)
+            );
         }
     }
 
@@ -182,6 +188,9 @@ mod tests {
             ("CompactHashCheck", "ALPHA", false),
             ("AllAlpha", "ALPHA", true),
         ];
-        assert_eq!(gates(&all), "AllAlpha=true,InitialCorruptCheck=true");
+        assert_eq!(
+            changed_gates(&all),
+            "AllAlpha=true,InitialCorruptCheck=true"
+        );
     }
 }

@@ -47,7 +47,7 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
         }
     };
     let endpoints = if found.0.is_empty() {
-        listed(&gateway.endpoints)
+        parse_endpoints(&gateway.endpoints)
     } else {
         Ok(found
             .0
@@ -62,11 +62,11 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
     };
     let endpoints: Vec<Endpoint> = match endpoints {
         Ok(endpoints) => endpoints,
-        Err(endpoint) => return refuse(&format!("error parsing endpoint {endpoint:?}")),
+        Err(endpoint) => return exit_with(&format!("error parsing endpoint {endpoint:?}")),
     };
     let address = match check(&gateway.listen_addr, &endpoints).await {
         Ok(address) => address,
-        Err(problem) => return refuse(&problem),
+        Err(problem) => return exit_with(&problem),
     };
     let listener = listen::bind_tcp(address, false);
     let listener = listener.with_context(|| format!("listen tcp {}", gateway.listen_addr))?;
@@ -84,7 +84,7 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
 }
 
 /// Prints a problem to standard output and exits.
-fn refuse(problem: &str) -> anyhow::Result<()> {
+fn exit_with(problem: &str) -> anyhow::Result<()> {
     let mut output = io::stdout();
     // If standard output is closed, the problem cannot be reported.
     let _ = writeln!(output, "{problem}").and_then(|()| output.flush());
@@ -95,7 +95,7 @@ fn refuse(problem: &str) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Returns the first endpoint without a host and a port.
-fn listed(endpoints: &[String]) -> Result<Vec<Endpoint>, String> {
+fn parse_endpoints(endpoints: &[String]) -> Result<Vec<Endpoint>, String> {
     let endpoint = |text: &String| {
         let url = Url::parse(text).ok();
         let authority = url.as_ref().map(Url::authority);
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn endpoints_are_taken_with_and_without_a_scheme() {
-        let listed = |text: &str| listed(&[text.to_owned()]).map(|mut all| all.remove(0));
+        let listed = |text: &str| parse_endpoints(&[text.to_owned()]).map(|mut all| all.remove(0));
         for text in [
             "a.example:1",
             "http://a.example:1",

@@ -64,7 +64,7 @@ impl<E: Etcd> Executor<'_, E> {
             }
             Step::WriteArchiver => {
                 let mut archiver =
-                    desired.archiver(&spec, &backups.secrets, seen.spec.hibernated)?;
+                    desired.archiver_deployment(&spec, &backups.secrets, seen.spec.hibernated)?;
                 let Some((target, _)) = &backups.archiver else {
                     return self.create("Deployment", seen, archiver).await;
                 };
@@ -131,7 +131,7 @@ impl<E: Etcd> Executor<'_, E> {
             Step::ReportBackup(backup) => write_status(self.client, self.fence, &**backup).await,
             Step::ReportRestore(restore) => write_status(self.client, self.fence, &**restore).await,
             Step::BeginRestore(member, progress) => {
-                let mut claim = desired.volume(*member)?;
+                let mut claim = desired.data_pvc(*member)?;
                 claim
                     .annotations_mut()
                     .insert(RESTORE.to_owned(), json!(progress).to_string());
@@ -144,7 +144,7 @@ impl<E: Etcd> Executor<'_, E> {
                     None => json!({
                         RESTORE: null,
                         CLUSTER_ID: backups.next_cluster_id(),
-                        COVER: seen.names.cover().name(),
+                        COVER: seen.names.tls_mode().name(),
                     }),
                 };
                 let change =

@@ -12,7 +12,7 @@ use record::backup::Report;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::{Progress, Staged, Task};
+use super::{Progress, StagedMember, Task};
 use crate::{
     Error,
     common::Kind,
@@ -23,8 +23,8 @@ use crate::{
         WANTED,
     },
     observe::{
-        Observed, Target, Volume, annotation, bounded, is_labelled, list, pod_seen, read, task_end,
-        volume_seen,
+        Observed, Target, Volume, annotation, is_labelled, list, pod_seen, read, task_end,
+        volume_seen, with_timeout,
     },
 };
 
@@ -41,7 +41,7 @@ pub(crate) fn record_staged(
     let progress =
         annotation(&claim.metadata, RESTORE).filter(|_| is_labelled(&claim.metadata, &to.names));
     let progress: Option<Progress> = progress.and_then(|json| serde_json::from_str(&json).ok());
-    let Some((member, progress)) = to.names.number(&claim.name_any()).zip(progress) else {
+    let Some((member, progress)) = to.names.member_number(&claim.name_any()).zip(progress) else {
         return false;
     };
     let is_hidden = !matches!(
@@ -55,7 +55,7 @@ pub(crate) fn record_staged(
         .as_ref()
         .is_none_or(|other| other.member < member)
     {
-        to.backups.staged = Some(Staged {
+        to.backups.staged = Some(StagedMember {
             member,
             volume: volume.clone(),
             progress,
@@ -119,7 +119,8 @@ pub(crate) async fn take(
     let mut archive = None;
     if let Some(backup) = &desired.spec.backup {
         (backups.secrets, backups.missing_secret) = read_secrets(client, names, backup).await?;
-        archiver = desired.archiver(backup, &backups.secrets, desired.spec.hibernated)?;
+        archiver =
+            desired.archiver_deployment(backup, &backups.secrets, desired.spec.hibernated)?;
         if backup
             .volume
             .as_ref()
@@ -217,7 +218,7 @@ async fn read_secrets(
 /// Fetches the archiver's report, if its pod is ready and responds.
 pub(crate) async fn ask_archiver<E: Etcd>(etcd: &E, of: &Observed) -> Option<Report> {
     let pod = of.backups.archiver_pod.as_ref().filter(|pod| pod.ready)?;
-    bounded(etcd.backup_report(pod.ip.as_ref()?, CALL_TIMEOUT))
+    with_timeout(etcd.backup_report(pod.ip.as_ref()?, CALL_TIMEOUT))
         .await
         .ok()
 }

@@ -38,7 +38,7 @@ pub trait Request:
     /// Whether it has not started.
     fn is_pending(&self) -> bool;
     /// Returns a copy with the phase `Failed` and this message.
-    fn failed(&self, message: &str) -> Box<Self>;
+    fn with_failure(&self, message: &str) -> Box<Self>;
 }
 
 impl Request for EtcdBackup {
@@ -50,7 +50,7 @@ impl Request for EtcdBackup {
         self.phase() == BackupPhase::Pending
     }
 
-    fn failed(&self, message: &str) -> Box<Self> {
+    fn with_failure(&self, message: &str) -> Box<Self> {
         let mut failed = Box::new(self.clone());
         let status = failed.status.get_or_insert_default();
         (status.phase, status.message) = (BackupPhase::Failed, Some(message.to_owned()));
@@ -67,7 +67,7 @@ impl Request for EtcdRestore {
         self.phase() == RestorePhase::Pending
     }
 
-    fn failed(&self, message: &str) -> Box<Self> {
+    fn with_failure(&self, message: &str) -> Box<Self> {
         let mut failed = Box::new(self.clone());
         let status = failed.status.get_or_insert_default();
         (status.phase, status.message) = (RestorePhase::Failed, message.to_owned());
@@ -110,11 +110,11 @@ async fn refuse_if_unserved<K: Request>(
     let api: Api<EtcdCluster> =
         Api::namespaced(client.clone(), &request.namespace().unwrap_or_default());
     let failed = match read("read the EtcdCluster", api.get_opt(request.cluster())).await? {
-        None => request.failed(&format!(
+        None => request.with_failure(&format!(
             "there is no EtcdCluster {} in this namespace",
             request.cluster()
         )),
-        Some(cluster) if cluster.spec.backup.is_none() => request.failed(NO_BACKUP),
+        Some(cluster) if cluster.spec.backup.is_none() => request.with_failure(NO_BACKUP),
         Some(_) => return Ok(()),
     };
     write_status(client, fence, &*failed).await.map(drop)

@@ -12,7 +12,7 @@ use k8s_openapi::api::{
 };
 use serde_json::{Value, json};
 
-use super::{Desired, VOLUME, claim_spec, hash, mark_wanted, object, value};
+use super::{Desired, VOLUME, claim_spec, hash, mark_wanted, parse_object, value};
 use crate::{
     Error,
     backup::{Location, Store},
@@ -54,8 +54,8 @@ impl PodParts {
         };
         match &location.store {
             Store::Volume(claim) => {
-                parts.flag("archive", format!("/archive/{}", location.path));
-                parts.mount(
+                parts.add_flag("archive", format!("/archive/{}", location.path));
+                parts.add_mount(
                     "archive",
                     "/archive",
                     json!({ "persistentVolumeClaim": { "claimName": claim } }),
@@ -70,7 +70,7 @@ impl PodParts {
                     json!({ "requiredDuringSchedulingIgnoredDuringExecution": [term] });
             }
             Store::Bucket(bucket) => {
-                parts.flag("archive", location);
+                parts.add_flag("archive", location);
                 let ca = bucket
                     .ca_secret_ref
                     .as_ref()
@@ -103,16 +103,16 @@ impl PodParts {
         }
         if let Some(secret) = &location.key_secret {
             let file = parts.mount_secret("encryption", secret, "key");
-            parts.flag("encryption-key-file", file);
+            parts.add_flag("encryption-key-file", file);
         }
         parts
     }
 
-    fn flag(&mut self, name: &str, setting: impl std::fmt::Display) {
+    fn add_flag(&mut self, name: &str, setting: impl std::fmt::Display) {
         self.args.push(format!("--{name}={setting}"));
     }
 
-    fn mount(&mut self, name: &str, path: &str, mut volume: Value) {
+    fn add_mount(&mut self, name: &str, path: &str, mut volume: Value) {
         volume["name"] = json!(name);
         self.volumes.push(volume);
         self.mounts.push(json!({ "name": name, "mountPath": path }));
@@ -122,7 +122,7 @@ impl PodParts {
     fn mount_secret(&mut self, name: &str, secret: &str, key: &str) -> String {
         let items = json!([{ "key": key, "path": key }]);
         let source = json!({ "secretName": secret, "items": items, "defaultMode": SECRET_MODE });
-        self.mount(name, &format!("/{name}"), json!({ "secret": source }));
+        self.add_mount(name, &format!("/{name}"), json!({ "secret": source }));
         format!("/{name}/{key}")
     }
 }
@@ -130,22 +130,22 @@ impl PodParts {
 impl Desired<'_> {
     /// The archiver's Deployment. `secrets` is a hash of the Secrets that it reads only at startup, so a change
     /// restarts it.
-    pub fn archiver(
+    pub fn archiver_deployment(
         &self,
         backup: &Backup,
         secrets: &str,
         stopped: bool,
     ) -> Result<Deployment, Error> {
         let mut parts = self.client_parts("run", backup);
-        parts.flag(
+        parts.add_flag(
             "listen-metrics-url",
             format!("http://0.0.0.0:{METRICS_PORT}"),
         );
         if let Some(interval) = &backup.base_interval {
-            parts.flag("base-interval", interval);
+            parts.add_flag("base-interval", interval);
         }
         let keep = &backup.keep;
-        parts.flag("keep", keep.within.as_deref().unwrap_or(DEFAULT_KEEP));
+        parts.add_flag("keep", keep.within.as_deref().unwrap_or(DEFAULT_KEEP));
         for (flag, count) in [
             ("last", keep.last),
             ("hourly", keep.hourly),
@@ -157,7 +157,7 @@ impl Desired<'_> {
                 .args
                 .extend(count.map(|count| format!("--keep-{flag}={count}")));
         }
-        let mut template = self.template(parts, ARCHIVER_COMPONENT);
+        let mut template = self.pod_template(parts, ARCHIVER_COMPONENT);
         let container = &mut template["spec"]["containers"][0];
         let page = json!({ "path": "/livez", "port": "metrics" });
         container["ports"] = json!([{ "name": "metrics", "containerPort": METRICS_PORT }]);
@@ -179,7 +179,7 @@ impl Desired<'_> {
             },
         });
         mark_wanted(&mut deployment);
-        object("the archiver", deployment)
+        parse_object("the archiver", deployment)
     }
 
     /// The PVC of the archive. It has no owner: backups outlive their cluster.
@@ -188,12 +188,12 @@ impl Desired<'_> {
             "metadata": { "name": self.names.archiver(), "labels": { BACKUP_OF: self.names.cluster } },
             "spec": claim_spec(&value(&volume.size), volume.storage_class_name.as_deref()),
         });
-        object("the PVC of the archive", claim)
+        parse_object("the PVC of the archive", claim)
     }
 
     /// A pod that takes one base.
     pub fn backup_pod(&self, name: &str, backup: &Backup) -> Result<Pod, Error> {
-        self.task(name, self.client_parts("now", backup))
+        self.task_pod(name, self.client_parts("now", backup))
     }
 
     /// A pod that restores a moment to the PVC of a member, as the only member of a new cluster.
@@ -206,21 +206,21 @@ impl Desired<'_> {
     ) -> Result<Pod, Error> {
         let (names, member) = (self.names, self.names.member(number));
         let mut parts = PodParts::new("restore", from);
-        parts.mount(
+        parts.add_mount(
             "data",
             VOLUME,
             json!({ "persistentVolumeClaim": { "claimName": member } }),
         );
-        parts.flag("data-dir", format!("{VOLUME}/data"));
-        parts.flag("name", &member);
+        parts.add_flag("data-dir", format!("{VOLUME}/data"));
+        parts.add_flag("name", &member);
         // Member numbers are never reused, so this yields a new cluster ID.
-        parts.flag(
+        parts.add_flag(
             "initial-cluster",
             format!("{member}={}", names.peer_url(number)),
         );
-        parts.flag("initial-cluster-token", names.token());
-        parts.flag("cluster-uid", &names.identity);
-        parts.flag("keep-users", keep_users);
+        parts.add_flag("initial-cluster-token", names.token());
+        parts.add_flag("cluster-uid", &names.identity);
+        parts.add_flag("keep-users", keep_users);
         let moment = [
             to.time.as_ref().map(|time| format!("--to={time}")),
             to.revision
@@ -231,7 +231,7 @@ impl Desired<'_> {
                 .map(|history| format!("--history={history}")),
         ];
         parts.args.extend(moment.into_iter().flatten());
-        self.task(&names.restore_pod(number), parts)
+        self.task_pod(&names.restore_pod(number), parts)
     }
 
     /// An EtcdBackup that represents a scheduled base, or requests one if `base` is `None`.
@@ -240,7 +240,7 @@ impl Desired<'_> {
         if let Some(base) = base {
             metadata["annotations"] = json!({ BASE: base });
         }
-        object(
+        parse_object(
             "the EtcdBackup",
             json!({ "metadata": metadata, "spec": { "cluster": self.names.cluster } }),
         )
@@ -250,47 +250,47 @@ impl Desired<'_> {
     fn client_parts(&self, command: &str, backup: &Backup) -> PodParts {
         let names = self.names;
         let mut parts = PodParts::new(command, &Location::of_backup(names, backup));
-        parts.flag("endpoints", names.endpoint(&names.service_host()));
-        parts.flag("cluster", true);
-        if names.cover().has_certificates() {
+        parts.add_flag("endpoints", names.endpoint(&names.service_host()));
+        parts.add_flag("cluster", true);
+        if names.tls_mode().has_certificates() {
             let sources = json!([
                 { "secret": { "name": names.archiver_secret() } },
-                { "configMap": { "name": names.trust() } },
+                { "configMap": { "name": names.ca_config_map() } },
             ]);
-            parts.mount(
+            parts.add_mount(
                 "client-tls",
                 "/tls",
                 json!({ "projected": { "defaultMode": SECRET_MODE, "sources": sources } }),
             );
-            parts.flag("cacert", format!("/tls/{}", Side::Client.bundle()));
-            parts.flag("cert", "/tls/tls.crt");
-            parts.flag("key", "/tls/tls.key");
+            parts.add_flag("cacert", format!("/tls/{}", Side::Client.bundle_file()));
+            parts.add_flag("cert", "/tls/tls.crt");
+            parts.add_flag("key", "/tls/tls.key");
         }
         let scratch = backup.scratch.as_ref().map(|scratch| {
             let spec = claim_spec(&value(&scratch.size), scratch.storage_class_name.as_deref());
             json!({ "ephemeral": { "volumeClaimTemplate": { "spec": spec } } })
         });
-        parts.mount(
+        parts.add_mount(
             "scratch",
             "/scratch",
             scratch.unwrap_or(json!({ "emptyDir": {} })),
         );
-        parts.flag("scratch-dir", "/scratch");
+        parts.add_flag("scratch-dir", "/scratch");
         parts
     }
 
     /// A bare pod instead of a Job: the result is in the container's termination message, and a sidecar would keep a
     /// Job from completing.
-    fn task(&self, name: &str, mut parts: PodParts) -> Result<Pod, Error> {
-        parts.flag("result-file", "/dev/termination-log");
+    fn task_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, Error> {
+        parts.add_flag("result-file", "/dev/termination-log");
         parts.spec["restartPolicy"] = json!("Never");
-        let mut pod = self.template(parts, TASK_COMPONENT);
+        let mut pod = self.pod_template(parts, TASK_COMPONENT);
         pod["metadata"]["name"] = json!(name);
         pod["metadata"]["ownerReferences"] = json!([self.owner()]);
-        object("the pod", pod)
+        parse_object("the pod", pod)
     }
 
-    fn template(&self, mut parts: PodParts, component: &str) -> Value {
+    fn pod_template(&self, mut parts: PodParts, component: &str) -> Value {
         let mut labels = self.configured_pod_labels();
         labels.remove(SERVING);
         labels.extend(self.names.labels().into_iter().chain(parts.labels));

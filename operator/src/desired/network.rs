@@ -13,21 +13,21 @@ use crate::{
     },
 };
 
-use super::{Desired, mark_wanted, object, value};
+use super::{Desired, mark_wanted, parse_object, value};
 
 /// DNS ports. OpenShift's DNS servers listen on the second one.
 const DNS_PORTS: [i32; 2] = [53, 5353];
 const HTTP_PORT: i32 = 80;
 const HTTPS_PORT: i32 = 443;
 
-fn tcp(ports: &[i32]) -> Value {
+fn tcp_ports(ports: &[i32]) -> Value {
     ports
         .iter()
         .map(|port| json!({ "protocol": "TCP", "port": port }))
         .collect()
 }
 
-fn dns() -> Value {
+fn dns_rule() -> Value {
     let dns = DNS_PORTS.iter().flat_map(|port| {
         ["UDP", "TCP"].map(|protocol| json!({ "protocol": protocol, "port": port }))
     });
@@ -66,15 +66,15 @@ impl Desired<'_> {
         let source = bootstrap_source(spec).and_then(|source| source.s3.as_ref());
         let members = json!({ "podSelector": { "matchLabels": self.names.pod_selector() } });
         let mut egress = vec![
-            json!({ "to": [members], "ports": tcp(&[CLIENT_PORT]) }),
-            dns(),
+            json!({ "to": [members], "ports": tcp_ports(&[CLIENT_PORT]) }),
+            dns_rule(),
         ];
         for bucket in own.into_iter().chain(source) {
             let url: Option<Uri> = bucket.endpoint.as_ref().and_then(|url| url.parse().ok());
             let port = url.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from));
             // HTTPS is also needed for the token service of a web identity.
             let ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
-            egress.push(json!({ "ports": tcp(&ports) }));
+            egress.push(json!({ "ports": tcp_ports(&ports) }));
         }
         if !spec.network_policy.egress_to.is_empty() {
             egress.push(json!({ "to": value(&spec.network_policy.egress_to) }));
@@ -92,12 +92,12 @@ impl Desired<'_> {
             "spec": {
                 "podSelector": self.backup_selector(),
                 "policyTypes": ["Ingress", "Egress"],
-                "ingress": [{ "from": scrapers, "ports": tcp(&[METRICS_PORT]) }],
+                "ingress": [{ "from": scrapers, "ports": tcp_ports(&[METRICS_PORT]) }],
                 "egress": egress,
             },
         });
         mark_wanted(&mut policy);
-        object("the NetworkPolicy of backups", policy)
+        parse_object("the NetworkPolicy of backups", policy)
     }
 
     /// The members' NetworkPolicy. It always allows traffic from other members and from the operator.
@@ -113,7 +113,7 @@ impl Desired<'_> {
                 .chain([members.clone(), operator.clone()])
                 .collect()
         };
-        let mut clients = json!({ "ports": tcp(&[CLIENT_PORT]) });
+        let mut clients = json!({ "ports": tcp_ports(&[CLIENT_PORT]) });
         if !settings.client_from.is_empty() {
             let backups = self
                 .spec
@@ -131,8 +131,8 @@ impl Desired<'_> {
             from(&settings.metrics_from)
         };
         let mut egress = vec![
-            json!({ "to": [members], "ports": tcp(&[CLIENT_PORT, PEER_PORT]) }),
-            dns(),
+            json!({ "to": [members], "ports": tcp_ports(&[CLIENT_PORT, PEER_PORT]) }),
+            dns_rule(),
         ];
         if !settings.egress_to.is_empty() {
             egress.push(json!({ "to": value(&settings.egress_to) }));
@@ -143,15 +143,15 @@ impl Desired<'_> {
                 "podSelector": selector,
                 "policyTypes": ["Ingress", "Egress"],
                 "ingress": [
-                    { "from": from(&[]), "ports": tcp(&[PEER_PORT]) },
+                    { "from": from(&[]), "ports": tcp_ports(&[PEER_PORT]) },
                     clients,
-                    { "from": scrapers, "ports": tcp(&[METRICS_PORT]) },
+                    { "from": scrapers, "ports": tcp_ports(&[METRICS_PORT]) },
                 ],
                 "egress": egress,
             },
         });
         mark_wanted(&mut policy);
-        object("the NetworkPolicy", policy)
+        parse_object("the NetworkPolicy", policy)
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
         apis::meta::v1::LabelSelector, util::intstr::IntOrString,
     };
 
-    use super::super::{covers, tests::with};
+    use super::super::{has_desired_fields, tests::with};
     use super::*;
 
     /// A pod's namespace and labels.
@@ -300,16 +300,17 @@ mod tests {
             let fields = from.pointer_mut(peer).and_then(Value::as_object_mut);
             assert!(fields.unwrap().remove(field).is_some());
         }
-        let read = |policy: &Value| -> NetworkPolicy { object("it", policy.clone()).unwrap() };
-        assert!(covers(&read(&kept), &desired));
+        let read =
+            |policy: &Value| -> NetworkPolicy { parse_object("it", policy.clone()).unwrap() };
+        assert!(has_desired_fields(&read(&kept), &desired));
         // A port or a rule that others added counts as drift.
         let mut opened = kept.clone();
         let ports = opened["spec"]["ingress"][1]["ports"].as_array_mut();
         ports.unwrap().push(json!({ "port": 22 }));
-        assert!(!covers(&read(&opened), &desired));
+        assert!(!has_desired_fields(&read(&opened), &desired));
         let mut entered = kept;
         let rules = entered["spec"]["ingress"].as_array_mut();
         rules.unwrap().push(json!({}));
-        assert!(!covers(&read(&entered), &desired));
+        assert!(!has_desired_fields(&read(&entered), &desired));
     }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::{
 };
 use serde_json::json;
 
-use super::{Desired, member_claim, object};
+use super::{Desired, member_claim, parse_object};
 use crate::Error;
 
 /// The volume's name in pods.
@@ -36,7 +36,7 @@ impl Desired<'_> {
         let mut metadata = self.metadata(self.names.wal_volume(number), &labels);
         metadata["ownerReferences"] = json!([self.wal_owner(number, data_uid)]);
         let class = wal.storage_class_name.as_deref();
-        object("the WAL PVC", member_claim(metadata, &wal.size, class))
+        parse_object("the WAL PVC", member_claim(metadata, &wal.size, class))
     }
 
     /// Makes the pod of a member, or of its restore, use the WAL PVC. The hashes of the pod template leave this out,

@@ -13,10 +13,10 @@ use kube::ResourceExt;
 use record::{RECORD_FILE, Record};
 
 use crate::{
-    clause,
     desired::{QUOTA, TemplateId},
     etcd::StatusReport,
     names::{self, Names},
+    normalize_message,
     pki::TlsMode,
 };
 
@@ -229,7 +229,7 @@ pub(crate) fn volume_seen(volume: &PersistentVolumeClaim, cluster_uid: &str) -> 
         capacity: capacity.and_then(quantity::bytes),
         grown: annotation(&volume.metadata, names::GROWN).and_then(|at| at.parse().ok()),
         resizing: resizing.map(|condition| {
-            let message = clause(condition.message.as_deref().unwrap_or_default());
+            let message = normalize_message(condition.message.as_deref().unwrap_or_default());
             format!("{}: {message}", condition.type_)
         }),
         class: spec.and_then(|spec| spec.storage_class_name.clone()),
@@ -252,7 +252,7 @@ pub(super) fn wal_seen(
     names: &Names,
 ) -> Option<Wal> {
     annotation(&data.metadata, names::WAL_VOLUME)?;
-    let name = names.wal_volume(names.number(&data.name_any())?);
+    let name = names.wal_volume(names.member_number(&data.name_any())?);
     let Some(claim) = all.iter().find(|claim| claim.name_any() == name) else {
         return Some(Wal::Missing);
     };

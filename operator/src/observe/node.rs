@@ -29,7 +29,7 @@ pub struct NodeSeen {
 /// Reads the relevant nodes. The leader's node may be about to be drained. Whether a member that is not ready can
 /// return depends on its node. All members' nodes are read when a leadership transferee or a scale-in candidate must be
 /// chosen.
-pub(super) async fn nodes(client: &Client, to: &mut Observed) -> Result<(), Error> {
+pub(super) async fn read_relevant_nodes(client: &Client, to: &mut Observed) -> Result<(), Error> {
     if !to.settings.everywhere {
         return Ok(());
     }
@@ -68,8 +68,8 @@ async fn read_nodes(client: &Client, names: Vec<String>, to: &mut Observed) -> R
         let seen = match found {
             Some(node) => NodeSeen {
                 gone: false,
-                ready: readiness(&node).is_some_and(|condition| condition.status == "True"),
-                since: readiness(&node)
+                ready: ready_condition(&node).is_some_and(|condition| condition.status == "True"),
+                since: ready_condition(&node)
                     .and_then(|condition| condition.last_transition_time.as_ref())
                     .map(|time| time.0),
                 cordoned: node
@@ -89,7 +89,7 @@ async fn read_nodes(client: &Client, names: Vec<String>, to: &mut Observed) -> R
 }
 
 /// The node's condition `Ready`.
-fn readiness(node: &Node) -> Option<&NodeCondition> {
+fn ready_condition(node: &Node) -> Option<&NodeCondition> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     conditions
         .iter()

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod}
 use record::Termination;
 use serde_json::Value;
 
-use crate::{clause, desired::TemplateId, names};
+use crate::{desired::TemplateId, names, normalize_message};
 
 use super::{Set, Target, annotation, member::is_serving};
 
@@ -110,7 +110,7 @@ pub(crate) fn pod_seen(pod: &Pod) -> PodSeen {
         });
     let restarts = container.map_or(0, |container| container.restart_count);
     let running = state.is_some_and(|state| state.running.is_some());
-    let refused = ended.as_ref().and_then(refusal);
+    let refused = ended.as_ref().and_then(parse_refusal);
     let ready = readiness.is_some_and(|condition| condition.status == "True");
     // An unscheduled pod has no condition `Ready`.
     let since = readiness
@@ -119,7 +119,7 @@ pub(crate) fn pod_seen(pod: &Pod) -> PodSeen {
     let started = state.and_then(|state| Some(state.running.as_ref()?.started_at.as_ref()?.0));
     // A termination before the pod was last ready is irrelevant.
     let again = running && !ready && started >= since.map(|time| time.0);
-    let last_end = ended.as_ref().filter(|_| again).map(end);
+    let last_end = ended.as_ref().filter(|_| again).map(describe_termination);
     let prepared = condition(PREPARED).filter(|found| found.status == "False" && !running);
     let unprepared = prepared.and_then(|found| found.last_transition_time.as_ref());
     PodSeen {
@@ -145,7 +145,7 @@ pub(crate) fn pod_seen(pod: &Pod) -> PodSeen {
             let damaged = refused.reason == DATA_DAMAGED && restarts >= DAMAGED_RESTARTS;
             !ready || damaged
         }),
-        trouble: trouble(pod),
+        trouble: describe_problem(pod),
         last_end,
         unprepared: unprepared.map(|time| time.0),
     }
@@ -158,10 +158,10 @@ pub(crate) fn task_end(pod: &Pod) -> Option<Result<String, String>> {
     let ended = container.and_then(|container| container.state.as_ref()?.terminated.as_ref());
     match ended.map(|ended| (ended.exit_code, ended.message.as_deref())) {
         Some((0, result)) => Some(Ok(result.unwrap_or_default().to_owned())),
-        Some((1, Some(error))) => Some(Err(clause(error))),
+        Some((1, Some(error))) => Some(Err(normalize_message(error))),
         None if status.phase.as_deref() != Some("Failed") => None,
         _ => Some(Err(trouble_of_backup(
-            &trouble(pod).unwrap_or_else(|| "its pod failed".to_owned()),
+            &describe_problem(pod).unwrap_or_else(|| "its pod failed".to_owned()),
         ))),
     }
 }
@@ -172,13 +172,13 @@ pub(crate) fn trouble_of_backup(trouble: &str) -> String {
 }
 
 /// Why a server refused to start, if its termination shows that a restart will not help.
-fn refusal(ended: &ContainerStateTerminated) -> Option<Termination> {
+fn parse_refusal(ended: &ContainerStateTerminated) -> Option<Termination> {
     let words = ended.message.as_deref().unwrap_or_default();
     let exit_code = u8::try_from(ended.exit_code).ok()?;
     let flags = match exit_code {
         USAGE => Some(log_tail(words)),
         _ => {
-            let last = words.lines().next_back().map(plain);
+            let last = words.lines().next_back().map(format_log_line);
             last.filter(|last| last.starts_with(FLAGS_REFUSED))
         }
     };
@@ -196,7 +196,7 @@ fn refusal(ended: &ContainerStateTerminated) -> Option<Termination> {
     }
     let termination: Option<Termination> = serde_json::from_str(words).ok();
     let termination = termination.filter(|termination| termination.exit_code == exit_code)?;
-    let message = clause(&termination.message);
+    let message = normalize_message(&termination.message);
     Some(Termination {
         message,
         ..termination
@@ -210,32 +210,41 @@ fn server(containers: &[ContainerStatus]) -> Option<&ContainerStatus> {
 }
 
 /// Why a pod does not run, in one line. The server's container is checked first, then init containers and sidecars.
-fn trouble(pod: &Pod) -> Option<String> {
+fn describe_problem(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     let conditions = status.conditions.as_deref().unwrap_or_default().iter();
     let mut unscheduled = conditions
         .filter(|condition| condition.type_ == "PodScheduled" && condition.status == "False");
     if let Some(condition) = unscheduled.next() {
-        return Some(explained("not scheduled", condition.message.as_deref()));
+        return Some(append_message(
+            "not scheduled",
+            condition.message.as_deref(),
+        ));
     }
     // For example after a node-pressure eviction, which leaves no container statuses.
     if let (Some("Failed"), Some(reason)) = (status.phase.as_deref(), &status.reason) {
-        return Some(explained(reason, status.message.as_deref()));
+        return Some(append_message(reason, status.message.as_deref()));
     }
     let containers = status.container_statuses.as_deref().unwrap_or_default();
     let server = server(containers);
-    if let Some(stopped) = server.and_then(stopped) {
+    if let Some(stopped) = server.and_then(describe_stopped) {
         return Some(stopped);
     }
     let before = status.init_container_statuses.iter().flatten();
     let others = containers.iter().filter(|other| Some(*other) != server);
     let mut others = before.chain(others).filter(|other| !is_done(other));
-    others.find_map(|other| Some(format!("container {}: {}", other.name, stopped(other)?)))
+    others.find_map(|other| {
+        Some(format!(
+            "container {}: {}",
+            other.name,
+            describe_stopped(other)?
+        ))
+    })
 }
 
 /// Appends Kubernetes' message, if there is one, to the description of a problem.
-fn explained(what: &str, message: Option<&str>) -> String {
-    match clause(message.unwrap_or_default()) {
+fn append_message(what: &str, message: Option<&str>) -> String {
+    match normalize_message(message.unwrap_or_default()) {
         message if message.is_empty() => what.to_owned(),
         message => format!("{what}: {message}"),
     }
@@ -249,10 +258,13 @@ fn is_done(container: &ContainerStatus) -> bool {
 }
 
 /// Why a container does not run; `None` if it runs or is starting.
-fn stopped(container: &ContainerStatus) -> Option<String> {
+fn describe_stopped(container: &ContainerStatus) -> Option<String> {
     let state = container.state.as_ref()?;
     let Some(waiting) = &state.waiting else {
-        return Some(format!("ended with {}", end(state.terminated.as_ref()?)));
+        return Some(format!(
+            "ended with {}",
+            describe_termination(state.terminated.as_ref()?)
+        ));
     };
     let reason = waiting.reason.as_deref().unwrap_or_default();
     if matches!(reason, "" | "ContainerCreating" | "PodInitializing") {
@@ -265,13 +277,13 @@ fn stopped(container: &ContainerStatus) -> Option<String> {
     };
     let last = container.last_state.as_ref();
     let ended = last.and_then(|last| last.terminated.as_ref());
-    let ended = ended.map(|ended| format!(", last with {}", end(ended)));
+    let ended = ended.map(|ended| format!(", last with {}", describe_termination(ended)));
     let ended = ended.unwrap_or_default();
-    Some(explained(reason, message) + &ended)
+    Some(append_message(reason, message) + &ended)
 }
 
 /// Describes a container's termination: the exit code, its meaning, and the last log lines.
-fn end(ended: &ContainerStateTerminated) -> String {
+fn describe_termination(ended: &ContainerStateTerminated) -> String {
     let code = ended.exit_code;
     if ended.reason.as_deref() == Some(OUT_OF_MEMORY) {
         return format!(
@@ -290,13 +302,15 @@ fn end(ended: &ContainerStateTerminated) -> String {
 /// differ at each termination.
 fn log_tail(log: &str) -> String {
     let lines = log.lines().map(str::trim).filter(|line| !line.is_empty());
-    let lines: Vec<String> = lines.map(|line| clause(&plain(line))).collect();
+    let lines: Vec<String> = lines
+        .map(|line| normalize_message(&format_log_line(line)))
+        .collect();
     let last = &lines[lines.len().saturating_sub(MAX_LOG_LINES)..];
     let text: String = last.join("; ").chars().take(MAX_LOG_CHARS).collect();
-    clause(&text)
+    normalize_message(&text)
 }
 
-fn plain(line: &str) -> String {
+fn format_log_line(line: &str) -> String {
     let Ok(Value::Object(fields)) = serde_json::from_str(line) else {
         return line.to_owned();
     };

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     Error,
-    desired::{Desired, object},
+    desired::{Desired, parse_object},
     names::{SINCE, WANTED},
 };
 
@@ -27,7 +27,7 @@ const MODE: i32 = 0o440;
 /// File contents by file name.
 pub(crate) type Files = BTreeMap<String, String>;
 
-pub(crate) fn data(files: &Files) -> BTreeMap<String, ByteString> {
+pub(crate) fn secret_data(files: &Files) -> BTreeMap<String, ByteString> {
     files
         .iter()
         .map(|(name, text)| (name.clone(), ByteString(text.clone().into_bytes())))
@@ -41,7 +41,7 @@ pub(crate) fn digest(data: &BTreeMap<String, ByteString>) -> String {
         let stem = name.strip_suffix(".crt").or(name.strip_suffix(".key"));
         Side::ALL
             .iter()
-            .any(|side| name == side.bundle() || stem == Some(side.leaf()))
+            .any(|side| name == side.bundle_file() || stem == Some(side.leaf()))
     };
     let mut hash = Sha256::new();
     for (name, bytes) in data.iter().filter(|(name, _)| own(name)) {
@@ -64,26 +64,26 @@ impl Desired<'_> {
     ) -> Result<Secret, Error> {
         let mut metadata = self.metadata(name, &self.names.labels());
         metadata["annotations"] = json!(annotations);
-        object(
+        parse_object(
             "the Secret",
-            json!({ "metadata": metadata, "type": r#type, "data": data(files) }),
+            json!({ "metadata": metadata, "type": r#type, "data": secret_data(files) }),
         )
     }
 
     /// The Secret with a member's certificates.
     pub(crate) fn certificates(&self, number: i64, files: &Files) -> Result<Secret, Error> {
-        let annotations = BTreeMap::from([(WANTED, digest(&data(files)))]);
+        let annotations = BTreeMap::from([(WANTED, digest(&secret_data(files)))]);
         let name = self.names.certificates(number);
         self.secret(name, "Opaque", &annotations, files)
     }
 
     /// The ConfigMap with the CA bundles.
-    pub(crate) fn trust(&self, trust: &Trust) -> Result<ConfigMap, Error> {
-        let mut metadata = self.metadata(self.names.trust(), &self.names.labels());
-        metadata["annotations"] = since(trust);
-        object(
+    pub(crate) fn ca_config_map(&self, trust: &Trust) -> Result<ConfigMap, Error> {
+        let mut metadata = self.metadata(self.names.ca_config_map(), &self.names.labels());
+        metadata["annotations"] = bundle_annotations(trust);
+        parse_object(
             "the CA bundle",
-            json!({ "metadata": metadata, "data": bundles(trust) }),
+            json!({ "metadata": metadata, "data": bundle_files(trust) }),
         )
     }
 
@@ -96,7 +96,7 @@ impl Desired<'_> {
             .map(|file| json!({ "key": file, "path": file }))
             .collect();
         let secret = json!({ "name": self.names.certificates(number), "items": own });
-        let trust = json!({ "name": self.names.trust() });
+        let trust = json!({ "name": self.names.ca_config_map() });
         json!({
             "name": VOLUME,
             "projected": {
@@ -118,11 +118,11 @@ impl Desired<'_> {
         vec![
             file("cert-file", "server.crt"),
             file("key-file", "server.key"),
-            file("trusted-ca-file", Side::Client.bundle()),
+            file("trusted-ca-file", Side::Client.bundle_file()),
             "--client-cert-auth=true".to_owned(),
             file("peer-cert-file", "peer.crt"),
             file("peer-key-file", "peer.key"),
-            file("peer-trusted-ca-file", Side::Peer.bundle()),
+            file("peer-trusted-ca-file", Side::Peer.bundle_file()),
             "--peer-client-cert-auth=true".to_owned(),
             "--peer-skip-client-san-verification=true".to_owned(),
         ]
@@ -130,13 +130,13 @@ impl Desired<'_> {
 }
 
 /// The annotations of the ConfigMap with the CA bundles.
-pub(crate) fn since(trust: &Trust) -> Value {
+pub(crate) fn bundle_annotations(trust: &Trust) -> Value {
     let since = trust.since.map(|since| (SINCE, since.to_string()));
     json!(since.into_iter().collect::<BTreeMap<&str, String>>())
 }
 
 /// The data of the ConfigMap with the CA bundles.
-pub(crate) fn bundles(trust: &Trust) -> Files {
-    let files = Side::ALL.map(|side| (side.bundle().to_owned(), trust.of(side).to_owned()));
+pub(crate) fn bundle_files(trust: &Trust) -> Files {
+    let files = Side::ALL.map(|side| (side.bundle_file().to_owned(), trust.of(side).to_owned()));
     files.into()
 }

@@ -14,8 +14,8 @@ use k8s_openapi::apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Ti
 use crate::etcd::{Alarm, AlarmKind, StatusReport};
 
 use super::{
-    Because, Facts, Step, Verdict, defrag::defragment_step, leave::transfer_leadership,
-    operation::after,
+    ConditionReason, Facts, Step, Verdict, defrag::defragment_step, leave::transfer_leadership,
+    operation::saturating_add,
 };
 
 /// The alarm is disarmed when all databases are below this percentage of the quota.
@@ -94,7 +94,7 @@ fn clear_no_space_alarm(
     // The alarm is disarmed only while no database is large. One that is large now has filled again.
     let fresh = |reclaimed: &Reclaimed| {
         let has_refilled = reclaimed.disarmed_at.is_some() && large.is_some();
-        seen.now < after(reclaimed.since.0, RECLAIM_INTERVAL) && !has_refilled
+        seen.now < saturating_add(reclaimed.since.0, RECLAIM_INTERVAL) && !has_refilled
     };
     let revision = members.iter().map(|(_, answer)| answer.revision).max()?;
     let reclaimed = status.reclaimed.take().filter(fresh);
@@ -132,7 +132,7 @@ fn clear_no_space_alarm(
             &format!("defragmenting {}", seen.names.member(*member)),
         );
     }
-    if large.is_some() && seen.now < after(reclaimed.since.0, COMPACTION_TIME) {
+    if large.is_some() && seen.now < saturating_add(reclaimed.since.0, COMPACTION_TIME) {
         return working(Step::Wait, "waiting for the compaction to finish");
     }
     if large.is_some() {
@@ -143,7 +143,7 @@ fn clear_no_space_alarm(
         );
     }
     let since = reclaimed.disarmed_at.get_or_insert(Time(seen.now));
-    if seen.now < after(since.0, DISARM_PERIOD) {
+    if seen.now < saturating_add(since.0, DISARM_PERIOD) {
         working(
             Step::Disarm(alarm),
             "there is space again: disarming the alarm",
@@ -158,7 +158,7 @@ fn clear_no_space_alarm(
 
 /// Reports a reduced quota that the databases already exceed. No pod is created with it, because the first such member
 /// would block all writes.
-pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
     let seen = facts.seen;
     let quota = seen
         .spec
@@ -173,7 +173,7 @@ pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<Because> {
         return None;
     }
     let members = seen.members.keys();
-    let sizes = members.filter_map(|number| Some(facts.answer(*number)?.db_size));
+    let sizes = members.filter_map(|number| Some(facts.status_of(*number)?.db_size));
     // A member that ran out of memory reports no size, but must not restart with that quota either.
     let stored = || quantity::bytes(&Quantity(seen.status.db_size.clone()?));
     let largest = sizes.max().or_else(stored)?;
@@ -181,10 +181,10 @@ pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<Because> {
         let message = format!(
             "spec.etcd.quotaBackendBytes is {}, but the members' databases have {}: writes would be refused, so the \
              change is not rolled out. Increase it, or delete keys and defragment the members first",
-            quantity::rounded(quota),
-            quantity::rounded(largest),
+            quantity::format_rounded(quota),
+            quantity::format_rounded(largest),
         );
-        Because::new("QuotaTooSmall", message)
+        ConditionReason::new("QuotaTooSmall", message)
     })
 }
 

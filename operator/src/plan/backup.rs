@@ -11,8 +11,8 @@ use record::backup::{BaseInfo, MAX_REPORTED_BASES};
 use serde_json::json;
 
 use super::{
-    Because, Facts, Step, Verdict, backup_status::stored_time, grow::running_pod, later,
-    operation::after, restore, version::is_upgrade,
+    ConditionReason, Facts, Step, Verdict, backup_status::stored_time, deferred, grow::running_pod,
+    operation::saturating_add, restore, version::is_upgrade,
 };
 use crate::{
     backup::{
@@ -34,7 +34,8 @@ const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// Takes the next step that has not just failed.
 pub(super) fn maintain_backups(facts: &Facts<'_>) -> Option<Verdict> {
-    later::first_not_deferred(facts, due_steps(facts).map(Step::from)).map(Verdict::waiting)
+    deferred::first_not_deferred(facts, due_steps(facts).map(Step::from))
+        .map(Verdict::without_reason)
 }
 
 /// All steps that are due, the most urgent first.
@@ -88,7 +89,7 @@ pub(super) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
     let task = seen.backups.tasks.get(&pod);
     let start = BackupStep::StartBackup(pod);
     let is_over = !needs_final_base(facts)
-        || after(deleted, FINAL_TIMEOUT) < seen.now
+        || saturating_add(deleted, FINAL_TIMEOUT) < seen.now
         || seen
             .members
             .values()
@@ -140,7 +141,7 @@ fn can_write(facts: &Facts<'_>) -> bool {
     let seen = facts.seen;
     seen.client_service.is_some()
         && seen.backups.missing_secret.is_none()
-        && (seen.pki.archiver.is_some() || !seen.names.cover().has_certificates())
+        && (seen.pki.archiver.is_some() || !seen.names.tls_mode().has_certificates())
         && maintain_volume(facts) != Some(BackupStep::CreateArchiveVolume)
 }
 
@@ -186,7 +187,7 @@ fn request_upgrade_base(facts: &Facts<'_>) -> Option<BackupStep> {
 }
 
 /// Why an upgrade waits, while its base is missing.
-pub(super) fn awaited_base(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn awaited_base(facts: &Facts<'_>) -> Option<ConditionReason> {
     let (name, request) = upgrade_base(facts)?;
     let advice = match request.map(EtcdBackup::phase) {
         Some(BackupPhase::Completed | BackupPhase::Expired) => return None,
@@ -195,7 +196,7 @@ pub(super) fn awaited_base(facts: &Facts<'_>) -> Option<Because> {
         }
         _ => "",
     };
-    Some(Because::new(
+    Some(ConditionReason::new(
         "AwaitingBackup",
         format!("the upgrade waits for the EtcdBackup {name}{advice}"),
     ))
@@ -223,7 +224,7 @@ fn run_request(facts: &Facts<'_>) -> Option<BackupStep> {
     let seen = facts.seen;
     let (request, pod) = current_request(facts)?;
     if seen.spec.backup.is_none() {
-        return Some(BackupStep::ReportBackup(request.failed(NO_BACKUP)));
+        return Some(BackupStep::ReportBackup(request.with_failure(NO_BACKUP)));
     }
     let in_phase = |phase, message| EtcdBackupStatus {
         phase,
@@ -241,7 +242,7 @@ fn run_request(facts: &Facts<'_>) -> Option<BackupStep> {
         Some(task) => match task.result(seen.now) {
             None => in_phase(BackupPhase::Running, task.pod.trouble.clone()),
             Some(Err(error)) => in_phase(BackupPhase::Failed, Some(error)),
-            Some(Ok(base)) => completed(facts, request, &base),
+            Some(Ok(base)) => completed_status(facts, request, &base),
         },
     };
     report(request, status)
@@ -257,7 +258,7 @@ fn report(request: &EtcdBackup, status: EtcdBackupStatus) -> Option<BackupStep> 
     })
 }
 
-fn completed(facts: &Facts<'_>, request: &EtcdBackup, base: &BaseInfo) -> EtcdBackupStatus {
+fn completed_status(facts: &Facts<'_>, request: &EtcdBackup, base: &BaseInfo) -> EtcdBackupStatus {
     let before = request
         .status
         .as_ref()
@@ -269,7 +270,7 @@ fn completed(facts: &Facts<'_>, request: &EtcdBackup, base: &BaseInfo) -> EtcdBa
         base: Some(base.name.clone()),
         index: base.index.try_into().ok(),
         revision: Some(base.revision),
-        size: Some(quantity::rounded(base.compressed_bytes)),
+        size: Some(quantity::format_rounded(base.compressed_bytes)),
         taken_at: stored_time(base.taken),
         completed_at: before.or_else(|| stored_time(facts.seen.now.as_millisecond())),
         verified_at: base.verified.and_then(stored_time),
@@ -340,11 +341,11 @@ fn update_finished(facts: &Facts<'_>) -> Option<BackupStep> {
     facts.seen.backups.requests.iter().find_map(|request| {
         let name = shown_base(request).or_else(|| request.status.as_ref()?.base.as_ref())?;
         if let Some(base) = archive.bases.iter().find(|base| base.name == *name) {
-            return report(request, completed(facts, request, base));
+            return report(request, completed_status(facts, request, base));
         }
         let status = request.status.clone()?;
         let is_gone = archive.bases.len() < MAX_REPORTED_BASES
-            && after(status.completed_at.as_ref()?.0, CLOCK_SKEW) < listed;
+            && saturating_add(status.completed_at.as_ref()?.0, CLOCK_SKEW) < listed;
         report(
             request,
             EtcdBackupStatus {

@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use record::backup::Reason;
 
-use super::{Because, Facts, backup::due_steps, operation::after};
-use crate::{backup::Location, clause, observe::trouble_of_backup};
+use super::{ConditionReason, Facts, backup::due_steps, operation::saturating_add};
+use crate::{backup::Location, normalize_message, observe::trouble_of_backup};
 
 /// Minimum time between two writes of the status for values that change all the time.
 const UPDATE_EVERY: Duration = Duration::from_secs(20);
@@ -58,7 +58,7 @@ pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
     let is_recent = before
         .updated_at
         .as_ref()
-        .is_some_and(|at| seen.now < after(at.0, UPDATE_EVERY));
+        .is_some_and(|at| seen.now < saturating_add(at.0, UPDATE_EVERY));
     if is_recent && steady == before {
         return Some(before);
     }
@@ -78,12 +78,12 @@ pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
 }
 
 /// The condition BackupHealthy; `None` without `spec.backup`.
-pub fn condition(facts: &Facts<'_>) -> Option<(bool, Because)> {
+pub fn condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
     facts.seen.spec.backup.as_ref()?;
-    Some(match problem(facts) {
+    Some(match find_problem(facts) {
         _ if facts.seen.spec.hibernated => (
             true,
-            Because::new(
+            ConditionReason::new(
                 "Hibernated",
                 "the archiver is stopped, and the archive is kept",
             ),
@@ -91,7 +91,7 @@ pub fn condition(facts: &Facts<'_>) -> Option<(bool, Because)> {
         Some(problem) => (false, problem),
         None => (
             true,
-            Because::new(
+            ConditionReason::new(
                 "Archiving",
                 "the archive is up to date; status.backup says which moments can be restored",
             ),
@@ -99,17 +99,17 @@ pub fn condition(facts: &Facts<'_>) -> Option<(bool, Because)> {
     })
 }
 
-fn problem(facts: &Facts<'_>) -> Option<Because> {
+fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     let (seen, backups) = (facts.seen, &facts.seen.backups);
     if let Some(error) = &backups.unreadable {
         let message = format!("{error}. Install all CRDs and permissions of the operator's chart");
-        return Some(Because::new("RequestRefused", message));
+        return Some(ConditionReason::new("RequestRefused", message));
     }
     if let Some(missing) = &backups.missing_secret {
-        return Some(Because::new("SecretMissing", missing));
+        return Some(ConditionReason::new("SecretMissing", missing));
     }
     if let Some(failed) = due_steps(facts).find_map(|step| seen.deferred.get(step.name())) {
-        return Some(Because::new(
+        return Some(ConditionReason::new(
             failed.refused.unwrap_or("RequestFailed"),
             &failed.message,
         ));
@@ -118,15 +118,15 @@ fn problem(facts: &Facts<'_>) -> Option<Because> {
         let (pod, name) = (backups.archiver_pod.as_ref(), seen.names.archiver());
         return Some(
             match pod.and_then(|pod| pod.trouble.as_ref().or(pod.last_end.as_ref())) {
-                Some(trouble) => Because::new(
+                Some(trouble) => ConditionReason::new(
                     "ArchiverFailing",
                     format!("the archiver does not run: {}", trouble_of_backup(trouble)),
                 ),
-                None if pod.is_some_and(|pod| pod.ready) => Because::new(
+                None if pod.is_some_and(|pod| pod.ready) => ConditionReason::new(
                     "ArchiverFailing",
                     "the archiver does not answer the operator: check the NetworkPolicies of its pod",
                 ),
-                None => Because::new(
+                None => ConditionReason::new(
                     "ArchiverStarting",
                     format!("waiting for the pod of the Deployment {name}"),
                 ),
@@ -136,13 +136,13 @@ fn problem(facts: &Facts<'_>) -> Option<Because> {
     if let Some(problem) = report.problems.first() {
         let mut known = Reason::ALL.into_iter().map(Reason::name);
         let reason = known.find(|known| *known == problem.reason);
-        return Some(Because::new(
+        return Some(ConditionReason::new(
             reason.unwrap_or("ArchiverFailing"),
-            clause(&problem.message),
+            normalize_message(&problem.message),
         ));
     }
     (Some(&report.cluster_id) != facts.cluster_id.as_ref()).then(|| {
-        Because::new(
+        ConditionReason::new(
             "AwaitingBase",
             "the archiver has not reached the restored cluster yet",
         )

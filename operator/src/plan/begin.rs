@@ -10,9 +10,9 @@ use sha2::{Digest, Sha256};
 use crate::{names::REPLACE, observe::MemberSeen};
 
 use super::{
-    Because, Facts, Step, Verdict, hex,
+    ConditionReason, Facts, Step, Verdict, hex,
     leave::is_cordoned,
-    operation::after,
+    operation::saturating_add,
     repair::{flags_location, gets_freed_node, how_to_cancel},
     roll::{blocks_operator, pod_creation_failure},
     storage::{Claim, sizes_too_small},
@@ -77,9 +77,10 @@ pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
 /// deletion.
 fn recreate_pending_volume(facts: &Facts<'_>, member: i64, seen: &MemberSeen) -> Option<Step> {
     let volume = seen.volume.as_ref()?;
-    let held = seen.bootstrap_record()?.action == Action::Hold && facts.listed(member).is_none();
+    let held =
+        seen.bootstrap_record()?.action == Action::Hold && facts.list_entry(member).is_none();
     let is_outdated = |claim: &Claim<'_>| held && claim.needs_recreation();
-    let claim = Claim::all(facts, member, volume).find(is_outdated)?;
+    let claim = Claim::of_member(facts, member, volume).find(is_outdated)?;
     Some(match &seen.set {
         Some(set) if set.deleting => Step::Wait,
         Some(set) => Step::DeleteSet {
@@ -87,7 +88,7 @@ fn recreate_pending_volume(facts: &Facts<'_>, member: i64, seen: &MemberSeen) ->
             set: set.target.clone(),
         },
         None if claim.volume.deleting => Step::Wait,
-        None => claim.deletion(),
+        None => claim.delete_step(),
     })
 }
 
@@ -161,7 +162,7 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
 fn scheduling_failure<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a str> {
     let pod = facts.seen.members.get(&number)?.pod.as_ref();
     let pod = pod.filter(|pod| !pod.deleting && pod.node.is_none())?;
-    let late = after(pod.since?, SCHEDULING_TIMEOUT) <= facts.seen.now;
+    let late = saturating_add(pod.since?, SCHEDULING_TIMEOUT) <= facts.seen.now;
     pod.trouble.as_deref().filter(|_| late)
 }
 
@@ -172,7 +173,7 @@ pub(super) fn is_blocked_by_anti_affinity(facts: &Facts<'_>, number: i64) -> boo
 
 /// Reports a drain that would wait for ever: a member on a cordoned node cannot be evicted while another member is not
 /// ready. That other member may itself be waiting for the cordoned node.
-pub(super) fn blocked_drain(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn blocked_drain(facts: &Facts<'_>) -> Option<ConditionReason> {
     let (seen, names) = (facts.seen, &facts.seen.names);
     let is_ready = |seen: &MemberSeen| {
         let pod = seen.pod.as_ref();
@@ -190,7 +191,7 @@ pub(super) fn blocked_drain(facts: &Facts<'_>) -> Option<Because> {
         let down = facts
             .last_status(*number)
             .and_then(|last| last.down_since.as_ref());
-        down.is_some_and(|down| after(down.0, SCHEDULING_TIMEOUT) <= seen.now)
+        down.is_some_and(|down| saturating_add(down.0, SCHEDULING_TIMEOUT) <= seen.now)
     };
     let missing = facts.voter_numbers().find(is_late)?;
     let (member, missing) = (names.member(*number), names.member(missing));
@@ -202,11 +203,11 @@ pub(super) fn blocked_drain(facts: &Facts<'_>) -> Option<Because> {
         names.namespace,
         names.cluster,
     );
-    Some(Because::new("DrainBlocked", message))
+    Some(ConditionReason::new("DrainBlocked", message))
 }
 
 /// Reports an unschedulable pod. Only its own member waits for it, so no other rule would report it.
-pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut waiting = facts.seen.members.keys().filter_map(|number| {
         let trouble = scheduling_failure(facts, *number)?;
         (!gets_freed_node(facts, *number)).then_some((*number, trouble))
@@ -224,7 +225,7 @@ pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<Because> {
              a required anti-affinity: add a node, or set spec.pod.antiAffinity to Preferred and remove required terms \
              from spec.pod.affinity. The operator does the rest"
         );
-        return Some(Because::new("PodUnschedulable", message));
+        return Some(ConditionReason::new("PodUnschedulable", message));
     }
     // If another member were restarted, this pod could take its node.
     let rest = if facts.seen.list.is_some() && !facts.is_voter(number) {
@@ -238,12 +239,12 @@ pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<Because> {
         "the pod of member {member} is {trouble}. Free resources for it, or correct spec.pod or spec.storage; \
          {rest}"
     );
-    Some(Because::new("PodUnschedulable", message))
+    Some(ConditionReason::new("PodUnschedulable", message))
 }
 
 /// Reports a pod that is scheduled but does not run, for example because its image cannot be pulled. It skips members
 /// that the operator repairs itself: those whose server refused to start or whose node is unreachable.
-pub(super) fn pod_not_running(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn pod_not_running(facts: &Facts<'_>) -> Option<ConditionReason> {
     let members = facts.seen.members.iter();
     let mut waiting = members.filter_map(|(number, seen)| {
         let pod = seen
@@ -252,7 +253,7 @@ pub(super) fn pod_not_running(facts: &Facts<'_>) -> Option<Because> {
             .filter(|pod| !pod.deleting && !pod.ready)?;
         let trouble = pod.trouble.as_ref().filter(|_| pod.node.is_some())?;
         let helped = pod.refused.is_some() || facts.unreachable_reason(*number).is_some();
-        let late = after(pod.since?, START_TIMEOUT) <= facts.seen.now;
+        let late = saturating_add(pod.since?, START_TIMEOUT) <= facts.seen.now;
         (late && !helped).then_some((*number, trouble))
     });
     let (number, trouble) = waiting.next()?;
@@ -261,11 +262,11 @@ pub(super) fn pod_not_running(facts: &Facts<'_>) -> Option<Because> {
          continues",
         facts.seen.names.member(number)
     );
-    Some(Because::new("PodNotRunning", message))
+    Some(ConditionReason::new("PodNotRunning", message))
 }
 
 /// Reports a member that is ready but does not respond to the operator.
-pub(super) fn unresponsive_member(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn unresponsive_member(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut members = facts.seen.members.iter();
     let (number, _) = members.find(|(number, seen)| blocks_operator(facts, **number, seen))?;
     let own = if facts.seen.spec.etcd.extra_args.is_empty() {
@@ -278,16 +279,16 @@ pub(super) fn unresponsive_member(facts: &Facts<'_>) -> Option<Because> {
          NetworkPolicy that selects the pod{own}",
         facts.seen.names.member(*number)
     );
-    Some(Because::new("MemberOutOfReach", message))
+    Some(ConditionReason::new("MemberOutOfReach", message))
 }
 
 /// Reports a member for which Kubernetes creates no pod.
-pub(super) fn missing_pod(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn missing_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut members = facts.seen.members.iter();
     let (number, why) = members
         .find_map(|(number, seen)| Some((*number, pod_creation_failure(facts, *number, seen)?)))?;
     let message = format!("member {}: {why}", facts.seen.names.member(number));
-    Some(Because::new("PodNotMade", message))
+    Some(ConditionReason::new("PodNotMade", message))
 }
 
 /// Refuses to rewrite a record for another PVC than it was written for: the first PVC may hold data that the second
@@ -314,7 +315,7 @@ fn initial_cluster(facts: &Facts<'_>) -> String {
     let mut members: Vec<String> = Vec::new();
     for member in facts.voters.iter().chain(&facts.learners) {
         let ours = facts
-            .number(member)
+            .member_number(member)
             .map(|number| facts.seen.names.member(number));
         let name = if member.name.is_empty() {
             ours.unwrap_or_else(|| hex(member.id))

@@ -23,14 +23,14 @@ use crate::{
     names::{CLIENTS_TRUST, Names},
     observe::MemberSeen,
     pki::{
-        Authority, Certificate, MemberCertificates, Shown, Side, Step, TlsMode, Trust,
-        given::ExternalCertificates, hosts,
+        Authority, Certificate, MemberCertificates, PresentedCertificates, Side, Step, TlsMode,
+        Trust, external::ExternalCertificates, subject_alt_names,
     },
 };
 
 use self::rotation::{ClientsWait, active_clients_wait, is_held_for_clients, rotate};
 
-use super::{Because, Facts, later::is_deferred, operation::after, tls};
+use super::{ConditionReason, Facts, deferred::is_deferred, operation::saturating_add, tls};
 
 /// The maximum number of old CAs that are trusted beside the signing one. At this number a further rotation waits.
 const MAX_OLD: usize = 3;
@@ -44,7 +44,7 @@ pub(super) fn next_certificate_step(facts: &Facts<'_>) -> Option<Step> {
 
 /// All steps that are due for certificates, including deferred ones. Prerequisites come first.
 pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let checks: &[Check] = if facts.seen.names.cover().has_certificates() {
+    let checks: &[Check] = if facts.seen.names.tls_mode().has_certificates() {
         &[
             create_ca,
             publish_bundle,
@@ -78,7 +78,7 @@ fn first_not_deferred(facts: &Facts<'_>, steps: impl Iterator<Item = Step>) -> O
 
 /// Deletes Secrets, and the CA bundle, that are no longer used.
 pub(super) fn delete_unused(facts: &Facts<'_>) -> Option<Step> {
-    if facts.seen.names.cover().has_certificates() {
+    if facts.seen.names.tls_mode().has_certificates() {
         delete_superseded(facts)
     } else {
         delete_all(facts)
@@ -88,7 +88,7 @@ pub(super) fn delete_unused(facts: &Facts<'_>) -> Option<Step> {
 /// The next step while reconciliation is suspended. Certificates are still renewed, because they would expire, and the
 /// CA bundle is kept up to date. Members reload both without a restart.
 pub(super) fn renew_certificates(facts: &Facts<'_>) -> Option<Step> {
-    if !facts.seen.names.cover().has_certificates() {
+    if !facts.seen.names.tls_mode().has_certificates() {
         return None;
     }
     let checks: [Check; 6] = [
@@ -141,7 +141,7 @@ fn has_external_issuers(facts: &Facts<'_>, side: Side, authority: &Authority) ->
     let pki = &facts.seen.pki;
     let published = pki.trust.as_ref().map(|trust| trust.of(side));
     let mut external = Certificate::read(published.unwrap_or_default());
-    external.retain(|certificate| !authority.trusted().contains(&certificate));
+    external.retain(|certificate| !authority.trusted_cas().contains(&certificate));
     let leaves = pki.members.values();
     let mut issuers = leaves
         .filter_map(|leaves| leaves.issuers.get(&side))
@@ -264,7 +264,7 @@ fn renewal_urgency(facts: &Facts<'_>, number: i64, leaves: &MemberCertificates) 
         let age = || {
             if own.urgent_renewal() <= seen.now || own.is_early(seen.now) {
                 Some(Urgency::Now)
-            } else if own.renewal() <= seen.now {
+            } else if own.renewal_time() <= seen.now {
                 Some(Urgency::Soon)
             } else {
                 None
@@ -284,7 +284,7 @@ fn renewal_urgency(facts: &Facts<'_>, number: i64, leaves: &MemberCertificates) 
             return None;
         }
         let fits = own.issuer == issuer.name
-            && own.hosts == hosts(&seen.names, number, side, domain, more);
+            && own.hosts == subject_alt_names(&seen.names, number, side, domain, more);
         age().or((!fits).then_some(Urgency::Soon))
     };
     Side::ALL.into_iter().filter_map(one).max()
@@ -315,7 +315,7 @@ fn members_with_running_pod(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
     running.map(|(number, _)| *number)
 }
 
-fn loaded_files<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a Shown> {
+fn loaded_files<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a PresentedCertificates> {
     facts.seen.pki.pods.get(&number)?.shown.as_ref()
 }
 
@@ -323,7 +323,7 @@ fn loaded_files<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a Shown> {
 fn member_awaiting_reload(facts: &Facts<'_>) -> Option<i64> {
     let other = |number: &i64| {
         let shown = loaded_files(facts, *number);
-        shown.is_some() && shown != facts.seen.pki.expected(*number).as_ref()
+        shown.is_some() && shown != facts.seen.pki.expected_certificates(*number).as_ref()
     };
     members_with_running_pod(facts).find(other)
 }
@@ -332,7 +332,7 @@ fn member_awaiting_reload(facts: &Facts<'_>) -> Option<i64> {
 fn track_reload(facts: &Facts<'_>) -> Option<Step> {
     members_with_running_pod(facts).find_map(|member| {
         let pki = &facts.seen.pki;
-        let (pod, expected) = (pki.pods.get(&member)?, pki.expected(member)?);
+        let (pod, expected) = (pki.pods.get(&member)?, pki.expected_certificates(member)?);
         let is_loaded = pod.shown.as_ref()? == &expected;
         let shown = expected.to_string();
         let uid = facts.seen.members.get(&member)?.pod.as_ref()?;
@@ -381,7 +381,7 @@ fn write_client_secret(facts: &Facts<'_>) -> Option<Step> {
     });
     let renew = successor.or(signer).is_some_and(|signer| {
         own.is_none_or(|own| {
-            own.issuer != signer.name || own.renewal() <= seen.now || own.is_early(seen.now)
+            own.issuer != signer.name || own.renewal_time() <= seen.now || own.is_early(seen.now)
         })
     });
     // Older operators did not record since when the Secret has its CA bundle.
@@ -407,7 +407,7 @@ fn save_operator_certificate(facts: &Facts<'_>) -> Option<Step> {
 /// The archiver's client certificate, for as long as the cluster has backups and TLS.
 fn certify_archiver(facts: &Facts<'_>) -> Option<Step> {
     let (seen, pki) = (facts.seen, &facts.seen.pki);
-    if seen.spec.backup.is_none() || !seen.names.cover().has_certificates() {
+    if seen.spec.backup.is_none() || !seen.names.tls_mode().has_certificates() {
         let (secret, _) = pki.archiver.clone().filter(|_| !seen.spec.paused)?;
         return Some(Step::Discard {
             name: seen.names.archiver_secret(),
@@ -419,7 +419,9 @@ fn certify_archiver(facts: &Facts<'_>) -> Option<Step> {
         Some(signer) => {
             let own = own.and_then(|own| Certificate::read(&own.certificates).into_iter().next());
             own.is_some_and(|own| {
-                own.issuer == signer.name && seen.now < own.renewal() && !own.is_early(seen.now)
+                own.issuer == signer.name
+                    && seen.now < own.renewal_time()
+                    && !own.is_early(seen.now)
             })
         }
         None => own == Some(pki.caller.as_ref()?.pair.as_ref()?),
@@ -446,7 +448,7 @@ fn grace_period(facts: &Facts<'_>, side: Side) -> Duration {
 
 /// Whether the grace period is over for a CA that was replaced at `since`.
 fn is_grace_over(facts: &Facts<'_>, side: Side, since: Timestamp) -> bool {
-    after(since, grace_period(facts, side)) <= facts.seen.now
+    saturating_add(since, grace_period(facts, side)) <= facts.seen.now
 }
 
 /// Whether `test` holds for all members in etcd's member list, and for all other running ones, which may join soon.
@@ -456,7 +458,7 @@ fn all_members(facts: &Facts<'_>, test: impl Fn(i64) -> bool) -> bool {
         .voters
         .iter()
         .chain(&facts.learners)
-        .map(|member| facts.number(member));
+        .map(|member| facts.member_number(member));
     facts.seen.list.is_some()
         && listed.all(|number| number.is_some_and(&test))
         && members_with_running_pod(facts).all(&test)
@@ -519,7 +521,7 @@ fn delete_superseded(facts: &Facts<'_>) -> Option<Step> {
         .filter(|(number, _)| {
             let seen = facts.seen.members.get(number);
             let pod = seen.is_some_and(|seen| seen.pod.is_some());
-            !pod && !facts.has_objects(**number) && facts.listed(**number).is_none()
+            !pod && !facts.has_objects(**number) && facts.list_entry(**number).is_none()
         })
         .map(|(number, leaves)| (names.certificates(*number), &leaves.target));
     let replaced = pki
@@ -591,22 +593,22 @@ pub(super) fn tls_modes(names: &Names, seen: &MemberSeen) -> impl Iterator<Item 
 /// Whether all members have loaded their current certificates and CA bundle, and so trust each other.
 pub(super) fn have_all_reloaded(facts: &Facts<'_>) -> bool {
     all_members(facts, |number| {
-        let expected = facts.seen.pki.expected(number);
+        let expected = facts.seen.pki.expected_certificates(number);
         expected.is_some() && loaded_files(facts, number) == expected.as_ref()
     })
 }
 
 /// Whether a member has yet to load new files. No watch reports that, so the operator must poll.
 pub(super) fn is_reload_pending(facts: &Facts<'_>) -> bool {
-    facts.seen.names.cover().has_certificates() && member_awaiting_reload(facts).is_some()
+    facts.seen.names.tls_mode().has_certificates() && member_awaiting_reload(facts).is_some()
 }
 
 /// Computes `status.tls`.
 pub(super) fn status(facts: &Facts<'_>) -> TlsStatus {
     let seen = facts.seen;
-    let (enabled, change) = (seen.names.secure, tls::stage(facts));
+    let (enabled, change) = (seen.names.secure, tls::current_stage(facts));
     let clients_said = tls::stale_confirmation(facts);
-    if !seen.names.cover().has_certificates() {
+    if !seen.names.tls_mode().has_certificates() {
         return TlsStatus {
             enabled,
             change,
@@ -675,7 +677,7 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
 }
 
 /// Reports members whose host names an external certificate does not cover.
-fn uncovered_members(facts: &Facts<'_>) -> Option<Because> {
+fn uncovered_members(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut given = facts.seen.pki.given.values();
     let given = given.find(|given| !given.unnamed.is_empty())?;
     let hosts = given
@@ -688,12 +690,12 @@ fn uncovered_members(facts: &Facts<'_>) -> Option<Because> {
         given.secret,
         hosts.collect::<Vec<String>>().join(", ")
     );
-    Some(Because::new("SANMismatch", message))
+    Some(ConditionReason::new("SANMismatch", message))
 }
 
 /// Reports names in `extraSANs` that the external certificate does not cover. Members still use it, because other
 /// clients connect by the names that it has.
-fn uncovered_sans(facts: &Facts<'_>) -> Option<Because> {
+fn uncovered_sans(facts: &Facts<'_>) -> Option<ConditionReason> {
     let given = facts.seen.pki.given.get(&Side::Client)?;
     let own = given.certificate()?;
     let more = facts.seen.spec.tls.client.extra_sans.iter();
@@ -707,15 +709,15 @@ fn uncovered_sans(facts: &Facts<'_>) -> Option<Because> {
         given.secret,
         missing.join(", ")
     );
-    (!missing.is_empty()).then(|| Because::new("SANMismatch", message))
+    (!missing.is_empty()).then(|| ConditionReason::new("SANMismatch", message))
 }
 
 /// The condition TLSReady: whether certificates are valid and in use.
-pub fn condition(facts: &Facts<'_>) -> (bool, Because) {
+pub fn condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
     let seen = facts.seen;
-    if !seen.names.cover().has_certificates() {
+    if !seen.names.tls_mode().has_certificates() {
         let message = "TLS is disabled, by spec.tls.enabled or since the cluster was created";
-        let plain = || (true, Because::new("TLSDisabled", message));
+        let plain = || (true, ConditionReason::new("TLSDisabled", message));
         return tls::progress(facts).map_or_else(plain, |because| (false, because));
     }
     let wrong = seen
@@ -728,7 +730,7 @@ pub fn condition(facts: &Facts<'_>) -> (bool, Because) {
             "the certificates that spec.tls names cannot be used: {message}. Members keep their current certificates, \
              and no member is added"
         );
-        return (false, Because::new(reason, message));
+        return (false, ConditionReason::new(reason, message));
     }
     if let Some(because) = uncovered_members(facts).or_else(|| uncovered_sans(facts)) {
         return (false, because);
@@ -746,12 +748,12 @@ pub fn condition(facts: &Facts<'_>) -> (bool, Because) {
             side.name(),
             seen.names.authority(side)
         );
-        return (false, Because::new("CAKeyLost", message));
+        return (false, ConditionReason::new("CAKeyLost", message));
     }
     if let Some(number) = member_awaiting_reload(facts) {
         let member = seen.names.member(number);
         let message = format!("waiting until member {member} uses its new certificates");
-        return (false, Because::new("MembersReload", message));
+        return (false, ConditionReason::new("MembersReload", message));
     }
     if let Some(because) = tls::progress(facts) {
         return (false, because);
@@ -774,11 +776,11 @@ pub fn condition(facts: &Facts<'_>) -> (bool, Because) {
                     side.name()
                 ),
             };
-            (true, Because::new("CARotation", message))
+            (true, ConditionReason::new("CARotation", message))
         }
         None => {
             let message = "all members use their current certificates";
-            (true, Because::new("CertificatesInUse", message))
+            (true, ConditionReason::new("CertificatesInUse", message))
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::{names::DEFRAGMENT, observe::MemberSeen, report, schedule::Schedule};
 use super::{
     Facts, Step, Verdict,
     leave::transfer_leadership,
-    operation::{after, new_operation, run_operation},
+    operation::{new_operation, run_operation, saturating_add},
 };
 
 /// A scheduled run is skipped if it cannot begin within this time: one that is meant for the night must not run at
@@ -106,7 +106,7 @@ pub(super) fn is_needed(
 fn next_member(facts: &Facts<'_>, state: &DefragStatus) -> Option<i64> {
     let run = state.run.as_ref()?;
     let now = facts.seen.now;
-    let is_on = run.started_at.0 <= now && now < after(run.started_at.0, MAX_RUN_TIME);
+    let is_on = run.started_at.0 <= now && now < saturating_add(run.started_at.0, MAX_RUN_TIME);
     if !is_on || !report::all_ready(facts) {
         return None;
     }
@@ -133,7 +133,7 @@ fn finish_run(facts: &Facts<'_>, state: &mut DefragStatus) {
     let now = facts.seen.now;
     let left = remaining_members(facts, run);
     let done = left.is_empty() && report::all_ready(facts);
-    if !done && now < after(run.started_at.0, MAX_RUN_TIME) {
+    if !done && now < saturating_add(run.started_at.0, MAX_RUN_TIME) {
         return;
     }
     let names: Vec<String> = left
@@ -167,8 +167,8 @@ fn record_run(state: &mut DefragStatus, ended: DefragRun) {
 
 fn largest_db_size(facts: &Facts<'_>) -> Option<String> {
     let voters = facts.voter_numbers();
-    let sizes = voters.filter_map(|voter| Some(facts.answer(voter)?.db_size));
-    sizes.max().map(quantity::rounded)
+    let sizes = voters.filter_map(|voter| Some(facts.status_of(voter)?.db_size));
+    sizes.max().map(quantity::format_rounded)
 }
 
 /// Updates the time of the next scheduled run. A run that is too late is skipped.
@@ -187,11 +187,11 @@ fn follow_schedule(facts: &Facts<'_>, state: &mut DefragStatus) -> Result<(), St
         .map(|next| next.0)
         .filter(|_| state.schedule.as_ref() == Some(&own));
     let come = next.filter(|next| *next <= now);
-    if come.is_some_and(|come| now <= after(come, MAX_START_DELAY)) {
+    if come.is_some_and(|come| now <= saturating_add(come, MAX_START_DELAY)) {
         return Ok(());
     }
     // Recompute it even if it is set: a clock that was ahead may have put it far into the future.
-    let following = Schedule::read(cron, zone).map(|schedule| schedule.after(now));
+    let following = Schedule::read(cron, zone).map(|schedule| schedule.next_after(now));
     state.schedule = following.is_ok().then_some(own);
     state.next_run_time = following.clone().ok().flatten().map(Time);
     if let Some(missed) = come {
@@ -235,7 +235,7 @@ fn due_cause(facts: &Facts<'_>, state: &mut DefragStatus) -> Option<DefragCause>
         .filter_map(|run| run.ended_at.as_ref())
         .map(|ended| ended.0)
         .max();
-    let rested = last.is_none_or(|last| after(last, MIN_RULE_INTERVAL) <= now);
+    let rested = last.is_none_or(|last| saturating_add(last, MIN_RULE_INTERVAL) <= now);
     let mut voters = facts
         .voter_numbers()
         .filter(|number| matches_rule(facts, *number));
@@ -251,7 +251,7 @@ fn matches_rule(facts: &Facts<'_>, number: i64) -> bool {
         .defrag
         .as_ref()
         .and_then(|defrag: &Defrag| defrag.rule.as_ref());
-    let (Some(rule), Some(answer)) = (rule, facts.answer(number)) else {
+    let (Some(rule), Some(answer)) = (rule, facts.status_of(number)) else {
         return false;
     };
     let free = answer.db_size.saturating_sub(answer.db_in_use);

@@ -17,7 +17,7 @@ use crate::{
     observe::{DATA_LOST, MemberSeen, Observed},
 };
 
-use super::{grow::running_pod, hex, operation::after};
+use super::{grow::running_pod, hex, operation::saturating_add};
 
 /// The smallest majority.
 pub fn quorum(members: usize) -> usize {
@@ -58,7 +58,7 @@ impl<'a> Facts<'a> {
     }
 
     /// The number of an etcd member, if the operator manages it.
-    pub fn number(&self, member: &Member) -> Option<i64> {
+    pub fn member_number(&self, member: &Member) -> Option<i64> {
         self.numbers.get(&member.id).copied()
     }
 
@@ -71,26 +71,28 @@ impl<'a> Facts<'a> {
     }
 
     /// A member's entry in etcd's member list.
-    pub fn listed(&self, number: i64) -> Option<&'a Member> {
+    pub fn list_entry(&self, number: i64) -> Option<&'a Member> {
         let all = self.voters.iter().chain(&self.learners);
         all.copied()
-            .find(|member| self.number(member) == Some(number))
+            .find(|member| self.member_number(member) == Some(number))
     }
 
     /// The numbers of the voters that the operator manages.
     pub fn voter_numbers(&self) -> impl Iterator<Item = i64> {
-        self.voters.iter().filter_map(|voter| self.number(voter))
+        self.voters
+            .iter()
+            .filter_map(|voter| self.member_number(voter))
     }
 
     /// The numbers of all managed members in etcd's member list, learners last.
     pub fn listed_numbers(&self) -> impl Iterator<Item = i64> {
         let all = self.voters.iter().chain(&self.learners);
-        all.filter_map(|member| self.number(member))
+        all.filter_map(|member| self.member_number(member))
     }
 
     /// Whether a member has ever started in the cluster: etcd's member list has its name.
     pub fn has_started(&self, number: i64) -> bool {
-        self.listed(number)
+        self.list_entry(number)
             .is_some_and(|member| !member.name.is_empty())
     }
 
@@ -106,7 +108,7 @@ impl<'a> Facts<'a> {
             .get(&number)
             .and_then(|seen| seen.set.as_ref());
         let answer = self
-            .answer(number)
+            .status_of(number)
             .filter(|_| set.is_none_or(|set| !set.stopped));
         answer.is_some_and(|answer| {
             let alarm = |error: &String| error.contains(ALARM);
@@ -127,10 +129,10 @@ impl<'a> Facts<'a> {
         }
         // Hashes were compared when its replacement began, and hashing takes long.
         let operation = self.seen.status.operation.as_ref();
-        if operation.and_then(Operation::lost) == Some(number) {
+        if operation.and_then(Operation::lost_member) == Some(number) {
             return true;
         }
-        let named = self.listed(number).is_some_and(|member| {
+        let named = self.list_entry(number).is_some_and(|member| {
             let kind = AlarmKind::Corrupt;
             let member = member.id;
             self.seen.alarms.contains(&Alarm { kind, member })
@@ -160,8 +162,8 @@ impl<'a> Facts<'a> {
     }
 
     /// Whether a member responds at all, even if only with an authentication error.
-    pub fn responds(&self, number: i64) -> bool {
-        self.answer(number).is_some() || self.refuses_operator(number)
+    pub fn is_responding(&self, number: i64) -> bool {
+        self.status_of(number).is_some() || self.refuses_operator(number)
     }
 
     /// Whether a member rejects the operator: authentication is enabled, and no certificate names the operator's user.
@@ -177,7 +179,7 @@ impl<'a> Facts<'a> {
     /// Members in etcd's member list that the operator did not add. Their health is unknown.
     pub fn unknown_members(&self) -> impl Iterator<Item = &'a Member> {
         let all = self.voters.iter().chain(&self.learners).copied();
-        all.filter(|member| self.number(member).is_none())
+        all.filter(|member| self.member_number(member).is_none())
     }
 
     /// Whether there are more managed voters than `spec.replicas`. Unknown members never cause a scale-in.
@@ -238,7 +240,8 @@ impl<'a> Facts<'a> {
 
     /// Whether a member is a voter in etcd's member list.
     pub fn is_voter(&self, number: i64) -> bool {
-        self.listed(number).is_some_and(|member| !member.learner)
+        self.list_entry(number)
+            .is_some_and(|member| !member.learner)
     }
 
     /// A member's entry in the last written status.
@@ -265,7 +268,7 @@ impl<'a> Facts<'a> {
     }
 
     /// A member's response to the status request.
-    pub(super) fn answer(&self, number: i64) -> Option<&'a StatusReport> {
+    pub(super) fn status_of(&self, number: i64) -> Option<&'a StatusReport> {
         let seen = self.seen.members.get(&number)?;
         seen.answer.as_ref()?.as_ref().ok()
     }
@@ -273,7 +276,7 @@ impl<'a> Facts<'a> {
     /// Whether a member reports another cluster ID than the known one.
     pub fn is_foreign(&self, number: i64) -> bool {
         let said = self
-            .answer(number)
+            .status_of(number)
             .map(|answer| answer.cluster_id)
             .filter(|id| *id != 0)
             .map(hex);
@@ -282,8 +285,8 @@ impl<'a> Facts<'a> {
 
     /// Whether a member reports itself as the leader.
     pub fn is_leader(&self, number: i64) -> bool {
-        let own = self.listed(number).map(|member| member.id);
-        own.is_some() && self.answer(number).map(|answer| answer.leader) == own
+        let own = self.list_entry(number).map(|member| member.id);
+        own.is_some() && self.status_of(number).map(|answer| answer.leader) == own
     }
 
     /// Whether a learner is healthy and has nearly all of the voters' log.
@@ -294,9 +297,9 @@ impl<'a> Facts<'a> {
     /// Whether a member's raft index is at least 90% of the voters' highest, which is etcd's criterion for promotion.
     pub fn has_recent_log(&self, number: i64) -> bool {
         let voters = self.voter_numbers();
-        let indexes = voters.filter_map(|voter| Some(self.answer(voter)?.raft_index));
+        let indexes = voters.filter_map(|voter| Some(self.status_of(voter)?.raft_index));
         let leader = u128::from(indexes.max().unwrap_or_default());
-        let own = self.answer(number).map(|answer| answer.raft_index);
+        let own = self.status_of(number).map(|answer| answer.raft_index);
         own.is_some_and(|own| u128::from(own) * 10 >= leader * 9)
     }
 
@@ -334,7 +337,8 @@ impl<'a> Facts<'a> {
 
     /// Whether the certificates that a member's pod mounts exist, or it needs none.
     pub fn has_certificates(&self, number: i64) -> bool {
-        !self.seen.names.cover().has_certificates() || self.seen.pki.members.contains_key(&number)
+        !self.seen.names.tls_mode().has_certificates()
+            || self.seen.pki.members.contains_key(&number)
     }
 
     /// Whether a member has a StatefulSet, a bootstrap record or a PVC. A terminating pod alone does not count.
@@ -357,7 +361,7 @@ impl<'a> Facts<'a> {
         self.seen.list.is_some()
             && self.cluster_id.is_some()
             && (has_joined || is_retired)
-            && self.listed(number).is_none()
+            && self.list_entry(number).is_none()
     }
 
     /// Members whose bootstrap record says `force-new`. It says so while any object of a discarded member is left.
@@ -376,7 +380,7 @@ impl<'a> Facts<'a> {
         let learners = self
             .learners
             .iter()
-            .filter_map(|learner| self.number(learner));
+            .filter_map(|learner| self.member_number(learner));
         let known = self.seen.members.keys().copied();
         let all: BTreeSet<i64> = known
             .filter(|number| self.has_objects(*number))
@@ -430,7 +434,7 @@ impl<'a> Facts<'a> {
     /// A message if a member's pod still exists `patience` after it should have terminated.
     pub fn stuck_terminating(&self, number: i64, patience: Duration) -> Option<String> {
         let pod = self.seen.members.get(&number)?.pod.as_ref()?;
-        let late = after(pod.ends_at?, patience) < self.seen.now;
+        let late = saturating_add(pod.ends_at?, patience) < self.seen.now;
         let member = self.seen.names.member(number);
         late.then(|| format!("the pod of member {member} does not terminate"))
     }
@@ -440,7 +444,7 @@ impl<'a> Facts<'a> {
     fn stuck_attaching(&self, number: i64) -> Option<String> {
         let pod = self.seen.members.get(&number)?.pod.as_ref()?;
         let patience = duration::of(&self.seen.spec.repair.unreachable_timeout)?;
-        let over = after(pod.unprepared?, patience) <= self.seen.now;
+        let over = saturating_add(pod.unprepared?, patience) <= self.seen.now;
         let member = self.seen.names.member(number);
         over.then(|| format!("the volume of member {member} cannot be attached to its node"))
     }
@@ -449,7 +453,7 @@ impl<'a> Facts<'a> {
     pub fn has_lost_data(&self, number: i64) -> bool {
         let Some(seen) = self.seen.members.get(&number) else {
             // It is in etcd's member list, but has no Kubernetes objects left.
-            return self.listed(number).is_some();
+            return self.list_entry(number).is_some();
         };
         let began = seen
             .bootstrap_record()

@@ -16,7 +16,7 @@ use crate::{
 use super::{
     Facts, Step, Verdict,
     begin::{create_objects, join_record, refuse_replaced_volume},
-    operation::{after, backoff_end, is_backoff_over, new_operation, run_operation},
+    operation::{backoff_end, is_backoff_over, new_operation, run_operation, saturating_add},
 };
 
 /// How long the first of two joining members waits for the second one's pod. A joining member must know all others, so
@@ -26,7 +26,7 @@ const PARTNER_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
 /// The next step for the joining members; `None` when all are voters.
 pub(super) fn join_members(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let mut waiting = None;
-    for number in operation.joining() {
+    for number in operation.joining_members() {
         let Some(verdict) = join_one(facts, operation, number) else {
             continue;
         };
@@ -67,9 +67,9 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     let Some(pod) = running_pod(seen) else {
         return working(Step::Wait, "waiting for its pod");
     };
-    let partner = operation.joining().find(|other| *other != number);
+    let partner = operation.joining_members().find(|other| *other != number);
     let partner = partner.filter(|partner| !facts.is_voter(*partner));
-    let Some(listed) = facts.listed(number) else {
+    let Some(listed) = facts.list_entry(number) else {
         let alone = partner.is_some_and(|partner| is_partner_awaited(facts, operation, partner));
         let free = facts.learners.len() < MAX_LEARNERS && others_ok;
         return match (alone, free) {
@@ -121,7 +121,7 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     }
     let comes_too = partner.is_some_and(|partner| {
         let seen = facts.seen.members.get(&partner);
-        facts.listed(partner).is_none() && seen.and_then(running_pod).is_some()
+        facts.list_entry(partner).is_none() && seen.and_then(running_pod).is_some()
     });
     if comes_too {
         return working(
@@ -147,7 +147,7 @@ pub(super) fn running_pod(seen: &MemberSeen) -> Option<&PodSeen> {
 /// Whether the operation still waits for the partner's pod.
 fn is_partner_awaited(facts: &Facts<'_>, operation: &Operation, partner: i64) -> bool {
     let seen = facts.seen.members.get(&partner);
-    let until = after(operation.started_at.0, PARTNER_TIMEOUT.unsigned_abs());
+    let until = saturating_add(operation.started_at.0, PARTNER_TIMEOUT.unsigned_abs());
     seen.and_then(running_pod).is_none() && facts.seen.now < until
 }
 

@@ -12,8 +12,8 @@ use crds::{
 use crate::observe::{FOREIGN_DATA, MemberSeen, NodeSeen, Volume};
 
 use super::{
-    Facts, Step, Verdict, hex, later,
-    operation::{after, new_operation, run_operation},
+    Facts, Step, Verdict, deferred, hex,
+    operation::{new_operation, run_operation, saturating_add},
     restore::RETIRED_BY_RESTORE,
 };
 
@@ -39,7 +39,7 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
     }
     let nothing = MemberSeen::default();
     let seen = facts.seen.members.get(&number).unwrap_or(&nothing);
-    if let Some(listed) = facts.listed(number) {
+    if let Some(listed) = facts.list_entry(number) {
         if facts.is_voter(number) && !facts.can_spare(number) {
             let message = "waiting until enough other members are healthy to remove it";
             return working(Step::Wait, message);
@@ -103,7 +103,10 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
 /// The member that the operation in progress removes.
 pub fn leaving_member(status: &EtcdClusterStatus) -> Option<i64> {
     let operation = status.operation.as_ref()?;
-    operation.r#type.removes().then_some(operation.member)
+    operation
+        .r#type
+        .removes_member()
+        .then_some(operation.member)
 }
 
 /// Members whose pods are about to terminate permanently. New pods may be scheduled on their nodes.
@@ -170,16 +173,17 @@ fn transfer_to_best(
     candidates: impl Iterator<Item = (i64, u64)>,
 ) -> Option<Step> {
     let mut candidates: Vec<(i64, u64)> = candidates.collect();
-    candidates.sort_by_key(|(other, _)| (is_cordoned(facts, *other), lag(facts, *other)));
+    candidates
+        .sort_by_key(|(other, _)| (is_cordoned(facts, *other), transferee_rank(facts, *other)));
     let leader = seen.pod.as_ref()?.ip.as_ref()?;
     let transfer = |(_, to): &(i64, u64)| Step::MoveLeader {
         member,
         leader: leader.clone(),
         to: *to,
     };
-    let failed = later::failure_count(facts, &transfer(candidates.first()?)) % candidates.len();
+    let failed = deferred::failure_count(facts, &transfer(candidates.first()?)) % candidates.len();
     let step = candidates.get(failed).map(transfer);
-    step.filter(|step| !later::is_deferred(facts, &step.key()))
+    step.filter(|step| !deferred::is_deferred(facts, &step.key()))
 }
 
 /// The other healthy voters, which can become leader, with their etcd member IDs.
@@ -187,13 +191,13 @@ fn transferees(facts: &Facts<'_>, number: i64) -> impl Iterator<Item = (i64, u64
     let voters = facts
         .voters
         .iter()
-        .filter_map(|voter| Some((facts.number(voter)?, voter.id)));
+        .filter_map(|voter| Some((facts.member_number(voter)?, voter.id)));
     voters.filter(move |(other, _)| *other != number && facts.is_healthy(*other))
 }
 
 /// The sort key of transferees. The one with the longest log becomes leader soonest, and writes are blocked until then.
-fn lag(facts: &Facts<'_>, number: i64) -> Reverse<u64> {
-    let answer = facts.answer(number);
+fn transferee_rank(facts: &Facts<'_>, number: i64) -> Reverse<u64> {
+    let answer = facts.status_of(number);
     Reverse(answer.map_or(0, |answer| answer.raft_index))
 }
 
@@ -307,7 +311,7 @@ pub(super) fn expired_volume_steps(facts: &Facts<'_>) -> impl Iterator<Item = St
 
 /// Deletes retired PVCs.
 pub(super) fn delete_retired_volumes(facts: &Facts<'_>) -> Option<Verdict> {
-    let step = later::first_not_deferred(facts, expired_volume_steps(facts))?;
+    let step = deferred::first_not_deferred(facts, expired_volume_steps(facts))?;
     let message = "the PVC of a removed member is being deleted";
     Some(Verdict::working(step, "Arranging", message))
 }
@@ -327,7 +331,7 @@ fn is_retention_over(facts: &Facts<'_>, volume: &Volume) -> bool {
     let until = volume
         .retired_at
         .zip(kept)
-        .map(|(at, kept)| after(at, kept));
+        .map(|(at, kept)| saturating_add(at, kept));
     let is_replaced =
         by(OperationType::Replace) || volume.retired_by.as_deref() == Some(RETIRED_BY_RESTORE);
     is_replaced && until.is_some_and(|until| until <= facts.seen.now)

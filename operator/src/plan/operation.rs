@@ -51,7 +51,7 @@ pub(super) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus
         return;
     }
     let joined = current.as_ref().is_some_and(|current| {
-        let mut joining = current.joining().peekable();
+        let mut joining = current.joining_members().peekable();
         joining.peek().is_some() && joining.all(|number| facts.is_voter(number))
     });
     if joined {
@@ -76,7 +76,7 @@ pub(super) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus
 
 /// The joining members of an operation, except fenced ones. A user stopped those on purpose, to inspect their volumes.
 fn awaited_members(facts: &Facts<'_>, operation: &Operation) -> impl Iterator<Item = i64> {
-    let joining = operation.joining();
+    let joining = operation.joining_members();
     joining.filter(|number| !facts.seen.fenced.contains(number))
 }
 
@@ -84,7 +84,7 @@ fn awaited_members(facts: &Facts<'_>, operation: &Operation) -> impl Iterator<It
 /// promotion. Neither does a member that waits for a node and is not in etcd's member list.
 fn lagging_learner(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
     let mut learners = awaited_members(facts, operation).filter(|number| {
-        let listed = facts.listed(*number);
+        let listed = facts.list_entry(*number);
         listed.is_some_and(|member| member.learner)
     });
     learners.find(|number| !facts.is_caught_up(*number))
@@ -106,7 +106,9 @@ fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operatio
     if operation.r#type == OperationType::Bootstrap || facts.seen.list.is_none() {
         return true;
     }
-    let learner = facts.listed(number).is_some_and(|member| member.learner);
+    let learner = facts
+        .list_entry(number)
+        .is_some_and(|member| member.learner);
     match operation.r#type {
         OperationType::Bootstrap
         | OperationType::Defragment
@@ -160,7 +162,7 @@ fn member_to_abandon(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
     }
     let since = operation.learner_since.as_ref()?;
     let limit = duration::of(&facts.seen.spec.repair.learner_timeout)?;
-    let overdue = after(since.0, limit) < facts.seen.now;
+    let overdue = saturating_add(since.0, limit) < facts.seen.now;
     lagging_learner(facts, operation).filter(|_| overdue)
 }
 
@@ -177,12 +179,12 @@ fn is_stranded(facts: &Facts<'_>, number: i64) -> bool {
     let patience = duration::of(&facts.seen.spec.repair.unreachable_timeout);
     let due = since
         .zip(patience)
-        .map(|(since, patience)| after(since, patience));
+        .map(|(since, patience)| saturating_add(since, patience));
     facts.unreachable_reason(number).is_some() && due.is_some_and(|due| due <= facts.seen.now)
 }
 
 /// Adds a duration to a time, saturating.
-pub(super) fn after(time: Timestamp, length: Duration) -> Timestamp {
+pub(super) fn saturating_add(time: Timestamp, length: Duration) -> Timestamp {
     time.checked_add(length).unwrap_or(Timestamp::MAX)
 }
 
@@ -190,7 +192,7 @@ pub(super) fn after(time: Timestamp, length: Duration) -> Timestamp {
 pub(super) fn backoff_end(abandoned: &Abandoned) -> Timestamp {
     let before = abandoned.count.saturating_sub(1);
     let pause = backoff(ABANDONED_BACKOFF, before, MAX_ABANDONED_BACKOFF);
-    after(abandoned.last.0, pause)
+    saturating_add(abandoned.last.0, pause)
 }
 
 /// Whether the backoff after an abandoned learner is over.
@@ -279,7 +281,7 @@ pub(super) fn new_operation(
         spec_hash: seen.spec_hash.clone(),
         started_at: Time(seen.now),
         attempt: 1,
-        deadline: Time(after(seen.now, OVERDUE_AFTER.unsigned_abs())),
+        deadline: Time(saturating_add(seen.now, OVERDUE_AFTER.unsigned_abs())),
         learner_since: None,
     }
 }

@@ -33,13 +33,13 @@ use crate::{
 };
 
 use super::{
-    Because, Facts, Step, Verdict,
+    ConditionReason, Facts, Step, Verdict,
     begin::record,
     leave::remove_from_service,
-    operation::{after, new_operation},
+    operation::{new_operation, saturating_add},
     quorum,
     repair::data_loss,
-    still::scale_set,
+    stopped::scale_set,
 };
 
 /// The annotation's format, for messages.
@@ -151,8 +151,8 @@ pub(super) fn report_stale_recovery(facts: &Facts<'_>) -> Option<Verdict> {
     let request: Request = serde_json::from_str(seen.annotations.get(RECOVER)?).ok()?;
     let mut discarded = request.discard.iter();
     let member = discarded.find(|name| {
-        let number = seen.names.number(name);
-        number.is_some_and(|number| facts.listed(number).is_some())
+        let number = seen.names.member_number(name);
+        number.is_some_and(|number| facts.list_entry(number).is_some())
     })?;
     let message = format!(
         "the annotation {RECOVER} would discard {member}, but a quorum of members is healthy, so no member is \
@@ -206,7 +206,7 @@ fn parse_request(facts: &Facts<'_>, text: &str) -> Result<Recovery, String> {
     let numbers = request
         .discard
         .iter()
-        .filter_map(|name| seen.names.number(name));
+        .filter_map(|name| seen.names.member_number(name));
     let recovery = Recovery {
         from,
         accepted: risk.is_some(),
@@ -241,7 +241,7 @@ fn split_risk_hint(facts: &Facts<'_>) -> String {
 /// The number of the named survivor, or why it cannot be the survivor.
 fn check_survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
     let seen = facts.seen;
-    let number = seen.names.number(name);
+    let number = seen.names.member_number(name);
     let number = number.filter(|number| seen.members.get(number).is_some_and(may_have_data));
     let Some(number) = number else {
         return Err(format!(
@@ -309,7 +309,7 @@ fn live_members(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
             && unconfirmed_termination(facts, number).is_none()
     };
     let settled = facts.established_members().into_iter();
-    settled.filter(move |number| facts.responds(*number) || serves(*number))
+    settled.filter(move |number| facts.is_responding(*number) || serves(*number))
 }
 
 /// Refuses the recovery while members that are about to start could form a quorum.
@@ -354,7 +354,7 @@ fn may_start(facts: &Facts<'_>, number: i64) -> bool {
         return true;
     }
     let within = |since: Option<Timestamp>, patience| {
-        since.is_some_and(|since| after(since, patience) > facts.seen.now)
+        since.is_some_and(|since| saturating_add(since, patience) > facts.seen.now)
     };
     let Some(pod) = &seen.pod else {
         return within(seen.pod_missing_since, POD_TIMEOUT);
@@ -384,7 +384,7 @@ fn is_in_progress(facts: &Facts<'_>, from: i64) -> bool {
 
 /// Whether a name is that of a member that has no objects left.
 fn is_missing(facts: &Facts<'_>, name: &str) -> bool {
-    let number = facts.seen.names.number(name);
+    let number = facts.seen.names.member_number(name);
     number.is_some_and(|number| !facts.seen.members.contains_key(&number))
 }
 
@@ -397,10 +397,10 @@ fn check_all_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<()
     let discarded: Vec<Option<i64>> = request
         .discard
         .iter()
-        .map(|name| seen.names.number(name))
+        .map(|name| seen.names.member_number(name))
         .collect();
     let unknown = |name: &String| {
-        let number = seen.names.number(name);
+        let number = seen.names.member_number(name);
         !is_missing(facts, name) && number.is_none_or(|number| !others.contains(&number))
     };
     if let Some(name) = request.discard.iter().find(|name| unknown(name)) {
@@ -539,7 +539,9 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
         );
         return Verdict::stalled("RecoveryFailed", message);
     }
-    let leaderless = facts.answer(from).is_some_and(|answer| answer.leader == 0);
+    let leaderless = facts
+        .status_of(from)
+        .is_some_and(|answer| answer.leader == 0);
     if pod.is_some_and(|pod| leaderless && is_late(facts, pod))
         && let Some(step) = scale_set(from, seen, true)
     {
@@ -554,7 +556,7 @@ fn is_terminated(seen: &MemberSeen) -> bool {
 }
 
 fn is_late(facts: &Facts<'_>, pod: &PodSeen) -> bool {
-    let over = |since| after(since, POD_TIMEOUT) < facts.seen.now;
+    let over = |since| saturating_add(since, POD_TIMEOUT) < facts.seen.now;
     pod.since.is_some_and(over)
 }
 
@@ -630,7 +632,7 @@ pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
             let member = facts.seen.names.member(*number);
             return Some((false, format!("member {member} is fenced")));
         }
-        if let Some(Because { message, .. }) = data_loss(facts, *number) {
+        if let Some(ConditionReason { message, .. }) = data_loss(facts, *number) {
             return Some((true, message));
         }
         Some((false, facts.unreachable_reason(*number)?))
@@ -687,7 +689,7 @@ pub(super) fn missing_members(facts: &Facts<'_>) -> Option<Verdict> {
     let searches = |number: &i64| {
         let pod = seen.members.get(number).and_then(|seen| seen.pod.as_ref());
         let leaderless = facts
-            .answer(*number)
+            .status_of(*number)
             .is_some_and(|answer| answer.leader == 0);
         leaderless && pod.is_some_and(|pod| !pod.deleting && is_late(facts, pod))
     };

@@ -10,7 +10,7 @@ use crds::duration;
 
 use crate::observe::DISK_FAILED;
 
-use super::{Facts, Step, Verdict, operation::after, roll::is_node_unreachable};
+use super::{Facts, Step, Verdict, operation::saturating_add, roll::is_node_unreachable};
 
 /// The termination message of a member that exited because of an I/O error.
 pub(super) fn disk_error<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a str> {
@@ -39,7 +39,7 @@ pub(super) fn remount_volumes(facts: &Facts<'_>) -> Option<Verdict> {
             member: *number,
             pod: pod.target.clone(),
         };
-        let due = is_old && after(down, grace) <= facts.seen.now;
+        let due = is_old && saturating_add(down, grace) <= facts.seen.now;
         due.then_some((*number, step))
     })?;
     let member = facts.seen.names.member(member);

@@ -44,15 +44,15 @@ use crate::{
 };
 
 use super::{
-    Because, Facts, Step, Verdict,
+    ConditionReason, Facts, Step, Verdict,
     begin::{create_objects, is_blocked_by_anti_affinity},
     grow::{add_missing_member, join_members, running_pod},
     leave::{is_cordoned, remove_from_service, remove_member, transfer_leadership},
-    operation::{after, is_backoff_over, new_operation, run_operation},
+    operation::{is_backoff_over, new_operation, run_operation, saturating_add},
     recover::{lost_quorum, missing_members},
     remount,
     roll::{hold_reason, needs_update},
-    still::scale_set,
+    stopped::scale_set,
     storage::{sizes_too_small, volume_mismatch},
 };
 
@@ -67,7 +67,7 @@ struct Cause {
     /// How likely the member is to recover.
     kind: Kind,
     /// What happened.
-    because: Because,
+    because: ConditionReason,
 }
 
 /// The kinds of causes, the most urgent first.
@@ -103,7 +103,7 @@ fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
     }
     let member = facts.seen.names.member(number);
     let caused = |kind, reason, message| {
-        let because = Because::new(reason, message);
+        let because = ConditionReason::new(reason, message);
         Some(Cause { kind, because })
     };
     let asked = facts.seen.replace.contains(&number);
@@ -142,7 +142,7 @@ fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
 }
 
 /// Why a member's data is permanently lost or unusable, if it is.
-pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<Because> {
+pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<ConditionReason> {
     let member = facts.seen.names.member(number);
     let seen = facts.seen.members.get(&number);
     let refused = seen.and_then(|seen| seen.pod.as_ref()?.refused.as_ref());
@@ -153,7 +153,7 @@ pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<Because> {
     });
     if let Some((reason, refused)) = reported {
         let message = format!("member {member} does not start: {}", refused.message);
-        return Some(Because::new(reason, message));
+        return Some(ConditionReason::new(reason, message));
     }
     let data = seen.and_then(|seen| seen.volume.as_ref());
     let pvc = match data.filter(|data| data.wal.is_some() && !data.deleting && !data.lost) {
@@ -165,7 +165,7 @@ pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<Because> {
     );
     facts
         .has_lost_data(number)
-        .then(|| Because::new("VolumeLost", message))
+        .then(|| ConditionReason::new("VolumeLost", message))
 }
 
 /// When a member may be replaced: a grace period after it was last ready. If it was already down when its node became
@@ -185,7 +185,7 @@ fn due_at(facts: &Facts<'_>, number: i64, kind: Kind) -> Option<Timestamp> {
         .unreachable_since(number)
         .filter(|_| kind == Kind::Unreachable);
     let since = away.map_or(down, |away| away.max(down));
-    Some(after(since, grace.unwrap_or(Duration::MAX)))
+    Some(saturating_add(since, grace.unwrap_or(Duration::MAX)))
 }
 
 /// The voters to replace, with their causes: the most urgent first, the leader last. During a CORRUPT alarm those that
@@ -246,7 +246,7 @@ fn plan_replacement(
     if cause.kind != Kind::Corrupt && (surplus || newest) {
         return None;
     }
-    let Because { reason, message } = cause.because;
+    let ConditionReason { reason, message } = cause.because;
     let member = seen.names.member(number);
     let wait = |why: String| {
         let message = format!("{message}; {why}");
@@ -314,7 +314,7 @@ fn rate_limited_until(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<T
     let ends = status
         .replacements
         .iter()
-        .map(|begun| after(begun.0, HOUR.unsigned_abs()));
+        .map(|begun| saturating_add(begun.0, HOUR.unsigned_abs()));
     let mut ahead: Vec<Timestamp> = ends.filter(|end| *end > facts.seen.now).collect();
     ahead.sort_unstable();
     let most = usize::try_from(facts.seen.spec.repair.max_per_hour).unwrap_or(usize::MAX);
@@ -335,7 +335,7 @@ pub(super) fn record_replacement(
     let own = facts.is_voter(number) && !planned && !facts.seen.replace.contains(&number);
     if operation.r#type == OperationType::Replace && own {
         let now = facts.seen.now;
-        let recent = |begun: &Timestamp| after(*begun, HOUR.unsigned_abs()) > now;
+        let recent = |begun: &Timestamp| saturating_add(*begun, HOUR.unsigned_abs()) > now;
         status.replacements.retain(|begun| recent(&begun.0));
         status.replacements.push(operation.started_at.clone());
     }
@@ -497,7 +497,8 @@ pub(super) fn is_node_freed_in_vain(facts: &Facts<'_>, successor: i64) -> bool {
     let seen = facts.seen.members.get(&successor);
     let pod = seen.and_then(|seen| seen.pod.as_ref());
     let since = pod.filter(|pod| !pod.running).and_then(|pod| pod.since);
-    let late = since.is_some_and(|since| after(since, SUCCESSOR_START_TIMEOUT) <= facts.seen.now);
+    let late =
+        since.is_some_and(|since| saturating_add(since, SUCCESSOR_START_TIMEOUT) <= facts.seen.now);
     late && member_freeing_node(facts, successor).is_some_and(is_stopped)
 }
 
@@ -519,7 +520,7 @@ pub(super) fn how_to_cancel(facts: &Facts<'_>, successor: i64) -> Option<String>
 }
 
 /// Reports a member whose server refuses its flags. This blocks no other member.
-pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut members = facts.seen.members.iter();
     let (number, refused) = members.find_map(|(number, seen)| {
         // A pod from an older spec is about to be updated anyway.
@@ -535,7 +536,7 @@ pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<Because> {
         refused.message,
         flags_location(facts)
     );
-    Some(Because::new("InvalidExtraArgs", message))
+    Some(ConditionReason::new("InvalidExtraArgs", message))
 }
 
 /// Names the part of the spec that has the members' flags, with all extra flags: a server does not always name the one
@@ -558,14 +559,14 @@ pub(super) fn flags_location(facts: &Facts<'_>) -> String {
 
 /// Reports a name in the fence or replace annotation that is not a member, and so has no effect. The replace annotation
 /// may keep the names of former members.
-pub(super) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<ConditionReason> {
     let seen = facts.seen;
     seen.list.as_ref()?;
     let is_wrong = |key: &str, name: &str| {
-        let number = seen.names.meant(name);
+        let number = seen.names.parse_member_name(name);
         number.is_none_or(|number| {
             let was = key == REPLACE && number < seen.status.next_member;
-            !was && !seen.members.contains_key(&number) && facts.listed(number).is_none()
+            !was && !seen.members.contains_key(&number) && facts.list_entry(number).is_none()
         })
     };
     let (key, name) = [FENCE, REPLACE].into_iter().find_map(|key| {
@@ -577,7 +578,7 @@ pub(super) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<Because> {
         "the annotation {key} names {name:?}, which is not a member. Members are {}. Correct or remove the annotation",
         facts.names_of(seen.members.keys().copied())
     );
-    Some(Because::new("NoSuchMember", message))
+    Some(ConditionReason::new("NoSuchMember", message))
 }
 
 /// Reports a loss that no replacement can repair. No new operation begins meanwhile.
@@ -592,7 +593,7 @@ pub(super) fn report_lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
     }
     let concerns = |number: &i64| settled.is_empty() || settled.contains(number);
     let known = facts.seen.members.keys().filter(|number| concerns(number));
-    let gone: Vec<Because> = known
+    let gone: Vec<ConditionReason> = known
         .filter_map(|number| data_loss(facts, *number))
         .collect();
     let Some(first) = gone.first() else {

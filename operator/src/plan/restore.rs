@@ -27,12 +27,12 @@ use record::{
 use serde_json::json;
 
 use super::{
-    Facts, Step, Verdict, hex, later, operation::after, quorum, record, still::scale_set,
-    version::refuse_version, wal,
+    Facts, Step, Verdict, deferred, hex, operation::saturating_add, quorum, record,
+    stopped::scale_set, version::refuse_version, wal,
 };
 use crate::{
     backup::{
-        Location, Progress, START_TIMEOUT, Staged, Step as BackupStep, bootstrap_source,
+        Location, Progress, START_TIMEOUT, StagedMember, Step as BackupStep, bootstrap_source,
         requests::{NO_BACKUP, Request},
     },
     desired::hash,
@@ -108,8 +108,8 @@ pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
                     .as_ref()
                     .is_none_or(|restore| restore.request != Some(request))
         })
-        .filter_map(|request| admit(facts, request, restore.as_ref()));
-    later::first_not_deferred(facts, own.into_iter().chain(others)).map(Verdict::waiting)
+        .filter_map(|request| begin_or_refuse(facts, request, restore.as_ref()));
+    deferred::first_not_deferred(facts, own.into_iter().chain(others)).map(Verdict::without_reason)
 }
 
 /// The phases of a restore during which no other rule may decide.
@@ -139,7 +139,7 @@ pub(super) fn switch_to_restored_member(
     status.operation = None;
     let report = restore.report(restore.progress().phase, &message);
     Some(Verdict::working(
-        later::first_not_deferred(facts, report.into_iter()).unwrap_or(step),
+        deferred::first_not_deferred(facts, report.into_iter()).unwrap_or(step),
         "Restoring",
         message,
     ))
@@ -216,28 +216,34 @@ fn begin(facts: &Facts<'_>, request: Option<&EtcdRestore>) -> Step {
 }
 
 /// Begins an EtcdRestore, or refuses it. `None` while a finished restore is cleaned up.
-fn admit(facts: &Facts<'_>, request: &EtcdRestore, other: Option<&Restore<'_>>) -> Option<Step> {
+fn begin_or_refuse(
+    facts: &Facts<'_>,
+    request: &EtcdRestore,
+    other: Option<&Restore<'_>>,
+) -> Option<Step> {
     let seen = facts.seen;
     let created = request.creation_timestamp().map_or(seen.now, |time| time.0);
     let refusal = if !request.is_pending() {
         "the PVC of the restored member was deleted".to_owned()
     } else if facts.cluster_id.is_none() || Some(created) <= seen.backups.created {
         "the cluster did not exist yet: use spec.bootstrap.restore to create a cluster from a backup".to_owned()
-    } else if after(created, BEGIN_TIMEOUT) < seen.now {
+    } else if saturating_add(created, BEGIN_TIMEOUT) < seen.now {
         "the restore did not begin within an hour: create it again".to_owned()
     } else if let Some(other) = other {
         let other = other.request.filter(|other| other.is_open())?;
         format!("the EtcdRestore {} is in progress", other.name_any())
-    } else if let Some(obstacle) = obstacle(facts).or_else(|| moment(facts, request).err()) {
+    } else if let Some(obstacle) =
+        find_obstacle(facts).or_else(|| requested_moment(facts, request).err())
+    {
         obstacle
     } else {
         return Some(begin(facts, Some(request)));
     };
-    Some(BackupStep::ReportRestore(request.failed(&refusal)).into())
+    Some(BackupStep::ReportRestore(request.with_failure(&refusal)).into())
 }
 
 /// Why a cluster cannot be restored in place now.
-fn obstacle(facts: &Facts<'_>) -> Option<String> {
+fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
     let seen = facts.seen;
     let recovers = seen
         .status
@@ -262,7 +268,7 @@ fn obstacle(facts: &Facts<'_>) -> Option<String> {
 }
 
 /// The moment that a request names.
-fn moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, String> {
+fn requested_moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, String> {
     let Some(name) = &request.spec.backup else {
         return Ok(request.spec.to.clone().unwrap_or_default());
     };
@@ -297,7 +303,7 @@ fn delete_member_objects(member: i64, seen: &MemberSeen) -> Option<Step> {
 /// The restore in progress.
 struct Restore<'a> {
     facts: &'a Facts<'a>,
-    staged: &'a Staged,
+    staged: &'a StagedMember,
     /// `None` for a new cluster, and when the EtcdRestore was deleted.
     request: Option<&'a EtcdRestore>,
 }
@@ -353,7 +359,7 @@ impl<'a> Restore<'a> {
         .into()
     }
 
-    fn fail(&self, why: &str) -> Step {
+    fn fail_restore(&self, why: &str) -> Step {
         self.advance(RestorePhase::Failed, |progress| {
             progress.failure = format!("{why}. The cluster keeps its data")
         })
@@ -398,14 +404,14 @@ impl<'a> Restore<'a> {
         }) {
             "the restore was cancelled".to_owned()
         } else {
-            obstacle(facts)?
+            find_obstacle(facts)?
         };
-        Some(self.fail(&why))
+        Some(self.fail_restore(&why))
     }
 
     /// The next step while the old members run.
     fn prepare(&self) -> Option<Step> {
-        let Staged {
+        let StagedMember {
             member,
             volume,
             progress,
@@ -420,7 +426,9 @@ impl<'a> Restore<'a> {
                     }))
             }
             // A creation of the PVC that timed out can arrive after the number was given to another member.
-            _ if self.member().is_some() => Some(self.fail("another member got the same name")),
+            _ if self.member().is_some() => {
+                Some(self.fail_restore("another member got the same name"))
+            }
             RestorePhase::BackingUp => self.cancel().or_else(|| self.take_safety_base()),
             _ => self.cancel().or_else(|| self.fill_volume()),
         }
@@ -431,15 +439,15 @@ impl<'a> Restore<'a> {
         let available = seen.status.condition(condition::AVAILABLE);
         let is_down = available.is_some_and(|available| {
             available.status != "True"
-                && after(available.last_transition_time.0, QUORUM_TIMEOUT) <= seen.now
+                && saturating_add(available.last_transition_time.0, QUORUM_TIMEOUT) <= seen.now
         });
         let pod = current_pod(self.facts)?;
-        match self.result::<BaseInfo>(&pod) {
+        match self.task_result::<BaseInfo>(&pod) {
             Some(Ok(base)) => Some(self.advance(RestorePhase::Restoring, |progress| {
                 progress.saved_in = Some(base.history)
             })),
             _ if is_down => Some(self.advance(RestorePhase::Restoring, |_| {})),
-            Some(Err(error)) => Some(self.fail(&format!(
+            Some(Err(error)) => Some(self.fail_restore(&format!(
                 "the safety backup failed: {error}. To restore without one, set skipSafetyBackup"
             ))),
             None => {
@@ -455,30 +463,31 @@ impl<'a> Restore<'a> {
     fn fill_volume(&self) -> Option<Step> {
         let (seen, member) = (self.facts.seen, self.staged.member);
         let pod = current_pod(self.facts)?;
-        match (self.result::<Restored>(&pod), self.request) {
+        match (self.task_result::<Restored>(&pod), self.request) {
             (Some(Ok(_)), Some(_)) if !self.can_certify() => {
                 let host = seen.names.host(member);
-                Some(self.fail(&format!(
+                Some(self.fail_restore(&format!(
                     "there is no certificate for {host}: see the condition TLSReady and spec.tls"
                 )))
             }
             (Some(Ok(restored)), _) => Some(self.advance(RestorePhase::Stopping, |progress| {
                 progress.restored = Some(restored)
             })),
-            (Some(Err(error)), Some(_)) => Some(self.fail(&error)),
+            (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error)),
             (Some(Err(_)), None) => {
                 let failed = &seen.backups.tasks.get(&pod)?.pod;
                 let is_due = !failed.deleting
-                    && after(failed.since.or(failed.created)?, RETRY_AFTER) <= seen.now;
+                    && saturating_add(failed.since.or(failed.created)?, RETRY_AFTER) <= seen.now;
                 is_due.then(|| BackupStep::DeleteTask(pod, failed.target.clone()).into())
             }
             (None, request) => {
-                let (from, to) = match request.map(|request| moment(self.facts, request)) {
+                let (from, to) = match request.map(|request| requested_moment(self.facts, request))
+                {
                     Some(Ok(to)) => (
                         Location::of_backup(&seen.names, seen.spec.backup.as_ref()?),
                         to,
                     ),
-                    Some(Err(error)) => return Some(self.fail(&error)),
+                    Some(Err(error)) => return Some(self.fail_restore(&error)),
                     None => bootstrap_source(&seen.spec).map(|source| {
                         (Location::of_source(&seen.names, source), source.to.clone())
                     })?,
@@ -504,7 +513,7 @@ impl<'a> Restore<'a> {
         }
     }
 
-    fn result<T: serde::de::DeserializeOwned>(&self, pod: &str) -> Option<Result<T, String>> {
+    fn task_result<T: serde::de::DeserializeOwned>(&self, pod: &str) -> Option<Result<T, String>> {
         self.facts
             .seen
             .backups
@@ -528,9 +537,10 @@ impl<'a> Restore<'a> {
             .map(|failed| &failed.message[..]);
         match failed {
             Some(error)
-                if self.request.is_some() && after(progress.since, START_TIMEOUT) < seen.now =>
+                if self.request.is_some()
+                    && saturating_add(progress.since, START_TIMEOUT) < seen.now =>
             {
-                Some(self.fail(error))
+                Some(self.fail_restore(error))
             }
             _ => self
                 .report(progress.phase, &with_detail(message, failed))
@@ -546,7 +556,7 @@ impl<'a> Restore<'a> {
             .given
             .values()
             .filter_map(|given| given.certificate());
-        !seen.names.cover().has_certificates()
+        !seen.names.tls_mode().has_certificates()
             || (Side::ALL
                 .iter()
                 .all(|side| seen.pki.can_certify(*side, member))
@@ -557,9 +567,10 @@ impl<'a> Restore<'a> {
     fn unless_overdue(&self, step: Step, message: String) -> (Step, String) {
         let overdue = self.request.and_then(|request| {
             let limit = request.spec.max_downtime.as_deref().and_then(duration::of);
-            let is_overdue = after(self.progress().since, limit.unwrap_or(DEFAULT_MAX_DOWNTIME))
-                < self.facts.seen.now;
-            is_overdue.then(|| self.fail(&format!("maxDowntime passed while {message}")))
+            let is_overdue =
+                saturating_add(self.progress().since, limit.unwrap_or(DEFAULT_MAX_DOWNTIME))
+                    < self.facts.seen.now;
+            is_overdue.then(|| self.fail_restore(&format!("maxDowntime passed while {message}")))
         });
         (self.cancel().or(overdue).unwrap_or(step), message)
     }
@@ -625,12 +636,12 @@ impl<'a> Restore<'a> {
         let serves = facts.is_healthy(member)
             && pod.is_some_and(|pod| pod.ready)
             && facts
-                .answer(member)
+                .status_of(member)
                 .map(|answer| hex(answer.cluster_id))
                 .as_ref()
                 == restored;
         let step = match pod.and_then(|pod| pod.refused.as_ref()) {
-            Some(refused) if self.request.is_some() => self.fail(&format!(
+            Some(refused) if self.request.is_some() => self.fail_restore(&format!(
                 "the restored member does not start: {}",
                 refused.message
             )),

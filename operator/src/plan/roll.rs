@@ -19,12 +19,12 @@ use crate::{
 };
 
 use super::{
-    Because, Facts, Step, Verdict,
+    ConditionReason, Facts, Step, Verdict,
     alarms::quota_too_small,
     begin::is_blocked_by_anti_affinity,
-    later,
+    deferred,
     leave::{dispensable_member, node_of, transfer_leadership},
-    operation::{after, new_operation, run_operation},
+    operation::{new_operation, run_operation, saturating_add},
     quorum,
     storage::volume_mismatch,
     version,
@@ -45,11 +45,11 @@ pub enum UpdateState {
     /// restarts no member outside a maintenance window.
     Pending,
     /// The spec pauses the update, or restricts it to a maintenance window.
-    Held(Because),
+    Held(ConditionReason),
     /// The update needs a user, usually because an updated member does not run. The others are not updated.
-    Halted(Because),
+    Halted(ConditionReason),
     /// The update continues by itself when the reason is gone.
-    Waits(Because),
+    Waits(ConditionReason),
     /// This member is updated next.
     Next(i64),
 }
@@ -62,7 +62,7 @@ pub(super) fn needs_update(facts: &Facts<'_>, made: &TemplateId) -> bool {
     let names = &facts.seen.names;
     // Changes that come only from a newer operator wait for the next restart or a maintenance window.
     let older = facts.seen.maintenance.open == Some(true) && made.whole != now.whole;
-    made.spec != now.spec || restart || older || names.cover_of(made) != names.cover()
+    made.spec != now.spec || restart || older || names.cover_of(made) != names.tls_mode()
 }
 
 /// Like [`needs_update`], for a failed member. It also gets the changes of a newer operator: that costs no restart, and
@@ -208,7 +208,7 @@ fn is_restart_requested(facts: &Facts<'_>, outdated: &[i64]) -> bool {
 }
 
 /// Why `spec.update` holds back the update of these members, if it does.
-pub(super) fn hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<Because> {
+pub(super) fn hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<ConditionReason> {
     if members.is_empty() {
         return None;
     }
@@ -216,7 +216,7 @@ pub(super) fn hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<Because>
     let names = facts.names_of(members.iter().copied());
     if update.paused {
         let message = format!("spec.update.paused is true: {names} are not updated");
-        return Some(Because::new("UpdatePaused", message));
+        return Some(ConditionReason::new("UpdatePaused", message));
     }
     let waits = update.only_in_windows
         && !maintenance.is_allowed()
@@ -224,12 +224,12 @@ pub(super) fn hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<Because>
     waits.then(|| {
         let window = maintenance.describe_next();
         let message = format!("the update of {names} waits for {window}");
-        Because::new("AwaitingWindow", message)
+        ConditionReason::new("AwaitingWindow", message)
     })
 }
 
 fn waiting_state(reason: &'static str, message: String) -> UpdateState {
-    UpdateState::Waits(Because::new(reason, message))
+    UpdateState::Waits(ConditionReason::new(reason, message))
 }
 
 /// Outdated members whose template is newer than that of an up-to-date voter: their change was reverted. The current
@@ -264,9 +264,12 @@ fn canary_wait(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Option<Up
         let message = format!(
             "{member} is updated; the others follow when you set spec.update.canary.pauseAfterCanary to false"
         );
-        return Some(UpdateState::Held(Because::new("CanaryPaused", message)));
+        return Some(UpdateState::Held(ConditionReason::new(
+            "CanaryPaused",
+            message,
+        )));
     }
-    let until = after(since, canary.soak_time());
+    let until = saturating_add(since, canary.soak_time());
     (facts.seen.now < until).then(|| {
         waiting_state(
             "CanarySoaking",
@@ -317,14 +320,14 @@ pub(super) fn record_halt(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
 }
 
 /// Why the update is halted, if it is.
-fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<Because> {
+fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<ConditionReason> {
     let Some((number, failed)) = failed_after_update(facts, outdated) else {
         let member = &stored_halt(facts, outdated)?.member;
         let message = format!(
             "member {member} did not run after its update, so the others are not updated. Correct the spec, revert the \
              change, or retry with the annotation {RESTART}"
         );
-        return Some(Because::new("UpdateHalted", message));
+        return Some(ConditionReason::new("UpdateHalted", message));
     };
     let trouble = failed
         .pod
@@ -338,7 +341,7 @@ fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<Because> {
         format!("does not run: {trouble}")
     };
     let member = facts.seen.names.member(number);
-    Some(Because::new(
+    Some(ConditionReason::new(
         "UpdateHalted",
         format!(
             "member {member} is updated, but {wrong}, so the others are not updated. Correct the spec or revert the \
@@ -351,7 +354,7 @@ fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<Because> {
 fn deferred_update(facts: &Facts<'_>, outdated: &[i64]) -> Option<UpdateState> {
     let member = |number: &i64| Some((*number, facts.seen.members.get(number)?.set.as_ref()?));
     let (number, set) = outdated.iter().find_map(member)?;
-    let verdict = later::report_deferred(facts, &update_set(number, set))?;
+    let verdict = deferred::report_deferred(facts, &update_set(number, set))?;
     let halted = verdict.stalled.map(UpdateState::Halted);
     halted.or_else(|| verdict.working.map(UpdateState::Waits))
 }
@@ -380,7 +383,7 @@ fn unready_pod<'a>(facts: &Facts<'_>, number: i64, seen: &'a MemberSeen) -> Opti
 
 /// A message if Kubernetes creates no pod for a member: the API server accepted its StatefulSet, but refuses the pod.
 pub fn pod_creation_failure(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<String> {
-    let late = after(seen.pod_missing_since?, FAILURE_TIMEOUT) < facts.seen.now;
+    let late = saturating_add(seen.pod_missing_since?, FAILURE_TIMEOUT) < facts.seen.now;
     let names = &facts.seen.names;
     late.then(|| {
         format!(
@@ -400,8 +403,8 @@ pub fn blocks_operator(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> boo
     let last = facts.last_status(number);
     let down = last.and_then(|last| last.down_since.as_ref());
     let since = ready.zip(down).map(|(ready, down)| ready.max(down.0));
-    let late = since.is_some_and(|since| after(since, READY_TIMEOUT) < facts.seen.now);
-    late && !facts.responds(number)
+    let late = since.is_some_and(|since| saturating_add(since, READY_TIMEOUT) < facts.seen.now);
+    late && !facts.is_responding(number)
 }
 
 /// Whether a member that blocks only the operator may be restarted: the others keep a quorum, and the spec allows it.
@@ -423,7 +426,7 @@ fn is_stuck(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> bool {
         } else {
             READY_TIMEOUT
         };
-        let until = pod.since.map(|since| after(since, patience));
+        let until = pod.since.map(|since| saturating_add(since, patience));
         pod.refused.is_some() || until.is_some_and(|until| until < facts.seen.now)
     });
     idles
@@ -502,7 +505,7 @@ pub(super) fn update_failed_members(
     let tried = members.clone().any(|(number, seen)| {
         let runs = seen.set.as_ref().is_some_and(|set| !set.stopped);
         let awaited = runs && !has_volume_or_node_failure(facts, *number, seen);
-        awaited && is_updated(*number, seen) && holds_data(seen) && !facts.responds(*number)
+        awaited && is_updated(*number, seen) && holds_data(seen) && !facts.is_responding(*number)
     });
     let outdated = outdated_members(facts);
     let tried = tried || stored_halt(facts, &outdated).is_some();
@@ -536,7 +539,7 @@ pub(super) fn update_failed_members(
         };
         Some((number, step))
     });
-    let (number, step) = steps.find(|(_, step)| !later::is_deferred(facts, step.name()))?;
+    let (number, step) = steps.find(|(_, step)| !deferred::is_deferred(facts, step.name()))?;
     let member = seen.names.member(*number);
     let message = format!("{member}: it does not run; starting it with the current spec");
     Some(Verdict::working(step, "Updating", message))

@@ -13,11 +13,11 @@
 
 use jiff::Timestamp;
 
-use crate::pki::{Certificate, Side, Step, is_reload_over, mint::LEAF_LIFE};
+use crate::pki::{Certificate, Side, Step, is_reload_over, issue::LEAF_LIFE};
 
 use super::{
-    Facts, MAX_OLD, after, all_members, grace_period, is_grace_over, is_reissued,
-    members_with_running_pod, signer, trusts_bundle,
+    Facts, MAX_OLD, all_members, grace_period, is_grace_over, is_reissued,
+    members_with_running_pod, saturating_add, signer, trusts_bundle,
 };
 
 /// The time in which a rotation of the client CA waits for clients to restart.
@@ -76,7 +76,7 @@ pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
     }
     let asked = seen.pki.asked.is_some() && seen.pki.asked != authority.handled_request;
     // A rotation by age has years of slack, and waits for a maintenance window. A CA that is about to expire does not.
-    let aged = current.renewal() <= seen.now && seen.maintenance.is_allowed();
+    let aged = current.renewal_time() <= seen.now && seen.maintenance.is_allowed();
     let due = asked || aged || current.urgent_renewal() <= seen.now;
     if has_leaked(current) || due && authority.old.len() < MAX_OLD {
         return Some(Step::Prepare {
@@ -120,7 +120,7 @@ fn has_expired(facts: &Facts<'_>) -> bool {
 fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
     let pki = &facts.seen.pki;
     let authority = pki.client.as_ref()?;
-    let mut before = authority.trusted();
+    let mut before = authority.trusted_cas();
     let newest = before.pop()?;
     let leaked = before.iter().any(|ca| pki.leaked.contains(&ca.name));
     if leaked || pki.clients_trust.contains(&newest.name) || has_expired(facts) {
@@ -131,7 +131,7 @@ fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
         Some(clients) => clients.since?,
         None => authority.since?,
     };
-    let mut until = after(since, grace_period(facts, Side::Client));
+    let mut until = saturating_add(since, grace_period(facts, Side::Client));
     if let (Some(current), Some(_)) = (signer(authority), &authority.next) {
         // No certificate outlives its CA, and clients would refuse all members when the CA expires.
         let last = current.until.checked_sub(LEAF_LIFE);

@@ -13,7 +13,8 @@ use record::room::Transfer;
 use crate::observe::Volume;
 
 use super::{
-    Because, Facts, Step, Verdict, WalStep, alarms::quota_too_small, later, operation::after, wal,
+    ConditionReason, Facts, Step, Verdict, WalStep, alarms::quota_too_small, deferred,
+    operation::saturating_add, wal,
 };
 
 /// How long a volume expansion may take before it is reported as stalled.
@@ -31,7 +32,7 @@ pub(super) struct Claim<'a> {
 
 impl<'a> Claim<'a> {
     /// A member's data PVC, then its WAL PVC if that exists.
-    pub fn all(
+    pub fn of_member(
         facts: &Facts<'_>,
         member: i64,
         data: &'a Volume,
@@ -71,7 +72,7 @@ impl<'a> Claim<'a> {
     }
 
     /// The step that deletes it.
-    pub fn deletion(&self) -> Step {
+    pub fn delete_step(&self) -> Step {
         let (member, volume) = (self.member, self.volume.target.clone());
         if self.is_wal {
             Step::Wal(member, WalStep::Delete(volume))
@@ -81,7 +82,7 @@ impl<'a> Claim<'a> {
     }
 
     /// The step that expands it to its size in the spec, if that is due and possible.
-    fn expansion(&self, facts: &Facts<'_>) -> Option<Step> {
+    fn expand_step(&self, facts: &Facts<'_>) -> Option<Step> {
         let is_wanted = !self.is_wal || facts.seen.spec.storage.wal.is_some();
         let is_used = is_wanted && !self.volume.pending && !self.volume.deleting;
         let is_small = self.volume.bytes() < self.desired_bytes();
@@ -96,7 +97,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Why it must be replaced to match the spec, if it must.
-    fn mismatch(&self, facts: &Facts<'_>) -> Option<String> {
+    fn replacement_reason(&self, facts: &Facts<'_>) -> Option<String> {
         let (pvc, size) = (&self.name, &self.size.0);
         let class = self.volume.class.as_deref().unwrap_or_default();
         if let Some(wanted) = self.class.as_ref().filter(|wanted| *wanted != class) {
@@ -154,8 +155,8 @@ pub(super) fn retention_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
 /// Steps that expand PVCs to their sizes in the spec.
 fn expansion_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     let used = all_volumes(facts).filter(|(_, volume)| volume.retired_by.is_none());
-    let claims = used.flat_map(|(member, volume)| Claim::all(facts, member, volume));
-    claims.filter_map(|claim| claim.expansion(facts))
+    let claims = used.flat_map(|(member, volume)| Claim::of_member(facts, member, volume));
+    claims.filter_map(|claim| claim.expand_step(facts))
 }
 
 /// Steps for the owner references of data PVCs and WAL PVCs.
@@ -175,12 +176,12 @@ pub(super) fn volume_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
 
 /// Removes the owner references of PVCs that the spec retains.
 pub(super) fn keep_volumes(facts: &Facts<'_>) -> Option<Verdict> {
-    owner_verdict(later::first_not_deferred(facts, retention_steps(facts))?)
+    owner_verdict(deferred::first_not_deferred(facts, retention_steps(facts))?)
 }
 
 /// Adds or removes the PVCs' owner references, as the spec says.
 pub(super) fn set_volume_owners(facts: &Facts<'_>) -> Option<Verdict> {
-    owner_verdict(later::first_not_deferred(facts, all_owner_steps(facts))?)
+    owner_verdict(deferred::first_not_deferred(facts, all_owner_steps(facts))?)
 }
 
 fn owner_verdict(step: Step) -> Option<Verdict> {
@@ -190,7 +191,7 @@ fn owner_verdict(step: Step) -> Option<Verdict> {
 
 /// Expands PVCs.
 pub(super) fn grow_volumes(facts: &Facts<'_>) -> Option<Verdict> {
-    let step = later::first_not_deferred(facts, expansion_steps(facts))?;
+    let step = deferred::first_not_deferred(facts, expansion_steps(facts))?;
     let pvc = match step {
         Step::GrowVolume { member, .. } => facts.seen.names.member(member),
         Step::Wal(member, _) => facts.seen.names.wal_volume(member),
@@ -202,12 +203,12 @@ pub(super) fn grow_volumes(facts: &Facts<'_>) -> Option<Verdict> {
 
 /// Reports a volume size or quota that the databases do not fit into. No member gets it, whatever a new pod or PVC is
 /// needed for.
-pub(super) fn sizes_too_small(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn sizes_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
     volume_too_small(facts).or_else(|| quota_too_small(facts))
 }
 
 /// Reports a reduced `spec.storage.size` that the data does not fit into.
-fn volume_too_small(facts: &Facts<'_>) -> Option<Because> {
+fn volume_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut disks = facts
         .voter_numbers()
         .filter_map(|number| volume_of(facts, number));
@@ -217,9 +218,9 @@ fn volume_too_small(facts: &Facts<'_>) -> Option<Because> {
             "spec.storage.size is {}, but the members' databases need at least {}, so no volume is made smaller. \
              Increase it, or delete keys and defragment the members first",
             facts.seen.spec.storage.size.0,
-            quantity::rounded(needed_bytes(facts))
+            quantity::format_rounded(needed_bytes(facts))
         );
-        Because::new("StorageTooSmall", message)
+        ConditionReason::new("StorageTooSmall", message)
     })
 }
 
@@ -236,29 +237,31 @@ fn can_grow(facts: &Facts<'_>, volume: &Volume) -> bool {
 
 /// Reports a volume that is still smaller than its PVC requests. The API server accepts an expansion even if no driver
 /// performs it.
-pub(super) fn stalled_resize(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn stalled_resize(facts: &Facts<'_>) -> Option<ConditionReason> {
     let members = facts.seen.members.iter();
     let volumes = members.filter_map(|(number, seen)| Some((*number, seen.volume.as_ref()?)));
-    let mut claims = volumes.flat_map(|(number, volume)| Claim::all(facts, number, volume));
+    let mut claims = volumes.flat_map(|(number, volume)| Claim::of_member(facts, number, volume));
     let Claim {
         name: pvc, volume, ..
     } = claims.find(|Claim { volume, .. }| {
         let small = volume
             .capacity
             .is_some_and(|capacity| capacity < volume.asked);
-        let asked = volume.grown.map(|grown| after(grown, RESIZE_TIMEOUT));
+        let asked = volume
+            .grown
+            .map(|grown| saturating_add(grown, RESIZE_TIMEOUT));
         small && asked.is_some_and(|until| until <= facts.seen.now)
     })?;
     let why = volume.resizing.as_deref();
     let message = format!(
         "the resize of PVC {pvc} to {} stalled; its volume still has {}: {}. See 'kubectl -n {} describe pvc \
          {pvc}'",
-        quantity::rounded(volume.asked),
-        quantity::rounded(volume.capacity?),
+        quantity::format_rounded(volume.asked),
+        quantity::format_rounded(volume.capacity?),
         why.unwrap_or("no reason is reported"),
         facts.seen.names.namespace,
     );
-    Some(Because::new("DiskNotGrown", message))
+    Some(ConditionReason::new("DiskNotGrown", message))
 }
 
 /// Whether a PVC's size in the spec was reduced. A PVC that a user expanded directly is left as it is.
@@ -270,7 +273,7 @@ fn is_size_reduced(volume: &Volume, desired_bytes: u64) -> bool {
 fn needed_bytes(facts: &Facts<'_>) -> u64 {
     let sizes = facts
         .voter_numbers()
-        .filter_map(|voter| Some(facts.answer(voter)?.db_size));
+        .filter_map(|voter| Some(facts.status_of(voter)?.db_size));
     record::room::of_disk(sizes.max().unwrap_or_default(), snapshot_transfer(facts))
 }
 
@@ -278,7 +281,7 @@ fn needed_bytes(facts: &Facts<'_>) -> u64 {
 fn snapshot_transfer(facts: &Facts<'_>) -> Transfer {
     let mut answers = facts
         .voter_numbers()
-        .filter_map(|voter| facts.answer(voter));
+        .filter_map(|voter| facts.status_of(voter));
     if answers.all(|answer| answer.snapshot_room.is_some()) {
         Transfer::EngineFiles
     } else {
@@ -287,24 +290,25 @@ fn snapshot_transfer(facts: &Facts<'_>) -> Transfer {
 }
 
 /// Reports a member whose volume has too little free space for a snapshot. It needs one when it falls behind.
-pub(super) fn snapshot_does_not_fit(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn snapshot_does_not_fit(facts: &Facts<'_>) -> Option<ConditionReason> {
     let (number, room) = facts.voter_numbers().find_map(|voter| {
-        let room = facts.answer(voter)?.snapshot_room?;
+        let room = facts.status_of(voter)?.snapshot_room?;
         (room.free < room.needed).then_some((voter, room))
     })?;
     let message = format!(
         "the volume of {} has less free space than the {} that a snapshot of another member needs, so the member could \
          not catch up after an outage. Set spec.storage.size to at least {}",
         facts.seen.names.member(number),
-        quantity::rounded(room.needed),
-        quantity::rounded(needed_bytes(facts)),
+        quantity::format_rounded(room.needed),
+        quantity::format_rounded(needed_bytes(facts)),
     );
-    Some(Because::new("SnapshotDoesNotFit", message))
+    Some(ConditionReason::new("SnapshotDoesNotFit", message))
 }
 
 /// Why a member needs new PVCs to match the spec, if it does.
 pub(super) fn volume_mismatch(facts: &Facts<'_>, number: i64) -> Option<String> {
     let volume = volume_of(facts, number).filter(|volume| !volume.deleting)?;
-    wal::layout_mismatch(facts, number, volume)
-        .or_else(|| Claim::all(facts, number, volume).find_map(|claim| claim.mismatch(facts)))
+    wal::layout_mismatch(facts, number, volume).or_else(|| {
+        Claim::of_member(facts, number, volume).find_map(|claim| claim.replacement_reason(facts))
+    })
 }

@@ -12,7 +12,7 @@ use crds::{EtcdClusterStatus, status::TlsChange};
 use crate::{names::CLIENTS_MOVED, pki::TlsMode};
 
 use super::{
-    Because, Facts, Step, Verdict,
+    ConditionReason, Facts, Step, Verdict,
     certificates::{have_all_reloaded, tls_modes},
 };
 
@@ -30,7 +30,7 @@ pub(super) fn stale_confirmation(facts: &Facts<'_>) -> Option<String> {
             .contains(&confirmed.as_str())
     });
     let asks = matches!(
-        stage(facts),
+        current_stage(facts),
         Some(TlsChange::Preparing | TlsChange::ChangingOver)
     );
     let latched = facts.seen.status.tls.as_ref().filter(|_| asks);
@@ -56,7 +56,7 @@ fn has_tls_objects(facts: &Facts<'_>) -> bool {
 }
 
 /// The stage of the current change, also after the status was lost.
-pub(super) fn stage(facts: &Facts<'_>) -> Option<TlsChange> {
+pub(super) fn current_stage(facts: &Facts<'_>) -> Option<TlsChange> {
     let names = &facts.seen.names;
     match &facts.seen.status.tls {
         Some(latched) => latched.change,
@@ -73,7 +73,10 @@ fn all_have_mode(facts: &Facts<'_>, cover: TlsMode) -> bool {
 }
 
 /// The next step of enabling or disabling TLS. No operation is in progress.
-pub(super) fn change(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+pub(super) fn plan_tls_change(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+) -> Option<Verdict> {
     facts.cluster_id.as_ref()?;
     let names = &facts.seen.names;
     let asked = is_tls_desired(facts);
@@ -103,7 +106,7 @@ pub(super) fn change(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Optio
     }
     let stage = state.change?;
     if !names.both {
-        if all_have_mode(facts, names.cover()) && (names.secure || !has_tls_objects(facts)) {
+        if all_have_mode(facts, names.tls_mode()) && (names.secure || !has_tls_objects(facts)) {
             state.change = None;
             return goes_on("all members accept only what the spec sets");
         }
@@ -129,7 +132,7 @@ fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
     let names = &facts.seen.names;
     let listed = facts.voters.iter().chain(&facts.learners);
     let mut other = listed.filter_map(|entry| {
-        let member = facts.number(entry)?;
+        let member = facts.member_number(entry)?;
         let known = entry.peer_urls == [names.called_url(member)];
         (!known).then_some(Step::MoveMember {
             member,
@@ -146,7 +149,7 @@ fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
 
 /// Reports that authentication locks the operator out, or would without TLS: only its client certificate identifies it
 /// as root.
-pub fn authentication_lockout(facts: &Facts<'_>) -> Option<Because> {
+pub fn authentication_lockout(facts: &Facts<'_>) -> Option<ConditionReason> {
     let secure = facts.seen.names.secure;
     let mut members = facts.seen.members.keys();
     let is_refused = members.any(|number| facts.refuses_operator(*number));
@@ -163,17 +166,17 @@ pub fn authentication_lockout(facts: &Facts<'_>) -> Option<Because> {
     } else {
         return None;
     };
-    Some(Because::new("AuthenticationOn", message))
+    Some(ConditionReason::new("AuthenticationOn", message))
 }
 
 /// The reason and message for a change in progress.
-pub(super) fn progress(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn progress(facts: &Facts<'_>) -> Option<ConditionReason> {
     let (old, new) = if is_tls_desired(facts) {
         ("without TLS", "with TLS")
     } else {
         ("with TLS", "without TLS")
     };
-    let message = match stage(facts)? {
+    let message = match current_stage(facts)? {
         TlsChange::Preparing => format!(
             "restarting members one by one to accept connections with and without TLS; clients still connect {old}"
         ),
@@ -190,11 +193,11 @@ pub(super) fn progress(facts: &Facts<'_>) -> Option<Because> {
                  {new}. Then annotate the cluster with {CLIENTS_MOVED}={word}: after that, connections {old} are \
                  refused{old_answer}"
             );
-            return Some(Because::new("ClientsChangeOver", message));
+            return Some(ConditionReason::new("ClientsChangeOver", message));
         }
         TlsChange::Finishing => {
             format!("restarting members one by one to accept only connections {new}")
         }
     };
-    Some(Because::new("ChangingTLS", message))
+    Some(ConditionReason::new("ChangingTLS", message))
 }

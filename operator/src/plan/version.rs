@@ -6,8 +6,8 @@
 use crate::versions::{self, Number};
 
 use super::{
-    Because, Facts, Step, UpdateState, Verdict, backup::awaited_base, later::is_deferred,
-    roll::hold_reason,
+    ConditionReason, Facts, Step, UpdateState, Verdict, backup::awaited_base,
+    deferred::is_deferred, roll::hold_reason,
 };
 
 /// The version for new pods: `spec.version` if members can change to it now, otherwise their current version.
@@ -15,7 +15,7 @@ pub(super) fn target_version(facts: &Facts<'_>) -> String {
     let wanted = desired_version(facts);
     match downgrade_target(facts, &wanted) {
         Some(release) if !is_downgraded(facts, release) => {
-            let own = versions::highest(facts.seen.versions());
+            let own = versions::highest_version(facts.seen.versions());
             own.map_or(wanted, str::to_owned)
         }
         _ => wanted,
@@ -34,7 +34,7 @@ pub(super) fn is_upgrade(facts: &Facts<'_>) -> bool {
     let current = facts.seen.version();
     facts.cluster_id.is_some()
         && facts.seen.spec.version.as_deref().is_some_and(|wanted| {
-            versions::highest([wanted, &current].into_iter()) != Some(&current)
+            versions::highest_version([wanted, &current].into_iter()) != Some(&current)
                 && version_obstacle(facts, wanted).is_none()
         })
 }
@@ -58,7 +58,7 @@ fn desired_version(facts: &Facts<'_>) -> String {
 
 /// The etcd version of `wanted`, if it is older than that of every member.
 fn downgrade_target(facts: &Facts<'_>, wanted: &str) -> Option<Number> {
-    let of = |version: &str| versions::etcd(facts.seen.settings.releases, version);
+    let of = |version: &str| versions::etcd_version(facts.seen.settings.releases, version);
     let oldest = facts.seen.versions().filter_map(of).min()?;
     of(wanted).filter(|release| *release < oldest)
 }
@@ -68,14 +68,14 @@ fn enabled_downgrade(facts: &Facts<'_>) -> Option<Option<Number>> {
     let leader = facts
         .voter_numbers()
         .find(|number| facts.is_leader(*number))?;
-    Some(facts.answer(leader)?.downgrade_target)
+    Some(facts.status_of(leader)?.downgrade_target)
 }
 
 /// Whether the cluster is downgraded, so that servers of this etcd version can start.
 fn is_downgraded(facts: &Facts<'_>, release: Number) -> bool {
     let answers = facts
         .listed_numbers()
-        .filter_map(|number| facts.answer(number));
+        .filter_map(|number| facts.status_of(number));
     let mut versions = answers.filter_map(|answer| answer.storage);
     enabled_downgrade(facts) == Some(Some(release)) && versions.all(|storage| storage <= release)
 }
@@ -94,7 +94,7 @@ pub(super) fn version_wait(facts: &Facts<'_>) -> Option<UpdateState> {
     }
     let silent = facts
         .listed_numbers()
-        .find(|number| !facts.responds(*number));
+        .find(|number| !facts.is_responding(*number));
     let missing = silent.map(|number| {
         let member = facts.seen.names.member(number);
         format!("; that needs all members, and {member} does not answer")
@@ -104,7 +104,9 @@ pub(super) fn version_wait(facts: &Facts<'_>) -> Option<UpdateState> {
         versions::text(release),
         missing.unwrap_or_default()
     );
-    Some(UpdateState::Waits(Because::new("Updating", message)))
+    Some(UpdateState::Waits(ConditionReason::new(
+        "Updating", message,
+    )))
 }
 
 /// Enables a downgrade to the desired etcd version, or cancels one that is no longer needed.
@@ -112,7 +114,7 @@ pub(super) fn prepare_downgrade(facts: &Facts<'_>) -> Option<Verdict> {
     facts.seen.list.as_ref()?;
     let (wanted, enabled) = (desired_version(facts), enabled_downgrade(facts)?);
     let releases = facts.seen.settings.releases;
-    let own = versions::etcd(releases, &wanted)?;
+    let own = versions::etcd_version(releases, &wanted)?;
     let voters: Vec<i64> = facts.voter_numbers().collect();
     let (step, message) = match (downgrade_target(facts, &wanted), enabled) {
         // A downgrade to an etcd version that no Cairn release has is not cancelled: a user enabled it to migrate to

@@ -20,7 +20,7 @@ use super::{
     cli::{DryRun, Target, WaitFlags},
     goal::{Goal, Progress},
     session::{Session, api_error, has_code},
-    terminal::{note, print},
+    terminal::{print, print_note},
 };
 
 /// The operator's writes of the status cause conflicts too, so several in a row are normal.
@@ -39,7 +39,7 @@ pub async fn change_cluster(
 ) -> Result<()> {
     let (cluster, change) = patch_cluster(session, target, plan).await?;
     if let Some(warning) = delay_warning(&cluster, change.goal.as_ref()) {
-        note(&format!("warning: {warning}"));
+        print_note(&format!("warning: {warning}"));
     }
     let subject = format!("etcdcluster/{}", target.cluster);
     let (summary, suffix) = (&change.summary, dry_run_suffix(target.dry_run));
@@ -123,7 +123,7 @@ where
     }
     if dry_run != DryRun::None {
         // Only the manifest goes to stdout, so that it can be piped to kubectl.
-        note(&format!("{subject} created{}", dry_run_suffix(dry_run)));
+        print_note(&format!("{subject} created{}", dry_run_suffix(dry_run)));
         return print(&serde_saphyr::to_string(&json!(request))?);
     }
     print(&format!("{subject} created"))?;
@@ -158,7 +158,7 @@ async fn wait_for(
             Ok(Progress::Running(message)) => {
                 failures = 0;
                 if !message.is_empty() && message != last_message {
-                    note(&format!("  {message}"));
+                    print_note(&format!("  {message}"));
                     last_message = message;
                 }
             }

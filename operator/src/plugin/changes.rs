@@ -25,14 +25,14 @@ pub struct Change {
 }
 
 /// A patch that sets an annotation, or removes it for `None`. No patch if the annotation has this value already.
-pub fn annotate(cluster: &EtcdCluster, key: &str, value: Option<&str>) -> Option<Value> {
+pub fn annotation_patch(cluster: &EtcdCluster, key: &str, value: Option<&str>) -> Option<Value> {
     let current = cluster.annotations().get(key).map(String::as_str);
     (current != value).then(|| json!({ "metadata": { "annotations": { key: value } } }))
 }
 
 fn set_list(cluster: &EtcdCluster, key: &str, entries: &[String]) -> Option<Value> {
     let value = (!entries.is_empty()).then(|| entries.join(","));
-    annotate(cluster, key, value.as_deref())
+    annotation_patch(cluster, key, value.as_deref())
 }
 
 fn add_to_list(cluster: &EtcdCluster, key: &str, added: &[String]) -> Option<Value> {
@@ -69,7 +69,7 @@ fn resolve_members(cluster: &EtcdCluster, names: &[String]) -> Result<Vec<String
 pub fn restart(cluster: &EtcdCluster, now: Timestamp) -> Change {
     let value = now.to_string();
     Change {
-        patch: annotate(cluster, RESTART, Some(&value)),
+        patch: annotation_patch(cluster, RESTART, Some(&value)),
         summary: "restart of all members requested".to_owned(),
         goal: Some(Goal::Restarted(value)),
     }
@@ -78,7 +78,7 @@ pub fn restart(cluster: &EtcdCluster, now: Timestamp) -> Change {
 pub fn defragment(cluster: &EtcdCluster, now: Timestamp) -> Change {
     let value = now.to_string();
     Change {
-        patch: annotate(cluster, DEFRAGMENT, Some(&value)),
+        patch: annotation_patch(cluster, DEFRAGMENT, Some(&value)),
         summary: "defragmentation requested".to_owned(),
         goal: Some(Goal::Defragmented(value)),
     }
@@ -177,7 +177,7 @@ pub fn rotate(cluster: &EtcdCluster, now: Timestamp) -> Result<Change> {
         "the cluster uses your own certificates: to rotate them, update the Secrets that spec.tls names"
     );
     Ok(Change {
-        patch: annotate(cluster, ROTATE_CA, Some(&now.to_string())),
+        patch: annotation_patch(cluster, ROTATE_CA, Some(&now.to_string())),
         summary: format!("rotation of the {} CA requested", own.join(" CA and the ")),
         goal: None,
     })
@@ -187,7 +187,7 @@ pub fn rotate(cluster: &EtcdCluster, now: Timestamp) -> Result<Change> {
 pub fn skip_client_wait(cluster: &EtcdCluster) -> Result<Change> {
     ensure_tls(cluster)?;
     // After a lost key the new CA signs already, and members still wait for clients.
-    let newest = cluster.ca(Ca::Client).and_then(|ca| {
+    let newest = cluster.ca_status(Ca::Client).and_then(|ca| {
         let signing = ca.waits_for_clients_until.as_ref().map(|_| &ca.name);
         ca.next.as_ref().or(signing)
     });
@@ -204,7 +204,10 @@ pub fn leaked_ca_names(cluster: &EtcdCluster, cas: &[Ca]) -> Result<Vec<String>>
     ensure_tls(cluster)?;
     let mut names = Vec::new();
     for ca in cas {
-        let Some(status) = cluster.ca(*ca).filter(|_| !cluster.has_external_ca(*ca)) else {
+        let Some(status) = cluster
+            .ca_status(*ca)
+            .filter(|_| !cluster.has_external_ca(*ca))
+        else {
             bail!(
                 "the operator does not manage the {} CA: update the Secrets that spec.tls names",
                 ca.name()
@@ -241,15 +244,17 @@ pub fn delay_warning(cluster: &EtcdCluster, goal: Option<&Goal>) -> Option<&'sta
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::{annotated, annotation, cluster, now, status_mut, strings};
+    use crate::plugin::fixtures::{
+        cluster, now, patched_annotation, status_mut, strings, with_annotation,
+    };
 
     #[test]
     fn a_list_keeps_its_other_entries() {
-        let cluster = annotated(cluster(), REPLACE, "db-2, db-9");
+        let cluster = with_annotation(cluster(), REPLACE, "db-2, db-9");
         let change = replace(&cluster, &strings(&["db-1-0", "db-2"])).unwrap();
-        assert_eq!(annotation(&change.patch, REPLACE), "db-2,db-9,db-1");
+        assert_eq!(patched_annotation(&change.patch, REPLACE), "db-2,db-9,db-1");
         let change = cancel_replacement(&cluster, &strings(&["db-9"])).unwrap();
-        assert_eq!(annotation(&change.patch, REPLACE), "db-2");
+        assert_eq!(patched_annotation(&change.patch, REPLACE), "db-2");
     }
 
     #[test]
@@ -264,9 +269,9 @@ mod tests {
     fn a_fence_must_leave_a_quorum() {
         let one = strings(&["db-1"]);
         let change = fence(&cluster(), &one).unwrap();
-        assert_eq!(annotation(&change.patch, FENCE), "db-1");
+        assert_eq!(patched_annotation(&change.patch, FENCE), "db-1");
         assert!(fence(&cluster(), &strings(&["db-1", "db-2"])).is_err());
-        assert!(fence(&annotated(cluster(), FENCE, "db-2-0"), &one).is_err());
+        assert!(fence(&with_annotation(cluster(), FENCE, "db-2-0"), &one).is_err());
         let mut degraded = cluster();
         status_mut(&mut degraded).members[2].phase = MemberPhase::Unhealthy;
         assert!(fence(&degraded, &one).is_err());
@@ -275,9 +280,9 @@ mod tests {
 
     #[test]
     fn unfence_knows_pod_names_and_removes_an_empty_annotation() {
-        let fenced = annotated(cluster(), FENCE, "db-1-0,typo");
+        let fenced = with_annotation(cluster(), FENCE, "db-1-0,typo");
         let change = unfence(&fenced, &strings(&["db-1"])).unwrap();
-        assert_eq!(annotation(&change.patch, FENCE), "typo");
+        assert_eq!(patched_annotation(&change.patch, FENCE), "typo");
         let removal = json!({ "metadata": { "annotations": { FENCE: null } } });
         assert_eq!(unfence(&fenced, &[]).unwrap().patch, Some(removal));
         assert_eq!(unfence(&cluster(), &[]).unwrap().patch, None);
@@ -302,7 +307,10 @@ mod tests {
         let tls = status_mut(&mut cluster).tls.as_mut().unwrap();
         tls.client_ca.as_mut().unwrap().next = Some("client CA 2".to_owned());
         let change = skip_client_wait(&cluster).unwrap();
-        assert_eq!(annotation(&change.patch, CLIENTS_TRUST), "client CA 2");
+        assert_eq!(
+            patched_annotation(&change.patch, CLIENTS_TRUST),
+            "client CA 2"
+        );
         let leaked = leaked_ca_names(&cluster, &[Ca::Client]).unwrap();
         assert_eq!(leaked, ["client CA 1", "client CA 2"]);
     }

@@ -22,7 +22,7 @@ pub trait ClusterExt {
     fn is_observed(&self) -> bool;
     /// The status of TLS, if members use it.
     fn tls(&self) -> Option<&TlsStatus>;
-    fn ca(&self, ca: Ca) -> Option<&AuthorityStatus>;
+    fn ca_status(&self, ca: Ca) -> Option<&AuthorityStatus>;
     /// Whether the spec names the user's own Secrets in place of this CA.
     fn has_external_ca(&self, ca: Ca) -> bool;
     /// The entries of an annotation that is a list with commas.
@@ -67,7 +67,7 @@ impl ClusterExt for EtcdCluster {
         self.status.as_ref()?.tls.as_ref().filter(|tls| tls.enabled)
     }
 
-    fn ca(&self, ca: Ca) -> Option<&AuthorityStatus> {
+    fn ca_status(&self, ca: Ca) -> Option<&AuthorityStatus> {
         match ca {
             Ca::Client => self.tls()?.client_ca.as_ref(),
             Ca::Peer => self.tls()?.peer_ca.as_ref(),

@@ -18,7 +18,7 @@ use super::{
     report,
     session::{Session, api_error},
     status,
-    terminal::{confirm, note, print},
+    terminal::{confirm, print, print_note},
 };
 
 pub async fn run(cli: Cli) -> Result<ExitCode> {
@@ -138,13 +138,13 @@ async fn show_status(session: &Session, name: Option<&str>, no_connect: bool) ->
 
 fn warn_of_delay(cluster: &EtcdCluster) {
     if let Some(warning) = changes::delay_warning(cluster, None) {
-        note(&format!("warning: {warning}"));
+        print_note(&format!("warning: {warning}"));
     }
 }
 
 /// Shows what will be lost, and asks unless the user said yes or nothing will change.
 async fn warn_and_confirm(warning: &str, target: &Target, yes: bool) -> Result<()> {
-    note(warning);
+    print_note(warning);
     if yes || target.dry_run != DryRun::None {
         return Ok(());
     }
@@ -199,7 +199,7 @@ async fn recover(session: &Session, args: &RecoverArgs) -> Result<()> {
     let live = members::query(session, &cluster).await;
     for (member, status) in &live {
         if let Err(error) = status {
-            note(&format!("warning: no status of {member}: {error}"));
+            print_note(&format!("warning: no status of {member}: {error}"));
         }
     }
     let recovery = Recovery::plan(&cluster, args, &live)?;

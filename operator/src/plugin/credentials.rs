@@ -12,7 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use operator::{
     names::Names,
-    pki::{Issuer, Side, mint::Use},
+    pki::{Issuer, Side, issue::Use},
 };
 use tempfile::TempDir;
 
@@ -91,7 +91,7 @@ impl Credentials {
         }
         let ca_bundle = match entry(CA_FILE) {
             Ok(bundle) => bundle,
-            Err(_) => read_ca_bundle(session, &names.trust()).await?,
+            Err(_) => read_ca_bundle(session, &names.ca_config_map()).await?,
         };
         Ok(Self {
             ca_bundle,
@@ -125,7 +125,7 @@ async fn read_ca_bundle(session: &Session, name: &str) -> Result<String> {
         .get(name)
         .await
         .map_err(|error| api_error(&format!("read the ConfigMap {name}"), error))?;
-    let key = Side::Client.bundle();
+    let key = Side::Client.bundle_file();
     let bundle = config_map.data.and_then(|mut data| data.remove(key));
     bundle.with_context(|| format!("the ConfigMap {name} has no {key}"))
 }

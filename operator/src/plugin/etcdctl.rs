@@ -23,7 +23,7 @@ use super::{
     members::{Connection, host_name},
     session::Session,
     signal_exit_code,
-    terminal::{note, print},
+    terminal::{print, print_note},
     tunnel::HOST,
 };
 
@@ -54,7 +54,7 @@ pub async fn run(session: &Session, args: &EtcdctlArgs) -> Result<ExitCode> {
     let member = choose_member(&cluster, args.member.as_deref())?;
     let in_pod = args.in_pod || !is_installed();
     if in_pod && !args.in_pod {
-        note(&format!(
+        print_note(&format!(
             "etcdctl is not on the PATH: using the one in the pod {}",
             member.pod_name
         ));

@@ -124,7 +124,7 @@ fn subsection(reason: &str) -> String {
 }
 
 /// The lines outside of tables that mention a name.
-fn mentions(name: &str) -> String {
+fn find_mentions(name: &str) -> String {
     indent(PAGE.lines().filter(|line| {
         let mut words = line.split(|c: char| !c.is_ascii_alphanumeric());
         !line.starts_with(['|', '#']) && words.any(|word| word == name)
@@ -157,7 +157,7 @@ pub fn explain_topic(topic: &str) -> Result<String> {
     if !text.is_empty() {
         return Ok(text);
     }
-    text = mentions(name);
+    text = find_mentions(name);
     let reasons: Vec<String> = rows()
         .into_iter()
         .filter(|row| row.section == name)
@@ -169,13 +169,13 @@ pub fn explain_topic(topic: &str) -> Result<String> {
     if text.is_empty() {
         bail!(
             "{topic:?} is no condition or reason. {}",
-            suggest(topic, &topics)
+            suggest_topics(topic, &topics)
         );
     }
     Ok(format!("{name}\n{text}"))
 }
 
-fn suggest(topic: &str, topics: &[String]) -> String {
+fn suggest_topics(topic: &str, topics: &[String]) -> String {
     let start: String = topic.to_lowercase().chars().take(4).collect();
     let similar: Vec<&str> = topics
         .iter()

@@ -76,7 +76,7 @@ pub fn set_condition(
     conditions.push(from_value(condition).unwrap());
 }
 
-pub fn annotated(mut cluster: EtcdCluster, key: &str, value: &str) -> EtcdCluster {
+pub fn with_annotation(mut cluster: EtcdCluster, key: &str, value: &str) -> EtcdCluster {
     cluster
         .annotations_mut()
         .insert(key.to_owned(), value.to_owned());
@@ -84,12 +84,12 @@ pub fn annotated(mut cluster: EtcdCluster, key: &str, value: &str) -> EtcdCluste
 }
 
 /// The value that a merge patch gives an annotation.
-pub fn annotation<'a>(patch: &'a Option<Value>, key: &str) -> &'a Value {
+pub fn patched_annotation<'a>(patch: &'a Option<Value>, key: &str) -> &'a Value {
     &patch.as_ref().unwrap()["metadata"]["annotations"][key]
 }
 
 /// Members db-0, db-1, … at these log indexes, with db-0 as the leader. `None` does not respond.
-pub fn live(indexes: &[Option<u64>]) -> LiveMembers {
+pub fn live_members(indexes: &[Option<u64>]) -> LiveMembers {
     let members = (0..).zip(indexes).map(|(number, index): (u64, _)| {
         let status = index.map(|index| LiveStatus {
             id: number + 1,

@@ -24,7 +24,7 @@ pub async fn run(session: &Session, target: &Target, member: Option<&str>) -> Re
     let cluster = session.get_cluster(&target.cluster).await?;
     let member = member.map(|name| cluster.find_member(name)).transpose()?;
     let connections = Connections::open(session, &cluster, User::Root).await?;
-    let live = connections.statuses().await;
+    let live = connections.fetch_statuses().await;
     let Transfer { from, to, to_id } =
         plan_transfer(&cluster, &live, member.map(|member| member.name.as_str()))?;
     let subject = format!("etcdcluster/{}", target.cluster);
@@ -85,11 +85,11 @@ fn plan_transfer<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::{cluster, live};
+    use crate::plugin::fixtures::{cluster, live_members};
 
     #[test]
     fn the_follower_with_the_least_lag_is_the_default() {
-        let (cluster, live) = (cluster(), live(&[Some(9), Some(9), Some(5)]));
+        let (cluster, live) = (cluster(), live_members(&[Some(9), Some(9), Some(5)]));
         let target = |requested| {
             let transfer = plan_transfer(&cluster, &live, requested).unwrap();
             (transfer.from, transfer.to, transfer.to_id)
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn both_members_must_respond() {
         let error = |indexes: &[Option<u64>], requested| {
-            let (cluster, live) = (cluster(), live(indexes));
+            let (cluster, live) = (cluster(), live_members(indexes));
             let error = plan_transfer(&cluster, &live, requested).unwrap_err();
             error.to_string()
         };

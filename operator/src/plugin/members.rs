@@ -9,7 +9,7 @@ use crds::{
 };
 use futures::future::join_all;
 use kube::ResourceExt;
-use operator::{etcd::LAST_ENTRY, names::Names, pki::reach::secured};
+use operator::{etcd::LAST_ENTRY, names::Names, pki::connect::connect_tls};
 use proto::etcdserverpb::{
     MoveLeaderRequest, StatusRequest, maintenance_client::MaintenanceClient,
 };
@@ -100,7 +100,7 @@ impl Connection {
                 Some(pem) => {
                     let config = tls::client_config(&pem.ca_bundle, &pem.certificate, &pem.key)?;
                     let name = ServerName::try_from(host_name(cluster, member))?;
-                    secured(endpoint, (HOST.to_owned(), tunnel.port), name, config)
+                    connect_tls(endpoint, (HOST.to_owned(), tunnel.port), name, config)
                         .await
                         .map_err(anyhow::Error::msg)?
                 }
@@ -153,7 +153,7 @@ impl Connection {
 pub struct Connections(BTreeMap<String, Result<Connection>>);
 
 impl Connections {
-    /// Fails only without a client certificate. Members that cannot be reached have an error in [`Self::statuses`].
+    /// Fails only without a client certificate. Members that cannot be reached have an error in [`Self::fetch_statuses`].
     pub async fn open(session: &Session, cluster: &EtcdCluster, user: User) -> Result<Self> {
         let credentials = Credentials::find(session, cluster, user).await?;
         let credentials = credentials.as_ref();
@@ -173,7 +173,7 @@ impl Connections {
     }
 
     /// All members are asked at the same time, so that their log indexes can be compared.
-    pub async fn statuses(&self) -> LiveMembers {
+    pub async fn fetch_statuses(&self) -> LiveMembers {
         let statuses = self.0.iter().map(|(name, connection)| async move {
             let status = match connection {
                 Ok(connection) => {
@@ -191,7 +191,7 @@ impl Connections {
 /// The status of all members. Without a client certificate each of them has that error.
 pub async fn query(session: &Session, cluster: &EtcdCluster) -> LiveMembers {
     match Connections::open(session, cluster, User::Client).await {
-        Ok(connections) => connections.statuses().await,
+        Ok(connections) => connections.fetch_statuses().await,
         Err(error) => cluster
             .members()
             .iter()

@@ -13,7 +13,7 @@ use operator::{
 use serde_json::json;
 
 use super::{
-    changes::{Change, annotate},
+    changes::{Change, annotation_patch},
     cli::RecoverArgs,
     cluster::{ClusterExt, is_named, join_or_none},
     goal::Goal,
@@ -167,7 +167,7 @@ impl Recovery {
             value.push(' ');
         }
         Ok(Change {
-            patch: annotate(cluster, RECOVER, Some(&value)),
+            patch: annotation_patch(cluster, RECOVER, Some(&value)),
             summary: format!("recovery from {} requested", self.from),
             goal: Some(Goal::Recovered),
         })
@@ -176,7 +176,7 @@ impl Recovery {
 
 pub fn cancel(cluster: &EtcdCluster) -> Change {
     Change {
-        patch: annotate(cluster, RECOVER, None),
+        patch: annotation_patch(cluster, RECOVER, None),
         summary: "request for a recovery withdrawn".to_owned(),
         goal: None,
     }
@@ -189,7 +189,10 @@ mod tests {
     use super::*;
     use crate::plugin::{
         cli::Command,
-        fixtures::{annotated, annotation, cluster, live, parse, set_condition, status_mut},
+        fixtures::{
+            cluster, live_members, parse, patched_annotation, set_condition, status_mut,
+            with_annotation,
+        },
     };
 
     fn without_quorum() -> EtcdCluster {
@@ -207,13 +210,13 @@ mod tests {
 
     fn value(recovery: &Recovery, cluster: &EtcdCluster) -> String {
         let change = recovery.to_change(cluster).unwrap();
-        let value = annotation(&change.patch, RECOVER);
+        let value = patched_annotation(&change.patch, RECOVER);
         value.as_str().unwrap().to_owned()
     }
 
     #[test]
     fn the_member_with_the_newest_entry_continues() {
-        let live = live(&[Some(8), Some(9), None]);
+        let live = live_members(&[Some(8), Some(9), None]);
         let recovery = plan("recover db --discard db-5 --accept-split-risk", &live).unwrap();
         assert_eq!(
             from_str::<Value>(&value(&recovery, &without_quorum())).unwrap(),
@@ -224,7 +227,7 @@ mod tests {
 
     #[test]
     fn wrong_members_are_refused() {
-        let live = live(&[None, None, None]);
+        let live = live_members(&[None, None, None]);
         for line in [
             "recover db",
             "recover db --from db-7",
@@ -237,7 +240,7 @@ mod tests {
 
     #[test]
     fn the_warning_counts_lost_entries() {
-        let live = live(&[Some(8), Some(9), None]);
+        let live = live_members(&[Some(8), Some(9), None]);
         let mut cluster = without_quorum();
         let seen =
             json!({ "member": "db-2", "term": 7, "index": 11, "seenAt": "2026-12-24T17:00:00Z" });
@@ -255,9 +258,9 @@ mod tests {
 
     #[test]
     fn a_request_from_before_the_failure_is_renewed() {
-        let recovery = plan("recover db", &live(&[Some(8), None, None])).unwrap();
+        let recovery = plan("recover db", &live_members(&[Some(8), None, None])).unwrap();
         let old = value(&recovery, &without_quorum());
-        let mut cluster = annotated(without_quorum(), RECOVER, &old);
+        let mut cluster = with_annotation(without_quorum(), RECOVER, &old);
         assert_eq!(recovery.to_change(&cluster).unwrap().patch, None);
         status_mut(&mut cluster).recovery =
             from_value(json!({ "request": hash_recovery_request(&old) })).unwrap();

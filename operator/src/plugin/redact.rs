@@ -51,9 +51,9 @@ impl Redactor {
                 for (key, field) in fields {
                     match key.as_str() {
                         "annotations" => self.hide_annotations(field),
-                        "extraArgs" => items(field).for_each(|arg| self.hide_extra_arg(arg)),
+                        "extraArgs" => array_items(field).for_each(|arg| self.hide_extra_arg(arg)),
                         "containers" | "initContainers" | "ephemeralContainers" => {
-                            items(field).for_each(|container| self.hide_container(container));
+                            array_items(field).for_each(|container| self.hide_container(container));
                         }
                         _ => self.hide_fields(field),
                     }
@@ -101,8 +101,8 @@ impl Redactor {
         for (key, field) in container.as_object_mut().into_iter().flatten() {
             match key.as_str() {
                 "name" | "image" | "resources" | "ports" | "volumeMounts" | "securityContext" => {}
-                "env" => items(field).for_each(|variable| self.hide_variable(variable)),
-                "args" if is_own => items(field).for_each(|arg| self.hide_flag(arg)),
+                "env" => array_items(field).for_each(|variable| self.hide_variable(variable)),
+                "args" if is_own => array_items(field).for_each(|arg| self.hide_flag(arg)),
                 _ if is_own => {}
                 _ => *field = json!(HIDDEN),
             }
@@ -150,7 +150,7 @@ impl Redactor {
     }
 }
 
-fn items(value: &mut Value) -> impl Iterator<Item = &mut Value> {
+fn array_items(value: &mut Value) -> impl Iterator<Item = &mut Value> {
     value.as_array_mut().into_iter().flatten()
 }
 

@@ -31,7 +31,7 @@ use super::{
     redact::{OWN_CONTAINERS, Redactor},
     session::{Session, api_error},
     status,
-    terminal::{note, print},
+    terminal::{print, print_note},
 };
 
 /// The labels that the operator's chart always gives its pods.
@@ -57,14 +57,14 @@ pub async fn run(session: &Session, args: &ReportArgs) -> Result<()> {
     collector.collect(&cluster, now).await;
     let contents = collector.contents;
     for error in &contents.errors {
-        note(&format!("warning: {error}"));
+        print_note(&format!("warning: {error}"));
     }
     let folder = format!(
         "cairn-report-{}-{}",
         args.cluster,
         now.strftime("%Y%m%d-%H%M%S")
     );
-    let archive = pack(&folder, &contents.redact()?, now)?;
+    let archive = pack_archive(&folder, &contents.redact()?, now)?;
     let path = args.file.clone();
     let path = path.unwrap_or_else(|| format!("{folder}.tar.gz").into());
     write_new_file(&path, &archive)
@@ -272,7 +272,7 @@ impl Contents {
     }
 }
 
-fn pack(folder: &str, files: &BTreeMap<String, String>, now: Timestamp) -> Result<Vec<u8>> {
+fn pack_archive(folder: &str, files: &BTreeMap<String, String>, now: Timestamp) -> Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();
@@ -316,7 +316,7 @@ mod tests {
             texts: [("logs/db-0-0.log".to_owned(), "got hunter2".to_owned())].into(),
             errors: vec!["hunter2 is invalid".to_owned()],
         };
-        let bytes = pack("report", &contents.redact().unwrap(), now()).unwrap();
+        let bytes = pack_archive("report", &contents.redact().unwrap(), now()).unwrap();
         let mut archive = tar::Archive::new(GzDecoder::new(bytes.as_slice()));
         let mut paths = Vec::new();
         for entry in archive.entries().unwrap() {

@@ -83,10 +83,10 @@ pub fn render(cluster: &EtcdCluster, live: &LiveMembers, now: Timestamp) -> Stri
             or_unknown(status.version.clone())
         ),
         children: vec![
-            activity(cluster, status, now),
+            activity_node(cluster, status, now),
             members(cluster, status, live, now),
             certificates(cluster, now),
-            backups(cluster, status, now),
+            backups_node(cluster, status, now),
         ],
     };
     let mut output = String::new();
@@ -94,7 +94,7 @@ pub fn render(cluster: &EtcdCluster, live: &LiveMembers, now: Timestamp) -> Stri
     output
 }
 
-fn activity(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestamp) -> Node {
+fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestamp) -> Node {
     let mut lines = Vec::new();
     if !cluster.is_observed() {
         lines.push("The operator has not seen the current spec yet.".to_owned());
@@ -200,7 +200,7 @@ fn members(
         }
         details.push(lines);
     }
-    let mut children: Vec<Node> = align(&rows)
+    let mut children: Vec<Node> = align_columns(&rows)
         .into_iter()
         .zip(details)
         .map(|(row, lines)| Node::with_lines(row, lines))
@@ -258,7 +258,7 @@ fn certificates(cluster: &EtcdCluster, now: Timestamp) -> Node {
     let mut node = Node::with_lines("Certificates", lines);
     for (label, ca) in [("Client CA", Ca::Client), ("Peer CA", Ca::Peer)] {
         node.children
-            .extend(cluster.ca(ca).map(|ca| authority(label, ca, now)));
+            .extend(cluster.ca_status(ca).map(|ca| authority(label, ca, now)));
     }
     node
 }
@@ -280,7 +280,7 @@ fn authority(label: &str, ca: &AuthorityStatus, now: Timestamp) -> Node {
     )
 }
 
-fn backups(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestamp) -> Node {
+fn backups_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestamp) -> Node {
     if cluster.spec.backup.is_none() {
         return Node::leaf("Backups: off (spec.backup is unset)");
     }
@@ -304,7 +304,7 @@ fn or_unknown(value: Option<String>) -> String {
     value.unwrap_or_else(|| UNKNOWN.to_owned())
 }
 
-fn align<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
+fn align_columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
     let line = |row: &[String; N]| {
         let cells: Vec<String> = (0..N)
@@ -351,7 +351,9 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-    use crate::plugin::fixtures::{annotated, cluster, live, now, set_condition, status_mut};
+    use crate::plugin::fixtures::{
+        cluster, live_members, now, set_condition, status_mut, with_annotation,
+    };
 
     #[test]
     fn a_healthy_cluster() {
@@ -372,13 +374,13 @@ mod tests {
     ├── Archive lag: 2s
     └── Last base: 2026-12-24T15:00:00Z (3h ago)
 "#;
-        let live = live(&[Some(9), Some(9), Some(5)]);
+        let live = live_members(&[Some(9), Some(9), Some(5)]);
         assert_eq!(render(&cluster(), &live, now()), expected);
     }
 
     #[test]
     fn an_operation_shows_what_it_waits_for() {
-        let mut cluster = annotated(cluster(), FENCE, "db-2");
+        let mut cluster = with_annotation(cluster(), FENCE, "db-2");
         set_condition(&mut cluster, READY, "False", "Updating", "waits for db-2");
         set_condition(
             &mut cluster,
@@ -392,7 +394,7 @@ mod tests {
             "startedAt": "2026-12-24T17:40:00Z", "deadline": "2026-12-24T17:50:00Z",
         }))
         .unwrap();
-        let tree = render(&cluster, &live(&[Some(9), Some(9), None]), now());
+        let tree = render(&cluster, &live_members(&[Some(9), Some(9), None]), now());
         for part in [
             "Operation: Roll db-1, step Wait, started 20m ago, overdue",
             "Reconciling=True (Updating, 5m ago): waits for db-2",
@@ -407,7 +409,7 @@ mod tests {
     #[test]
     fn missing_information_is_reported_once() {
         let mut cluster = cluster();
-        let tree = render(&cluster, &live(&[None, None, None]), now());
+        let tree = render(&cluster, &live_members(&[None, None, None]), now());
         assert_eq!(tree.matches("no response").count(), 1, "{tree}");
         cluster.status = None;
         assert!(render(&cluster, &LiveMembers::new(), now()).contains("no status yet"));

@@ -16,7 +16,7 @@ pub fn print(text: &str) -> Result<()> {
 }
 
 /// Writes a warning or progress to stderr.
-pub fn note(text: &str) {
+pub fn print_note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 

@@ -63,7 +63,7 @@ fn state(at: At, world: &World, memories: &Memories) -> u64 {
 }
 
 fn state_of(run: &Run, at: At) -> u64 {
-    state(at, &run.world.lock(), &run.context.memories())
+    state(at, &run.world.lock(), &run.context.clone_memories())
 }
 
 impl Checkpoint {

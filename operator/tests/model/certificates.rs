@@ -1,6 +1,6 @@
 //! Certificates that the operator issues.
 
-mod given;
+mod external;
 mod tls;
 
 use std::collections::BTreeSet;
@@ -54,7 +54,7 @@ pub fn authorities(run: &Run) -> (Vec<String>, Vec<usize>) {
     });
     let map: ConfigMap = world.read("configmaps", &format!("{NAME}-trust")).unwrap();
     let data = map.data.unwrap();
-    let believed = Side::ALL.map(|side| names(&data[side.bundle()]).len());
+    let believed = Side::ALL.map(|side| names(&data[side.bundle_file()]).len());
     (signs.into(), believed.into())
 }
 
@@ -126,7 +126,7 @@ fn a_refused_renewal_holds_up_nothing_else() {
         let now = world.now();
         for life in world.lives.values() {
             let leaves = &life.files.as_ref().unwrap().leaves;
-            assert!(leaves.values().all(|leaf| leaf.renewal() > now));
+            assert!(leaves.values().all(|leaf| leaf.renewal_time() > now));
         }
     });
 }
@@ -154,7 +154,8 @@ fn a_member_whose_certificates_cannot_be_renewed_lets_no_others_expire() {
         let world = run.world.lock();
         let now = world.now();
         let files = world.lives.values().filter_map(|life| life.files.as_ref());
-        let late = files.filter(|files| files.leaves.values().any(|leaf| leaf.renewal() <= now));
+        let late =
+            files.filter(|files| files.leaves.values().any(|leaf| leaf.renewal_time() <= now));
         let late = late.map(|files| files.leaves[&Side::Client].name.clone());
         assert_eq!(late.collect::<Vec<String>>(), ["db-0"]);
     });
@@ -474,7 +475,7 @@ fn a_ca_that_is_lost_when_its_certificates_have_expired_is_replaced() {
             let now = world.now();
             for life in world.lives.values() {
                 let leaves = &life.files.as_ref().unwrap().leaves;
-                assert!(leaves.values().all(|leaf| leaf.renewal() > now));
+                assert!(leaves.values().all(|leaf| leaf.renewal_time() > now));
             }
         });
     }
@@ -502,7 +503,7 @@ fn deleted_or_aging_certificates_are_reissued() {
             let now = world.now();
             for life in world.lives.values() {
                 let leaves = &life.files.as_ref().unwrap().leaves;
-                assert!(leaves.values().all(|leaf| leaf.renewal() > now));
+                assert!(leaves.values().all(|leaf| leaf.renewal_time() > now));
             }
         });
     }
@@ -524,11 +525,11 @@ fn certificates_of_a_paused_cluster_are_renewed() {
         let now = world.now();
         for life in world.lives.values() {
             let leaves = &life.files.as_ref().unwrap().leaves;
-            assert!(leaves.values().all(|leaf| leaf.renewal() > now));
+            assert!(leaves.values().all(|leaf| leaf.renewal_time() > now));
         }
         let clients: Secret = world.read("secrets", "db-client-tls").unwrap();
         let clients = Certificate::read(&text(&clients, "tls.crt"));
-        assert!(clients[0].renewal() > now);
+        assert!(clients[0].renewal_time() > now);
         assert_eq!(world.lives.len(), 3);
     });
 }

@@ -1,7 +1,7 @@
 //! Models the cluster version with the real rules of `cairn`, and tests upgrades and downgrades.
 
-use operator::{etcd::Changed, versions::Number};
-use state::version::{Downgrade, Version, decide};
+use operator::{etcd::CallOutcome, versions::Number};
+use state::version::{Downgrade, Version, next_cluster_version};
 
 use crate::model::{
     Do, End, Run, Scenario, created, moments, play_to_end, play_with_faults, roll::Change, sized,
@@ -53,7 +53,7 @@ impl Level {
     /// The leader derives the cluster version from the versions of all members.
     pub fn tick(&mut self, members: &[Number]) {
         let members = || members.iter().map(|release| Some(version(*release)));
-        self.release = decide(self.release, members(), &self.job).or(self.release);
+        self.release = next_cluster_version(self.release, members(), &self.job).or(self.release);
         if self.form != self.release && !std::mem::replace(&mut self.late, true) {
             return;
         }
@@ -63,19 +63,19 @@ impl Level {
         }
     }
 
-    pub fn set_downgrade(&mut self, to: Option<&str>) -> Result<Changed, String> {
+    pub fn set_downgrade(&mut self, to: Option<&str>) -> Result<CallOutcome, String> {
         let target = to.and_then(Version::of_release);
         if to.is_some() && self.job.enabled {
             return Err("cluster has a downgrade job in progress".to_owned());
         }
-        if to.is_some() && self.release.and_then(Version::before) != target {
+        if to.is_some() && self.release.and_then(Version::previous_minor) != target {
             return Err("invalid downgrade target version".to_owned());
         }
         self.job = Downgrade {
             enabled: to.is_some(),
             target_version: target.map(|target| target.to_string()).unwrap_or_default(),
         };
-        Ok(Changed::Done)
+        Ok(CallOutcome::Done)
     }
 }
 

@@ -267,7 +267,7 @@ impl Run {
     async fn pass(&mut self) -> Option<PassOutcome> {
         let killed = self.world.lock().killed.clone();
         let passed = tokio::select! {
-            passed = self.context.pass(NAMESPACE, NAME) => Some(passed),
+            passed = self.context.run_pass(NAMESPACE, NAME) => Some(passed),
             () = killed.notified() => None,
         };
         let passed = match passed {
@@ -450,7 +450,7 @@ impl Run {
             moments.push(Rc::new(Checkpoint {
                 at,
                 world: run.world.lock().clone(),
-                memories: run.context.memories(),
+                memories: run.context.clone_memories(),
             }));
             true
         };
@@ -1274,7 +1274,7 @@ fn a_second_operator_takes_over_only_after_the_first_has_stopped() {
         let world = World::new();
         let candidate = |identity: &str| {
             let client = Client::new(api::Api(world.clone()), NAMESPACE);
-            let fence = Fence::shut();
+            let fence = Fence::closed();
             (
                 Candidate::new(client, NAMESPACE, "lease", identity, fence.clone()),
                 fence,
@@ -1286,7 +1286,7 @@ fn a_second_operator_takes_over_only_after_the_first_has_stopped() {
         first.acquire().await.unwrap();
         // While the first candidate renews the Lease, the second cannot acquire it.
         tokio::select! {
-            lost = first.keep() => panic!("{lost}"),
+            lost = first.keep_renewing() => panic!("{lost}"),
             got = second.acquire() => panic!("two hold it: {got:?}"),
             () = tokio::time::sleep(Duration::from_secs(120)) => {}
         }
@@ -1294,7 +1294,7 @@ fn a_second_operator_takes_over_only_after_the_first_has_stopped() {
         // The first hangs. When the second acquires the Lease, the first is fenced.
         second.acquire().await.unwrap();
         assert!(first_fence.remaining().is_err() && second_fence.remaining().is_ok());
-        assert!(matches!(first.keep().await, Error::LeaseLost));
+        assert!(matches!(first.keep_renewing().await, Error::LeaseLost));
         // A released Lease can be acquired at once.
         second.release().await;
         assert!(second_fence.remaining().is_err());
@@ -1347,7 +1347,7 @@ fn the_kind_is_waited_for_and_an_older_one_is_refused_at_any_time() {
         put(served(manifests::SCHEMA + 1));
         kind::check(&client).await.unwrap();
         tokio::select! {
-            ended = kind::outdated(&client) => panic!("{ended}"),
+            ended = kind::wait_until_outdated(&client) => panic!("{ended}"),
             () = tokio::time::sleep(Duration::from_secs(600)) => {}
         }
         let mut unnamed = served(0);
@@ -1359,7 +1359,7 @@ fn the_kind_is_waited_for_and_an_older_one_is_refused_at_any_time() {
             for refused in [
                 kind::wait(&client).await.unwrap_err(),
                 kind::check(&client).await.unwrap_err(),
-                kind::outdated(&client).await,
+                kind::wait_until_outdated(&client).await,
             ] {
                 assert!(matches!(refused, Error::OldKind { found: 0 }), "{refused}");
                 assert!(refused.to_string().contains("Upgrade the CRD first"));
@@ -1391,7 +1391,7 @@ fn without_a_lease_nothing_is_changed() {
         assert!(changes > 0);
         tokio::time::sleep(Duration::from_secs(6)).await;
         for _ in 0..4 {
-            let result = run.context.pass(NAMESPACE, NAME).await;
+            let result = run.context.run_pass(NAMESPACE, NAME).await;
             assert!(matches!(result, Err(Error::LeaseLost)), "{result:?}");
         }
         assert_eq!(run.world.lock().changes, changes);
@@ -1406,7 +1406,7 @@ fn an_operator_that_shuts_down_begins_nothing_new() {
         run.pass().await;
         let asked = run.world.lock().log.len();
         assert!(asked > 0);
-        run.context.end();
+        run.context.begin_shutdown();
         let passed = run.context.reconcile(NAMESPACE, NAME).await;
         assert_eq!(passed.unwrap(), PassOutcome::Waiting);
         assert_eq!(run.world.lock().log.len(), asked);

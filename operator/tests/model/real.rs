@@ -313,7 +313,7 @@ impl RealRun {
     async fn pass(&mut self) -> Option<PassOutcome> {
         let killed = self.run.world.lock().killed.clone();
         let passed = tokio::select! {
-            passed = self.run.context.pass(NAMESPACE, NAME) => Some(passed),
+            passed = self.run.context.run_pass(NAMESPACE, NAME) => Some(passed),
             () = killed.notified() => None,
         };
         if passed.is_none() {

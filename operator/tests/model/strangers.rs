@@ -78,7 +78,11 @@ fn certificates_are_renewed_also_when_a_name_of_the_cluster_is_taken() {
         assert_eq!(world.lives.len(), 3);
         for life in world.lives.values() {
             let leaves = &life.files.as_ref().unwrap().leaves;
-            assert!(leaves.values().all(|leaf| leaf.renewal() > world.now()));
+            assert!(
+                leaves
+                    .values()
+                    .all(|leaf| leaf.renewal_time() > world.now())
+            );
         }
     });
 }
@@ -95,7 +99,7 @@ fn what_goes_with_an_earlier_cluster_is_waited_for_and_not_taken_over() {
         run.act(&Do::Hand(ADOPT));
         // The garbage collector has not run yet.
         for _ in 0..5 {
-            run.context.pass(NAMESPACE, NAME).await.unwrap();
+            run.context.run_pass(NAMESPACE, NAME).await.unwrap();
         }
         let message_of = |name: &str| run.world.lock().condition(name).message;
         assert_eq!(message_of(condition::STALLED), "no action is needed");

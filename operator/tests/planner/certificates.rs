@@ -9,9 +9,10 @@ use jiff::{SignedDuration, Timestamp};
 use operator::{
     observe::{Observed, Target},
     pki::{
-        Authority, Certificate, ClientSecret, Issuer, MemberCertificates, Pki, Pod, Port, Shown,
-        Side, Step as Certify, Trust, hosts,
-        mint::{self, LEAF_LIFE, Use},
+        Authority, Certificate, ClientSecret, Issuer, MemberCertificates, Pki, Pod, Port,
+        PresentedCertificates, Side, Step as Certify, Trust,
+        issue::{self, LEAF_LIFE, Use},
+        subject_alt_names,
     },
     plan::{Facts, Step},
 };
@@ -32,7 +33,7 @@ static NOW: LazyLock<Timestamp> = LazyLock::new(|| "2026-01-01T00:00:00Z".parse(
 
 static CAS: LazyLock<BTreeMap<Side, Vec<Issuer>>> = LazyLock::new(|| {
     let issuer = |side| {
-        let minted = mint::authority(side, *NOW - SignedDuration::from_hours(24)).unwrap();
+        let minted = issue::authority(side, *NOW - SignedDuration::from_hours(24)).unwrap();
         Issuer::read(&minted.certificate, &minted.key).unwrap()
     };
     let all = |side| (side, (0..ISSUERS).map(|_| issuer(side)).collect());
@@ -48,7 +49,7 @@ static LEAVES: LazyLock<BTreeMap<(Side, i64, usize, bool), Certificate>> = LazyL
         }) {
             let days = if old { 70 } else { 1 };
             let made = *NOW - SignedDuration::from_hours(24 * days);
-            let hosts = hosts(&names(), number, side, "cluster.local", &[]);
+            let hosts = subject_alt_names(&names(), number, side, "cluster.local", &[]);
             let issuer = &CAS[&side][ca];
             let minted = issuer.sign("db", &hosts, Use::Member, made, LEAF_LIFE);
             let leaf = Certificate::read(&minted.unwrap().certificate).remove(0);
@@ -133,8 +134,8 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
     }
     let settled = dice.yes();
     for number in seen.members.keys() {
-        let expected = pki.expected(*number);
-        let other = Shown {
+        let expected = pki.expected_certificates(*number);
+        let other = PresentedCertificates {
             client: Port {
                 certificate: "a".into(),
                 bundle: "b".into(),
@@ -147,7 +148,7 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
             dice.maybe(|_| other)
         };
         let word = |dice: &mut Dice| {
-            let word = expected.as_ref().map(Shown::to_string);
+            let word = expected.as_ref().map(PresentedCertificates::to_string);
             word.filter(|_| settled || dice.yes())
         };
         let pod = Pod {
@@ -199,8 +200,8 @@ pub fn in_order(seen: &Observed) -> Pki {
         ..Pki::default()
     };
     for number in seen.members.keys() {
-        let shown = pki.expected(*number);
-        let word = shown.as_ref().map(Shown::to_string);
+        let shown = pki.expected_certificates(*number);
+        let word = shown.as_ref().map(PresentedCertificates::to_string);
         let pod = Pod {
             announced: word.clone(),
             noted: word,
@@ -277,7 +278,7 @@ fn check(seen: &Observed, step: &Certify) {
             let mut listed = seen.list.iter().flatten();
             assert!(
                 authority.current.is_none()
-                    || listed.all(|member| believes(facts.number(member).unwrap())),
+                    || listed.all(|member| believes(facts.member_number(member).unwrap())),
                 "a member does not trust it yet"
             );
             let leaves = pki.members.values();
@@ -317,7 +318,7 @@ fn check(seen: &Observed, step: &Certify) {
         }
         Certify::Discard { name, .. } => {
             let number = names().number_of_certificates(name).unwrap();
-            assert!(!facts.has_objects(number) && facts.listed(number).is_none());
+            assert!(!facts.has_objects(number) && facts.list_entry(number).is_none());
         }
         _ => {}
     }
@@ -360,8 +361,8 @@ fn members_keep_certificates_of_a_ca_that_signs_no_longer_while_clients_may_need
         let renewed = LEAVES[&(Side::Client, 0, 1, false)].clone();
         clients.certificate = Some(renewed);
         for number in seen.members.keys() {
-            let shown = pki.expected(*number);
-            let word = shown.as_ref().map(Shown::to_string);
+            let shown = pki.expected_certificates(*number);
+            let word = shown.as_ref().map(PresentedCertificates::to_string);
             let (announced, noted) = (word.clone(), word);
             pki.pods.insert(
                 *number,

@@ -192,7 +192,7 @@ pub fn check(seen: &Observed, facts: &Facts<'_>, step: &Step) {
         Step::MoveLeader { member, to, .. } => {
             assert_eq!(*member, operation.member);
             let transferee = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
-            assert!(facts.is_leader(*member) && facts.number(transferee) != Some(*member));
+            assert!(facts.is_leader(*member) && facts.member_number(transferee) != Some(*member));
             // The leader is defragmented last.
             let others = seen.members.iter().filter(|(number, _)| *number != member);
             let waits = |other: &MemberSeen| {

@@ -37,7 +37,7 @@ fn settled(mut seen: Observed) -> (Observed, Step) {
         // The next observation depends on the status.
         seen.names
             .take_cover((&seen.spec, &seen.status), &[], false, false);
-        seen.template.cover = seen.template.cover.map(|_| seen.names.cover());
+        seen.template.cover = seen.template.cover.map(|_| seen.names.tls_mode());
         note_covers(&mut seen);
     }
     panic!("the status does not come to rest: {:#?}", seen.status);
@@ -183,7 +183,7 @@ fn every_reason_has_its_words() {
     let files = folders.flat_map(|folder| std::fs::read_dir(folder).unwrap());
     let files = files.map(|entry| entry.unwrap().path());
     let files = files.filter(|path| path.is_file() && !path.ends_with("step.rs"));
-    let more = ["plan.rs", "report.rs", "pki/given.rs"].map(|file| sources.join(file));
+    let more = ["plan.rs", "report.rs", "pki/external.rs"].map(|file| sources.join(file));
     let mut reasons = 0;
     for path in files.chain(more) {
         let text = std::fs::read_to_string(&path).unwrap();

@@ -522,7 +522,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
     // Often make the leaving member the leader, with its client traffic removed. Few random states would get this far
     // otherwise.
     let operation = seen.status.operation.as_ref();
-    let leaving = operation.filter(|operation| operation.r#type.removes());
+    let leaving = operation.filter(|operation| operation.r#type.removes_member());
     if let Some(number) = leaving.map(|operation| operation.member)
         && dice.yes()
     {
@@ -653,7 +653,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
 
 /// Sets the TLS mode on the PVCs. The planner updates it before anything else.
 pub fn note_covers(seen: &mut Observed) {
-    let cover = seen.names.cover();
+    let cover = seen.names.tls_mode();
     let volumes = seen.members.values_mut();
     let volumes = volumes.filter_map(|member| member.volume.as_mut());
     volumes.for_each(|volume| volume.cover = Some(cover));

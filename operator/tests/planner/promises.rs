@@ -80,7 +80,7 @@ pub fn check(choices: Vec<u8>) {
         } => check_record(&seen, &facts, *member, record, volume_uid.as_deref()),
         Step::AddLearner(number) => {
             check_joining(&seen, &facts, *number);
-            assert!(facts.learners.len() < 2 && facts.listed(*number).is_none());
+            assert!(facts.learners.len() < 2 && facts.list_entry(*number).is_none());
             assert!(of(number).unwrap().pod.as_ref().unwrap().running);
         }
         Step::Promote { member, .. } => {
@@ -92,7 +92,11 @@ pub fn check(choices: Vec<u8>) {
             );
         }
         Step::ServePod { member, .. } | Step::ServeSet { member, .. } => {
-            assert!(facts.listed(*member).is_some_and(|listed| !listed.learner));
+            assert!(
+                facts
+                    .list_entry(*member)
+                    .is_some_and(|listed| !listed.learner)
+            );
         }
         Step::CreateBudget(least) | Step::ApplyBudget(least) => {
             let voters = i32::try_from(facts.voters.len()).unwrap();
@@ -134,7 +138,7 @@ pub fn check(choices: Vec<u8>) {
 /// Checks that a joining member fills a vacancy, or replaces a member that leaves afterwards.
 fn check_joining(seen: &Observed, facts: &Facts<'_>, number: i64) {
     let operation = seen.status.operation.as_ref().expect("an operation");
-    assert!(operation.joining().any(|member| member == number));
+    assert!(operation.joining_members().any(|member| member == number));
     if operation.r#type == OperationType::Replace {
         assert!(facts.others_healthy(operation.member) && facts.may_add());
         assert!(facts.is_voter(operation.member) && facts.voters.len() <= facts.desired_voters());
@@ -199,7 +203,7 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
                 asked || seen.maintenance.open == Some(true),
                 "no user requested it"
             );
-            if !facts.responds(*member) {
+            if !facts.is_responding(*member) {
                 let alone = seen.list.is_none() && seen.members.len() == 1;
                 assert!(alone || facts.can_pause(*member), "the quorum is lost");
                 return;
@@ -207,7 +211,10 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             assert_eq!(rolled, Some(*member));
             let voters = facts.voters.len();
             assert!(voters == 1 || !facts.is_leader(*member), "it leads");
-            let well = facts.voters.iter().filter_map(|voter| facts.number(voter));
+            let well = facts
+                .voters
+                .iter()
+                .filter_map(|voter| facts.member_number(voter));
             let well = well.filter(|number| serves(*number)).count();
             assert_eq!(well, voters, "while another one is unhealthy");
             assert!(voters == 1 || voters > quorum(voters), "the quorum is lost");
@@ -220,7 +227,7 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
 fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
     let leaves = |number: i64| {
         let operation = seen.status.operation.as_ref().expect("an operation");
-        assert!(operation.r#type.removes() && operation.member == number);
+        assert!(operation.r#type.removes_member() && operation.member == number);
         assert!(seen.list.is_some(), "without asking etcd");
         true
     };
@@ -234,7 +241,7 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
         let pending = own
             .and_then(|own| own.volume.as_ref())
             .is_some_and(|own| own.pending);
-        held && pending && facts.listed(*number).is_none()
+        held && pending && facts.list_entry(*number).is_none()
     };
     match step {
         Step::DeleteSet { member, .. } if empty(member) => {}
@@ -250,19 +257,19 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             let own = operation.filter(|operation| operation.member == *member);
             let goes = own
                 .map(|own| own.r#type)
-                .is_some_and(|own| own.removes() || own == OperationType::Roll);
+                .is_some_and(|own| own.removes_member() || own == OperationType::Roll);
             let pod = seen.members[member].pod.as_ref().unwrap();
             let node = pod.node.as_ref().and_then(|node| seen.nodes.get(node));
             let cordoned = node.is_some_and(|node| node.cordoned);
             assert!(goes || cordoned || seen.fenced.contains(member) || !seen.alarms.is_empty());
             assert!(facts.is_leader(*member));
             let transferee = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
-            let transferee = facts.number(transferee).unwrap();
+            let transferee = facts.member_number(transferee).unwrap();
             assert!(transferee != *member && facts.is_healthy(transferee));
         }
         Step::RemoveMember { member, id } => {
             assert!(leaves(*member));
-            assert_eq!(facts.listed(*member).map(|listed| listed.id), Some(*id));
+            assert_eq!(facts.list_entry(*member).map(|listed| listed.id), Some(*id));
             let own = seen.members.get(member);
             assert!(own.is_none_or(|own| {
                 own.pod
@@ -298,7 +305,7 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
         | Step::DeleteRecord { member, .. } => {
             assert!(leaves(*member));
             assert!(
-                facts.listed(*member).is_none(),
+                facts.list_entry(*member).is_none(),
                 "of a member of the cluster"
             );
             let own = &seen.members[member];
@@ -312,7 +319,7 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
         Step::Disarm(alarm) => {
             assert!(seen.alarms.contains(alarm));
             let listed = facts.voters.iter().chain(&facts.learners);
-            let mut listed = listed.filter_map(|member| facts.number(member));
+            let mut listed = listed.filter_map(|member| facts.member_number(member));
             match alarm.kind {
                 AlarmKind::Corrupt => assert!(listed.all(|number| !facts.is_corrupt(number))),
                 // No write goes through a learner, and learners are not defragmented.
@@ -400,7 +407,7 @@ fn check_record(
                 !facts.has_started(number),
                 "a member that has started joins again"
             );
-            assert!(facts.listed(number).is_some());
+            assert!(facts.list_entry(number).is_some());
             assert!(record.member_pod_uid.is_some());
         }
         Action::ForceNew => recover::check(seen, facts, number),

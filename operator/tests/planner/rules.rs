@@ -10,7 +10,7 @@ use crds::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator::{
-    backup::{Progress, Staged, Task},
+    backup::{Progress, StagedMember, Task},
     etcd::{Alarm, AlarmKind, Member, StatusReport},
     names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP, RECOVER},
     observe::{
@@ -192,7 +192,7 @@ fn restore(seen: &mut Observed, phase: RestorePhase) {
         peer_url: seen.names.peer_url(3),
         ..Progress::default()
     };
-    seen.backups.staged = (phase != RestorePhase::Pending).then(|| Staged {
+    seen.backups.staged = (phase != RestorePhase::Pending).then(|| StagedMember {
         member: 3,
         volume: Volume::default(),
         progress,

@@ -35,7 +35,7 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
         change: dice.pick(&stages),
         ..TlsStatus::default()
     });
-    let own = seen.names.cover();
+    let own = seen.names.tls_mode();
     seen.template.cover = Some(own);
     // Mostly give all members the same mode: few random states would reach the later stages otherwise.
     let (most, covers) = (dice.pick(&[own, TlsMode::Both]), TlsMode::ALL);
@@ -54,7 +54,7 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
     }
     let names = seen.names.clone();
     for line in seen.list.iter_mut().flatten() {
-        let number = names.number(&line.name).unwrap();
+        let number = names.member_number(&line.name).unwrap();
         let urls = [names.called_url(number), names.peer_url(number)];
         line.peer_urls = vec![dice.pick(&urls)];
     }
@@ -93,7 +93,7 @@ fn check(seen: &Observed) -> Option<String> {
         assert_eq!(seen.spec.tls.enabled, Some(tls_status.enabled));
         let believed = |number: &i64| {
             let shown = seen.pki.pods.get(number).and_then(|pod| pod.shown.as_ref());
-            shown.is_some() && shown == seen.pki.expected(*number).as_ref()
+            shown.is_some() && shown == seen.pki.expected_certificates(*number).as_ref()
         };
         assert!(!tls_status.enabled || seen.members.keys().all(believed));
         return Some(format!("to {}", tls_status.enabled));
@@ -101,7 +101,7 @@ fn check(seen: &Observed) -> Option<String> {
     let stage = seen.status.tls.as_ref().and_then(|tls| tls.change);
     if names.both && tls_status.change == Some(TlsChange::Finishing) {
         for line in seen.list.iter().flatten() {
-            let number = facts.number(line).unwrap();
+            let number = facts.member_number(line).unwrap();
             assert_eq!(line.peer_urls, [names.called_url(number)]);
         }
         let word = if names.secure { "tls" } else { "plain" };

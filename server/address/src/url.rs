@@ -37,7 +37,7 @@ impl Url {
         };
         let mut url = Self::without_fragment(whole).map_err(|problem| bad(whole, problem))?;
         if !fragment.is_empty() {
-            let fragment = escaped(fragment, Part::Fragment);
+            let fragment = escape_if_needed(fragment, Part::Fragment);
             let fragment = fragment.map_err(|problem| bad(text, problem))?;
             url.text = format!("{}#{fragment}", url.text);
         }
@@ -87,7 +87,7 @@ impl Url {
             }
             None => (None, rest),
         };
-        let escaped_path = escaped(path, Part::Path)?;
+        let escaped_path = escape_if_needed(path, Part::Path)?;
         url.path = unescape(path, Part::Path)?;
         let scheme = match url.scheme.as_str() {
             "" => String::new(),
@@ -226,7 +226,7 @@ enum Part {
 
 impl Part {
     /// Whether a character needs no escaping.
-    fn has(self, c: u8) -> bool {
+    fn is_unescaped(self, c: u8) -> bool {
         let marks: &[u8] = match self {
             Self::User => b"$&+,;=",
             Self::Host | Self::Zone => b"!$&'()*+,;=:[]<>\"",
@@ -251,7 +251,7 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
     let mut at = 0;
     while let Some(&byte) = bytes.get(at) {
         if byte != b'%' {
-            if in_host && byte.is_ascii() && !part.has(byte) {
+            if in_host && byte.is_ascii() && !part.is_unescaped(byte) {
                 let character = char::from(byte).to_string();
                 return Err(format!("invalid character {character:?} in host name"));
             }
@@ -267,7 +267,7 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
             // The only ASCII character that may be escaped is the percent sign before a zone.
             Part::Host => !value.is_ascii() || value == b'%',
             // Windows has spaces in interface names.
-            Part::Zone => value == b'%' || value == b' ' || Part::Host.has(value),
+            Part::Zone => value == b'%' || value == b' ' || Part::Host.is_unescaped(value),
             _ => true,
         };
         if !may_be {
@@ -282,7 +282,7 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
 fn escape(text: &str, part: Part) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
-        if part.has(byte) {
+        if part.is_unescaped(byte) {
             escaped.push(char::from(byte))
         } else {
             escaped += &format!("%{byte:02X}");
@@ -292,9 +292,9 @@ fn escape(text: &str, part: Part) -> String {
 }
 
 /// Formats a part. It is unchanged unless it has a character that must be escaped.
-fn escaped(text: &str, part: Part) -> Result<String, String> {
+fn escape_if_needed(text: &str, part: Part) -> Result<String, String> {
     let plain = unescape(text, part)?;
-    let is_good = |c| part.has(c) || b"!'()*,;[]%".contains(&c);
+    let is_good = |c| part.is_unescaped(c) || b"!'()*,;[]%".contains(&c);
     Ok(if text.bytes().all(is_good) {
         text.to_owned()
     } else {

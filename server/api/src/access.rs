@@ -14,14 +14,14 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use http_body::Body as _;
 use tracing::warn;
 
-use crate::{Backend, CommonName, endpoints, is_grpc, linger::Lingering};
+use crate::{Backend, CommonName, endpoints, is_grpc, linger::DrainingBody};
 
 /// The wildcard for all origins, or for all hosts.
 const ALL: &str = "*";
 
 /// Marks requests that arrived over TLS. The listener puts it into the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Secured;
+pub struct OverTls;
 
 /// The allowed origins of web pages, and the allowed hosts of requests without TLS. A set that is empty or holds `*`
 /// allows all.
@@ -45,12 +45,13 @@ impl Access {
     }
 
     /// Whether an origin is allowed. Browsers omit the scheme's default port, but `--cors` requires it.
-    fn lists(&self, origin: &str) -> bool {
+    fn allows_origin(&self, origin: &str) -> bool {
         let whole = || {
             let (scheme, host) = origin.split_once("://")?;
             Some(format!("{scheme}://{}", with_port(host, scheme)))
         };
-        allows(&self.origins, origin) || whole().is_some_and(|whole| allows(&self.origins, &whole))
+        is_allowed(&self.origins, origin)
+            || whole().is_some_and(|whole| is_allowed(&self.origins, &whole))
     }
 
     /// The request's origin, if it is not allowed. Browsers send the origin with every request that can write, and a
@@ -59,7 +60,8 @@ impl Access {
         let origins = request.headers().get_all(header::ORIGIN).iter();
         let mut origins = origins.map(|origin| String::from_utf8_lossy(origin.as_bytes()));
         let foreign = origins.find(|origin| {
-            let is_known = self.lists(origin) || is_own_origin(origin, authority_of(request));
+            let is_known =
+                self.allows_origin(origin) || is_own_origin(origin, authority_of(request));
             !origin.is_empty() && !is_known
         });
         foreign.map(String::from)
@@ -82,20 +84,20 @@ async fn check<B: Backend>(
         if body.is_end_stream() {
             body
         } else {
-            Body::new(Lingering::new(body))
+            Body::new(DrainingBody::new(body))
         }
     });
     if is_grpc(&request) {
         return next.run(request).await;
     }
-    if request.extensions().get::<Secured>().is_none() {
+    if request.extensions().get::<OverTls>().is_none() {
         let host = host_of(&request);
-        if !allows(&guard.access.hosts, &host) {
+        if !is_allowed(&guard.access.hosts, &host) {
             warn!(
                 host,
                 "rejecting HTTP request to prevent DNS rebinding attacks"
             );
-            return endpoints::failed(StatusCode::MISDIRECTED_REQUEST, unknown_host(&host));
+            return endpoints::error_response(StatusCode::MISDIRECTED_REQUEST, unknown_host(&host));
         }
     } else if guard.gateway
         && has_name(&request)
@@ -104,7 +106,7 @@ async fn check<B: Backend>(
     {
         let problem = "CommonName of client sending a request against gateway will be ignored and \
                        not used as expected";
-        return endpoints::failed(StatusCode::BAD_REQUEST, problem.to_owned());
+        return endpoints::error_response(StatusCode::BAD_REQUEST, problem.to_owned());
     }
     if let Some(origin) = guard.access.foreign_origin(&request)
         && may_write(&request)
@@ -113,15 +115,15 @@ async fn check<B: Backend>(
             origin,
             "rejecting HTTP request of a web page whose origin is not in --cors"
         );
-        return endpoints::failed(StatusCode::FORBIDDEN, unknown_origin(&origin));
+        return endpoints::error_response(StatusCode::FORBIDDEN, unknown_origin(&origin));
     }
     let origin = allowed_origin(&guard.access, request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         StatusCode::OK.into_response()
     } else {
-        match cleaned(request.uri().path(), guard.gateway) {
+        match clean_path(request.uri().path(), guard.gateway) {
             None => next.run(request).await,
-            Some(path) => moved(&request, &path),
+            Some(path) => redirect(&request, &path),
         }
     };
     if let Some(origin) = origin {
@@ -135,18 +137,18 @@ async fn check<B: Backend>(
     response
 }
 
-fn allows(set: &HashSet<String>, one: &str) -> bool {
+fn is_allowed(set: &HashSet<String>, one: &str) -> bool {
     set.is_empty() || set.contains(ALL) || set.contains(one)
 }
 
 /// The value of `Access-Control-Allow-Origin` for a request.
 fn allowed_origin(access: &Access, headers: &HeaderMap) -> Option<HeaderValue> {
-    if allows(&access.origins, ALL) {
+    if is_allowed(&access.origins, ALL) {
         return Some(HeaderValue::from_static(ALL));
     }
     let origin = headers.get(header::ORIGIN)?;
     let text = origin.to_str().ok()?;
-    access.lists(text).then(|| origin.clone())
+    access.allows_origin(text).then(|| origin.clone())
 }
 
 /// Whether a request can write, or opens a websocket, which can. For reads the browser itself hides the response from
@@ -220,7 +222,7 @@ fn to_gateway(request: &Request) -> bool {
 }
 
 /// The canonical path by the rules of Go's ServeMux, if it differs from `path`.
-fn cleaned(path: &str, gateway: bool) -> Option<String> {
+fn clean_path(path: &str, gateway: bool) -> Option<String> {
     if gateway && path == "/v3" {
         return Some("/v3/".to_owned());
     }
@@ -241,7 +243,7 @@ fn cleaned(path: &str, gateway: bool) -> Option<String> {
     (clean != path && path.starts_with('/')).then_some(clean)
 }
 
-fn moved(request: &Request, path: &str) -> Response {
+fn redirect(request: &Request, path: &str) -> Response {
     let location = match request.uri().query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
@@ -324,9 +326,9 @@ mod tests {
             ("//livez//", Some("/livez/")),
             ("*", None),
         ] {
-            assert_eq!(cleaned(path, true).as_deref(), clean, "{path}");
+            assert_eq!(clean_path(path, true).as_deref(), clean, "{path}");
         }
-        assert_eq!(cleaned("/v3", false), None);
+        assert_eq!(clean_path("/v3", false), None);
     }
 
     #[test]

@@ -28,7 +28,7 @@ macro_rules! calls {
                 &self,
                 request: Request<$request>,
             ) -> Result<Response<$response>, Status> {
-                gate::pass(&self.0, request.metadata(), false).await?;
+                gate::admit_call(&self.0, request.metadata(), false).await?;
                 let caller = Caller::of(&self.0, &request);
                 let of: fn($request) -> AuthRequest = $of;
                 let answered: fn(AuthReply) -> Option<$response> = $reply;
@@ -36,7 +36,7 @@ macro_rules! calls {
                 // A reply of the wrong type would be a bug in the backend.
                 let response = answered(reply.map_err(status::of)?);
                 let mut response = response.ok_or_else(|| status::of(Error::Stopped))?;
-                status::fill(&self.0, &mut response.header);
+                status::fill_header(&self.0, &mut response.header);
                 Ok(Response::new(response))
             })*
         }

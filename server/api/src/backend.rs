@@ -22,7 +22,7 @@ use proto::{
 use state::{AuthReply, Error};
 use tokio::sync::mpsc;
 
-use crate::{Caller, Meter, Slow, SnapshotFile};
+use crate::{Caller, Meter, SlowThresholds, SnapshotFile};
 
 /// The cancel reason of a watcher whose user may not read its keys, formatted as a Go gRPC error.
 pub const PERMISSION_DENIED: &str =
@@ -39,7 +39,7 @@ pub struct Identity {
 
 /// This member's current raft state and revision. Reading it takes no lock and does no I/O.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct MemberState {
     /// The revision of the last published commit; an empty store has 1.
     pub revision: i64,
     /// The raft term.
@@ -82,7 +82,7 @@ pub struct Limits {
     /// How long a stream that requires a leader stays open after the leader is lost.
     pub leaderless_grace: Duration,
     /// The thresholds for logging slow requests.
-    pub slow: Slow,
+    pub slow: SlowThresholds,
 }
 
 /// The versions that `/version` shows.
@@ -103,11 +103,11 @@ pub struct ReadPermit(pub Option<u64>);
 /// The user whose permissions allowed a watch; `None` if authentication was disabled. As in etcd, such a watch
 /// continues when authentication is enabled: its client may have credentials, but could not present them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Watching(pub Option<Arc<str>>);
+pub struct WatchPermit(pub Option<Arc<str>>);
 
 /// Why a member refuses or ends a journal stream.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum Unfollowed {
+pub enum JournalError {
     /// The log no longer has the next entry. The value is the first index that it has.
     #[error("the log of this member begins at entry {0}: ask another member, or take a new base")]
     Gone(u64),
@@ -161,7 +161,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The IDs of this member and its cluster.
     fn identity(&self) -> Identity;
     /// This member's current raft state and revision.
-    fn standing(&self) -> Standing;
+    fn member_state(&self) -> MemberState;
     /// The configured limits.
     fn limits(&self) -> Limits;
     /// The versions to show.
@@ -180,7 +180,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Whether calls must identify their user, because authentication is enabled. Cheap to read.
     fn needs_credentials(&self) -> bool;
     /// Checks that a caller may read `[key, range_end)` now. An empty end means the single key. Pass the result to
-    /// [`Backend::recheck`].
+    /// [`Backend::recheck_permit`].
     fn permit_read(
         &self,
         caller: &Caller,
@@ -193,12 +193,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
         caller: &Caller,
         key: &[u8],
         range_end: &[u8],
-    ) -> impl Future<Output = Result<Watching, Error>> + Send;
+    ) -> impl Future<Output = Result<WatchPermit, Error>> + Send;
     /// Checks that users and roles have not changed since a permit was issued.
     ///
     /// # Errors
     /// `AuthOldRevision` if they have.
-    fn recheck(&self, permit: ReadPermit) -> Result<(), Error>;
+    fn recheck_permit(&self, permit: ReadPermit) -> Result<(), Error>;
     /// Checks that a caller is an authenticated user, if authentication is enabled.
     fn require_user(&self, caller: &Caller) -> impl Future<Output = Result<(), Error>> + Send;
     /// Checks that a caller has the root role, if authentication is enabled.
@@ -211,7 +211,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<AuthReply, Error>> + Send;
 
     /// Waits until this member has applied all that was committed when the call began.
-    fn linearizable(&self) -> impl Future<Output = Result<(), Error>> + Send;
+    fn wait_linearizable(&self) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Reads a range: linearizable, unless the request is serializable.
     fn range(
@@ -294,7 +294,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
         caller: &Caller,
         id: u64,
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
-    /// All members, from local state unless `linearizable`. Any user may list them.
+    /// All members, from local state unless `wait_linearizable`. Any user may list them.
     fn member_list(
         &self,
         caller: &Caller,
@@ -329,8 +329,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn journal(
         &self,
         after: Option<Position>,
-    ) -> impl Future<Output = Result<mpsc::Receiver<Result<FollowResponse, Unfollowed>>, Unfollowed>>
-    + Send;
+    ) -> impl Future<
+        Output = Result<mpsc::Receiver<Result<FollowResponse, JournalError>>, JournalError>,
+    > + Send;
     /// Rewrites the local files to reclaim space.
     fn defragment(&self) -> impl Future<Output = Result<(), Error>> + Send;
     /// Validates, enables or cancels a downgrade to the previous release. Returns the cluster version, such as "3.7".
@@ -346,9 +347,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
 pub trait WatchHandle: Send + 'static {
     /// Creates a watcher. The response, or the rejection, comes through [`WatchHandle::next`]. The watcher is canceled
     /// with [`PERMISSION_DENIED`] when `by` may no longer read its keys.
-    fn create(&mut self, r: WatchCreateRequest, by: Watching);
+    fn create(&mut self, r: WatchCreateRequest, by: WatchPermit);
     /// Rejects a create request with a reason.
-    fn refuse(&mut self, reason: &str);
+    fn reject_create(&mut self, reason: &str);
     /// Cancels a watcher; an unknown ID is ignored.
     fn cancel(&mut self, watch_id: i64);
     /// Asks for a progress response once every watcher of the stream is synced.

@@ -25,7 +25,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let mut request = request.into_inner();
         request.peer_ur_ls = peer_urls(&request.peer_ur_ls).map_err(status::of)?;
@@ -42,7 +42,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         self.0.require_root(&caller).await.map_err(status::of)?;
         let members = self.0.member_remove(request.into_inner().id).await;
@@ -56,7 +56,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         self.0.require_root(&caller).await.map_err(status::of)?;
         let request = request.into_inner();
@@ -77,7 +77,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let linearizable = request.into_inner().linearizable;
         let members = self.0.member_list(&caller, linearizable).await;
@@ -91,7 +91,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         self.0.require_root(&caller).await.map_err(status::of)?;
         let members = self

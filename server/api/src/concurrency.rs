@@ -161,7 +161,7 @@ impl<B: Backend> Client<B> {
     pub async fn range(&self, r: RangeRequest) -> Result<RangeResponse, Error> {
         checks::range(&r)?;
         let mut answer = self.backend.range(&self.caller, r).await?;
-        status::fill(&self.backend, &mut answer.header);
+        status::fill_header(&self.backend, &mut answer.header);
         // Decoding cannot fail: this process encoded the message.
         RangeResponse::decode(&answer.encode_to_vec()[..]).map_err(|_| Error::Stopped)
     }
@@ -181,12 +181,12 @@ impl<B: Backend> Client<B> {
         };
         checks::txn(&request, self.backend.limits().max_txn_ops)?;
         let mut answer = self.backend.txn(&self.caller, request).await?;
-        status::fill(&self.backend, &mut answer.header);
+        status::fill_header(&self.backend, &mut answer.header);
         Ok(answer)
     }
 
     /// Leaves a queue: deletes the key if its create revision is still `created`.
-    pub async fn leave(&self, key: &Bytes, created: i64) -> Result<TxnResponse, Error> {
+    pub async fn leave_queue(&self, key: &Bytes, created: i64) -> Result<TxnResponse, Error> {
         let then = vec![delete_op(key)];
         self.txn(key, created, then, Vec::new()).await
     }
@@ -260,7 +260,7 @@ impl<B: Backend> Changes<B> {
     pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
         let mut changes = Vec::new();
         for mut response in self.watch.next().await.ok_or(Error::Stopped)? {
-            status::complete(&self.backend, response.header.get_or_insert_default());
+            status::set_ids_and_term(&self.backend, response.header.get_or_insert_default());
             if response.canceled {
                 let full = Error::TooManyRequests;
                 return Err(match response.compact_revision {
@@ -284,7 +284,7 @@ impl<B: Backend> Changes<B> {
 }
 
 /// A place in a queue. Dropping it while it waits deletes its key, so a disconnected client never gets the lock.
-pub(crate) struct Place<B: Backend> {
+pub(crate) struct QueueEntry<B: Backend> {
     client: Client<B>,
     prefix: Bytes,
     key: Bytes,
@@ -292,7 +292,7 @@ pub(crate) struct Place<B: Backend> {
     waiting: bool,
 }
 
-impl<B: Backend> Place<B> {
+impl<B: Backend> QueueEntry<B> {
     pub fn new(client: Client<B>, prefix: Bytes, key: Bytes, created: i64) -> Self {
         Self {
             client,
@@ -304,7 +304,7 @@ impl<B: Backend> Place<B> {
     }
 
     /// Waits until all earlier keys are deleted. After this call, dropping the place deletes its key, unless
-    /// [`Place::keep`] was called.
+    /// [`QueueEntry::keep_key`] was called.
     ///
     /// # Errors
     /// The backend's errors, and `TooManyRequests` if waiting callers have used up their memory budget.
@@ -317,12 +317,12 @@ impl<B: Backend> Place<B> {
     }
 
     /// Keeps the key: the caller is first in the queue and is about to get its response.
-    pub fn keep(mut self) {
+    pub fn keep_key(mut self) {
         self.waiting = false;
     }
 }
 
-impl<B: Backend> Drop for Place<B> {
+impl<B: Backend> Drop for QueueEntry<B> {
     fn drop(&mut self) {
         if !self.waiting {
             return;
@@ -331,7 +331,7 @@ impl<B: Backend> Drop for Place<B> {
         let key = std::mem::take(&mut self.key);
         tokio::spawn(async move {
             // If the delete fails, the key goes when its lease expires.
-            let _ = client.leave(&key, created).await;
+            let _ = client.leave_queue(&key, created).await;
         });
     }
 }

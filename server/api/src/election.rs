@@ -18,7 +18,7 @@ use crate::{
     Backend,
     caller::Caller,
     concurrency::{
-        Change, Client, Place, first, get, get_op, key_of, prefix_of, put_op, range_of,
+        Change, Client, QueueEntry, first, get, get_op, key_of, prefix_of, put_op, range_of,
         revision_of, unknown_status,
     },
     gate,
@@ -38,7 +38,7 @@ pub(crate) struct ElectionService<B>(pub B);
 
 impl<B: Backend> ElectionService<B> {
     async fn client<T: Sync>(&self, request: &Request<T>) -> Result<Client<B>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         Ok(Client {
             backend: self.0.clone(),
             // The call may wait for a long time.
@@ -80,15 +80,15 @@ impl<B: Backend> Election for ElectionService<B> {
                 && let Err(refusal) = proclaim(&client, &leader, value.clone(), lease).await
             {
                 // Report the first error, not that of the cleanup.
-                let _ = client.leave(&key, leader.rev).await;
+                let _ = client.leave_queue(&key, leader.rev).await;
                 return Err(refusal);
             }
         }
         let header = stood.header;
         drop((stood.responses, value));
-        let mut place = Place::new(client, prefix, key, leader.rev);
+        let mut place = QueueEntry::new(client, prefix, key, leader.rev);
         place.wait_turn().await.map_err(unknown_status)?;
-        place.keep();
+        place.keep_key();
         Ok(Response::new(CampaignResponse {
             header,
             leader: Some(leader),
@@ -162,7 +162,7 @@ impl<B: Backend> Election for ElectionService<B> {
         // The lease is unused, as in etcd.
         client.lease(leader.lease).await.map_err(unknown_status)?;
         // Resigning is a no-op for a caller that is not the leader.
-        let left = client.leave(&leader.key, leader.rev).await;
+        let left = client.leave_queue(&leader.key, leader.rev).await;
         let header = left.map_err(unknown_status)?.header;
         Ok(Response::new(ResignResponse { header }))
     }

@@ -67,21 +67,21 @@ async fn only_get(request: Request, next: Next) -> Response {
         return next.run(request).await;
     }
     let refused = "Method Not Allowed".to_owned();
-    let mut response = failed(StatusCode::METHOD_NOT_ALLOWED, refused);
+    let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, refused);
     let allowed = HeaderValue::from_static("GET");
     response.headers_mut().insert(header::ALLOW, allowed);
     response
 }
 
 /// An error response as Go's net/http writes it, with a trailing newline.
-pub fn failed(status: StatusCode, text: String) -> Response {
+pub fn error_response(status: StatusCode, text: String) -> Response {
     let headers = [(header::CONTENT_TYPE, TEXT), (NO_SNIFF, "nosniff")];
     (status, headers, text + "\n").into_response()
 }
 
 /// The response for an unknown path.
 pub(crate) fn not_found() -> Response {
-    failed(StatusCode::NOT_FOUND, "404 page not found".to_owned())
+    error_response(StatusCode::NOT_FOUND, "404 page not found".to_owned())
 }
 
 async fn show_metrics<B: Backend>(State(backend): State<B>) -> Response {
@@ -121,7 +121,7 @@ impl Query {
         )
     }
 
-    fn all(&self, key: &str) -> HashSet<&str> {
+    fn values_of(&self, key: &str) -> HashSet<&str> {
         let of = self.0.iter().filter(|(name, _)| name == key);
         of.map(|(_, value)| value.as_str()).collect()
     }
@@ -140,7 +140,7 @@ async fn health<B: Backend>(State(backend): State<B>, query: RawQuery) -> Respon
     let query = Query::of(query);
     let serializable = query.0.iter().find(|(name, _)| name == "serializable");
     let serializable = serializable.is_some_and(|(_, value)| value == "true");
-    let reason = unhealthy(&backend, &query.all("exclude"), serializable).await;
+    let reason = find_health_problem(&backend, &query.values_of("exclude"), serializable).await;
     backend.meter().health(reason.is_none());
     let (is_healthy, reason) = (reason.is_none(), json!(reason.unwrap_or_default()));
     // Keep etcd's field order: some probes compare the body as text.
@@ -154,11 +154,11 @@ async fn health<B: Backend>(State(backend): State<B>, query: RawQuery) -> Respon
             "status-code" = status.as_u16(),
             "/health error"
         );
-        failed(status, body)
+        error_response(status, body)
     }
 }
 
-async fn unhealthy<B: Backend>(
+async fn find_health_problem<B: Backend>(
     backend: &B,
     excluded: &HashSet<&str>,
     serializable: bool,
@@ -169,7 +169,7 @@ async fn unhealthy<B: Backend>(
             return Some(format!("ALARM {name}"));
         }
     }
-    if !serializable && backend.standing().leader == 0 {
+    if !serializable && backend.member_state().leader == 0 {
         return Some("RAFT NO LEADER".to_owned());
     }
     let read = read(backend, serializable).await;
@@ -227,7 +227,7 @@ impl Check {
             Self::SerializableRead => read(backend, true).await.map_err(|e| e.to_string()),
             Self::LinearizableRead => read(backend, false).await.map_err(|e| e.to_string()),
             Self::NonLearner => {
-                if backend.standing().is_learner {
+                if backend.member_state().is_learner {
                     Err("not supported for learner".to_owned())
                 } else {
                     Ok(())
@@ -243,7 +243,7 @@ async fn probe<B: Backend>(
     checks: &[Check],
     query: Query,
 ) -> Response {
-    let excluded = query.all("exclude");
+    let excluded = query.values_of("exclude");
     let mut lines = String::new();
     let mut ill = false;
     for check in checks {
@@ -270,7 +270,7 @@ async fn probe<B: Backend>(
             "status-code" = status.as_u16(),
             "Health check error"
         );
-        return failed(status, lines);
+        return error_response(status, lines);
     }
     let headers = [(header::CONTENT_TYPE, TEXT), (NO_SNIFF, "nosniff")];
     if !query.has("verbose") {

@@ -27,19 +27,19 @@ pub(crate) fn requires_leader(metadata: &MetadataMap) -> bool {
 ///
 /// A promotion applies to all calls that begin after it was acknowledged. So a learner catches up with the leader
 /// before it rejects a call.
-pub(crate) async fn pass<B: Backend>(
+pub(crate) async fn admit_call<B: Backend>(
     backend: &B,
     metadata: &MetadataMap,
     on_learners: bool,
 ) -> Result<(), Status> {
-    let mut standing = backend.standing();
+    let mut standing = backend.member_state();
     if standing.is_learner && !on_learners {
         if standing.leader != 0 {
             // Boxed: few calls get here, but the future would enlarge all of them.
-            let caught_up = Box::pin(backend.linearizable());
+            let caught_up = Box::pin(backend.wait_linearizable());
             // On a timeout the member still counts as a learner.
             let _ = timeout(PROMOTION_TIMEOUT, caught_up).await;
-            standing = backend.standing();
+            standing = backend.member_state();
         }
         if standing.is_learner {
             return Err(status::of(Error::NotSupportedForLearner));

@@ -40,7 +40,7 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         match self.of(&request.get_ref().service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
             status => Ok(Response::new(health_response(status))),
@@ -51,7 +51,7 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let statuses = HashMap::from([(String::new(), health_response(self.of("")))]);
         Ok(Response::new(HealthListResponse { statuses }))
     }
@@ -62,7 +62,7 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let leaderless = Leaderless::of(&self.0, request.metadata());
         let service = request.into_inner().service;
         let health = Self(self.0.clone());

@@ -6,7 +6,7 @@ use proto::cairnpb::{FollowRequest, FollowResponse, journal_server::Journal};
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, backend::Unfollowed, caller::Caller, gate, status};
+use crate::{Backend, backend::JournalError, caller::Caller, gate, status};
 
 /// The metadata key that gives the log's first index to a reader that is too far behind.
 const FIRST_INDEX: &str = "cairn-first-index";
@@ -20,35 +20,35 @@ impl<B: Backend> Journal for JournalService<B> {
     type FollowStream = Responses;
 
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<Responses>, Status> {
-        gate::pass(&self.0, request.metadata(), true).await?;
+        gate::admit_call(&self.0, request.metadata(), true).await?;
         let caller = Caller::of_stream(&request);
         self.0.require_root(&caller).await.map_err(status::of)?;
         let responses = self.0.journal(request.into_inner().after).await;
-        let responses = responses.map_err(refused)?;
+        let responses = responses.map_err(to_status)?;
         let backend = self.0.clone();
         let responses = ReceiverStream::new(responses).then(move |response| {
             let (backend, caller) = (backend.clone(), caller.clone());
             async move {
                 // Check for each response, so that revoking the role ends the stream.
                 backend.require_root(&caller).await.map_err(status::of)?;
-                response.map_err(refused)
+                response.map_err(to_status)
             }
         });
         Ok(Response::new(Box::pin(responses)))
     }
 }
 
-fn refused(why: Unfollowed) -> Status {
+fn to_status(why: JournalError) -> Status {
     let text = why.to_string();
     match why {
-        Unfollowed::Gone(first) => {
+        JournalError::Gone(first) => {
             let mut status = Status::out_of_range(text);
             status.metadata_mut().insert(FIRST_INDEX, first.into());
             status
         }
-        Unfollowed::OtherHistory(_) => Status::failed_precondition(text),
-        Unfollowed::Empty => Status::unavailable(text),
-        Unfollowed::Busy(_) => Status::resource_exhausted(text),
-        Unfollowed::Failed(error) => status::of(error),
+        JournalError::OtherHistory(_) => Status::failed_precondition(text),
+        JournalError::Empty => Status::unavailable(text),
+        JournalError::Busy(_) => Status::resource_exhausted(text),
+        JournalError::Failed(error) => status::of(error),
     }
 }

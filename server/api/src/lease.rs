@@ -28,11 +28,11 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let response = self.0.lease_grant(&caller, request.into_inner()).await;
         let mut response = response.map_err(status::of)?;
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -40,11 +40,11 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let response = self.0.lease_revoke(&caller, request.into_inner()).await;
         let mut response = response.map_err(status::of)?;
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -54,7 +54,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let leaderless = Leaderless::of(&self.0, request.metadata());
         let (answers, receiver) = mpsc::channel(BUFFERED_RESPONSES);
         let caller = Caller::of_stream(&request);
@@ -82,7 +82,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let request = request.into_inner();
         let id = request.id;
@@ -95,7 +95,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             },
             Err(error) => return Err(status::of(error)),
         };
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -103,11 +103,11 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let leases = self.0.lease_leases(&caller).await;
         let mut response = leases.map_err(status::of)?;
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
 }
@@ -129,7 +129,7 @@ async fn keep_alive<B: Backend>(
             ..LeaseKeepAliveResponse::default()
         };
         // As in etcd, the header is from before the renewal.
-        status::fill(&backend, &mut response.header);
+        status::fill_header(&backend, &mut response.header);
         response.ttl = match backend.lease_keep_alive(&caller, request.id).await {
             Ok(ttl) => ttl,
             Err(Error::LeaseNotFound) => 0,

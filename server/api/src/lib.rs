@@ -19,10 +19,10 @@ mod concurrency;
 mod election;
 mod endpoints;
 mod gate;
-mod handling;
 mod health;
 mod journal;
 mod kv;
+mod latency;
 mod lease;
 mod linger;
 mod lock;
@@ -55,12 +55,12 @@ use proto::{
 use spans::Tracer;
 use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
-pub use access::{Access, Secured};
+pub use access::{Access, OverTls};
 pub use backend::Backend;
 pub use caller::{Caller, CommonName};
-pub use endpoints::{failed, get, versions_json};
-pub use meter::{Counted, Meter};
-pub use slow::{Remote, Slow, stamp};
+pub use endpoints::{error_response, get, versions_json};
+pub use meter::{Meter, RequestReservation};
+pub use slow::{Remote, SlowThresholds, format_timestamp};
 pub use snapshot::SnapshotFile;
 
 /// Bytes that a request may have beyond `max_request_bytes`, for framing and metadata, as in etcd.
@@ -100,19 +100,20 @@ impl Edge {
     pub fn router<B: Backend>(&self, backend: B, serves: Serves) -> Result<Router, gateway::Error> {
         let services = services(backend.clone(), self.tracer.clone());
         if serves == Serves::Grpc {
-            return Ok(services.fallback(unknown));
+            return Ok(services.fallback(respond_unknown));
         }
         let mut http = endpoints::client(backend.clone()).merge(self.more.clone());
         if self.gateway {
             let longest = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
-            let called = services.clone().fallback(unknown);
+            let called = services.clone().fallback(respond_unknown);
             let meter = backend.meter();
-            let gateway = Gateway::new(called, longest, move |body| meter::counted(&meter, body))?;
+            let gateway =
+                Gateway::new(called, longest, move |body| meter::count_body(&meter, body))?;
             http = http.merge(gateway.router());
         }
         let http = self
             .access
-            .guard(http.fallback(unknown), backend, self.gateway);
+            .guard(http.fallback(respond_unknown), backend, self.gateway);
         Ok(match serves {
             Serves::Http => http,
             _ => services.merge(http),
@@ -159,12 +160,17 @@ fn services<B: Backend>(backend: B, tracer: Option<Tracer>) -> Router {
             health::HealthService(backend.clone())
         ));
     let services = routes.routes().into_axum_router().reset_fallback();
-    counted(services, backend.meter(), backend.limits().slow, tracer)
+    with_metrics(services, backend.meter(), backend.limits().slow, tracer)
 }
 
 /// Wraps a router so that its gRPC calls are counted, traced, and logged if they are slow.
-pub fn counted(router: Router, meter: Arc<Meter>, slow: Slow, tracer: Option<Tracer>) -> Router {
-    let watching = meter::Watching {
+pub fn with_metrics(
+    router: Router,
+    meter: Arc<Meter>,
+    slow: SlowThresholds,
+    tracer: Option<Tracer>,
+) -> Router {
+    let watching = meter::MeterLayer {
         meter,
         slow,
         tracer,
@@ -175,11 +181,11 @@ pub fn counted(router: Router, meter: Arc<Meter>, slow: Slow, tracer: Option<Tra
 
 /// The endpoints of a port for metrics and probes.
 pub fn metrics_router<B: Backend>(backend: B) -> Router {
-    endpoints::metrics(backend).fallback(unknown)
+    endpoints::metrics(backend).fallback(respond_unknown)
 }
 
 /// Responds to an unknown path, with a gRPC status if the request is gRPC.
-async fn unknown(request: Request) -> axum::response::Response {
+async fn respond_unknown(request: Request) -> axum::response::Response {
     if is_grpc(&request) {
         let service = request.uri().path().trim_start_matches('/');
         let service = service.split('/').next().unwrap_or_default();

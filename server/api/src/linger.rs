@@ -26,18 +26,18 @@ static DRAINS: Semaphore = Semaphore::const_new(MAX_DRAINS);
 
 /// A request body that is drained if it is dropped before its end.
 #[derive(Debug)]
-pub(crate) struct Lingering {
+pub(crate) struct DrainingBody {
     body: Body,
     ended: bool,
 }
 
-impl Lingering {
+impl DrainingBody {
     pub fn new(body: Body) -> Self {
         Self { body, ended: false }
     }
 }
 
-impl HttpBody for Lingering {
+impl HttpBody for DrainingBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -60,7 +60,7 @@ impl HttpBody for Lingering {
     }
 }
 
-impl Drop for Lingering {
+impl Drop for DrainingBody {
     fn drop(&mut self) {
         if self.ended || self.body.is_end_stream() {
             return;
@@ -103,7 +103,9 @@ mod tests {
     /// Drops a body at once, and returns the sender of its chunks.
     fn dropped() -> Pieces {
         let (pieces, body) = mpsc::channel(1);
-        drop(Lingering::new(Body::from_stream(ReceiverStream::new(body))));
+        drop(DrainingBody::new(Body::from_stream(ReceiverStream::new(
+            body,
+        ))));
         pieces
     }
 
@@ -135,14 +137,15 @@ mod tests {
 
     #[tokio::test]
     async fn what_has_ended_is_left_alone() {
-        let mut body = Lingering::new(Body::from_stream(tokio_stream::iter([
-            Ok::<_, Infallible>(Bytes::from_static(b"all")),
-        ])));
+        let mut body =
+            DrainingBody::new(Body::from_stream(tokio_stream::iter([
+                Ok::<_, Infallible>(Bytes::from_static(b"all")),
+            ])));
         while std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))
             .await
             .is_some()
         {}
         assert!(body.ended);
-        assert!(Lingering::new(Body::empty()).is_end_stream());
+        assert!(DrainingBody::new(Body::empty()).is_end_stream());
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     caller::Caller,
     checks,
     concurrency::{
-        Client, Place, first, get, get_op, key_of, prefix_of, put_op, range_of, revision_of,
+        Client, QueueEntry, first, get, get_op, key_of, prefix_of, put_op, range_of, revision_of,
         unknown_status,
     },
     gate, status,
@@ -26,7 +26,7 @@ pub(crate) struct LockService<B>(pub B);
 #[tonic::async_trait]
 impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let client = Client {
             backend: self.0.clone(),
             // The call may wait for a long time.
@@ -57,14 +57,14 @@ impl<B: Backend> Lock for LockService<B> {
             return Ok(Response::new(LockResponse { header, key }));
         }
         drop(taken);
-        let mut place = Place::new(client.clone(), prefix, key.clone(), created);
+        let mut place = QueueEntry::new(client.clone(), prefix, key.clone(), created);
         place.wait_turn().await.map_err(unknown_status)?;
         // The lease may have expired meanwhile, which deletes the key.
         let own = client.range(get(&key)).await.map_err(unknown_status)?;
         if own.kvs.is_empty() {
             return Err(Status::unknown(SESSION_EXPIRED));
         }
-        place.keep();
+        place.keep_key();
         let header = own.header;
         Ok(Response::new(LockResponse { header, key }))
     }
@@ -73,7 +73,7 @@ impl<B: Backend> Lock for LockService<B> {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let request = DeleteRangeRequest {
             key: request.into_inner().key,
@@ -82,7 +82,7 @@ impl<B: Backend> Lock for LockService<B> {
         checks::delete_range(&request).map_err(unknown_status)?;
         let deleted = self.0.delete_range(&caller, request).await;
         let mut header = deleted.map_err(unknown_status)?.header;
-        status::fill(&self.0, &mut header);
+        status::fill_header(&self.0, &mut header);
         Ok(Response::new(UnlockResponse { header }))
     }
 }

@@ -36,7 +36,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let request = request.into_inner();
         let may = match request.action() {
@@ -46,7 +46,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         may.map_err(status::of)?;
         let response = self.0.alarm(&caller, request).await;
         let mut response = response.map_err(status::of)?;
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -54,11 +54,11 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), true).await?;
+        gate::admit_call(&self.0, request.metadata(), true).await?;
         let caller = Caller::of(&self.0, &request);
         self.0.require_user(&caller).await.map_err(status::of)?;
         let mut response = self.0.status().await.map_err(status::of)?;
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         let mut response = Response::new(response);
         let last = self.0.last_entry();
         let last = last.and_then(|last| format!("{}/{}", last.term, last.index).parse().ok());
@@ -77,17 +77,17 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         self.require_root(&request).await?;
         self.0.defragment().await.map_err(status::of)?;
         Ok(Response::new(DefragmentResponse::default()))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         self.require_root(&request).await?;
         let mut response = self.0.hash().await.map_err(status::of)?;
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -95,11 +95,11 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         self.require_root(&request).await?;
         let response = self.0.hash_kv(request.into_inner()).await;
         let mut response = response.map_err(status::of)?;
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
 
@@ -110,7 +110,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         // Learners serve snapshots too, as in etcd.
-        gate::pass(&self.0, request.metadata(), true).await?;
+        gate::admit_call(&self.0, request.metadata(), true).await?;
         self.require_root(&request).await?;
         snapshot::open(&self.0).await
     }
@@ -119,7 +119,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         self.require_root(&request).await?;
         let target = request.into_inner().target_id;
         self.0.move_leader(target).await.map_err(status::of)?;
@@ -130,7 +130,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         self.require_root(&request).await?;
         let request = request.into_inner();
         if DowngradeAction::try_from(request.action).is_err() {
@@ -141,7 +141,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             version,
             header: None,
         };
-        status::fill(&self.0, &mut response.header);
+        status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
 }

@@ -25,8 +25,8 @@ use tokio_stream::StreamExt;
 use tonic::Status;
 
 use crate::{
-    Remote, Slow, endpoints, gate::API_VERSION, handling::Handling, linger::Lingering, refusals,
-    slow::Clock, status,
+    Remote, SlowThresholds, endpoints, gate::API_VERSION, latency::LatencyHistogram,
+    linger::DrainingBody, refusals, slow::Clock, status,
 };
 
 /// gRPC's codes, by number.
@@ -152,7 +152,7 @@ struct Method {
 pub struct Meter {
     methods: Vec<Method>,
     /// Latency by method, with `--metrics=extensive`.
-    handling: Option<Vec<Handling>>,
+    handling: Option<Vec<LatencyHistogram>>,
     paths: HashMap<String, usize>,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
@@ -168,7 +168,7 @@ pub struct Meter {
     healthy: AtomicU64,
     unhealthy: AtomicU64,
     /// The checks of `/livez` and `/readyz`: counts of successes and failures, and the last result.
-    checks: RwLock<HashMap<(&'static str, &'static str), Checked>>,
+    checks: RwLock<HashMap<(&'static str, &'static str), HealthCheckCounts>>,
     /// Requests of streams that could not be received.
     watch_failures: AtomicU64,
     keep_alive_failures: AtomicU64,
@@ -176,14 +176,14 @@ pub struct Meter {
 
 /// Counts a request's bytes toward the memory budget until it is dropped.
 #[derive(Debug)]
-pub struct Counted {
+pub struct RequestReservation {
     meter: Arc<Meter>,
     bytes: usize,
     /// Whether its caller waits for other callers.
     waits: bool,
 }
 
-impl Drop for Counted {
+impl Drop for RequestReservation {
     fn drop(&mut self) {
         self.meter.request_bytes.fetch_sub(self.bytes, Relaxed);
         if self.waits {
@@ -200,7 +200,7 @@ struct Client {
 }
 
 #[derive(Debug, Default)]
-struct Checked {
+struct HealthCheckCounts {
     is_healthy: AtomicU64,
     ill: AtomicU64,
     last: AtomicU64,
@@ -233,7 +233,12 @@ impl Meter {
     /// Creates a meter. With `extensive` it also records the latency of each call. Pending requests may use about
     /// `max_request_bytes` of memory in total.
     pub fn new(extensive: bool, max_request_bytes: usize) -> Self {
-        let handling = || METHODS.iter().map(|_| Handling::default()).collect();
+        let handling = || {
+            METHODS
+                .iter()
+                .map(|_| LatencyHistogram::default())
+                .collect()
+        };
         Self {
             handling: extensive.then(handling),
             max_request_bytes,
@@ -252,10 +257,10 @@ impl Meter {
     }
 
     /// Counts a pending request toward the memory budget, if it is large.
-    pub fn hold(self: &Arc<Self>, bytes: usize) -> Option<Counted> {
+    pub fn count_request(self: &Arc<Self>, bytes: usize) -> Option<RequestReservation> {
         (bytes >= LONG_REQUEST).then(|| {
             self.request_bytes.fetch_add(bytes, Relaxed);
-            Counted {
+            RequestReservation {
                 meter: Arc::clone(self),
                 bytes,
                 waits: false,
@@ -263,12 +268,15 @@ impl Meter {
         })
     }
 
-    /// Like [`Meter::hold`], for a request that waits for other callers, possibly forever.
+    /// Like [`Meter::count_request`], for a request that waits for other callers, possibly forever.
     ///
     /// # Errors
     /// `TooManyRequests` when such requests use half of the memory budget.
-    pub(crate) fn hold_waiting(self: &Arc<Self>, bytes: usize) -> Result<Option<Counted>, Error> {
-        let Some(mut counted) = self.hold(bytes) else {
+    pub(crate) fn hold_waiting(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Result<Option<RequestReservation>, Error> {
+        let Some(mut counted) = self.count_request(bytes) else {
             return Ok(None);
         };
         if self.waiting_bytes.load(Relaxed) >= self.max_request_bytes / 2 {
@@ -291,7 +299,7 @@ impl Meter {
 
     /// Counts a check of `/livez` or `/readyz`.
     pub(crate) fn check(&self, probe: &'static str, check: &'static str, is_healthy: bool) {
-        let count = |checked: &Checked| {
+        let count = |checked: &HealthCheckCounts| {
             let of = if is_healthy {
                 &checked.is_healthy
             } else {
@@ -390,7 +398,7 @@ impl Meter {
         }
     }
 
-    fn write_handling(&self, handling: &[Handling], text: &mut String) {
+    fn write_handling(&self, handling: &[LatencyHistogram], text: &mut String) {
         let name = "grpc_server_handling_seconds";
         let help = "Histogram of response latency (seconds) of gRPC that had been \
                     application-level handled by the server.";
@@ -509,24 +517,24 @@ fn find<'a>(clients: &'a [Client], version: &str, stream: bool) -> Option<&'a Cl
 
 /// The state of the layer that counts, times and traces all calls.
 #[derive(Clone)]
-pub(crate) struct Watching {
+pub(crate) struct MeterLayer {
     pub meter: Arc<Meter>,
-    pub slow: Slow,
+    pub slow: SlowThresholds,
     /// `None` when tracing is disabled.
     pub tracer: Option<Tracer>,
 }
 
 /// The layer in front of all services. It counts a call from its first byte to its last, and creates its span.
 pub(crate) async fn count(
-    State(Watching {
+    State(MeterLayer {
         meter,
         slow,
         tracer,
-    }): State<Watching>,
+    }): State<MeterLayer>,
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
-    let request = request.map(Lingering::new);
+    let request = request.map(DrainingBody::new);
     if request.version() != Version::HTTP_2 {
         // The request has not passed the host check.
         return endpoints::not_found();
@@ -545,7 +553,10 @@ pub(crate) async fn count(
     let logs_slow = kind == UNARY && !(service == KV && SELF_LOGGING.contains(&method));
     let clock = logs_slow.then(|| Clock::of(slow, request.extensions().get::<Remote>().copied()));
     let traced = tracer.and_then(|tracer| tracer.call(&request));
-    let whole = traced.as_ref().map(spans::Call::whole).unwrap_or_default();
+    let whole = traced
+        .as_ref()
+        .map(spans::Call::own_span)
+        .unwrap_or_default();
     // Created before the call, so that it is dropped and counted if the client disconnects.
     let mut call = Call {
         deadline: deadline_of(request.headers()),
@@ -557,11 +568,11 @@ pub(crate) async fn count(
         traced,
     };
     let request = request.map(|body| {
-        Body::new(Received {
+        Body::new(RequestBody {
             body,
             at,
             messages: Messages::default(),
-            begun: Begun::new(meter),
+            begun: PartialRequest::new(meter),
             late: None,
         })
     });
@@ -575,9 +586,9 @@ pub(crate) async fn count(
         },
     };
     let response = refusals::use_go_error_text(response);
-    call.answered(response.headers());
+    call.record_outcome(response.headers());
     response.map(|body| {
-        Body::new(Sent {
+        Body::new(ResponseBody {
             body,
             late: call
                 .deadline
@@ -635,12 +646,12 @@ struct Call {
 
 impl Call {
     /// Records the outcome from headers or trailers, if they have one.
-    fn answered(&mut self, headers: &HeaderMap) {
+    fn record_outcome(&mut self, headers: &HeaderMap) {
         self.code = code_of(headers);
         if let (Some(traced), Some(code)) = (&self.traced, self.code)
             && let Some(status) = Status::from_header_map(headers)
         {
-            traced.answered(code, status.message());
+            traced.record_status(code, status.message());
         }
     }
 }
@@ -714,12 +725,12 @@ impl Messages {
 }
 
 /// The bytes received so far of an incomplete request.
-struct Begun {
+struct PartialRequest {
     meter: Arc<Meter>,
     bytes: usize,
 }
 
-impl Begun {
+impl PartialRequest {
     fn new(meter: Arc<Meter>) -> Self {
         Self { meter, bytes: 0 }
     }
@@ -735,7 +746,7 @@ impl Begun {
         }
     }
 
-    fn end(&mut self) {
+    fn release_bytes(&mut self) {
         if self.bytes > 0 {
             let bytes = std::mem::take(&mut self.bytes);
             self.meter.request_bytes.fetch_sub(bytes, Relaxed);
@@ -743,15 +754,15 @@ impl Begun {
     }
 }
 
-impl Drop for Begun {
+impl Drop for PartialRequest {
     fn drop(&mut self) {
-        self.end();
+        self.release_bytes();
     }
 }
 
 /// Counts a body's bytes as an incomplete request, until the body is dropped.
-pub(crate) fn counted(meter: &Arc<Meter>, body: Body) -> Body {
-    let mut begun = Begun::new(Arc::clone(meter));
+pub(crate) fn count_body(meter: &Arc<Meter>, body: Body) -> Body {
+    let mut begun = PartialRequest::new(Arc::clone(meter));
     let pieces = body.into_data_stream().map(move |piece| {
         let piece = piece.map_err(axum::Error::into_inner)?;
         begun.add(piece.len())?;
@@ -761,16 +772,16 @@ pub(crate) fn counted(meter: &Arc<Meter>, body: Body) -> Body {
 }
 
 /// A request's body.
-struct Received {
-    body: Lingering,
+struct RequestBody {
+    body: DrainingBody,
     at: usize,
     messages: Messages,
-    begun: Begun,
+    begun: PartialRequest,
     /// The timeout of the current message.
     late: Option<Pin<Box<Sleep>>>,
 }
 
-impl Received {
+impl RequestBody {
     /// Counts a chunk, and the incomplete message that it leaves.
     fn take(&mut self, piece: &[u8]) -> Result<(), Status> {
         let (count, bytes) = self.messages.feed(piece);
@@ -778,7 +789,7 @@ impl Received {
         meter.methods[self.at].received.fetch_add(count, Relaxed);
         meter.received_bytes.fetch_add(bytes, Relaxed);
         if !self.messages.is_begun() {
-            self.end();
+            self.finish_message();
             // A compressed message may expand to many times its size.
             return if self.messages.compressed {
                 self.begun.add(0)
@@ -787,7 +798,7 @@ impl Received {
             };
         }
         if count > 0 {
-            self.end();
+            self.finish_message();
         }
         self.late
             .get_or_insert_with(|| Box::pin(sleep(MESSAGE_TIMEOUT)));
@@ -795,13 +806,13 @@ impl Received {
     }
 
     /// Stops counting the current message.
-    fn end(&mut self) {
-        self.begun.end();
+    fn finish_message(&mut self) {
+        self.begun.release_bytes();
         self.late = None;
     }
 }
 
-impl HttpBody for Received {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -841,7 +852,7 @@ fn late_message() -> Status {
 }
 
 /// A response's body.
-struct Sent {
+struct ResponseBody {
     body: Body,
     /// Ends the body at the client's deadline.
     late: Option<Pin<Box<Sleep>>>,
@@ -849,7 +860,7 @@ struct Sent {
     messages: Messages,
 }
 
-impl HttpBody for Sent {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -865,7 +876,7 @@ impl HttpBody for Sent {
                 meter.methods[self.call.at].sent.fetch_add(count, Relaxed);
                 meter.sent_bytes.fetch_add(bytes, Relaxed);
             } else if let Some(trailers) = frame.trailers_ref() {
-                self.call.answered(trailers);
+                self.call.record_outcome(trailers);
             }
         }
         let late = self.late.as_mut().filter(|_| polled.is_pending());
@@ -875,7 +886,7 @@ impl HttpBody for Sent {
             self.body = Body::empty();
             let mut trailers = HeaderMap::new();
             let added = deadline_exceeded().add_header(&mut trailers);
-            self.call.answered(&trailers);
+            self.call.record_outcome(&trailers);
             return Poll::Ready(added.is_ok().then(|| Ok(Frame::trailers(trailers))));
         }
         polled
@@ -911,7 +922,7 @@ mod tests {
     }
 
     /// A request that sends these chunks and then stalls.
-    fn received(meter: &Arc<Meter>, pieces: &[usize]) -> Received {
+    fn received(meter: &Arc<Meter>, pieces: &[usize]) -> RequestBody {
         let pieces = pieces.iter().map(|length| {
             // A message of 1 MiB.
             let mut piece = vec![0, 0, 16, 0, 0];
@@ -920,16 +931,16 @@ mod tests {
         });
         let pieces: Vec<_> = pieces.collect();
         let body = tokio_stream::iter(pieces).chain(tokio_stream::pending());
-        Received {
-            body: Lingering::new(Body::from_stream(body)),
+        RequestBody {
+            body: DrainingBody::new(Body::from_stream(body)),
             at: 0,
             messages: Messages::default(),
-            begun: Begun::new(Arc::clone(meter)),
+            begun: PartialRequest::new(Arc::clone(meter)),
             late: None,
         }
     }
 
-    async fn frame(of: &mut Received) -> Result<usize, Status> {
+    async fn frame(of: &mut RequestBody) -> Result<usize, Status> {
         let frame = std::future::poll_fn(|cx| Pin::new(&mut *of).poll_frame(cx)).await;
         let frame = frame.unwrap();
         let length = frame.map(|frame| frame.into_data().unwrap().len());
@@ -956,8 +967,8 @@ mod tests {
     #[tokio::test]
     async fn requests_are_refused_when_others_take_all_room() {
         let meter = Arc::new(Meter::new(false, 1 << 20));
-        assert!(meter.hold(LONG_REQUEST - 1).is_none());
-        let others = meter.hold(1 << 20);
+        assert!(meter.count_request(LONG_REQUEST - 1).is_none());
+        let others = meter.count_request(1 << 20);
         let status = frame(&mut received(&meter, &[1000])).await.unwrap_err();
         assert_eq!(status.message(), "etcdserver: too many requests");
         // A request that arrives in one chunk is accepted.

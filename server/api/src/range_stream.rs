@@ -28,14 +28,14 @@ pub(crate) async fn open<B: Backend>(
     backend: &B,
     request: Request<RangeRequest>,
 ) -> Result<Response<Pieces>, Status> {
-    gate::pass(backend, request.metadata(), false).await?;
+    gate::admit_call(backend, request.metadata(), false).await?;
     let leaderless = Leaderless::of(backend, request.metadata());
     let caller = Caller::of(backend, &request);
     let request = request.into_inner();
     check(&request)?;
     let part = part_of(&request);
     if !request.serializable {
-        backend.linearizable().await.map_err(status::of)?;
+        backend.wait_linearizable().await.map_err(status::of)?;
     }
     let permit = backend.permit_read(&caller, &request.key, &request.range_end);
     let permit = permit.await.map_err(status::of)?;
@@ -46,7 +46,7 @@ pub(crate) async fn open<B: Backend>(
         let _until_its_end = part;
         served.await?;
         // Permissions may have changed during the read.
-        backend.recheck(permit).map_err(status::of)
+        backend.recheck_permit(permit).map_err(status::of)
     };
     tokio::spawn(async move {
         let ended = tokio::select! {
@@ -64,7 +64,7 @@ pub(crate) async fn open<B: Backend>(
 
 /// etcd's span for a range stream.
 fn part_of(r: &RangeRequest) -> Part {
-    spans::part("range_streaming", || {
+    spans::start_child("range_streaming", || {
         [
             attribute("range_begin", text(&r.key)),
             attribute("range_end", text(&r.range_end)),
@@ -116,7 +116,7 @@ async fn serve<B: Backend>(backend: B, mut r: RangeRequest, pieces: Sender) -> R
             .kvs
             .last()
             .filter(|_| read.more)
-            .map(|kv| after(&kv.key));
+            .map(|kv| next_key(&kv.key));
         let done = r.count_only || behind.is_none() || sent + keys == wanted;
         let next = next_limit(r.limit, size(&read), backend.limits().max_request_bytes);
         let mut piece = RangeResponse {
@@ -151,12 +151,12 @@ fn first_header<B: Backend>(
     if r.revision == 0 {
         r.revision = header.revision;
     }
-    status::complete(backend, &mut header);
+    status::set_ids_and_term(backend, &mut header);
     header
 }
 
 /// The first key after `key`.
-fn after(key: &[u8]) -> Vec<u8> {
+fn next_key(key: &[u8]) -> Vec<u8> {
     let mut after = Vec::with_capacity(key.len() + 1);
     after.extend_from_slice(key);
     after.push(0);

@@ -28,7 +28,7 @@ pub struct Remote(pub SocketAddr);
 
 /// The thresholds for logging slow requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slow {
+pub struct SlowThresholds {
     /// For unary calls: `--warning-unary-request-duration`.
     pub unary: Duration,
     /// For reads: `--warning-apply-duration`.
@@ -36,7 +36,7 @@ pub struct Slow {
 }
 
 /// Formats a time for log lines: local time with the offset from UTC.
-pub fn stamp(time: Timestamp, zone: &TimeZone) -> String {
+pub fn format_timestamp(time: Timestamp, zone: &TimeZone) -> String {
     let time = time.to_zoned(zone.clone());
     let form = if time.offset().is_zero() {
         "%Y-%m-%dT%H:%M:%S%.6fZ"
@@ -50,7 +50,7 @@ pub fn stamp(time: Timestamp, zone: &TimeZone) -> String {
 pub(crate) struct Clock {
     began: Instant,
     remote: Option<SocketAddr>,
-    slow: Slow,
+    slow: SlowThresholds,
 }
 
 /// The fields of `request stats`; -1 means unknown.
@@ -64,7 +64,7 @@ struct Stats {
 
 impl Clock {
     /// Starts timing a call.
-    pub fn of(slow: Slow, remote: Option<Remote>) -> Self {
+    pub fn of(slow: SlowThresholds, remote: Option<Remote>) -> Self {
         Self {
             began: Instant::now(),
             remote: remote.map(|remote| remote.0),
@@ -73,7 +73,7 @@ impl Clock {
     }
 
     /// Logs the finished call if it was slow. Returns whether it was a slow read.
-    fn end<Q: LoggedRequest>(
+    fn log_if_slow<Q: LoggedRequest>(
         &self,
         request: &Q,
         answer: &Result<Response<Q::Reply>, Status>,
@@ -122,7 +122,7 @@ impl Clock {
 
     fn log_stats(&self, method: &str, took: Duration, stats: &Stats) {
         let start = Timestamp::now().saturating_sub(took).unwrap_or_default();
-        let start = stamp(start, &TimeZone::system());
+        let start = format_timestamp(start, &TimeZone::system());
         let remote = self.remote.map(|remote| remote.to_string());
         let remote = remote.unwrap_or_else(|| "No remote client info.".to_owned());
         macro_rules! log_stats {
@@ -151,7 +151,7 @@ impl Clock {
 }
 
 /// Runs a call, and logs it if it was slow.
-pub(crate) async fn timed<B: Backend, Q: LoggedRequest + Clone, F>(
+pub(crate) async fn run_timed<B: Backend, Q: LoggedRequest + Clone, F>(
     backend: &B,
     request: Request<Q>,
     call: impl FnOnce(Request<Q>) -> F,
@@ -166,7 +166,7 @@ where
     // The call consumes the request. The clone shares keys and values.
     let asked = request.get_ref().clone();
     let answer = call(request).await;
-    if clock.end(&asked, &answer) {
+    if clock.log_if_slow(&asked, &answer) {
         backend.count_slow_read();
     }
     answer
@@ -319,7 +319,7 @@ mod tests {
             (-5, "1969-12-31T19:00:00.000000-0500"),
         ] {
             let zone = TimeZone::fixed(Offset::constant(hours));
-            assert_eq!(stamp(time, &zone), expected);
+            assert_eq!(format_timestamp(time, &zone), expected);
         }
     }
 

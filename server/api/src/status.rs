@@ -26,33 +26,33 @@ pub(crate) fn of(error: Error) -> Status {
 }
 
 /// Fills in a header's IDs and term, and the current revision if it has none.
-pub(crate) fn fill<B: Backend>(backend: &B, header: &mut Option<ResponseHeader>) {
+pub(crate) fn fill_header<B: Backend>(backend: &B, header: &mut Option<ResponseHeader>) {
     let header = header.get_or_insert_default();
-    complete(backend, header);
+    set_ids_and_term(backend, header);
     if header.revision == 0 {
-        header.revision = backend.standing().revision;
+        header.revision = backend.member_state().revision;
     }
 }
 
 /// A header without a revision, as the Cluster service sends it.
 pub(crate) fn header<B: Backend>(backend: &B) -> Option<ResponseHeader> {
     let mut header = ResponseHeader::default();
-    complete(backend, &mut header);
+    set_ids_and_term(backend, &mut header);
     Some(header)
 }
 
 /// Sets the cluster ID, the member ID and the term.
-pub(crate) fn complete<B: Backend>(backend: &B, header: &mut ResponseHeader) {
+pub(crate) fn set_ids_and_term<B: Backend>(backend: &B, header: &mut ResponseHeader) {
     complete_all(backend, std::iter::once(header));
 }
 
-/// Like [`complete`], for responses that are sent together.
+/// Like [`set_ids_and_term`], for responses that are sent together.
 pub(crate) fn complete_all<'a, B: Backend>(
     backend: &B,
     headers: impl Iterator<Item = &'a mut ResponseHeader>,
 ) {
     let identity = backend.identity();
-    let term = backend.standing().term;
+    let term = backend.member_state().term;
     for header in headers {
         header.cluster_id = identity.cluster_id;
         header.member_id = identity.member_id;

@@ -32,7 +32,7 @@ impl<B: Backend> Leaderless<B> {
         let grace = backend.limits().leaderless_grace;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let leaderless = backend.standing().leaderless_for;
+            let leaderless = backend.member_state().leaderless_for;
             if leaderless.is_some_and(|time| time > grace) {
                 return status::of(Error::NoLeader);
             }

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     Backend, Meter,
-    backend::{PERMISSION_DENIED, WatchHandle, Watching},
+    backend::{PERMISSION_DENIED, WatchHandle, WatchPermit},
     caller::Caller,
     gate, status,
     stream::{self, Leaderless},
@@ -46,7 +46,7 @@ impl<B: Backend> Watch for WatchService<B> {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::pass(&self.0, request.metadata(), false).await?;
+        gate::admit_call(&self.0, request.metadata(), false).await?;
         let leaderless = Leaderless::of(&self.0, request.metadata());
         let (responses, receiver) = mpsc::channel(WAITING_BATCHES);
         let caller = Caller::of_stream(&request);
@@ -152,13 +152,13 @@ async fn handle<B: Backend>(
             }
             // As in etcd, an invalid revision is reported before a permission error.
             let permitted = if r.start_revision < 0 {
-                Ok(Watching::default())
+                Ok(WatchPermit::default())
             } else {
-                permit(backend, caller, &r).await
+                check_permission(backend, caller, &r).await
             };
             match permitted {
                 Ok(by) => watch.create(r, by),
-                Err(reason) => watch.refuse(reason),
+                Err(reason) => watch.reject_create(reason),
             }
         }
         Some(RequestUnion::CancelRequest(r)) => watch.cancel(r.watch_id),
@@ -168,11 +168,11 @@ async fn handle<B: Backend>(
 }
 
 /// The user whose permissions allow the watcher, or the cancel reason, formatted as a Go gRPC error.
-async fn permit<B: Backend>(
+async fn check_permission<B: Backend>(
     backend: &B,
     caller: &Caller,
     r: &WatchCreateRequest,
-) -> Result<Watching, &'static str> {
+) -> Result<WatchPermit, &'static str> {
     let permitted = backend.permit_watch(caller, &r.key, &r.range_end).await;
     permitted.map_err(|refusal| match refusal {
         Error::InvalidAuthToken => {

@@ -26,7 +26,7 @@ use crate::{
         Manifest, VERIFICATION, Verification,
     },
     log,
-    place::{Place, Variables},
+    place::{Location, Variables},
     plan,
     seal::{Key as SealKey, Seal},
 };
@@ -52,7 +52,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone, Debug)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
-    place: Place,
+    place: Location,
     key: Option<SealKey>,
     transferred: Arc<AtomicU64>,
 }
@@ -76,14 +76,14 @@ pub struct Listing {
 
 impl Listing {
     /// When the history began, in milliseconds since 1970. The log corrects an archiver whose clock was ahead.
-    pub fn since(&self) -> i64 {
+    pub fn start_time(&self) -> i64 {
         let first = self.logs.iter().find(|log| log.until != 0);
         let older = first.filter(|log| log.until < self.history.created);
         older.map_or(self.history.created, |log| log.since)
     }
 
     /// The time of its last entries. Earlier objects can have later times, by a clock that was ahead.
-    pub fn until(&self) -> i64 {
+    pub fn end_time(&self) -> i64 {
         let log = self.logs.iter().rfind(|log| log.until != 0);
         let is_newer = |base: &&Base| log.is_none_or(|log| log.last.index <= base.name.index);
         let base = self.bases.last().filter(is_newer);
@@ -111,14 +111,18 @@ impl Archive {
     ///
     /// # Errors
     /// Why there is no archive, with what to do.
-    pub async fn open(place: &Place, variables: &Variables, create: bool) -> Result<Self, Error> {
+    pub async fn open(
+        place: &Location,
+        variables: &Variables,
+        create: bool,
+    ) -> Result<Self, Error> {
         let archive = Self {
             store: place.open(variables, create)?,
             place: place.clone(),
             key: None,
             transferred: Arc::default(),
         };
-        let formats = archive.folders(&Key::default()).await?;
+        let formats = archive.list_folders(&Key::default()).await?;
         let is_later = |name: &&String| {
             let number = name.strip_prefix('v').map(str::parse::<u32>);
             matches!(number, Some(Ok(2..)))
@@ -167,7 +171,7 @@ impl Archive {
     }
 
     /// Bytes of bases that this archive and its clones have uploaded and downloaded so far.
-    pub fn transferred(&self) -> u64 {
+    pub fn transferred_bytes(&self) -> u64 {
         self.transferred.load(Ordering::Relaxed)
     }
 
@@ -184,7 +188,7 @@ impl Archive {
     }
 
     /// Where it is.
-    pub fn place(&self) -> &Place {
+    pub fn place(&self) -> &Location {
         &self.place
     }
 
@@ -192,8 +196,8 @@ impl Archive {
     ///
     /// # Errors
     /// An error of the store, or a damaged object.
-    pub async fn histories(&self) -> Result<Vec<History>, Error> {
-        let names = self.folders(&Key::from(FORMAT)).await?;
+    pub async fn list_histories(&self) -> Result<Vec<History>, Error> {
+        let names = self.list_folders(&Key::from(FORMAT)).await?;
         let ids = names.iter().filter_map(|name| name.parse().ok());
         let read = ids.map(|id: HistoryId| async move {
             self.get_json::<History>(&folder(id).join(HISTORY)).await
@@ -217,7 +221,7 @@ impl Archive {
     }
 
     async fn base_names(&self, history: HistoryId) -> Result<Vec<BaseName>, Error> {
-        let names = self.folders(&folder(history).join(BASES)).await?;
+        let names = self.list_folders(&folder(history).join(BASES)).await?;
         Ok(names
             .iter()
             .filter_map(|name| BaseName::parse(name))
@@ -261,7 +265,7 @@ impl Archive {
     /// An error of the store, or a damaged object.
     pub async fn list_all(&self) -> Result<Vec<Listing>, Error> {
         let mut all = Vec::new();
-        for history in self.histories().await? {
+        for history in self.list_histories().await? {
             all.push(self.list(history).await?);
         }
         Ok(all)
@@ -287,7 +291,7 @@ impl Archive {
             }
         }
         bases.sort_by_key(|base| (base.name.index, base.manifest.taken));
-        let (logs, log_bytes) = self.logs(id).await?;
+        let (logs, log_bytes) = self.list_logs(id).await?;
         Ok(Listing {
             history,
             bases,
@@ -299,7 +303,7 @@ impl Archive {
     }
 
     /// The names of a history's log objects, sorted, and their size together.
-    async fn logs(&self, history: HistoryId) -> Result<(Vec<LogName>, u64), Error> {
+    async fn list_logs(&self, history: HistoryId) -> Result<(Vec<LogName>, u64), Error> {
         let folder = folder(history).join(LOG);
         let what = || format!("list {folder}");
         let mut objects = self.store.list(Some(&folder));
@@ -516,7 +520,7 @@ impl Archive {
     }
 
     async fn delete_folder(&self, folder: &Key) -> Result<(), Error> {
-        if let Place::Folder(root) = &self.place {
+        if let Location::Folder(root) = &self.place {
             // The library neither lists the files of interrupted uploads nor deletes folders.
             return match tokio::fs::remove_dir_all(root.join(folder.as_ref())).await {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
@@ -549,7 +553,7 @@ impl Archive {
     }
 
     /// The names of the folders in one.
-    async fn folders(&self, key: &Key) -> Result<Vec<String>, Error> {
+    async fn list_folders(&self, key: &Key) -> Result<Vec<String>, Error> {
         let what = || format!("list {}", self.place);
         let listed = timeout(STALL_TIMEOUT, self.store.list_with_delimiter(Some(key))).await;
         let listed = listed.map_err(|_| Error::timeout(what()))?;
@@ -662,7 +666,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn what_is_written_is_read() {
         let folder = tempfile::tempdir().unwrap();
-        let place = Place::Folder(folder.path().join("archive"));
+        let place = Location::Folder(folder.path().join("archive"));
         let none = Variables::new();
         assert!(Archive::open(&place, &none, false).await.is_err());
         let archive = Archive::open(&place, &none, true).await.unwrap();
@@ -676,7 +680,7 @@ mod tests {
         };
         archive.begin(&history).await.unwrap();
         let archive = Archive::open(&place, &none, false).await.unwrap();
-        assert_eq!(archive.histories().await.unwrap(), from_ref(&history));
+        assert_eq!(archive.list_histories().await.unwrap(), from_ref(&history));
 
         // More than one part.
         let database = folder.path().join("db");
@@ -728,7 +732,7 @@ mod tests {
             .put_log(history.id, &name, object.clone())
             .await
             .unwrap();
-        assert_eq!(archive.logs(history.id).await.unwrap().0, [name]);
+        assert_eq!(archive.list_logs(history.id).await.unwrap().0, [name]);
         assert_eq!(archive.get_log(history.id, &name).await.unwrap(), object);
 
         // The same, encrypted: without the key, or with another one, nothing is read.
@@ -778,7 +782,7 @@ mod tests {
         archive.remove(history.id, all, names).await.unwrap();
         archive.remove(history.id, all, names).await.unwrap();
         assert!(bases().await.is_empty());
-        assert!(archive.logs(history.id).await.unwrap().0.is_empty());
+        assert!(archive.list_logs(history.id).await.unwrap().0.is_empty());
         archive
             .put_log(history.id, &name, object.clone())
             .await
@@ -806,7 +810,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_upload_is_deleted_only_when_two_later_bases_are_complete() {
         let folder = tempfile::tempdir().unwrap();
-        let place = Place::Folder(folder.path().to_owned());
+        let place = Location::Folder(folder.path().to_owned());
         let archive = Archive::open(&place, &Variables::new(), true)
             .await
             .unwrap();

@@ -37,7 +37,7 @@ pub(crate) fn compress(
 ) -> io::Result<Sum> {
     let size = usize::try_from(file.metadata()?.len() / MAX_PARTS).map_err(io::Error::other)?;
     let size = size.max(MIN_PART_BYTES);
-    let parts = Parts {
+    let parts = PartWriter {
         size,
         part: Vec::with_capacity(size),
         parts,
@@ -49,7 +49,7 @@ pub(crate) fn compress(
         }
         None => compress_to(file, parts)?,
     };
-    parts.end()?;
+    parts.finish()?;
     Ok(sum)
 }
 
@@ -101,13 +101,13 @@ fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<Sum> {
 }
 
 /// Cuts what is written into parts.
-struct Parts<'a> {
+struct PartWriter<'a> {
     size: usize,
     part: Vec<u8>,
     parts: &'a mpsc::Sender<Bytes>,
 }
 
-impl Parts<'_> {
+impl PartWriter<'_> {
     fn send(&mut self) -> io::Result<()> {
         let part = std::mem::replace(&mut self.part, Vec::with_capacity(self.size));
         let sent = self.parts.blocking_send(part.into());
@@ -115,7 +115,7 @@ impl Parts<'_> {
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    fn end(mut self) -> io::Result<()> {
+    fn finish(mut self) -> io::Result<()> {
         if self.part.is_empty() {
             Ok(())
         } else {
@@ -124,7 +124,7 @@ impl Parts<'_> {
     }
 }
 
-impl Write for Parts<'_> {
+impl Write for PartWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let n = bytes.len().min(self.size - self.part.len());
         self.part.extend_from_slice(&bytes[..n]);

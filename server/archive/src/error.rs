@@ -2,7 +2,7 @@
 
 use std::error::Error as StdError;
 
-use crate::seal::Unopened;
+use crate::seal::DecryptionError;
 
 /// Why an archive cannot be read or written. Each text says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ impl Error {
             object_store::Error::Unauthenticated { .. } => {
                 "the store does not accept the credentials".to_owned()
             }
-            error => extract_message(&innermost(error)),
+            error => extract_message(&innermost_reason(error)),
         };
         Self::Store {
             what,
@@ -71,7 +71,10 @@ impl Error {
 
     /// An object whose content cannot be read.
     pub(crate) fn content(path: &str, error: &std::io::Error) -> Self {
-        if error.get_ref().is_some_and(|cause| cause.is::<Unopened>()) {
+        if error
+            .get_ref()
+            .is_some_and(|cause| cause.is::<DecryptionError>())
+        {
             Self::WrongKey(path.to_owned())
         } else {
             Self::Damaged {
@@ -123,7 +126,7 @@ fn extract_message(text: &str) -> String {
 }
 
 /// The last reason that says something new: the library repeats the request in those above.
-fn innermost(error: &dyn StdError) -> String {
+fn innermost_reason(error: &dyn StdError) -> String {
     let mut texts = vec![error.to_string()];
     let mut source = error.source();
     while let Some(cause) = source {

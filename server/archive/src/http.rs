@@ -101,7 +101,7 @@ impl HttpService for Service {
                     } else {
                         HttpErrorKind::Interrupted
                     };
-                    HttpError::new(kind, Cause(innermost(&error)))
+                    HttpError::new(kind, Cause(innermost_reason(&error)))
                 })?,
                 Err(elapsed) => return Err(HttpError::new(HttpErrorKind::Timeout, elapsed)),
             };
@@ -118,7 +118,7 @@ impl HttpService for Service {
 #[error("{0}")]
 struct Cause(String);
 
-fn innermost(error: &dyn StdError) -> String {
+fn innermost_reason(error: &dyn StdError) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;

@@ -195,7 +195,7 @@ pub struct Base {
 
 impl Base {
     /// When it passed its last test restore, in milliseconds since 1970.
-    pub fn verified(&self) -> Option<i64> {
+    pub fn verified_at(&self) -> Option<i64> {
         let verification = self.verification.as_ref()?;
         verification.problem.is_none().then_some(verification.time)
     }

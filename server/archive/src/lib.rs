@@ -30,6 +30,6 @@ pub use archive::{Archive, Listing, MAX_LOG_BYTES};
 pub use error::Error;
 pub use layout::{Base, BaseName, History, HistoryId, LogName, Manifest, Parent, Verification};
 pub use log::decode_plain as decode_log;
-pub use place::{Place, Variables};
+pub use place::{Location, Variables};
 pub use retention::{Expired, Retention};
 pub use seal::Key;

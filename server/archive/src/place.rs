@@ -23,7 +23,7 @@ const NOWHERE: &str = "http://127.0.0.1:1";
 
 /// Where an archive is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Location {
     /// In a folder, on a volume that survives the cluster.
     Folder(PathBuf),
     /// In a bucket of an S3 server, below a prefix.
@@ -35,7 +35,7 @@ pub enum Place {
     },
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Folder(path) => path.display().fmt(f),
@@ -45,7 +45,7 @@ impl fmt::Display for Place {
     }
 }
 
-impl FromStr for Place {
+impl FromStr for Location {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
@@ -80,7 +80,7 @@ impl FromStr for Place {
 /// Environment variables, by their names.
 pub type Variables = BTreeMap<String, String>;
 
-impl Place {
+impl Location {
     /// Opens the store. With `create` a folder is created, but not its parent: a missing parent means that the volume
     /// is not mounted.
     ///
@@ -111,7 +111,7 @@ impl Place {
                 Ok(Arc::new(store.with_fsync(true)))
             }
             Self::S3 { bucket, prefix } => {
-                let store = s3(bucket, variables)?;
+                let store = connect_s3(bucket, variables)?;
                 Ok(match prefix.as_str() {
                     "" => Arc::new(store),
                     prefix => Arc::new(PrefixStore::new(store, prefix)),
@@ -124,7 +124,7 @@ impl Place {
 /// Connects to a bucket as the environment variables of Amazon's own tools specify. Credentials are always passed
 /// explicitly. Otherwise the library would ask the metadata address, which belongs to the cloud on one machine and
 /// could be any host on another.
-fn s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3, Error> {
+fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3, Error> {
     let get = |name: &str| {
         // A Secret that was made of a file, or with `echo`, ends with a line break.
         let value = variables.get(name).map(|value| value.trim());
@@ -228,19 +228,19 @@ mod tests {
 
     #[test]
     fn places_are_folders_and_buckets() {
-        let s3 = |bucket: &str, prefix: &str| Place::S3 {
+        let s3 = |bucket: &str, prefix: &str| Location::S3 {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
         };
         for (text, expected) in [
-            ("/backups", Place::Folder("/backups".into())),
-            ("backups", Place::Folder("backups".into())),
-            ("file:///backups", Place::Folder("/backups".into())),
+            ("/backups", Location::Folder("/backups".into())),
+            ("backups", Location::Folder("backups".into())),
+            ("file:///backups", Location::Folder("/backups".into())),
             ("s3://b", s3("b", "")),
             ("s3://b/", s3("b", "")),
             ("s3://b/a/b/", s3("b", "a/b")),
         ] {
-            assert_eq!(text.parse::<Place>().unwrap(), expected, "{text}");
+            assert_eq!(text.parse::<Location>().unwrap(), expected, "{text}");
         }
         for text in [
             "",
@@ -250,13 +250,13 @@ mod tests {
             "file://host/x",
             "s3://b/a//b",
         ] {
-            assert!(text.parse::<Place>().is_err(), "{text}");
+            assert!(text.parse::<Location>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn a_bucket_without_credentials_is_refused() {
-        let place: Place = "s3://b/p".parse().unwrap();
+        let place: Location = "s3://b/p".parse().unwrap();
         let variables = |pairs: &[(&str, &str)]| -> Variables {
             let pairs = pairs.iter();
             pairs

@@ -47,7 +47,7 @@ pub enum Unreachable {
     #[error("there is no complete base in this history yet")]
     NoBase,
     /// The moment is before the first base.
-    #[error("the first moment that can be restored is revision {revision}, index {index}{}", at(*taken))]
+    #[error("the first moment that can be restored is revision {revision}, index {index}{}", time_suffix(*taken))]
     TooEarly {
         /// The revision of the first base.
         revision: i64,
@@ -57,7 +57,7 @@ pub enum Unreachable {
         taken: i64,
     },
     /// The moment is after the last entry.
-    #[error("the archive ends at index {index}{}; leave out --to for the newest moment", at(*until))]
+    #[error("the archive ends at index {index}{}; leave out --to for the newest moment", time_suffix(*until))]
     TooLate {
         /// The last entry.
         index: u64,
@@ -65,7 +65,7 @@ pub enum Unreachable {
         until: i64,
     },
     /// Entries are missing before the moment.
-    #[error("the entries after index {index}{} are missing in the archive; restore the moment before with --to index={index}, or one after the next base", at(*until))]
+    #[error("the entries after index {index}{} are missing in the archive; restore the moment before with --to index={index}, or one after the next base", time_suffix(*until))]
     Gap {
         /// The last entry before the gap.
         index: u64,
@@ -73,7 +73,7 @@ pub enum Unreachable {
         until: i64,
     },
     /// No log is kept for the time.
-    #[error("there is no log for this time. The last base before it has index {index}{}: restore that one with --to index={index}", at(*taken))]
+    #[error("there is no log for this time. The last base before it has index {index}{}: restore that one with --to index={index}", time_suffix(*taken))]
     OnlyBase {
         /// The last entry of the last base before the time.
         index: u64,
@@ -81,7 +81,7 @@ pub enum Unreachable {
         taken: i64,
     },
     /// It is not known which entries were applied by then.
-    #[error("it is not known which entries were applied by then: the members have no times between {} and {}. Choose a revision or an index instead: --to revision=N", time(*from), time(*to))]
+    #[error("it is not known which entries were applied by then: the members have no times between {} and {}. Choose a revision or an index instead: --to revision=N", format_time(*from), format_time(*to))]
     UnknownTime {
         /// The last time that is known before it; 0 when there is none.
         from: i64,
@@ -98,17 +98,17 @@ pub enum Unreachable {
     },
 }
 
-fn time(millis: i64) -> String {
+fn format_time(millis: i64) -> String {
     match Timestamp::from_millisecond(millis) {
         Ok(time) if millis != 0 => format!("{time:.0}"),
         _ => "the beginning".to_owned(),
     }
 }
 
-fn at(millis: i64) -> String {
+fn time_suffix(millis: i64) -> String {
     match millis {
         0 => String::new(),
-        millis => format!(", at {}", time(millis)),
+        millis => format!(", at {}", format_time(millis)),
     }
 }
 
@@ -148,7 +148,7 @@ pub fn chain(logs: &[LogName], index: u64, term: u64) -> Vec<&LogName> {
 ///
 /// # Errors
 /// Why `stop` cannot be reached.
-pub fn choose<'a>(
+pub fn plan_restore<'a>(
     bases: &'a [Base],
     logs: &'a [LogName],
     stop: Stop,
@@ -238,7 +238,7 @@ pub struct Stretch {
 }
 
 /// What can be restored, in order. `bases` and `logs` are sorted.
-pub fn stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
+pub fn restorable_stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
     let mut found: Vec<Stretch> = Vec::new();
     for base in bases {
         let (index, manifest) = (base.name.index, &base.manifest);
@@ -275,7 +275,7 @@ pub fn leading_to<'a>(bases: &'a [Base], logs: &'a [LogName], base: &Base) -> Op
     let tested = earlier.iter().rfind(|other| other.verification.is_some());
     let stop = Stop::Index(base.name.index);
     let mut candidates = tested.into_iter().chain(earlier.last());
-    candidates.find_map(|from| choose(std::slice::from_ref(from), logs, stop).ok())
+    candidates.find_map(|from| plan_restore(std::slice::from_ref(from), logs, stop).ok())
 }
 
 /// The archived entry with the highest index.
@@ -332,7 +332,7 @@ pub(crate) mod tests {
         }
     }
 
-    pub fn verified(mut base: Base) -> Base {
+    pub fn with_verification(mut base: Base) -> Base {
         base.verification = Some(Verification {
             time: base.manifest.taken,
             from_index: None,
@@ -384,7 +384,7 @@ pub(crate) mod tests {
             let reachable = bases.iter().any(|base| {
                 base.name.index <= index && (base.name.index + 1..=index).all(covered)
             });
-            let plan = choose(&bases, &logs, Stop::Index(index));
+            let plan = plan_restore(&bases, &logs, Stop::Index(index));
             prop_assert_eq!(plan.is_ok(), reachable, "{:?}", plan);
             if let Ok(plan) = plan {
                 let mut at = plan.base.name.index;
@@ -397,7 +397,7 @@ pub(crate) mod tests {
                 let newer = bases.iter().filter(|base| base.name.index <= index);
                 prop_assert_eq!(newer.map(|base| base.name.index).max(), Some(plan.base.name.index));
             }
-            let stretches = stretches(&bases, &logs);
+            let stretches = restorable_stretches(&bases, &logs);
             let listed = stretches.iter().any(|s| (s.first..=s.last).contains(&index));
             prop_assert_eq!(listed, reachable);
         }
@@ -405,7 +405,7 @@ pub(crate) mod tests {
 
     #[test]
     fn verification_covers_the_log_since_the_last_one() {
-        let bases = [base(0), verified(base(10)), base(20), base(30)];
+        let bases = [base(0), with_verification(base(10)), base(20), base(30)];
         let from = |logs: &[LogName], at: usize| {
             leading_to(&bases, logs, &bases[at])
                 .map(|plan| (plan.base.name.index, plan.objects.len()))
@@ -424,18 +424,18 @@ pub(crate) mod tests {
         assert_eq!(chain(&logs, 0, 1).len(), 1);
         assert_eq!(chain(&logs, 0, 7).len(), 0);
         let bases = [base(0), base(20)];
-        let gap = choose(&bases[..1], &logs, Stop::Index(15)).unwrap_err();
+        let gap = plan_restore(&bases[..1], &logs, Stop::Index(15)).unwrap_err();
         assert!(matches!(gap, Unreachable::Gap { index: 10, .. }), "{gap}");
-        assert!(choose(&bases, &logs, Stop::Index(25)).is_ok());
+        assert!(plan_restore(&bases, &logs, Stop::Index(25)).is_ok());
         // Restoring the newest moment never silently restores an older one.
-        assert_eq!(choose(&bases[..1], &logs, Stop::End), Err(gap));
-        assert_eq!(stretches(&bases, &logs).len(), 2);
-        let late = choose(&bases, &logs, Stop::Index(31)).unwrap_err();
+        assert_eq!(plan_restore(&bases[..1], &logs, Stop::End), Err(gap));
+        assert_eq!(restorable_stretches(&bases, &logs).len(), 2);
+        let late = plan_restore(&bases, &logs, Stop::Index(31)).unwrap_err();
         assert!(
             matches!(late, Unreachable::TooLate { index: 30, .. }),
             "{late}"
         );
-        let early = choose(&bases[1..], &logs, Stop::Revision(3)).unwrap_err();
+        let early = plan_restore(&bases[1..], &logs, Stop::Revision(3)).unwrap_err();
         assert!(matches!(early, Unreachable::TooEarly { index: 20, .. }));
     }
 
@@ -443,7 +443,7 @@ pub(crate) mod tests {
     fn a_base_from_the_future_does_not_move_what_can_be_restored() {
         let mut bases = [base(0)];
         bases[0].manifest.taken = time_of(1_000_000);
-        let [stretch] = stretches(&bases, &[log(0, 10), log(10, 20)])[..] else {
+        let [stretch] = restorable_stretches(&bases, &[log(0, 10), log(10, 20)])[..] else {
             panic!("one stretch");
         };
         assert_eq!((stretch.since, stretch.until), (time_of(10), time_of(20)));

@@ -45,7 +45,7 @@ pub struct Expired {
 impl Retention {
     /// What is deleted at `now`, in milliseconds since 1970, of the `current` history and of those that ended before
     /// it. The newest base, the last verified one and the log after them are always kept.
-    pub fn expired(&self, all: &[Listing], current: HistoryId, now: i64) -> Vec<Expired> {
+    pub fn find_expired(&self, all: &[Listing], current: HistoryId, now: i64) -> Vec<Expired> {
         let current = all.iter().find(|listing| listing.history.id == current);
         let Some(current) = current.filter(|_| *self != Self::default()) else {
             return Vec::new();
@@ -53,12 +53,15 @@ impl Retention {
         let ago =
             |time: Duration| now.saturating_sub(time.as_millis().try_into().unwrap_or(i64::MAX));
         let created = current.history.created;
-        let verified = current.bases.iter().rfind(|base| base.verified().is_some());
+        let verified = current
+            .bases
+            .iter()
+            .rfind(|base| base.verified_at().is_some());
         let is_established = verified.is_some() && created <= ago(self.within.max(SUCCESSOR_AGE));
         let earlier: Vec<&Listing> = all
             .iter()
             .filter(|other| other.history.id != current.history.id)
-            .filter(|other| is_established && other.until() <= created)
+            .filter(|other| is_established && other.end_time() <= created)
             .collect();
         let bases = earlier
             .iter()
@@ -139,8 +142,8 @@ mod tests {
 
     use super::*;
     use crate::plan::{
-        Stop, choose,
-        tests::{archives, base, history, log, time_of, verified},
+        Stop, plan_restore,
+        tests::{archives, base, history, log, time_of, with_verification},
     };
 
     /// Entries of a day: the fixtures have one a second.
@@ -160,7 +163,7 @@ mod tests {
 
     /// One verified base and one log object for each day. Day 0 is Wednesday, 2026-12-23.
     fn days(id: u64, days: std::ops::Range<u64>) -> Listing {
-        let bases = days.clone().map(|day| verified(base(day * DAY)));
+        let bases = days.clone().map(|day| with_verification(base(day * DAY)));
         listing(
             id,
             bases.collect(),
@@ -177,7 +180,7 @@ mod tests {
 
     /// What is left when the last history is the current one.
     fn prune(retention: Retention, mut all: Vec<Listing>, now: u64) -> Vec<Listing> {
-        for expired in retention.expired(&all, all.last().unwrap().history.id, time_of(now)) {
+        for expired in retention.find_expired(&all, all.last().unwrap().history.id, time_of(now)) {
             let at = all
                 .iter()
                 .position(|of| of.history.id == expired.history)
@@ -207,14 +210,14 @@ mod tests {
         ) {
             let mut from = 340 - window;
             if let Some(base) = bases.get_mut(at) {
-                *base = verified(base.clone());
+                *base = with_verification(base.clone());
                 from = from.min(base.name.index);
             }
             let retention = Retention { last, ..within(window) };
             let left = prune(retention, vec![listing(1, bases.clone(), logs.clone())], 340).remove(0);
             prop_assert_eq!(bases.last(), left.bases.last());
             for stop in (from..340).map(Stop::Index) {
-                let (before, after) = (choose(&bases, &logs, stop), choose(&left.bases, &left.logs, stop));
+                let (before, after) = (plan_restore(&bases, &logs, stop), plan_restore(&left.bases, &left.logs, stop));
                 prop_assert_eq!(before.is_ok(), after.is_ok(), "{:?}", stop);
             }
         }
@@ -291,7 +294,7 @@ mod tests {
         let mut listing = days(1, 0..9);
         let [old, new] = [2, 7].map(|day| base(day * DAY + 1).name);
         listing.damaged = vec![old, new];
-        let expired = within(2 * DAY).expired(&[listing], HistoryId(1), time_of(8 * DAY));
+        let expired = within(2 * DAY).find_expired(&[listing], HistoryId(1), time_of(8 * DAY));
         assert!(expired[0].bases.contains(&old) && !expired[0].bases.contains(&new));
     }
 

@@ -109,7 +109,7 @@ struct Segments {
 }
 
 impl Segments {
-    fn nonce(&mut self, is_last: bool) -> io::Result<Nonce> {
+    fn next_nonce(&mut self, is_last: bool) -> io::Result<Nonce> {
         let mut nonce = [0; PREFIX_BYTES + 5];
         nonce[..PREFIX_BYTES].copy_from_slice(&self.prefix);
         nonce[PREFIX_BYTES..][..4].copy_from_slice(&self.next.to_be_bytes());
@@ -153,7 +153,7 @@ impl<W: Write> Sealed<W> {
     }
 
     fn seal(&mut self, is_last: bool) -> io::Result<()> {
-        let nonce = self.segments.nonce(is_last)?;
+        let nonce = self.segments.next_nonce(is_last)?;
         let sealing = &self.segments.key;
         let sealed = sealing.seal_in_place_append_tag(nonce, Aad::empty(), &mut self.plain);
         sealed.map_err(io::Error::other)?;
@@ -207,7 +207,7 @@ impl<R: Read> Opened<R> {
         let mut header = [0; HEADER_BYTES];
         from.read_exact(&mut header)?;
         if usize::from(header[0]) != HEADER_BYTES {
-            return Err(unopened());
+            return Err(decryption_error());
         }
         let (salt, prefix) = header[1..].split_at(KEY_BYTES);
         let mut segments = Segments {
@@ -239,10 +239,10 @@ impl<R: Read> Opened<R> {
         } else {
             self.sealed.split_off(self.capacity)
         };
-        let nonce = self.segments.nonce(self.is_over)?;
+        let nonce = self.segments.next_nonce(self.is_over)?;
         let opening = &self.segments.key;
         let opened = opening.open_in_place(nonce, Aad::empty(), &mut self.sealed);
-        let length = opened.map_err(|_| unopened())?.len();
+        let length = opened.map_err(|_| decryption_error())?.len();
         self.plain = std::mem::replace(&mut self.sealed, next);
         self.plain.truncate(length);
         self.at = 0;
@@ -269,10 +269,10 @@ impl<R: Read> Read for Opened<R> {
 /// A segment cannot be decrypted.
 #[derive(Debug, thiserror::Error)]
 #[error("it cannot be decrypted with this key")]
-pub(crate) struct Unopened;
+pub(crate) struct DecryptionError;
 
-fn unopened() -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, Unopened)
+fn decryption_error() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, DecryptionError)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use bytes::Buf;
 
 use crate::{
     Database, Error, ReadAt,
-    error::shown,
+    error::format_key,
     format::{BucketHeader, FREELIST_PAGE, HEADER, META_PAGES, NO_FREELIST},
     node::{Node, Row},
     read::{Walk, bucket_of_root},
@@ -76,7 +76,7 @@ impl<R: ReadAt> Database<R> {
                 continue;
             }
             if nested == MAX_NESTED {
-                let name = shown(&row.key);
+                let name = format_key(&row.key);
                 let problem = format!("bucket {name} is in {MAX_NESTED} others");
                 return Err(Error::Unsupported(problem));
             }
@@ -116,7 +116,7 @@ impl<R: ReadAt> Database<R> {
             let mut ids = chunk.as_slice();
             while ids.has_remaining() {
                 let id = ids.get_u64_le();
-                self.within(page, "entry", id, 1)?;
+                self.check_in_bounds(page, "entry", id, 1)?;
                 if free.set(id, 1).is_some() {
                     return wrong(format!("names page {id} twice"));
                 }

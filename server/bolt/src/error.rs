@@ -74,7 +74,7 @@ impl Error {
 }
 
 /// A key as messages show it.
-pub(crate) fn shown(key: &[u8]) -> String {
+pub(crate) fn format_key(key: &[u8]) -> String {
     match key.get(..SHOWN_BYTES) {
         Some(begin) if key.len() > SHOWN_BYTES => {
             format!(

@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes};
 
 use crate::{
     Error,
-    error::shown,
+    error::format_key,
     format::{
         BRANCH_PAGE, BUCKET, ELEMENT, HEADER, LEAF_PAGE, MAX_KEY_BYTES, MAX_ROW_BYTES, PageHeader,
     },
@@ -110,7 +110,7 @@ impl Node {
         for i in 1..node.count() {
             let (before, key) = (node.key_bytes(i - 1), node.key_bytes(i));
             if before >= key {
-                let (before, key) = (shown(before), shown(key));
+                let (before, key) = (format_key(before), format_key(key));
                 let problem = format!("key {key} of element {i} is not behind {before}");
                 return Err(Error::damaged(page, problem));
             }
@@ -191,14 +191,14 @@ impl Node {
         if first < low {
             let problem = format!(
                 "its first key {} is before {}, with which its branch names it",
-                shown(first),
-                shown(low)
+                format_key(first),
+                format_key(low)
             );
             return Err(Error::damaged(self.page, problem));
         }
         match high {
             Some(high) if last >= high => {
-                let (last, high) = (shown(last), shown(high));
+                let (last, high) = (format_key(last), format_key(high));
                 let problem = format!("its last key {last} is not before {high}, the next page's");
                 Err(Error::damaged(self.page, problem))
             }

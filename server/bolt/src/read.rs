@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::{
     Error,
-    error::shown,
+    error::format_key,
     format::{
         BRANCH_PAGE, BUCKET_HEADER, BucketHeader, HEADER, LEAF_PAGE, MAX_BRANCH_BYTES, MAX_BUCKETS,
         MAX_PAGE_BYTES, META, META_PAGES, MIN_PAGE_BYTES, Meta, NO_FREELIST, PageHeader,
@@ -110,9 +110,9 @@ impl<R: ReadAt> Database<R> {
         }
         let database = Self { file, meta };
         let meta_page = meta.transaction % META_PAGES;
-        database.within(meta_page, "root", meta.root.root, 1)?;
+        database.check_in_bounds(meta_page, "root", meta.root.root, 1)?;
         if meta.freelist != NO_FREELIST {
-            database.within(meta_page, "freelist", meta.freelist, 1)?;
+            database.check_in_bounds(meta_page, "freelist", meta.freelist, 1)?;
         }
         Ok(database)
     }
@@ -152,12 +152,12 @@ impl<R: ReadAt> Database<R> {
         }
         Ok(Rows {
             walk,
-            bucket: shown(bucket),
+            bucket: format_key(bucket),
         })
     }
 
     /// Walks the buckets, and calls `seen` for each page.
-    pub(crate) fn root(&self, seen: &mut impl Seen) -> Result<Walk<'_, R>, Error> {
+    pub(crate) fn root(&self, seen: &mut impl PageVisitor) -> Result<Walk<'_, R>, Error> {
         Walk::of_page(self, self.meta.root.root, seen)
     }
 
@@ -174,7 +174,13 @@ impl<R: ReadAt> Database<R> {
     }
 
     /// Refuses pages beyond the end that the meta page names. `from` is the page that names them.
-    pub(crate) fn within(&self, from: u64, what: &str, id: u64, pages: u64) -> Result<(), Error> {
+    pub(crate) fn check_in_bounds(
+        &self,
+        from: u64,
+        what: &str,
+        id: u64,
+        pages: u64,
+    ) -> Result<(), Error> {
         let end = self.meta.high_water;
         if (META_PAGES..end).contains(&id) && pages <= end - id {
             return Ok(());
@@ -197,14 +203,14 @@ impl<R: ReadAt> Database<R> {
                 format!("calls itself page {}", header.id),
             ));
         }
-        self.within(page, "content", page, 1 + u64::from(header.overflow))?;
+        self.check_in_bounds(page, "content", page, 1 + u64::from(header.overflow))?;
         Ok(header)
     }
 
     /// Reads a leaf or branch, which page `from` names: one page, and more only as far as its
     /// elements reach.
     pub(crate) fn node(&self, from: u64, page: u64) -> Result<Node, Error> {
-        self.within(from, "child", page, 1)?;
+        self.check_in_bounds(from, "child", page, 1)?;
         let mut data = vec![0; self.page_bytes()];
         self.read(page, 0, &mut data)?;
         let header = self.header(page, &data)?;
@@ -287,14 +293,14 @@ fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
 pub(crate) fn bucket_of_root(row: &Row) -> Result<BucketHeader, Error> {
     let header = BucketHeader::get(&row.value).filter(|_| row.is_bucket);
     header.ok_or_else(|| {
-        let key = shown(&row.key);
+        let key = format_key(&row.key);
         Error::damaged(row.page, format!("its row {key} is no bucket"))
     })
 }
 
 /// Is called for each page that a walk reaches, before the page's content is walked.
-pub(crate) trait Seen: FnMut(&Node) -> Result<(), Error> {}
-impl<F: FnMut(&Node) -> Result<(), Error>> Seen for F {}
+pub(crate) trait PageVisitor: FnMut(&Node) -> Result<(), Error> {}
+impl<F: FnMut(&Node) -> Result<(), Error>> PageVisitor for F {}
 
 fn unseen(_: &Node) -> Result<(), Error> {
     Ok(())
@@ -318,7 +324,11 @@ struct Step {
 }
 
 impl<'a, R: ReadAt> Walk<'a, R> {
-    fn of_page(database: &'a Database<R>, page: u64, seen: &mut impl Seen) -> Result<Self, Error> {
+    fn of_page(
+        database: &'a Database<R>,
+        page: u64,
+        seen: &mut impl PageVisitor,
+    ) -> Result<Self, Error> {
         let node = database.node(0, page)?;
         seen(&node)?;
         if node.is_branch() && node.count() == 0 {
@@ -344,18 +354,18 @@ impl<'a, R: ReadAt> Walk<'a, R> {
         database: &'a Database<R>,
         row: &Row,
         header: BucketHeader,
-        seen: &mut impl Seen,
+        seen: &mut impl PageVisitor,
     ) -> Result<Self, Error> {
         if header.root == 0 {
             let node = Node::inline(row.page, row.value.slice(BUCKET_HEADER..))?;
             return Ok(Self::of_node(database, node));
         }
-        database.within(row.page, "bucket's root", header.root, 1)?;
+        database.check_in_bounds(row.page, "bucket's root", header.root, 1)?;
         Self::of_page(database, header.root, seen)
     }
 
     /// The next row, in the order of keys.
-    pub(crate) fn next(&mut self, seen: &mut impl Seen) -> Result<Option<Row>, Error> {
+    pub(crate) fn next(&mut self, seen: &mut impl PageVisitor) -> Result<Option<Row>, Error> {
         loop {
             let Some(step) = self.stack.last_mut() else {
                 return Ok(None);
@@ -380,7 +390,7 @@ impl<'a, R: ReadAt> Walk<'a, R> {
     }
 
     /// Skips all rows but the last, and reads only the pages on the path to it.
-    fn skip_to_last(&mut self, seen: &mut impl Seen) -> Result<(), Error> {
+    fn skip_to_last(&mut self, seen: &mut impl PageVisitor) -> Result<(), Error> {
         while let Some(step) = self.stack.last_mut() {
             let Some(last) = step.node.count().checked_sub(1) else {
                 return Ok(());
@@ -402,7 +412,7 @@ impl<'a, R: ReadAt> Walk<'a, R> {
         page: u64,
         low: &[u8],
         high: Option<Bytes>,
-        seen: &mut impl Seen,
+        seen: &mut impl PageVisitor,
     ) -> Result<(), Error> {
         let from = self.stack.last().map_or(0, |step| step.node.page());
         if self.stack.iter().any(|step| step.node.page() == page) {
@@ -441,7 +451,7 @@ impl<R: ReadAt> Iterator for Rows<'_, R> {
             Ok(Some(row)) if row.is_bucket => Err(Error::Unsupported(format!(
                 "bucket {} holds another bucket, {}",
                 self.bucket,
-                shown(&row.key)
+                format_key(&row.key)
             ))),
             Ok(Some(row)) => Ok((row.key, row.value)),
             Err(error) => Err(error),

@@ -27,9 +27,9 @@ pub(crate) trait Pass {
     type Text<'a>: Copy;
     fn bytes(text: Self::Text<'_>) -> usize;
     /// Appends a key or value to a page's data.
-    fn keep(text: Self::Text<'_>, kept: &mut Vec<u8>);
+    fn append_text(text: Self::Text<'_>, kept: &mut Vec<u8>);
     /// Reads it back from there.
-    fn kept(kept: &[u8], range: Range<usize>) -> Self::Text<'_>;
+    fn read_text(kept: &[u8], range: Range<usize>) -> Self::Text<'_>;
     /// Takes a page that is complete.
     fn page(&mut self, id: u64, draft: &Draft) -> Result<(), Error>;
 }
@@ -85,8 +85,8 @@ impl Draft {
         };
         self.elements.push(element);
         self.data += element.key + element.value;
-        P::keep(key, &mut self.kept);
-        P::keep(value, &mut self.kept);
+        P::append_text(key, &mut self.kept);
+        P::append_text(value, &mut self.kept);
     }
 
     fn push_child<P: Pass>(&mut self, key: P::Text<'_>, child: u64) {
@@ -98,20 +98,20 @@ impl Draft {
             child,
         });
         self.data += P::bytes(key);
-        P::keep(key, &mut self.kept);
+        P::append_text(key, &mut self.kept);
     }
 
     /// The first key. Never called on an empty draft.
     fn first<P: Pass>(&self) -> P::Text<'_> {
         let bytes = self.elements.first().map_or(0, |element| element.key);
-        P::kept(&self.kept, 0..bytes)
+        P::read_text(&self.kept, 0..bytes)
     }
 
     /// Takes the last child of a branch away, into one of its own.
     fn split_last<P: Pass>(&mut self) -> Self {
         let mut last = Draft::new(self.kind);
         if let Some(Element { at, key, child, .. }) = self.elements.pop() {
-            last.push_child::<P>(P::kept(&self.kept, at..at + key), child);
+            last.push_child::<P>(P::read_text(&self.kept, at..at + key), child);
             self.data = at;
             self.kept.truncate(at);
         }
@@ -228,7 +228,7 @@ impl Tree {
         if !self.is_empty() && self.leaf.bytes() + row > PAGE_BYTES {
             let mut full = mem::replace(&mut self.leaf, Draft::new(LEAF_PAGE));
             let id = pages.emit(&full)?;
-            self.child(pages, 0, full.first::<P>(), id)?;
+            self.add_child(pages, 0, full.first::<P>(), id)?;
             full.clear();
             self.leaf = full;
         }
@@ -237,7 +237,7 @@ impl Tree {
     }
 
     /// Adds a page to the branch above it.
-    fn child<P: Pass>(
+    fn add_child<P: Pass>(
         &mut self,
         pages: &mut Pages<P>,
         level: usize,
@@ -258,7 +258,7 @@ impl Tree {
         next.push_child::<P>(key, id);
         let full = mem::replace(branch, next);
         let id = pages.emit(&full)?;
-        self.child(pages, level + 1, full.first::<P>(), id)
+        self.add_child(pages, level + 1, full.first::<P>(), id)
     }
 
     /// Emits all pages but the root, which it returns.
@@ -269,7 +269,7 @@ impl Tree {
         // Every level but the top one has already emitted a page, so the branch above gets at least two children.
         while level < self.branches.len() {
             let id = pages.emit(&draft)?;
-            self.child(pages, level, draft.first::<P>(), id)?;
+            self.add_child(pages, level, draft.first::<P>(), id)?;
             draft = mem::replace(&mut self.branches[level], Draft::new(BRANCH_PAGE));
             level += 1;
         }

@@ -5,7 +5,7 @@ use std::{io::Write, ops::Range};
 
 use crate::{
     Error,
-    error::shown,
+    error::format_key,
     format::{
         BUCKET, BUCKET_HEADER, BucketHeader, ELEMENT, FREELIST_PAGE, HEADER, LEAF_PAGE,
         MAX_BUCKETS, MAX_KEY_BYTES, MAX_ROW_BYTES, MAX_VALUE_BYTES, META_PAGE, META_PAGES, Meta,
@@ -183,9 +183,12 @@ fn in_order(last: &mut Option<Vec<u8>>, next: &[u8], what: &str) -> Result<(), E
             let how = if last == next {
                 "comes twice".to_owned()
             } else {
-                format!("comes behind {}", shown(last))
+                format!("comes behind {}", format_key(last))
             };
-            return Err(Error::Refused(format!("the {what} {} {how}", shown(next))));
+            return Err(Error::Refused(format!(
+                "the {what} {} {how}",
+                format_key(next)
+            )));
         }
         None => *last = Some(next.to_vec()),
     }
@@ -253,8 +256,8 @@ impl<P: Pass> Layout<P> {
 
     fn bucket(&mut self, name: P::Text<'_>) -> Result<(), Error> {
         let name_bytes = P::bytes(name);
-        within("a bucket's name", name_bytes, 1, MAX_KEY_BYTES)?;
-        within(
+        check_range("a bucket's name", name_bytes, 1, MAX_KEY_BYTES)?;
+        check_range(
             "the number of buckets",
             self.tally.buckets + 1,
             0,
@@ -267,17 +270,17 @@ impl<P: Pass> Layout<P> {
             name: Vec::new(),
             tree: Tree::new(),
         };
-        P::keep(name, &mut bucket.name);
+        P::append_text(name, &mut bucket.name);
         self.bucket = Some(bucket);
         Ok(())
     }
 
     fn row(&mut self, key: P::Text<'_>, value: P::Text<'_>) -> Result<(), Error> {
         let (key_bytes, value_bytes) = (P::bytes(key), P::bytes(value));
-        within("a key's length", key_bytes, 1, MAX_KEY_BYTES)?;
-        within("a value's length", value_bytes, 0, MAX_VALUE_BYTES)?;
+        check_range("a key's length", key_bytes, 1, MAX_KEY_BYTES)?;
+        check_range("a value's length", value_bytes, 0, MAX_VALUE_BYTES)?;
         let row_bytes = ELEMENT + key_bytes + value_bytes;
-        within("a row's length", row_bytes, 0, MAX_ROW_BYTES)?;
+        check_range("a row's length", row_bytes, 0, MAX_ROW_BYTES)?;
         let Some(bucket) = &mut self.bucket else {
             return Err(Error::Refused("a row comes before any bucket".to_owned()));
         };
@@ -304,8 +307,8 @@ impl<P: Pass> Layout<P> {
             let root = self.pages.emit(&top)?;
             BucketHeader { root, sequence: 0 }.put(&mut value);
         }
-        let name = P::kept(&bucket.name, 0..bucket.name_bytes);
-        let value = P::kept(&value, 0..value.len());
+        let name = P::read_text(&bucket.name, 0..bucket.name_bytes);
+        let value = P::read_text(&value, 0..value.len());
         self.root.row(&mut self.pages, BUCKET, name, value)
     }
 
@@ -317,7 +320,7 @@ impl<P: Pass> Layout<P> {
     }
 }
 
-fn within(what: &str, found: usize, least: usize, most: usize) -> Result<(), Error> {
+fn check_range(what: &str, found: usize, least: usize, most: usize) -> Result<(), Error> {
     if (least..=most).contains(&found) {
         Ok(())
     } else {
@@ -373,9 +376,9 @@ impl Pass for Lengths {
         text
     }
 
-    fn keep(_: usize, _: &mut Vec<u8>) {}
+    fn append_text(_: usize, _: &mut Vec<u8>) {}
 
-    fn kept(_: &[u8], range: Range<usize>) -> usize {
+    fn read_text(_: &[u8], range: Range<usize>) -> usize {
         range.len()
     }
 
@@ -400,11 +403,11 @@ impl<W: Write> Pass for Stream<W> {
         text.len()
     }
 
-    fn keep(text: &[u8], kept: &mut Vec<u8>) {
+    fn append_text(text: &[u8], kept: &mut Vec<u8>) {
         kept.extend_from_slice(text);
     }
 
-    fn kept(kept: &[u8], range: Range<usize>) -> &[u8] {
+    fn read_text(kept: &[u8], range: Range<usize>) -> &[u8] {
         &kept[range]
     }
 

@@ -14,7 +14,7 @@ use crate::{
         CACERT, CERT, COMMAND_TIMEOUT, DIAL_TIMEOUT, ENDPOINTS, INSECURE_SKIP_TLS_VERIFY, KEY,
         PASSWORD, USER,
     },
-    pflags::{PCommand, PFlag, PGroup, Takes},
+    pflags::{PCommand, PFlag, PGroup, ValueType},
 };
 
 /// The sub-command's name.
@@ -118,53 +118,54 @@ pub enum RestoreOutput {
 
 const ARCHIVE: PFlag = PFlag::new(
     "archive",
-    Takes::Text,
+    ValueType::Text,
     "",
     "location of the archive: a directory, or s3://BUCKET/PREFIX",
 );
 const ENCRYPTION_KEY_FILE: PFlag = PFlag::new(
     "encryption-key-file",
-    Takes::Text,
+    ValueType::Text,
     "",
     "file with the key that the archive is encrypted with: 32 bytes in base64",
 );
 const SCRATCH_DIR: PFlag = PFlag::new(
     "scratch-dir",
-    Takes::Text,
+    ValueType::Text,
     "",
     "directory for temporary files; it needs enough free space for the database",
 );
 
 const WRITE_OUT: PFlag = PFlag::new(
     "write-out",
-    Takes::Text,
+    ValueType::Text,
     "simple",
     "set the output format (simple, json)",
 )
-.or('w');
+.with_shorthand('w');
 
-const OUTPUT: PFlag = PFlag::new("output", Takes::Text, "", "the same as --write-out").or('o');
+const OUTPUT: PFlag =
+    PFlag::new("output", ValueType::Text, "", "the same as --write-out").with_shorthand('o');
 const RESULT_FILE: PFlag = PFlag::new(
     "result-file",
-    Takes::Text,
+    ValueType::Text,
     "",
     "also write the result as JSON, or the error, to this file, such as /dev/termination-log",
 );
 const CLUSTER: PFlag = PFlag::new(
     "cluster",
-    Takes::Bool,
+    ValueType::Bool,
     "false",
     "use all endpoints from the cluster member list, also of members that are added later",
 );
 const HISTORY: PFlag = PFlag::new(
     "history",
-    Takes::Text,
+    ValueType::Text,
     "",
     "ID of the history to read, as 'cairn backup list' shows it (default the newest)",
 );
 
 const fn count(name: &'static str, usage: &'static str) -> PFlag {
-    PFlag::new(name, Takes::Uint32, "0", usage)
+    PFlag::new(name, ValueType::Uint32, "0", usage)
 }
 
 const COMMANDS: PGroup = PGroup {
@@ -180,7 +181,7 @@ const COMMANDS: PGroup = PGroup {
                 ARCHIVE,
                 PFlag::new(
                     "base-interval",
-                    Takes::Duration,
+                    ValueType::Duration,
                     "24h0m0s",
                     "interval between full backups (bases); a restore starts from a base and replays the log after it",
                 ),
@@ -194,7 +195,7 @@ const COMMANDS: PGroup = PGroup {
                 INSECURE_SKIP_TLS_VERIFY,
                 PFlag::new(
                     "keep",
-                    Takes::Duration,
+                    ValueType::Duration,
                     "0s",
                     "how long point-in-time restore stays possible, such as 336h; without any --keep flag nothing is deleted",
                 ),
@@ -209,7 +210,7 @@ const COMMANDS: PGroup = PGroup {
                 KEY,
                 PFlag::new(
                     "listen-metrics-url",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "URL on which to serve /metrics, /status and /livez, such as http://127.0.0.1:2382",
                 ),
@@ -218,7 +219,7 @@ const COMMANDS: PGroup = PGroup {
                 USER,
                 PFlag::new(
                     "verify",
-                    Takes::Bool,
+                    ValueType::Bool,
                     "true",
                     "verify each new base by a test restore; --scratch-dir then needs three times the size of the database",
                 ),
@@ -263,7 +264,7 @@ const COMMANDS: PGroup = PGroup {
             flags: &[
                 PFlag::new(
                     "all",
-                    Takes::Bool,
+                    ValueType::Bool,
                     "false",
                     "verify all bases of the history, not only the newest",
                 ),
@@ -284,7 +285,7 @@ const COMMANDS: PGroup = PGroup {
                 ARCHIVE,
                 ENCRYPTION_KEY_FILE,
                 HISTORY,
-                PFlag::new("key", Takes::Text, "", "the key"),
+                PFlag::new("key", ValueType::Text, "", "the key"),
                 OUTPUT,
                 SCRATCH_DIR,
                 WRITE_OUT,
@@ -299,44 +300,44 @@ const COMMANDS: PGroup = PGroup {
                 ARCHIVE,
                 PFlag::new(
                     "cluster-uid",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "set by the operator: UID of the EtcdCluster that the data directory is for",
                 ),
                 PFlag::new(
                     "data-dir",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "path to the data directory to create; not with --snapshot",
                 ),
                 ENCRYPTION_KEY_FILE,
                 PFlag::new(
                     "history",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "ID of the history to restore from, as 'cairn backup list' shows it, if several contain the restore point",
                 ),
                 PFlag::new(
                     "initial-cluster",
-                    Takes::Text,
+                    ValueType::Text,
                     "default=http://localhost:2380",
                     "initial cluster configuration for restore bootstrap",
                 ),
                 PFlag::new(
                     "initial-cluster-token",
-                    Takes::Text,
+                    ValueType::Text,
                     "etcd-cluster",
                     "initial cluster token for the etcd cluster during restore bootstrap",
                 ),
                 PFlag::new(
                     "keep-users",
-                    Takes::Bool,
+                    ValueType::Bool,
                     "false",
                     "take users, roles and passwords from the newest restore point of the archive",
                 ),
                 PFlag::new(
                     "name",
-                    Takes::Text,
+                    ValueType::Text,
                     "default",
                     "human-readable name for this member",
                 ),
@@ -345,19 +346,19 @@ const COMMANDS: PGroup = PGroup {
                 SCRATCH_DIR,
                 PFlag::new(
                     "snapshot",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "path to the snapshot file to create, for 'etcdutl snapshot restore'",
                 ),
                 PFlag::new(
                     "to",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "restore point: a time such as 2026-12-24T18:00:00Z, revision=N or index=N (default the newest)",
                 ),
                 PFlag::new(
                     "wal-dir",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "path to the WAL directory (use --data-dir if none given)",
                 ),
@@ -392,7 +393,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
     if archive.is_empty() {
         return invalid("--archive is missing: give a folder, or s3://BUCKET/PREFIX");
     }
-    let format = if values.has("output") {
+    let format = if values.is_set("output") {
         "output"
     } else {
         "write-out"
@@ -423,12 +424,12 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
                 },
             };
             let counts = ["last", "hourly", "daily", "weekly", "monthly"];
-            let count = |name| command.number(&values, &format!("keep-{name}"));
+            let count = |name| command.get_integer(&values, &format!("keep-{name}"));
             let run = BackupRun {
                 base_interval,
                 keep: command.duration(&values, "keep"),
                 keep_bases: counts.map(|name| count(name).try_into().unwrap_or(usize::MAX)),
-                verify: command.bool(&values, "verify"),
+                verify: command.get_bool(&values, "verify"),
                 listen,
             };
             BackupTask::Run(Client::of(command, &values, env)?, Box::new(run))
@@ -437,7 +438,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
         "list" => BackupTask::List,
         "verify" => BackupTask::Verify {
             history: text("history"),
-            all: command.bool(&values, "all"),
+            all: command.get_bool(&values, "all"),
         },
         "log" if text("key").is_empty() => return invalid("--key is missing"),
         "log" => BackupTask::Log {
@@ -454,7 +455,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
                     initial_cluster: crate::initial_cluster(&text("initial-cluster"))
                         .map_err(|error| refused(&error.to_string()))?,
                     token: text("initial-cluster-token"),
-                    cluster_uid: values.has("cluster-uid").then(|| text("cluster-uid")),
+                    cluster_uid: values.is_set("cluster-uid").then(|| text("cluster-uid")),
                 },
                 (None, None) => {
                     return invalid(
@@ -468,7 +469,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
             BackupTask::Restore(Box::new(BackupRestore {
                 to: text("to"),
                 history: text("history"),
-                keep_users: command.bool(&values, "keep-users"),
+                keep_users: command.get_bool(&values, "keep-users"),
                 output,
             }))
         }
@@ -479,7 +480,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
         scratch_dir: path("scratch-dir"),
         json,
         result_file: path("result-file"),
-        all_members: command.bool(&values, "cluster"),
+        all_members: command.get_bool(&values, "cluster"),
         task,
     })))
 }

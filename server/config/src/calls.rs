@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use crate::{
     Error, KeyPair,
-    pflags::{PCommand, PFlag, PValues, Takes},
+    pflags::{PCommand, PFlag, PValues, ValueType},
 };
 
 /// The prefix of the environment variables.
@@ -41,55 +41,55 @@ impl std::fmt::Debug for Client {
 
 pub(crate) const CACERT: PFlag = PFlag::new(
     "cacert",
-    Takes::Text,
+    ValueType::Text,
     "",
     "verify certificates of TLS-enabled secure servers using this CA bundle",
 );
 pub(crate) const CERT: PFlag = PFlag::new(
     "cert",
-    Takes::Text,
+    ValueType::Text,
     "",
     "identify secure client using this TLS certificate file",
 );
 pub(crate) const COMMAND_TIMEOUT: PFlag = PFlag::new(
     "command-timeout",
-    Takes::Duration,
+    ValueType::Duration,
     "5s",
     "timeout for short running command (excluding dial timeout)",
 );
 pub(crate) const DIAL_TIMEOUT: PFlag = PFlag::new(
     "dial-timeout",
-    Takes::Duration,
+    ValueType::Duration,
     "2s",
     "dial timeout for client connections",
 );
 pub(crate) const ENDPOINTS: PFlag = PFlag::new(
     "endpoints",
-    Takes::Texts,
+    ValueType::Texts,
     "127.0.0.1:2379",
     "gRPC endpoints",
 );
 pub(crate) const INSECURE_SKIP_TLS_VERIFY: PFlag = PFlag::new(
     "insecure-skip-tls-verify",
-    Takes::Bool,
+    ValueType::Bool,
     "false",
     "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
 );
 pub(crate) const KEY: PFlag = PFlag::new(
     "key",
-    Takes::Text,
+    ValueType::Text,
     "",
     "identify secure client using this TLS key file",
 );
 pub(crate) const PASSWORD: PFlag = PFlag::new(
     "password",
-    Takes::Text,
+    ValueType::Text,
     "",
     "password for authentication (if this option is used, --user option shouldn't include password)",
 );
 pub(crate) const USER: PFlag = PFlag::new(
     "user",
-    Takes::Text,
+    ValueType::Text,
     "",
     "username[:password] for authentication",
 );
@@ -107,7 +107,7 @@ impl Client {
         let invalid = |text: String| Err(Error::Command(format!("Error: {text}")));
         let text = |name: &str| {
             let variable = format!("{VARIABLE}{}", name.to_uppercase().replace('-', "_"));
-            match env.get(&variable).filter(|_| !values.has(name)) {
+            match env.get(&variable).filter(|_| !values.is_set(name)) {
                 Some(value) => value.clone(),
                 None => command.text(values, name),
             }
@@ -147,10 +147,10 @@ impl Client {
             }
         };
         let endpoints = match env.get("ETCDCTL_ENDPOINTS") {
-            Some(endpoints) if !values.has("endpoints") => {
+            Some(endpoints) if !values.is_set("endpoints") => {
                 endpoints.split(',').map(str::to_owned).collect()
             }
-            _ => command.texts(values, "endpoints"),
+            _ => command.get_list(values, "endpoints"),
         };
         let endpoints: Vec<String> = endpoints
             .iter()
@@ -164,7 +164,7 @@ impl Client {
             endpoints,
             certificate,
             ca: path("cacert"),
-            insecure_skip_verify: crate::values::bool(&text("insecure-skip-tls-verify"))
+            insecure_skip_verify: crate::values::parse_bool(&text("insecure-skip-tls-verify"))
                 .unwrap_or_default(),
             user,
             dial_timeout: duration("dial-timeout")?,

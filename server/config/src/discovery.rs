@@ -103,11 +103,11 @@ impl Discovery {
         if endpoints.is_empty() {
             return Ok(None);
         }
-        let certificate = security::pair(
+        let certificate = security::parse_key_pair(
             v,
             "discovery-cert",
             "discovery-key",
-            security::Absent::Neither,
+            security::OptionalFiles::Neither,
         )?;
         Ok(Some(Self::Registry(Box::new(Registry {
             token,

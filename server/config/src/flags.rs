@@ -346,13 +346,13 @@ flags! {
 }
 
 /// Etcd's flags and Cairn's own.
-pub fn all() -> impl Iterator<Item = &'static Flag> {
+pub fn all_flags() -> impl Iterator<Item = &'static Flag> {
     FLAGS.iter().chain(OWN)
 }
 
 /// The accepted flags: all except those that exist only in etcd's help.
-pub(crate) fn known() -> impl Iterator<Item = &'static Flag> {
-    all().filter(|flag| flag.effect != Refused)
+pub(crate) fn accepted_flags() -> impl Iterator<Item = &'static Flag> {
+    all_flags().filter(|flag| flag.effect != Refused)
 }
 
 /// Flags of past versions, which are accepted and ignored.
@@ -374,7 +374,7 @@ pub const IGNORED: &[&str] = &[
 
 /// Finds an accepted flag by name.
 pub fn find(name: &str) -> Option<&'static Flag> {
-    known().find(|flag| flag.name == name)
+    accepted_flags().find(|flag| flag.name == name)
 }
 
 /// The default of a flag; empty for an unknown flag.

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use crate::{
     Command, Error, KeyPair,
-    pflags::{PCommand, PFlag, PValues, START, Takes},
+    pflags::{PCommand, PFlag, PValues, START, ValueType},
     security::{TLS12, TLS13},
 };
 
@@ -110,242 +110,242 @@ const COMMAND: PCommand = PCommand {
     flags: &[
         PFlag::new(
             "advertise-client-url",
-            Takes::Text,
+            ValueType::Text,
             "127.0.0.1:23790",
             "advertise address to register (must be reachable by client)",
         ),
         PFlag::new(
             "auto-tls",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "proxy TLS using generated certificates",
         ),
         PFlag::new(
             "cacert",
-            Takes::Text,
+            ValueType::Text,
             "",
             "verify certificates of TLS-enabled secure etcd servers using this CA bundle",
         ),
         PFlag::new(
             "cert",
-            Takes::Text,
+            ValueType::Text,
             "",
             "identify secure connections with etcd servers using this TLS certificate file",
         ),
         PFlag::new(
             "cert-file",
-            Takes::Text,
+            ValueType::Text,
             "",
             "identify secure connections to the proxy using this TLS certificate file",
         ),
         PFlag::new(
             "client-crl-file",
-            Takes::Text,
+            ValueType::Text,
             "",
             "proxy client certificate revocation list file.",
         ),
         PFlag::new(
             "data-dir",
-            Takes::Text,
+            ValueType::Text,
             "default.proxy",
             "Data directory for persistent data",
         ),
         PFlag::new(
             "debug",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "Enable debug-level logging for grpc-proxy.",
         ),
         PFlag::new(
             "dial-keepalive-time",
-            Takes::Duration,
+            ValueType::Duration,
             "0s",
             "keepalive time for client(grpc-proxy) connections (default 0, disable).",
         ),
         PFlag::new(
             "dial-keepalive-timeout",
-            Takes::Duration,
+            ValueType::Duration,
             "20s",
             "keepalive timeout for client(grpc-proxy) connections (default 20s).",
         ),
         PFlag::new(
             "discovery-srv",
-            Takes::Text,
+            ValueType::Text,
             "",
             "domain name to query for SRV records describing cluster endpoints",
         ),
         PFlag::new(
             "discovery-srv-name",
-            Takes::Text,
+            ValueType::Text,
             "",
             "service name to query when using DNS discovery",
         ),
         PFlag::new(
             "enable-pprof",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "Enable runtime profiling data via HTTP server. Address is at client URL + \
              \"/debug/pprof/\"",
         ),
         PFlag::new(
             "endpoints",
-            Takes::Texts,
+            ValueType::Texts,
             "127.0.0.1:2379",
             "comma separated etcd cluster endpoints",
         ),
         PFlag::new(
             "endpoints-auto-sync-interval",
-            Takes::Duration,
+            ValueType::Duration,
             "0s",
             "etcd endpoints auto sync interval (disabled by default)",
         ),
         PFlag::new(
             "experimental-enable-grpc-logging",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "logging all grpc requests and responses",
         ),
         PFlag::new(
             "experimental-leasing-prefix",
-            Takes::Text,
+            ValueType::Text,
             "",
             "leasing metadata prefix for disconnected linearized reads.",
         ),
         PFlag::new(
             "experimental-serializable-ordering",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "Ensure serializable reads have monotonically increasing store revisions across \
              endpoints.",
         ),
         PFlag::new(
             "grpc-keepalive-interval",
-            Takes::Duration,
+            ValueType::Duration,
             "2h0m0s",
             "Frequency duration of server-to-client ping to check if a connection is alive (0 to \
              disable).",
         ),
         PFlag::new(
             "grpc-keepalive-min-time",
-            Takes::Duration,
+            ValueType::Duration,
             "5s",
             "Minimum interval duration that a client should wait before pinging proxy.",
         ),
         PFlag::new(
             "grpc-keepalive-timeout",
-            Takes::Duration,
+            ValueType::Duration,
             "20s",
             "Additional duration of wait before closing a non-responsive connection (0 to \
              disable).",
         ),
         PFlag::new(
             "insecure-discovery",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "accept insecure SRV records",
         ),
         PFlag::new(
             "insecure-skip-tls-verify",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "skip authentication of etcd server TLS certificates (CAUTION: this option should be \
              enabled only for testing purposes)",
         ),
         PFlag::new(
             "key",
-            Takes::Text,
+            ValueType::Text,
             "",
             "identify secure connections with etcd servers using this TLS key file",
         ),
         PFlag::new(
             "key-file",
-            Takes::Text,
+            ValueType::Text,
             "",
             "identify secure connections to the proxy using this TLS key file",
         ),
         PFlag::new(
             "listen-addr",
-            Takes::Text,
+            ValueType::Text,
             "127.0.0.1:23790",
             "listen address",
         ),
         PFlag::new(
             "listen-cipher-suites",
-            Takes::Texts,
+            ValueType::Texts,
             "",
             "Comma-separated list of supported TLS cipher suites between client/proxy (empty will \
              be auto-populated by Go).",
         ),
         PFlag::new(
             "max-concurrent-streams",
-            Takes::Uint32,
+            ValueType::Uint32,
             "4294967295",
             "Maximum concurrent streams that each client can open at a time.",
         ),
         PFlag::new(
             "max-recv-bytes",
-            Takes::Int,
+            ValueType::Int,
             "2147483647",
             "message receive limits in bytes (default value is math.MaxInt32)",
         ),
         PFlag::new(
             "max-send-bytes",
-            Takes::Int,
+            ValueType::Int,
             "1572864",
             "message send limits in bytes (default value is 1.5 MiB)",
         ),
         PFlag::new(
             "metrics-addr",
-            Takes::Text,
+            ValueType::Text,
             "",
             "listen for endpoint /metrics requests on an additional interface",
         ),
         PFlag::new(
             "namespace",
-            Takes::Text,
+            ValueType::Text,
             "",
             "string to prefix to all keys for namespacing requests",
         ),
         PFlag::new(
             "permit-without-stream",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "Enable client(grpc-proxy) to send keepalive pings even with no active RPCs.",
         ),
         PFlag::new(
             "resolver-prefix",
-            Takes::Text,
+            ValueType::Text,
             "",
             "prefix to use for registering proxy (must be shared with other grpc-proxy members)",
         ),
         PFlag::new(
             "resolver-ttl",
-            Takes::Int,
+            ValueType::Int,
             "0",
             "specify TTL, in seconds, when registering proxy endpoints",
         ),
         PFlag::new(
             "self-signed-cert-validity",
-            Takes::Uint,
+            ValueType::Uint,
             "1",
             "The validity period of the proxy certificates, unit is year",
         ),
         PFlag::new(
             "tls-max-version",
-            Takes::Text,
+            ValueType::Text,
             "",
             "Maximum TLS version supported by grpc proxy. Possible values: TLS1.2, TLS1.3 (empty \
              defers to Go).",
         ),
         PFlag::new(
             "tls-min-version",
-            Takes::Text,
+            ValueType::Text,
             "TLS1.2",
             "Minimum TLS version supported by grpc proxy. Possible values: TLS1.2, TLS1.3.",
         ),
         PFlag::new(
             "trusted-ca-file",
-            Takes::Text,
+            ValueType::Text,
             "",
             "verify certificates of TLS-enabled secure proxy using this CA bundle",
         ),
@@ -365,9 +365,9 @@ pub(crate) fn parse(args: &[String]) -> Result<Command, Error> {
     };
     check(&values).map_err(Error::Command)?;
     let text = |name| COMMAND.text(&values, name);
-    let bool = |name| COMMAND.bool(&values, name);
+    let bool = |name| COMMAND.get_bool(&values, name);
     let duration = |name| COMMAND.duration(&values, name);
-    let streams = COMMAND.number(&values, "max-concurrent-streams");
+    let streams = COMMAND.get_integer(&values, "max-concurrent-streams");
     Ok(Command::GrpcProxy(Box::new(GrpcProxy {
         listen_addr: text("listen-addr"),
         metrics_addr: text("metrics-addr"),
@@ -377,14 +377,14 @@ pub(crate) fn parse(args: &[String]) -> Result<Command, Error> {
         keepalive_min_time: duration("grpc-keepalive-min-time"),
         keepalive_interval: duration("grpc-keepalive-interval"),
         keepalive_timeout: duration("grpc-keepalive-timeout"),
-        endpoints: COMMAND.texts(&values, "endpoints"),
+        endpoints: COMMAND.get_list(&values, "endpoints"),
         discovery_srv: text("discovery-srv"),
         discovery_srv_name: text("discovery-srv-name"),
         insecure_discovery: bool("insecure-discovery"),
-        calls: calls(&values)?,
+        calls: parse_call_limits(&values)?,
         advertise_client_url: text("advertise-client-url"),
         resolver_prefix: text("resolver-prefix"),
-        resolver_ttl: COMMAND.number(&values, "resolver-ttl"),
+        resolver_ttl: COMMAND.get_integer(&values, "resolver-ttl"),
         namespace: text("namespace"),
         leasing_prefix: text("experimental-leasing-prefix"),
         enable_pprof: bool("enable-pprof"),
@@ -399,7 +399,7 @@ fn check(values: &PValues) -> Result<(), String> {
     let text = |name| COMMAND.text(values, name);
     let (prefix, ttl) = (
         text("resolver-prefix"),
-        COMMAND.number(values, "resolver-ttl"),
+        COMMAND.get_integer(values, "resolver-ttl"),
     );
     if !prefix.is_empty() && ttl < 1 {
         return Err(format!("invalid resolver-ttl {ttl}"));
@@ -410,8 +410,8 @@ fn check(values: &PValues) -> Result<(), String> {
     if !prefix.is_empty() && text("advertise-client-url").is_empty() {
         return Err("invalid advertise-client-url \"\"".to_owned());
     }
-    let years = COMMAND.number(values, "self-signed-cert-validity");
-    if COMMAND.bool(values, "auto-tls") && years == 0 {
+    let years = COMMAND.get_integer(values, "self-signed-cert-validity");
+    if COMMAND.get_bool(values, "auto-tls") && years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
     let (min, max) = (text("tls-min-version"), text("tls-max-version"));
@@ -429,7 +429,7 @@ fn check(values: &PValues) -> Result<(), String> {
             "min version ({min}) is greater than max version ({max})"
         ));
     }
-    if min == TLS13 && !COMMAND.texts(values, "listen-cipher-suites").is_empty() {
+    if min == TLS13 && !COMMAND.get_list(values, "listen-cipher-suites").is_empty() {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
     }
     Ok(())
@@ -441,7 +441,11 @@ fn path(values: &PValues, name: &str) -> Option<PathBuf> {
 }
 
 /// A certificate and its key. Both or neither must be set.
-fn pair(values: &PValues, certificate: &str, key: &str) -> Result<Option<KeyPair>, Error> {
+fn parse_key_pair(
+    values: &PValues,
+    certificate: &str,
+    key: &str,
+) -> Result<Option<KeyPair>, Error> {
     match (path(values, certificate), path(values, key)) {
         (None, None) => Ok(None),
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
@@ -458,9 +462,9 @@ fn pair(values: &PValues, certificate: &str, key: &str) -> Result<Option<KeyPair
 }
 
 fn listen_tls(values: &PValues) -> Result<Option<ListenTls>, Error> {
-    let certificate = pair(values, "cert-file", "key-file")?;
+    let certificate = parse_key_pair(values, "cert-file", "key-file")?;
     let trusted_ca = path(values, "trusted-ca-file");
-    let made = COMMAND.bool(values, "auto-tls");
+    let made = COMMAND.get_bool(values, "auto-tls");
     if certificate.is_none() && (trusted_ca.is_some() || !made) {
         return match trusted_ca {
             None => Ok(None),
@@ -471,34 +475,34 @@ fn listen_tls(values: &PValues) -> Result<Option<ListenTls>, Error> {
             )),
         };
     }
-    let years = COMMAND.number(values, "self-signed-cert-validity");
+    let years = COMMAND.get_integer(values, "self-signed-cert-validity");
     Ok(Some(ListenTls {
         certificate,
         trusted_ca,
         crl: path(values, "client-crl-file"),
-        cipher_suites: COMMAND.texts(values, "listen-cipher-suites"),
+        cipher_suites: COMMAND.get_list(values, "listen-cipher-suites"),
         min_is_13: COMMAND.text(values, "tls-min-version") == TLS13,
         max_is_12: COMMAND.text(values, "tls-max-version") == TLS12,
         self_made_years: u32::try_from(years).unwrap_or(u32::MAX),
     }))
 }
 
-fn calls(values: &PValues) -> Result<Calls, Error> {
+fn parse_call_limits(values: &PValues) -> Result<Calls, Error> {
     let limit = |name, default: usize| {
-        let number = COMMAND.number(values, name);
+        let number = COMMAND.get_integer(values, name);
         match usize::try_from(number) {
             Ok(0) | Err(_) => default,
             Ok(number) => number.min(MAX_MESSAGE_BYTES),
         }
     };
     Ok(Calls {
-        certificate: pair(values, "cert", "key")?,
+        certificate: parse_key_pair(values, "cert", "key")?,
         ca: path(values, "cacert"),
-        insecure_skip_verify: COMMAND.bool(values, "insecure-skip-tls-verify"),
+        insecure_skip_verify: COMMAND.get_bool(values, "insecure-skip-tls-verify"),
         auto_sync_interval: COMMAND.duration(values, "endpoints-auto-sync-interval"),
         keepalive_time: COMMAND.duration(values, "dial-keepalive-time"),
         keepalive_timeout: COMMAND.duration(values, "dial-keepalive-timeout"),
-        permit_without_stream: COMMAND.bool(values, "permit-without-stream"),
+        permit_without_stream: COMMAND.get_bool(values, "permit-without-stream"),
         max_send_bytes: limit("max-send-bytes", DEFAULT_MAX_SEND),
         max_recv_bytes: limit("max-recv-bytes", MAX_MESSAGE_BYTES),
     })

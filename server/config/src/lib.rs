@@ -382,7 +382,7 @@ pub fn parse(
             values
         }
         None => {
-            variables = sources::environment(&mut line, &env, &mut warnings)?;
+            variables = sources::read_environment(&mut line, &env, &mut warnings)?;
             line.values
         }
     };
@@ -476,7 +476,7 @@ pub fn help() -> String {
          Back up a cluster, and restore it to any point in time.\n",
     );
     let mut section = "";
-    for flag in flags::all() {
+    for flag in flags::all_flags() {
         if flag.section != section {
             section = flag.section;
             text += &format!("\n{section}:\n");
@@ -521,12 +521,12 @@ impl Values<'_> {
     }
 
     fn bool(&self, name: &str) -> bool {
-        values::bool(&self.text(name)).unwrap_or_default()
+        values::parse_bool(&self.text(name)).unwrap_or_default()
     }
 
     fn number<N: TryFrom<i128>>(&self, name: &str) -> Result<N, Error> {
         let text = self.text(name);
-        let number = values::integer::<i128>(&text).ok();
+        let number = values::parse_integer::<i128>(&text).ok();
         let number = number.and_then(|number| N::try_from(number).ok());
         number.ok_or_else(|| Error::Invalid(format!("--{name}[{text}] is out of range")))
     }
@@ -921,7 +921,7 @@ const DEPRECATED: [(&str, &str); 2] = [
 fn warn_ineffective_flags(v: &Values<'_>, warnings: &mut Vec<String>) {
     let deprecated = DEPRECATED.iter().filter(|(name, _)| v.set(name));
     warnings.extend(deprecated.map(|(_, words)| (*words).to_owned()));
-    for flag in flags::all().filter(|flag| flag.effect == Effect::Never) {
+    for flag in flags::all_flags().filter(|flag| flag.effect == Effect::Never) {
         if v.text(flag.name) != flag.default {
             warnings.push(format!(
                 "--{} has no effect in Cairn; you can remove it",

@@ -51,9 +51,9 @@ impl Log {
             "capnslog" => return invalid("--logger=capnslog is removed in v3.5".to_owned()),
             other => return invalid(format!("unknown logger option {other:?}")),
         }
-        let outputs = outputs(v)?;
+        let outputs = parse_outputs(v)?;
         Ok(Self {
-            level: values::level(&v.text("log-level"))
+            level: values::parse_log_level(&v.text("log-level"))
                 .unwrap_or("info")
                 .to_owned(),
             json: match v.text("log-format").as_str() {
@@ -72,7 +72,7 @@ impl Log {
 }
 
 /// The outputs of `--log-outputs`.
-fn outputs(v: &Values<'_>) -> Result<Vec<String>, Error> {
+fn parse_outputs(v: &Values<'_>) -> Result<Vec<String>, Error> {
     let text = v.text("log-outputs");
     let mut outputs: Vec<String> = Vec::new();
     for output in text.split(',') {
@@ -137,8 +137,8 @@ impl LogRotation {
                 "maxsize" => rotation.megabytes = size(name, value)?,
                 "maxage" => rotation.days = limit(name, value)?,
                 "maxbackups" => rotation.backups = limit(name, value)?,
-                "localtime" => rotation.local_time = switch(name, value)?,
-                "compress" => rotation.compress = switch(name, value)?,
+                "localtime" => rotation.local_time = parse_bool(name, value)?,
+                "compress" => rotation.compress = parse_bool(name, value)?,
                 _ => {}
             }
         }
@@ -149,7 +149,7 @@ impl LogRotation {
     }
 }
 
-fn number(name: &str, value: &Value) -> Result<i64, Error> {
+fn parse_number(name: &str, value: &Value) -> Result<i64, Error> {
     value.as_i64().ok_or_else(|| {
         Error::Invalid(format!(
             "invalid log rotation config: {name} is {value}, and must be a whole number"
@@ -159,7 +159,7 @@ fn number(name: &str, value: &Value) -> Result<i64, Error> {
 
 /// Rejects a negative size, with which etcd writes no log at all.
 fn size(name: &str, value: &Value) -> Result<u64, Error> {
-    let size = u64::try_from(number(name, value)?).ok();
+    let size = u64::try_from(parse_number(name, value)?).ok();
     match size.filter(|size| *size <= MAX_MEGABYTES) {
         Some(size) => Ok(size),
         None => invalid(format!(
@@ -171,12 +171,12 @@ fn size(name: &str, value: &Value) -> Result<u64, Error> {
 
 /// Zero or less means no limit.
 fn limit<N: TryFrom<i64>>(name: &str, value: &Value) -> Result<Option<N>, Error> {
-    let number = number(name, value)?;
+    let number = parse_number(name, value)?;
     // A value too large for the type also means no limit.
     Ok((number > 0).then(|| N::try_from(number).ok()).flatten())
 }
 
-fn switch(name: &str, value: &Value) -> Result<bool, Error> {
+fn parse_bool(name: &str, value: &Value) -> Result<bool, Error> {
     value.as_bool().ok_or_else(|| {
         Error::Invalid(format!(
             "invalid log rotation config: {name} is {value}, and must be true or false"

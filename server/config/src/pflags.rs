@@ -10,7 +10,7 @@ pub(crate) const START: &str = "start";
 
 /// The value type of a sub-command's flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Takes {
+pub(crate) enum ValueType {
     Text,
     /// A comma-separated list. Repeating the flag appends to it.
     Texts,
@@ -25,7 +25,7 @@ pub(crate) enum Takes {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PFlag {
     pub name: &'static str,
-    pub takes: Takes,
+    pub takes: ValueType,
     pub default: &'static str,
     /// The help text. It is etcd's where etcd has the flag, because users compare the two.
     pub usage: &'static str,
@@ -36,7 +36,7 @@ pub(crate) struct PFlag {
 impl PFlag {
     pub const fn new(
         name: &'static str,
-        takes: Takes,
+        takes: ValueType,
         default: &'static str,
         usage: &'static str,
     ) -> Self {
@@ -50,7 +50,7 @@ impl PFlag {
     }
 
     /// Adds a single-letter shorthand.
-    pub const fn or(self, letter: char) -> Self {
+    pub const fn with_shorthand(self, letter: char) -> Self {
         Self {
             letter: Some(letter),
             ..self
@@ -153,7 +153,7 @@ impl PCommand {
     /// # Errors
     /// An invalid flag, with the usage.
     pub fn of_group(&self, args: &[String]) -> Result<Result<PValues, Command>, Error> {
-        let refused = |problem: String, usage: String| Err(self.refusal(&problem, &usage));
+        let refused = |problem: String, usage: String| Err(self.usage_error(&problem, &usage));
         let Some(at) = start_of(args) else {
             // The group itself accepts only the help flag.
             return match parse(args, &[]) {
@@ -173,7 +173,7 @@ impl PCommand {
         }
     }
 
-    fn refusal(&self, problem: &str, usage: &str) -> Error {
+    fn usage_error(&self, problem: &str, usage: &str) -> Error {
         Error::Command(format!("Error: {problem}\n{usage}\n{problem}"))
     }
 
@@ -196,13 +196,13 @@ impl PCommand {
                 None => "    ".to_owned(),
             };
             let kind = match flag.takes {
-                Takes::Bool => "",
-                Takes::Text => " string",
-                Takes::Texts => " strings",
-                Takes::Duration => " duration",
-                Takes::Int => " int",
-                Takes::Uint => " uint",
-                Takes::Uint32 => " uint32",
+                ValueType::Bool => "",
+                ValueType::Text => " string",
+                ValueType::Texts => " strings",
+                ValueType::Duration => " duration",
+                ValueType::Int => " int",
+                ValueType::Uint => " uint",
+                ValueType::Uint32 => " uint32",
             };
             format!("  {letter}--{}{kind}", flag.name)
         };
@@ -210,8 +210,8 @@ impl PCommand {
         let lines = self.flags.iter().map(|flag| {
             let default = match (flag.takes, flag.default) {
                 (_, "" | "false" | "0" | "0s") => String::new(),
-                (Takes::Texts, default) => format!(" (default [{default}])"),
-                (Takes::Text, default) => format!(" (default {default:?})"),
+                (ValueType::Texts, default) => format!(" (default [{default}])"),
+                (ValueType::Text, default) => format!(" (default {default:?})"),
                 (_, default) => format!(" (default {default})"),
             };
             (left(flag), format!("{}{default}", flag.usage))
@@ -250,14 +250,14 @@ impl PCommand {
     }
 
     /// All values of a flag that takes several, or its defaults.
-    pub fn texts(&self, values: &PValues, name: &str) -> Vec<String> {
+    pub fn get_list(&self, values: &PValues, name: &str) -> Vec<String> {
         let given = values.flags.get(name).cloned();
-        given.unwrap_or_else(|| texts(self.default(name)))
+        given.unwrap_or_else(|| split_list(self.default(name)))
     }
 
     /// The value of a boolean flag.
-    pub fn bool(&self, values: &PValues, name: &str) -> bool {
-        values::bool(&self.text(values, name)).unwrap_or_default()
+    pub fn get_bool(&self, values: &PValues, name: &str) -> bool {
+        values::parse_bool(&self.text(values, name)).unwrap_or_default()
     }
 
     /// The value of a duration flag.
@@ -266,8 +266,8 @@ impl PCommand {
     }
 
     /// The value of an integer flag, capped at `i64::MAX`.
-    pub fn number(&self, values: &PValues, name: &str) -> i64 {
-        let number: i128 = values::integer(&self.text(values, name)).unwrap_or_default();
+    pub fn get_integer(&self, values: &PValues, name: &str) -> i64 {
+        let number: i128 = values::parse_integer(&self.text(values, name)).unwrap_or_default();
         number.try_into().unwrap_or(i64::MAX)
     }
 
@@ -303,7 +303,7 @@ fn start_of(args: &[String]) -> Option<usize> {
 
 impl PValues {
     /// Whether a flag was given.
-    pub fn has(&self, name: &str) -> bool {
+    pub fn is_set(&self, name: &str) -> bool {
         self.flags.contains_key(name)
     }
 }
@@ -361,27 +361,27 @@ fn parse(args: &[String], flags: &[PFlag]) -> Result<Parsed, String> {
             return Err(format!("bad flag syntax: {arg}"));
         }
         if name == "help" {
-            help = value.is_none_or(|value| values::bool(&value) == Some(true));
+            help = value.is_none_or(|value| values::parse_bool(&value) == Some(true));
             continue;
         }
         let flag = flags.iter().find(|flag| flag.name == name);
         let flag = flag.ok_or_else(|| format!("unknown flag: --{name}"))?;
         let value = match (value, flag.takes) {
             (Some(value), _) => value,
-            (None, Takes::Bool) => "true".to_owned(),
+            (None, ValueType::Bool) => "true".to_owned(),
             (None, _) => args
                 .next()
                 .cloned()
                 .ok_or_else(|| format!("flag needs an argument: --{name}"))?,
         };
-        if let Some(problem) = problem(flag.takes, &value) {
+        if let Some(problem) = value_error(flag.takes, &value) {
             return Err(format!(
                 "invalid argument {value:?} for \"--{name}\" flag: {problem}"
             ));
         }
         let known = values.flags.entry(flag.name).or_default();
         match flag.takes {
-            Takes::Texts => known.extend(texts(&value)),
+            ValueType::Texts => known.extend(split_list(&value)),
             _ => *known = vec![value],
         }
     }
@@ -392,7 +392,7 @@ fn parse(args: &[String], flags: &[PFlag]) -> Result<Parsed, String> {
     })
 }
 
-fn texts(value: &str) -> Vec<String> {
+fn split_list(value: &str) -> Vec<String> {
     match value {
         "" => Vec::new(),
         value => value.split(',').map(str::to_owned).collect(),
@@ -401,21 +401,21 @@ fn texts(value: &str) -> Vec<String> {
 
 /// The error for an invalid number, with the text of the Go function that parses it.
 fn no_number<N: TryFrom<i128>>(function: &str, value: &str) -> Option<String> {
-    let problem = values::integer::<N>(value).err()?;
+    let problem = values::parse_integer::<N>(value).err()?;
     Some(format!("strconv.{function}: parsing {value:?}: {problem}"))
 }
 
 /// The error for an invalid value, with Go's text.
-fn problem(takes: Takes, value: &str) -> Option<String> {
+fn value_error(takes: ValueType, value: &str) -> Option<String> {
     match takes {
-        Takes::Int => no_number::<i64>("ParseInt", value),
-        Takes::Uint => no_number::<u64>("ParseUint", value),
-        Takes::Uint32 => no_number::<u32>("ParseUint", value),
-        Takes::Text | Takes::Texts => None,
-        Takes::Bool => values::bool(value)
+        ValueType::Int => no_number::<i64>("ParseInt", value),
+        ValueType::Uint => no_number::<u64>("ParseUint", value),
+        ValueType::Uint32 => no_number::<u32>("ParseUint", value),
+        ValueType::Text | ValueType::Texts => None,
+        ValueType::Bool => values::parse_bool(value)
             .is_none()
             .then(|| format!("strconv.ParseBool: parsing {value:?}: invalid syntax")),
-        Takes::Duration => values::duration(value).is_none().then(|| {
+        ValueType::Duration => values::duration(value).is_none().then(|| {
             // Go has different messages for these cases.
             let number = value.starts_with(|c: char| c.is_ascii_digit());
             let unit = value.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');

@@ -41,7 +41,7 @@ pub struct Security {
     /// Host names that are allowed; all when empty.
     pub allowed_hostnames: Vec<String>,
     /// Whether listeners use a self-signed certificate. Never set together with `certificate`.
-    pub self_made: bool,
+    pub self_signed_pair: bool,
     /// Whether to skip checking a certificate's SANs against the remote address.
     pub skip_san_check: bool,
 }
@@ -111,24 +111,29 @@ impl Security {
         let hostnames = format!("{name}-cert-allowed-hostname");
         let crl = format!("{name}-crl-file");
         let mut security = Self {
-            certificate: pair(v, &flag("cert-file"), &flag("key-file"), Absent::Neither)?,
-            client_certificate: pair(
+            certificate: parse_key_pair(
+                v,
+                &flag("cert-file"),
+                &flag("key-file"),
+                OptionalFiles::Neither,
+            )?,
+            client_certificate: parse_key_pair(
                 v,
                 &flag("client-cert-file"),
                 &flag("client-key-file"),
-                Absent::Both,
+                OptionalFiles::Both,
             )?,
             trusted_ca: v.path(&flag("trusted-ca-file")),
             client_cert_auth: v.bool(&flag("client-cert-auth")),
             crl: v.path(&crl),
             allowed_cns: Vec::new(),
             allowed_hostnames: v.allowed(&hostnames),
-            self_made: v.bool(&flag("auto-tls")),
+            self_signed_pair: v.bool(&flag("auto-tls")),
             skip_san_check: false,
         };
-        if security.self_made && security.certificate.is_some() {
+        if security.self_signed_pair && security.certificate.is_some() {
             warnings.push(format!("ignoring {name} auto TLS since certs given"));
-            security.self_made = false;
+            security.self_signed_pair = false;
         }
         security.check_self_made(side)?;
         Ok(security)
@@ -154,7 +159,7 @@ impl Security {
             || self.client_certificate.is_some()
             || !self.allowed_cns.is_empty()
             || !self.allowed_hostnames.is_empty();
-        if self.self_made && restricted {
+        if self.self_signed_pair && restricted {
             return invalid(format!(
                 "--{prefix}auto-tls accepts any client, but other flags restrict access: give \
                  --{prefix}cert-file and --{prefix}key-file, or only --{prefix}auto-tls for {name} \
@@ -166,7 +171,7 @@ impl Security {
 
     /// Whether listeners have a certificate.
     pub fn can_listen(&self) -> bool {
-        self.certificate.is_some() || self.self_made
+        self.certificate.is_some() || self.self_signed_pair
     }
 
     /// Adds etcd's warnings for a listener without TLS.
@@ -194,16 +199,16 @@ impl Security {
 
 /// Which files of a pair may be absent. This selects etcd's error text.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Absent {
+pub(crate) enum OptionalFiles {
     Neither,
     Both,
 }
 
-pub(crate) fn pair(
+pub(crate) fn parse_key_pair(
     v: &Values<'_>,
     cert: &str,
     key: &str,
-    absent: Absent,
+    absent: OptionalFiles,
 ) -> Result<Option<KeyPair>, Error> {
     let given = (v.path(cert), v.path(key));
     let (certificate, key_file) = match given {
@@ -213,8 +218,10 @@ pub(crate) fn pair(
     };
     let (certificate, key_file) = (certificate.display(), key_file.display());
     let words = match absent {
-        Absent::Neither => "KeyFile and CertFile must both be present",
-        Absent::Both => "ClientKeyFile and ClientCertFile must both be present or both absent",
+        OptionalFiles::Neither => "KeyFile and CertFile must both be present",
+        OptionalFiles::Both => {
+            "ClientKeyFile and ClientCertFile must both be present or both absent"
+        }
     };
     invalid(format!(
         "{words}[key: {key_file}, cert: {certificate}]: give --{cert} and --{key} together"
@@ -245,8 +252,8 @@ impl TlsLimits {
             );
         }
         let self_made_years = v.number("self-signed-cert-validity")?;
-        let self_made = v.bool("auto-tls") || v.bool("peer-auto-tls");
-        if self_made && self_made_years == 0 {
+        let self_signed_pair = v.bool("auto-tls") || v.bool("peer-auto-tls");
+        if self_signed_pair && self_made_years == 0 {
             return invalid(
                 "selfSignedCertValidity is invalid,it should be greater than 0: give \
                  --self-signed-cert-validity in years"

@@ -8,7 +8,7 @@ use crate::{
         CACERT, CERT, COMMAND_TIMEOUT, DIAL_TIMEOUT, ENDPOINTS, INSECURE_SKIP_TLS_VERIFY, KEY,
         PASSWORD, USER,
     },
-    pflags::{PCommand, PFlag, PGroup, Takes},
+    pflags::{PCommand, PFlag, PGroup, ValueType},
 };
 
 /// The sub-command's name.
@@ -98,11 +98,11 @@ const COMMANDS: PGroup = PGroup {
             short: "Print hash, revision, total keys, total size and version of a snapshot",
             flags: &[PFlag::new(
                 "write-out",
-                Takes::Text,
+                ValueType::Text,
                 "simple",
                 "set the output format (fields, json, simple, table)",
             )
-            .or('w')],
+            .with_shorthand('w')],
         },
         PCommand {
             group: SNAPSHOT,
@@ -119,62 +119,62 @@ const COMMANDS: PGroup = PGroup {
             flags: &[
                 PFlag::new(
                     "bump-revision",
-                    Takes::Uint,
+                    ValueType::Uint,
                     "0",
                     "How much to increase the latest revision after restore",
                 ),
                 PFlag::new(
                     "data-dir",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "Path to the output data directory",
                 ),
                 PFlag::new(
                     "initial-advertise-peer-urls",
-                    Takes::Text,
+                    ValueType::Text,
                     "http://localhost:2380",
                     "List of this member's peer URLs to advertise to the rest of the cluster",
                 ),
                 PFlag::new(
                     "initial-cluster",
-                    Takes::Text,
+                    ValueType::Text,
                     "default=http://localhost:2380",
                     "Initial cluster configuration for restore bootstrap",
                 ),
                 PFlag::new(
                     "initial-cluster-token",
-                    Takes::Text,
+                    ValueType::Text,
                     "etcd-cluster",
                     "Initial cluster token for the etcd cluster during restore bootstrap",
                 ),
                 PFlag::new(
                     "initial-memory-map-size",
-                    Takes::Uint,
+                    ValueType::Uint,
                     "0",
                     "No effect: files are not mapped into memory",
                 ),
                 PFlag::new(
                     "mark-compacted",
-                    Takes::Bool,
+                    ValueType::Bool,
                     "false",
                     "Mark the latest revision after restore as the point of scheduled compaction \
                      (required if --bump-revision > 0, disallowed otherwise)",
                 ),
                 PFlag::new(
                     "name",
-                    Takes::Text,
+                    ValueType::Text,
                     "default",
                     "Human-readable name for this member",
                 ),
                 PFlag::new(
                     "skip-hash-check",
-                    Takes::Bool,
+                    ValueType::Bool,
                     "false",
                     "Ignore snapshot integrity hash value (required if copied from data directory)",
                 ),
                 PFlag::new(
                     "wal-dir",
-                    Takes::Text,
+                    ValueType::Text,
                     "",
                     "Path to the WAL directory (use --data-dir if none given)",
                 ),
@@ -193,8 +193,9 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
         "save" => SnapshotTask::Save {
             client: Client::of(command, &values, env)?,
             // Saving has no timeout unless one was set explicitly.
-            limit: (values.has("command-timeout") || env.contains_key("ETCDCTL_COMMAND_TIMEOUT"))
-                .then(|| command.duration(&values, "command-timeout")),
+            limit: (values.is_set("command-timeout")
+                || env.contains_key("ETCDCTL_COMMAND_TIMEOUT"))
+            .then(|| command.duration(&values, "command-timeout")),
         },
         "status" => SnapshotTask::Status {
             write_out: command.text(&values, "write-out"),
@@ -205,12 +206,12 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
             let given = given.iter().filter(|(_, value)| !value.is_empty());
             SnapshotTask::Restore(Box::new(SnapshotRestore {
                 member: member(given.map(|(name, value)| format!("--{name}={value}")))?,
-                skip_hash_check: command.bool(&values, "skip-hash-check"),
+                skip_hash_check: command.get_bool(&values, "skip-hash-check"),
                 bump_revision: command
-                    .number(&values, "bump-revision")
+                    .get_integer(&values, "bump-revision")
                     .try_into()
                     .unwrap_or_default(),
-                mark_compacted: command.bool(&values, "mark-compacted"),
+                mark_compacted: command.get_bool(&values, "mark-compacted"),
             }))
         }
     };

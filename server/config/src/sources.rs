@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     Error,
-    flags::{Effect, FLAGS, Flag, IGNORED, Kind, find, known},
+    flags::{Effect, FLAGS, Flag, IGNORED, Kind, accepted_flags, find},
     values,
     yaml::{self, Node},
 };
@@ -72,14 +72,14 @@ pub(crate) fn command_line(mut args: impl Iterator<Item = String>) -> Result<Com
             }
             "version" => {
                 let value = value.unwrap_or_else(|| "true".to_owned());
-                line.version = values::bool(&value).ok_or_else(|| no_bool(name, &value))?;
+                line.version = values::parse_bool(&value).ok_or_else(|| no_bool(name, &value))?;
             }
             "config-file" => line.config_file = Some(needed(value)?),
             // These take an optional value.
             ignored if IGNORED.contains(&ignored) => {}
             name => {
                 let flag = find(name).ok_or_else(|| {
-                    let since = renamed(name);
+                    let since = rename_hint(name);
                     Error::Usage(format!("flag provided but not defined: -{name}{since}"))
                 })?;
                 let value = match (flag.kind, value) {
@@ -117,7 +117,7 @@ fn no_bool(flag: &str, value: &str) -> Error {
 }
 
 /// A hint to append to the error for a flag that was removed or renamed.
-fn renamed(name: &str) -> String {
+fn rename_hint(name: &str) -> String {
     let mut gone = FLAGS.iter().filter(|flag| flag.effect == Effect::Refused);
     if gone.any(|flag| flag.name == name) {
         let advice = "use --discovery-token and --discovery-endpoints instead";
@@ -141,7 +141,7 @@ fn renamed(name: &str) -> String {
 }
 
 fn check(flag: &Flag, value: &str) -> Result<(), Error> {
-    match values::problem(flag.kind, value) {
+    match values::value_error(flag.kind, value) {
         None => Ok(()),
         Some(_) if flag.kind == Kind::Bool => Err(no_bool(flag.name, value)),
         Some(problem) => Err(Error::Usage(format!(
@@ -152,7 +152,7 @@ fn check(flag: &Flag, value: &str) -> Result<(), Error> {
 }
 
 /// The variable of a flag.
-pub(crate) fn variable(flag: &str) -> String {
+pub(crate) fn variable_name(flag: &str) -> String {
     let name = flag.to_uppercase().replace('-', "_");
     if flag.starts_with("cairn-") {
         name
@@ -166,14 +166,14 @@ const SECRETS: [&str; 2] = ["discovery-password", "discovery-user"];
 
 /// Adds values from the environment. Returns the variables that were used, with their values as they may be logged.
 /// Setting both a flag and its variable is an error: one of them is probably a leftover.
-pub(crate) fn environment(
+pub(crate) fn read_environment(
     line: &mut CommandLine,
     env: &BTreeMap<String, String>,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<(String, String)>, Error> {
     let mut used = Vec::new();
-    for flag in known() {
-        let name = variable(flag.name);
+    for flag in accepted_flags() {
+        let name = variable_name(flag.name);
         let Some(value) = env.get(&name).filter(|value| !value.is_empty()) else {
             continue;
         };
@@ -183,7 +183,7 @@ pub(crate) fn environment(
                  command-line flag (either unset environment variable or disable flag)"
             )));
         }
-        if let Some(problem) = values::problem(flag.kind, value) {
+        if let Some(problem) = values::value_error(flag.kind, value) {
             return Err(Error::Invalid(format!(
                 "invalid value {value:?} for {name}: {problem}"
             )));
@@ -197,10 +197,10 @@ pub(crate) fn environment(
         used.push((name, shown.to_owned()));
     }
     for name in env.keys().filter(|name| name.starts_with(PREFIX)) {
-        let known = known().any(|flag| variable(flag.name) == *name);
+        let known = accepted_flags().any(|flag| variable_name(flag.name) == *name);
         if !known && !KNOWN_VARIABLES.contains(&name.as_str()) {
             let flag = name[PREFIX.len()..].to_lowercase().replace('_', "-");
-            let since = renamed(&flag);
+            let since = rename_hint(&flag);
             warnings.push(format!("unrecognized environment variable {name}{since}"));
         }
     }
@@ -251,7 +251,7 @@ pub(crate) fn file(
         let key = key.to_ascii_lowercase();
         let prefix = match key.as_str() {
             DISCOVERY => {
-                for (key, value) in discovery(&value) {
+                for (key, value) in discovery_flags(&value) {
                     settings.put(&key, value)?;
                 }
                 continue;
@@ -309,19 +309,19 @@ impl Settings<'_> {
             Some(flag) => (flag.name, flag.kind),
             None if key == CLIENT_ALLOWED_CN => (CLIENT_ALLOWED_CN, Kind::Text),
             None => {
-                let since = renamed(key);
+                let since = rename_hint(key);
                 self.warnings.push(format!(
                     "unrecognized key {key:?} in the config file{since}"
                 ));
                 return Ok(());
             }
         };
-        let text = scalar(kind, value).ok_or_else(|| bad(format!(": {value}")))?;
+        let text = to_flag_value(kind, value).ok_or_else(|| bad(format!(": {value}")))?;
         let of_urls = matches!(kind, Kind::Urls | Kind::Origins);
         if text.is_empty() && (of_urls || EMPTY_IN_FILES.contains(&name)) {
             return Ok(());
         }
-        if let Some(problem) = values::problem(kind, &text) {
+        if let Some(problem) = values::value_error(kind, &text) {
             let hint = match kind {
                 Kind::Int | Kind::Uint | Kind::Uint32 => ": give a whole number, without a unit",
                 Kind::Bool => ": give true or false",
@@ -339,7 +339,7 @@ impl Settings<'_> {
 }
 
 /// The flags that the discovery section sets. Its client settings are nested one or two levels deep.
-fn discovery(section: &Node) -> Vec<(String, &Node)> {
+fn discovery_flags(section: &Node) -> Vec<(String, &Node)> {
     let within = |path: &[&str]| {
         let mut keys = path.iter();
         keys.try_fold(section, |node, key| node.get(key))
@@ -372,7 +372,7 @@ fn discovery(section: &Node) -> Vec<(String, &Node)> {
 }
 
 /// Converts a value of the file to command-line notation. In the file, a numeric duration counts nanoseconds.
-fn scalar(kind: Kind, value: &Node) -> Option<String> {
+fn to_flag_value(kind: Kind, value: &Node) -> Option<String> {
     let scalar = match value {
         Node::Scalar(scalar) => scalar,
         Node::List(list) => {
@@ -385,9 +385,9 @@ fn scalar(kind: Kind, value: &Node) -> Option<String> {
         Node::Section(_) => return None,
     };
     let other = match kind {
-        Kind::Bool => scalar.boolean().map(str::to_owned),
-        Kind::Int | Kind::Uint | Kind::Uint32 => scalar.number(),
-        Kind::Duration if scalar.is_plain => scalar.number().map(|nanos| format!("{nanos}ns")),
+        Kind::Bool => scalar.as_boolean().map(str::to_owned),
+        Kind::Int | Kind::Uint | Kind::Uint32 => scalar.as_number(),
+        Kind::Duration if scalar.is_plain => scalar.as_number().map(|nanos| format!("{nanos}ns")),
         _ => None,
     };
     Some(other.unwrap_or_else(|| scalar.text.clone()))

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use crate::{
     Command, Error,
-    pflags::{PCommand, PFlag, START, Takes},
+    pflags::{PCommand, PFlag, START, ValueType},
 };
 
 /// The settings of the TCP gateway, which forwards each client connection to a member.
@@ -37,43 +37,43 @@ const COMMAND: PCommand = PCommand {
     flags: &[
         PFlag::new(
             "discovery-srv",
-            Takes::Text,
+            ValueType::Text,
             "",
             "DNS domain used to bootstrap initial cluster",
         ),
         PFlag::new(
             "discovery-srv-name",
-            Takes::Text,
+            ValueType::Text,
             "",
             "service name to query when using DNS discovery",
         ),
         PFlag::new(
             "endpoints",
-            Takes::Texts,
+            ValueType::Texts,
             "127.0.0.1:2379",
             "comma separated etcd cluster endpoints",
         ),
         PFlag::new(
             "insecure-discovery",
-            Takes::Bool,
+            ValueType::Bool,
             "false",
             "accept insecure SRV records",
         ),
         PFlag::new(
             "listen-addr",
-            Takes::Text,
+            ValueType::Text,
             "127.0.0.1:23790",
             "listen address",
         ),
         PFlag::new(
             "retry-delay",
-            Takes::Duration,
+            ValueType::Duration,
             "1m0s",
             "duration of delay before retrying failed endpoints",
         ),
         PFlag::new(
             "trusted-ca-file",
-            Takes::Text,
+            ValueType::Text,
             "",
             "path to the client server TLS CA file for verifying the discovered endpoints when \
              discovery-srv is provided.",
@@ -91,10 +91,10 @@ pub(crate) fn parse(args: &[String]) -> Result<Command, Error> {
     let trusted_ca = text("trusted-ca-file");
     Ok(Command::TcpGateway(TcpGateway {
         listen_addr: text("listen-addr"),
-        endpoints: COMMAND.texts(&values, "endpoints"),
+        endpoints: COMMAND.get_list(&values, "endpoints"),
         discovery_srv: text("discovery-srv"),
         discovery_srv_name: text("discovery-srv-name"),
-        insecure_discovery: COMMAND.bool(&values, "insecure-discovery"),
+        insecure_discovery: COMMAND.get_bool(&values, "insecure-discovery"),
         retry_delay: COMMAND.duration(&values, "retry-delay"),
         trusted_ca: (!trusted_ca.is_empty()).then(|| PathBuf::from(trusted_ca)),
     }))

@@ -26,7 +26,11 @@ fn there_are_etcds_113_flags_and_each_default_is_a_value() {
     assert_eq!(names.len(), FLAGS.len());
     assert_eq!(FLAGS.len(), 113);
     for flag in FLAGS {
-        assert_eq!(values::problem(flag.kind, flag.default), None, "{flag:?}");
+        assert_eq!(
+            values::value_error(flag.kind, flag.default),
+            None,
+            "{flag:?}"
+        );
     }
 }
 

@@ -7,7 +7,7 @@ use address::Url;
 use crate::flags::Kind;
 
 /// Reads a boolean as Go does.
-pub fn bool(text: &str) -> Option<bool> {
+pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -16,7 +16,7 @@ pub fn bool(text: &str) -> Option<bool> {
 }
 
 /// Parses a log level. It ignores case, and accepts the aliases of etcd's logging library.
-pub fn level(text: &str) -> Option<&'static str> {
+pub fn parse_log_level(text: &str) -> Option<&'static str> {
     Some(match text.to_ascii_lowercase().as_str() {
         "debug" => "debug",
         "info" | "" => "info",
@@ -37,7 +37,7 @@ const OUT_OF_RANGE: &str = "value out of range";
 ///
 /// # Errors
 /// Go's error text.
-pub(crate) fn integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static str> {
+pub(crate) fn parse_integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static str> {
     let is_signed = N::try_from(-1).is_ok();
     let (sign, digits) = match text.as_bytes().first() {
         Some(b'-') if is_signed => ("-", &text[1..]),
@@ -67,7 +67,7 @@ pub(crate) fn integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static str> {
 
 /// The error for an invalid number, with the text of Go's flag package.
 fn no_number<N: TryFrom<i128>>(text: &str) -> Option<String> {
-    let problem = match integer::<N>(text).err()? {
+    let problem = match parse_integer::<N>(text).err()? {
         NO_NUMBER => "parse error",
         problem => problem,
     };
@@ -197,7 +197,7 @@ pub(crate) fn more_gates(before: &str, list: &str) -> String {
     format!("{before}{AND}{list}")
 }
 
-/// Whether a gate is enabled, given lists that [`problem`] has accepted. `AllAlpha` and `AllBeta` do not override a
+/// Whether a gate is enabled, given lists that [`value_error`] has accepted. `AllAlpha` and `AllBeta` do not override a
 /// gate that is set by name, or by an earlier list.
 pub(crate) fn is_enabled(gates: &str, gate: &Gate) -> bool {
     let stage = if gate.is_beta { ALL_BETA } else { ALL_ALPHA };
@@ -211,7 +211,7 @@ fn set(gates: &str, name: &str) -> Option<bool> {
     let pairs = gates.split([',', AND]);
     let pairs = pairs.filter_map(|pair| pair.split_once('='));
     let last = pairs.rev().find(|(found, _)| found.trim() == name);
-    last.and_then(|(_, value)| bool(value.trim()))
+    last.and_then(|(_, value)| parse_bool(value.trim()))
 }
 
 /// All gates, including `AllAlpha` and `AllBeta`: name, stage, and whether the gate is enabled.
@@ -248,7 +248,7 @@ fn gates_problem(text: &str) -> Option<String> {
         {
             return Some(format!("unrecognized feature gate: {}", name.trim()));
         }
-        if bool(value.trim()).is_none() {
+        if parse_bool(value.trim()).is_none() {
             return Some(format!("invalid value of {name}={value}: parse error"));
         }
     }
@@ -256,15 +256,15 @@ fn gates_problem(text: &str) -> Option<String> {
 }
 
 /// The error for an invalid value of a type, with Go's text; `None` if the value is valid.
-pub(crate) fn problem(kind: Kind, value: &str) -> Option<String> {
+pub(crate) fn value_error(kind: Kind, value: &str) -> Option<String> {
     let parse_error = || "parse error".to_owned();
     match kind {
         Kind::Text => None,
-        Kind::Bool => bool(value).is_none().then(parse_error),
+        Kind::Bool => parse_bool(value).is_none().then(parse_error),
         Kind::Int => no_number::<i64>(value),
         Kind::Uint => no_number::<u64>(value),
         // etcd has its own parser for this type.
-        Kind::Uint32 => integer::<u32>(value)
+        Kind::Uint32 => parse_integer::<u32>(value)
             .err()
             .map(|problem| format!("strconv.ParseUint: parsing {value:?}: {problem}")),
         Kind::Duration => duration(value).is_none().then(parse_error),
@@ -275,7 +275,7 @@ pub(crate) fn problem(kind: Kind, value: &str) -> Option<String> {
         }
         Kind::Origins => urls(value).err(),
         Kind::Gates => gates_problem(value),
-        Kind::Level => level(value).is_none().then(|| {
+        Kind::Level => parse_log_level(value).is_none().then(|| {
             format!(
                 "unrecognized level {value:?}, expected one of: debug, info, warn, error, panic, fatal"
             )
@@ -305,16 +305,16 @@ mod tests {
             ("9223372036854775808", Err(OUT_OF_RANGE)),
             ("-9223372036854775809", Err(OUT_OF_RANGE)),
         ] {
-            assert_eq!(integer::<i64>(text), expected, "{text}");
+            assert_eq!(parse_integer::<i64>(text), expected, "{text}");
         }
         for text in [
             "", "-", "0x", "0x_", "08", "_1", "1_", "1__0", "1 ", "1e3", "--5", "0x-5", "0x_-5",
         ] {
-            assert_eq!(integer::<i64>(text), Err(NO_NUMBER), "{text}");
+            assert_eq!(parse_integer::<i64>(text), Err(NO_NUMBER), "{text}");
         }
-        assert_eq!(integer::<u64>("18446744073709551615"), Ok(u64::MAX));
-        assert_eq!(integer::<u64>("+5"), Err(NO_NUMBER));
-        assert_eq!(integer::<u32>("4294967296"), Err(OUT_OF_RANGE));
+        assert_eq!(parse_integer::<u64>("18446744073709551615"), Ok(u64::MAX));
+        assert_eq!(parse_integer::<u64>("+5"), Err(NO_NUMBER));
+        assert_eq!(parse_integer::<u32>("4294967296"), Err(OUT_OF_RANGE));
     }
 
     #[test]
@@ -346,7 +346,7 @@ mod tests {
             ("dpanic", Some("panic")),
             ("loud", None),
         ] {
-            assert_eq!(level(text), expected, "{text}");
+            assert_eq!(parse_log_level(text), expected, "{text}");
         }
     }
 

@@ -31,7 +31,7 @@ impl Scalar {
     }
 
     /// Its value as a YAML 1.1 boolean, in flag notation.
-    pub fn boolean(&self) -> Option<&'static str> {
+    pub fn as_boolean(&self) -> Option<&'static str> {
         let word = self.text.as_str();
         // A boolean is in lower case, in upper case, or capitalized.
         let (first, rest) = word.split_at_checked(1)?;
@@ -50,13 +50,13 @@ impl Scalar {
     }
 
     /// Its value as a number, in flag notation. Helm and other tools write large numbers as `8.589934592e+09`.
-    pub fn number(&self) -> Option<String> {
+    pub fn as_number(&self) -> Option<String> {
         let digits = if self.is_plain {
             self.text.replace('_', "")
         } else {
             self.text.clone()
         };
-        if let Ok(number) = crate::values::integer::<i128>(&digits) {
+        if let Ok(number) = crate::values::parse_integer::<i128>(&digits) {
             return Some(number.to_string());
         }
         let is_number = |byte: u8| byte.is_ascii_digit() || b"+-.eE".contains(&byte);
@@ -136,7 +136,7 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 }
 
 /// A list or section that is still being parsed.
-struct Open {
+struct OpenCollection {
     node: Node,
     anchor: usize,
     /// The key whose value comes next.
@@ -150,7 +150,7 @@ struct Open {
 pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
     let text = decode(bytes)?;
     let options = options! { emit_comments: false };
-    let mut open: Vec<Open> = Vec::new();
+    let mut open: Vec<OpenCollection> = Vec::new();
     let mut anchors: HashMap<usize, Node> = HashMap::new();
     let (mut root, mut left) = (None, MAX_NODES);
     for event in Parser::new_from_str_with_options(&text, options) {
@@ -175,7 +175,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
                     Event::SequenceStart(..) => Node::List(Vec::new()),
                     _ => Node::Section(Vec::new()),
                 };
-                open.push(Open {
+                open.push(OpenCollection {
                     node,
                     anchor,
                     key: None,
@@ -183,7 +183,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
                 continue;
             }
             Event::SequenceEnd | Event::MappingEnd => match open.pop() {
-                Some(Open { node, anchor, .. }) => (node, anchor),
+                Some(OpenCollection { node, anchor, .. }) => (node, anchor),
                 None => continue,
             },
             Event::DocumentEnd => break,
@@ -302,7 +302,7 @@ mod tests {
             ("\"yes\"", None),
             ("1", None),
         ] {
-            assert_eq!(value(text).boolean(), expected, "{text}");
+            assert_eq!(value(text).as_boolean(), expected, "{text}");
         }
         for (text, expected) in [
             ("8.589934592e+09", Some("8589934592")),
@@ -321,7 +321,7 @@ mod tests {
             ("inf", None),
             ("5s", None),
         ] {
-            assert_eq!(value(text).number().as_deref(), expected, "{text}");
+            assert_eq!(value(text).as_number().as_deref(), expected, "{text}");
         }
     }
 }

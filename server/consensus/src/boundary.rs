@@ -60,12 +60,12 @@ pub(crate) fn check(
         _ => {}
     }
     match message.msg_type {
-        T::MsgPropose => proposal(node, &message)?,
+        T::MsgPropose => check_proposal(node, &message)?,
         T::MsgReadIndex | T::MsgTransferLeader => check_member(node, from)?,
         T::MsgAppend => append(node, &message)?,
         T::MsgSnapshot => snapshot(node, &message)?,
         T::MsgHeartbeat => heartbeat(node, &message)?,
-        T::MsgAppendResponse => acknowledged(node, &message)?,
+        T::MsgAppendResponse => check_acknowledgement(node, &message)?,
         _ => {}
     }
     Ok(message)
@@ -78,7 +78,7 @@ fn check_member(node: &RawNode<LogStore>, from: u64) -> Result<(), Error> {
     }
 }
 
-fn proposal(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
+fn check_proposal(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     check_member(node, message.from)?;
     if message.entries.iter().all(|entry| !entry.data.is_empty()) {
         Ok(())
@@ -198,7 +198,7 @@ fn heartbeat(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     Ok(())
 }
 
-fn acknowledged(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
+fn check_acknowledgement(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let raft = &node.raft;
     let ours = raft.state == StateRole::Leader && message.term == raft.term;
     if ours && !message.reject && message.index > raft.raft_log.last_index() {

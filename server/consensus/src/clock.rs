@@ -23,33 +23,33 @@ impl Clock {
             random: seed,
             burst: 0,
         };
-        clock.draw();
+        clock.draw_timeout();
         clock
     }
 
     /// The timeout that raft-rs is configured with. It is never shorter than ours.
-    pub(crate) fn pinned(election_ticks: usize) -> usize {
+    pub(crate) fn configured_timeout(election_ticks: usize) -> usize {
         2 * election_ticks - 1
     }
 
     /// Whether this tick counts.
-    pub(crate) fn admits(&mut self) -> bool {
+    pub(crate) fn admit_tick(&mut self) -> bool {
         self.burst += 1;
         self.burst <= (self.election_ticks / BURST_DIVISOR).max(1)
     }
 
-    pub(crate) fn polled(&mut self) {
+    pub(crate) fn reset_burst(&mut self) {
         self.burst = 0;
     }
 
     /// Whether a member that has waited for `elapsed` ticks campaigns on the next tick. `alone` means that its own vote
     /// is a majority, so it need not wait.
-    pub(crate) fn expires(&self, elapsed: usize, alone: bool) -> bool {
+    pub(crate) fn is_election_due(&self, elapsed: usize, alone: bool) -> bool {
         alone || elapsed + 1 >= self.timeout
     }
 
     /// Draws the next timeout: at least one election timeout, and less than two.
-    pub(crate) fn draw(&mut self) {
+    pub(crate) fn draw_timeout(&mut self) {
         // splitmix64: one multiplication chain, good enough to spread members.
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
@@ -70,7 +70,7 @@ mod tests {
             let mut clock = Clock::new(10, seed);
             let mut all = Vec::new();
             for _ in 0..200 {
-                clock.draw();
+                clock.draw_timeout();
                 all.push(clock.timeout);
             }
             all
@@ -80,15 +80,15 @@ mod tests {
         let all = draws(7);
         assert!(all.iter().all(|timeout| (10..20).contains(timeout)));
         assert!((10..20).all(|timeout| all.contains(&timeout)));
-        assert_eq!(Clock::pinned(10), 19);
+        assert_eq!(Clock::configured_timeout(10), 19);
     }
 
     #[test]
     fn a_burst_of_ticks_counts_for_half_an_election() {
         let mut clock = Clock::new(10, 1);
-        let counted = (0..1000).filter(|_| clock.admits()).count();
+        let counted = (0..1000).filter(|_| clock.admit_tick()).count();
         assert_eq!(counted, 5);
-        clock.polled();
-        assert!(clock.admits());
+        clock.reset_burst();
+        assert!(clock.admit_tick());
     }
 }

@@ -64,8 +64,8 @@ impl Driver {
             id: config.id,
             election_tick: config.election_ticks,
             heartbeat_tick: config.heartbeat_ticks,
-            min_election_tick: Clock::pinned(config.election_ticks),
-            max_election_tick: Clock::pinned(config.election_ticks) + 1,
+            min_election_tick: Clock::configured_timeout(config.election_ticks),
+            max_election_tick: Clock::configured_timeout(config.election_ticks) + 1,
             applied,
             max_size_per_msg: config.max_size_per_msg,
             max_inflight_msgs: config.max_inflight,
@@ -124,7 +124,7 @@ impl Driver {
     /// At most half an election timeout of ticks counts between two calls of [`Driver::poll`].
     pub fn tick(&mut self, oldest_append_age_ticks: usize) {
         self.stalled = oldest_append_age_ticks >= self.config.election_ticks;
-        if self.stalled || !self.clock.admits() {
+        if self.stalled || !self.clock.admit_tick() {
             return;
         }
         self.ticked = true;
@@ -146,13 +146,14 @@ impl Driver {
         }
         let elapsed = self.node.raft.election_elapsed;
         let alone = self.is_alone();
-        if self.node.raft.promotable() && self.clock.expires(elapsed, alone) {
+        if self.node.raft.promotable() && self.clock.is_election_due(elapsed, alone) {
             if !self.may_campaign() {
                 return;
             }
-            self.clock.draw();
+            self.clock.draw_timeout();
             // raft's own timeout is pinned to a later time: advance its timer to just before that.
-            self.node.raft.election_elapsed = Clock::pinned(self.config.election_ticks) - 1;
+            self.node.raft.election_elapsed =
+                Clock::configured_timeout(self.config.election_ticks) - 1;
         }
         self.node.tick();
     }
@@ -173,7 +174,7 @@ impl Driver {
     /// applied. To check that, it reads all unapplied entries, and panics if a pending snapshot has replaced them. A
     /// single voter wins at once, which raft-rs allows only when all its entries are durable.
     fn may_campaign(&self) -> bool {
-        if self.installs.any() {
+        if self.installs.is_pending() {
             return false;
         }
         let log = &self.node.raft.raft_log;
@@ -287,7 +288,7 @@ impl Driver {
         };
         // Not through the node's own `step`: that one is for messages from others.
         let result = self.node.raft.step(message);
-        result.map_err(|_| self.dropped())
+        result.map_err(|_| self.drop_reason())
     }
 
     /// Whether raft drops requests because there is no leader.
@@ -301,7 +302,7 @@ impl Driver {
     }
 
     /// Why raft dropped a proposal.
-    fn dropped(&self) -> Error {
+    fn drop_reason(&self) -> Error {
         let raft = &self.node.raft;
         match raft.state {
             StateRole::Leader if raft.lead_transferee.is_some() => Error::Transferring,
@@ -320,7 +321,7 @@ impl Driver {
         if self.removed.oneself {
             return Err(Error::Removed);
         }
-        self.reads.own(ctx);
+        self.reads.hold_own(ctx);
         Ok(())
     }
 
@@ -339,7 +340,7 @@ impl Driver {
     /// hold data that the state machine cannot decode.
     ///
     /// Pass a `MsgSnap` only after all its data has been received. Only its metadata is handed out, in
-    /// [`crate::Append::snapshot`] and then in [`crate::Output::install`]. [`Driver::installing`] shows whether it was
+    /// [`crate::Append::snapshot`] and then in [`crate::Output::install`]. [`Driver::installing_index`] shows whether it was
     /// needed.
     ///
     /// # Errors
@@ -353,12 +354,12 @@ impl Driver {
             return Err(Error::RemovedPeer(from));
         }
         let message = boundary::check(&self.node, message)?;
-        if !self.removed.takes(message.msg_type) {
+        if !self.removed.accepts_message(message.msg_type) {
             return Err(Error::Removed);
         }
         match message.msg_type {
             MessageType::MsgReadIndex => {
-                self.reads.forwarded(message);
+                self.reads.hold_forwarded(message);
                 return Ok(());
             }
             MessageType::MsgAppend if !message.entries.is_empty() => {
@@ -382,7 +383,7 @@ impl Driver {
         }
         self.node.step(message).map_err(|cause| match cause {
             RaftError::StepPeerNotFound => Error::UnknownPeer(from),
-            _ => self.dropped(),
+            _ => self.drop_reason(),
         })
     }
 
@@ -420,14 +421,14 @@ impl Driver {
             self.node.on_persist_ready(number);
             let persisted = self.node.raft.raft_log.persisted;
             self.node.mut_store().persisted(persisted);
-            self.installs.durable(number);
+            self.installs.record_durable(number);
         }
     }
 
     /// Reports that the state machine holds everything up to `index`, at least in memory. Membership changes up to
     /// there must have gone through [`Driver::apply_conf_change`], or have been rejected. After an
     /// [`crate::Output::install`], call this before applying later membership changes.
-    pub fn applied(&mut self, index: u64) {
+    pub fn report_applied(&mut self, index: u64) {
         let index = cmp::min(index, self.handed_out);
         while let Some((last, bytes)) = self.unapplied.front()
             && *last <= index
@@ -437,9 +438,9 @@ impl Driver {
         }
         if index > self.node.raft.raft_log.applied {
             self.node.advance_apply_to(index);
-            self.node.mut_store().applied(index);
+            self.node.mut_store().record_applied(index);
         }
-        self.installs.applied(index);
+        self.installs.record_applied(index);
     }
 
     /// Responds to [`crate::Output::fetch`] with the entries from `lo` on. Pass none when the log no longer has them.
@@ -447,12 +448,17 @@ impl Driver {
     ///
     /// # Errors
     /// [`Error::LogChanged`], fatal: the log returned different entries than were written.
-    pub fn fetched(
+    pub fn report_fetched(
         &mut self,
         request: FetchRequest,
         entries: Vec<raftpb::Entry>,
     ) -> Result<(), Error> {
-        let answered = self.node.store().fetches.borrow_mut().answered(request.id);
+        let answered = self
+            .node
+            .store()
+            .fetches
+            .borrow_mut()
+            .take_request(request.id);
         let Some(purpose) = answered else {
             return Ok(());
         };
@@ -482,14 +488,15 @@ impl Driver {
     fn check_fetched(&self, lo: u64, entries: Vec<raftpb::Entry>) -> Option<Vec<Entry>> {
         let entries: Result<Vec<_>, _> = entries.into_iter().map(codec::entry_in).collect();
         let entries = entries.ok()?;
-        let fits =
-            |(index, entry): (u64, &Entry)| entry.index == index && self.node.store().holds(entry);
+        let fits = |(index, entry): (u64, &Entry)| {
+            entry.index == index && self.node.store().has_entry(entry)
+        };
         (lo..).zip(&entries).all(fits).then_some(entries)
     }
 
     /// Reports that the log no longer has entries before `first_index`. Unapplied entries must not be dropped. A
     /// follower that needs dropped entries is listed in [`crate::Output::needs_snapshot`].
-    pub fn compacted(&mut self, first_index: u64) {
+    pub fn report_compacted(&mut self, first_index: u64) {
         let kept = cmp::min(first_index, self.node.raft.raft_log.applied + 1);
         self.node.mut_store().compact(kept);
     }

@@ -50,13 +50,13 @@ impl Fetches {
             }
         }
         if self.pending.len() < MAX_REQUESTS {
-            self.ask(request, Purpose::Send(vec![context]));
+            self.add_request(request, Purpose::Send(vec![context]));
         }
     }
 
     pub(crate) fn for_apply(&mut self, request: FetchRequest) {
         if !self.awaits_apply() {
-            self.ask(request, Purpose::Apply);
+            self.add_request(request, Purpose::Apply);
         }
     }
 
@@ -65,7 +65,7 @@ impl Fetches {
         all.any(|pending| matches!(pending.purpose, Purpose::Apply))
     }
 
-    fn ask(&mut self, request: FetchRequest, purpose: Purpose) {
+    fn add_request(&mut self, request: FetchRequest, purpose: Purpose) {
         self.last_id += 1;
         let request = FetchRequest {
             id: self.last_id,
@@ -80,7 +80,7 @@ impl Fetches {
     }
 
     /// Drops all requests, because a snapshot has replaced the log.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self {
             last_id: self.last_id,
             ..Self::default()
@@ -88,7 +88,7 @@ impl Fetches {
     }
 
     /// Removes the request `id` and returns its purpose.
-    pub(crate) fn answered(&mut self, id: u64) -> Option<Purpose> {
+    pub(crate) fn take_request(&mut self, id: u64) -> Option<Purpose> {
         let found = self.pending.iter().position(|one| one.request.id == id)?;
         Some(self.pending.swap_remove(found).purpose)
     }

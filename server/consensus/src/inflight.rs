@@ -14,7 +14,7 @@ pub(crate) struct Write {
 
 /// What [`Inflight::finish`] learned.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Finished {
+pub(crate) struct FinishedWrites {
     /// The highest write number that may be reported to raft, if any.
     pub(crate) number: Option<u64>,
     /// The newest durable term, if one became durable.
@@ -48,8 +48,8 @@ impl Inflight {
     /// A write whose entries a later write replaces is not reported to raft until the later one is durable too. raft-rs
     /// compares only index and term. If the entries were replaced twice, the second time by the original ones, it would
     /// mistake the first write for the third.
-    pub(crate) fn finish(&mut self, number: u64) -> Finished {
-        let mut finished = Finished::default();
+    pub(crate) fn finish(&mut self, number: u64) -> FinishedWrites {
+        let mut finished = FinishedWrites::default();
         while let Some(write) = self.writes.get(self.durable) {
             if write.number > number {
                 break;
@@ -63,7 +63,7 @@ impl Inflight {
             .map(|(first, _)| first)
             .min();
         let replaced_from = replaced_from.unwrap_or(u64::MAX);
-        for write in self.writes.drain(..self.releasable(replaced_from)) {
+        for write in self.writes.drain(..self.count_releasable(replaced_from)) {
             finished.number = Some(write.number);
             self.bytes -= write.bytes;
             self.durable -= 1;
@@ -72,7 +72,7 @@ impl Inflight {
     }
 
     /// How many of the durable writes may be reported to raft. A durable snapshot releases the writes before it.
-    fn releasable(&self, replaced_from: u64) -> usize {
+    fn count_releasable(&self, replaced_from: u64) -> usize {
         let (mut count, mut held) = (0, false);
         for (write, position) in self.writes.range(..self.durable).zip(1..) {
             let stands = write.range.is_none_or(|(_, last)| last < replaced_from);
@@ -103,8 +103,8 @@ mod tests {
         all
     }
 
-    fn finished(number: Option<u64>, term: Option<u64>) -> Finished {
-        Finished { number, term }
+    fn finished(number: Option<u64>, term: Option<u64>) -> FinishedWrites {
+        FinishedWrites { number, term }
     }
 
     #[test]

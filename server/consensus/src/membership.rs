@@ -19,7 +19,7 @@ pub(crate) struct Removed {
 impl Removed {
     /// Whether this member still accepts messages of this kind. After its removal it accepts those that elect a leader
     /// or report commits, but no requests.
-    pub(crate) fn takes(&self, kind: MessageType) -> bool {
+    pub(crate) fn accepts_message(&self, kind: MessageType) -> bool {
         use MessageType as T;
         let asks = matches!(
             kind,
@@ -53,7 +53,7 @@ impl Driver {
             return Ok(self.conf_state());
         };
         let removes = change.r#type == Some(ConfChangeType::ConfChangeRemoveNode as i32);
-        if let Some(state) = self.installs.change(&translated) {
+        if let Some(state) = self.installs.record_change(&translated) {
             if removes && self.node.raft.prs().get(node_id).is_none() {
                 self.removed.peers.insert(node_id);
             }
@@ -81,9 +81,9 @@ impl Driver {
     }
 
     /// The membership at the applied index. This is also the result of a change that apply rejected, which
-    /// [`Driver::applied`] marks as applied for raft.
+    /// [`Driver::report_applied`] marks as applied for raft.
     pub fn conf_state(&self) -> ConfState {
-        if let Some(behind) = self.installs.behind() {
+        if let Some(behind) = self.installs.old_membership() {
             return behind.clone();
         }
         let mut state = codec::conf_state_out(&self.node.raft.prs().conf().to_conf_state());

@@ -12,13 +12,13 @@ use crate::{
     Append, Driver, Output, ReadReady, codec,
     inflight::Write,
     reads,
-    store::{Gate, weight},
+    store::{Gate, entry_bytes},
 };
 
 impl Driver {
     /// Returns the next batch of work, if there is any.
     pub fn poll(&mut self) -> Option<Output> {
-        self.clock.polled();
+        self.clock.reset_burst();
         if self.stalled {
             return None;
         }
@@ -134,7 +134,7 @@ impl Driver {
             return Vec::new();
         };
         self.handed_out = last.index;
-        let bytes = entries.iter().map(weight).sum();
+        let bytes = entries.iter().map(entry_bytes).sum();
         self.unapplied.push_back((self.handed_out, bytes));
         self.unapplied_bytes += bytes;
         self.node.store().fetches.borrow_mut().to_apply = Vec::new();
@@ -152,7 +152,7 @@ impl Driver {
             return None;
         }
         self.node.mut_store().restart(index, term);
-        self.installs.written(number);
+        self.installs.record_written(number);
         Some(codec::metadata_out(metadata))
     }
 
@@ -212,7 +212,7 @@ fn is_promise(message: &Message) -> bool {
 /// Ignores read states whose context this driver did not create.
 fn own_reads(states: Vec<raft::ReadState>) -> Vec<ReadReady> {
     let ready = states.into_iter().filter_map(|state| {
-        let ctx = reads::context(&state.request_ctx)?;
+        let ctx = reads::parse_context(&state.request_ctx)?;
         let index = state.index;
         Some(ReadReady { ctx, index })
     });

@@ -14,28 +14,28 @@ use crate::store::LogStore;
 pub(crate) const MAX_READS: usize = 4096;
 
 #[derive(Debug)]
-enum Held {
+enum HeldRead {
     Own(u64),
     Forwarded(Box<Message>),
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    held: VecDeque<Held>,
+    held: VecDeque<HeldRead>,
     /// The number of read requests that this member has made so far.
     asked: u64,
 }
 
 impl Reads {
-    pub(crate) fn own(&mut self, ctx: u64) {
-        self.hold(Held::Own(ctx));
+    pub(crate) fn hold_own(&mut self, ctx: u64) {
+        self.hold(HeldRead::Own(ctx));
     }
 
-    pub(crate) fn forwarded(&mut self, message: Message) {
-        self.hold(Held::Forwarded(Box::new(message)));
+    pub(crate) fn hold_forwarded(&mut self, message: Message) {
+        self.hold(HeldRead::Forwarded(Box::new(message)));
     }
 
-    fn hold(&mut self, read: Held) {
+    fn hold(&mut self, read: HeldRead) {
         if self.held.len() >= MAX_READS {
             self.held.pop_front();
         }
@@ -53,7 +53,7 @@ impl Reads {
         }
         let leads = node.raft.state == StateRole::Leader;
         if !leads {
-            self.held.retain(|read| matches!(read, Held::Own(_)));
+            self.held.retain(|read| matches!(read, HeldRead::Own(_)));
         }
         let ready = if leads {
             node.raft.commit_to_current_term()
@@ -62,12 +62,12 @@ impl Reads {
         };
         while ready && node.raft.pending_read_count() < MAX_READS {
             match self.held.pop_front() {
-                Some(Held::Own(ctx)) => {
+                Some(HeldRead::Own(ctx)) => {
                     self.asked += 1;
                     node.read_index([ctx.to_be_bytes(), self.asked.to_be_bytes()].concat());
                 }
                 // raft always returns Ok for a read.
-                Some(Held::Forwarded(message)) => drop(node.step(*message)),
+                Some(HeldRead::Forwarded(message)) => drop(node.step(*message)),
                 None => return,
             }
         }
@@ -75,7 +75,7 @@ impl Reads {
 }
 
 /// Extracts the caller's `ctx` from a context that this driver created. The request's number follows it.
-pub(crate) fn context(bytes: &[u8]) -> Option<u64> {
+pub(crate) fn parse_context(bytes: &[u8]) -> Option<u64> {
     let (ctx, asked) = bytes.split_first_chunk()?;
     (asked.len() == size_of::<u64>()).then_some(u64::from_be_bytes(*ctx))
 }

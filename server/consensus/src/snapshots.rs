@@ -23,7 +23,7 @@ const MAX_INSTALLS: usize = 4;
 
 /// A snapshot that raft has accepted and that is not yet handed out.
 #[derive(Debug)]
-struct Waiting {
+struct AcceptedSnapshot {
     metadata: SnapshotMetadata,
     /// The write that it is part of, once there is one.
     number: Option<u64>,
@@ -33,7 +33,7 @@ struct Waiting {
 /// Received snapshots, until they are applied.
 #[derive(Debug, Default)]
 pub(crate) struct Installs {
-    waiting: Option<Waiting>,
+    waiting: Option<AcceptedSnapshot>,
     handed_out: VecDeque<SnapshotMetadata>,
     /// The state machine's membership, while raft has that of a snapshot that is not yet installed. Changes that were
     /// handed out before the snapshot are applied here and not in raft, whose membership already includes them.
@@ -43,9 +43,9 @@ pub(crate) struct Installs {
 impl Installs {
     /// Records that raft accepted a snapshot, which replaces one that is waiting. `before` is the state machine's
     /// membership.
-    fn taken(&mut self, metadata: SnapshotMetadata, before: ConfState) {
+    fn record_accepted(&mut self, metadata: SnapshotMetadata, before: ConfState) {
         self.behind.get_or_insert(before);
-        self.waiting = Some(Waiting {
+        self.waiting = Some(AcceptedSnapshot {
             metadata,
             number: None,
             durable: false,
@@ -53,14 +53,14 @@ impl Installs {
     }
 
     /// The snapshot is part of this write.
-    pub(crate) fn written(&mut self, number: u64) {
+    pub(crate) fn record_written(&mut self, number: u64) {
         if let Some(waiting) = &mut self.waiting {
             waiting.number = Some(number);
         }
     }
 
     /// raft knows that all writes up to `number` are durable.
-    pub(crate) fn durable(&mut self, number: u64) {
+    pub(crate) fn record_durable(&mut self, number: u64) {
         if let Some(waiting) = &mut self.waiting {
             waiting.durable |= waiting.number.is_some_and(|own| own <= number);
         }
@@ -73,29 +73,29 @@ impl Installs {
         Some(ready)
     }
 
-    pub(crate) fn applied(&mut self, index: u64) {
+    pub(crate) fn record_applied(&mut self, index: u64) {
         while let Some(install) = self.handed_out.front()
             && install.index.unwrap_or_default() <= index
         {
             self.behind = self.handed_out.pop_front().and_then(|one| one.conf_state);
         }
-        if !self.any() {
+        if !self.is_pending() {
             self.behind = None;
         }
     }
 
     /// Whether raft has accepted a snapshot that is not yet installed.
-    pub(crate) fn any(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.waiting.is_some() || !self.handed_out.is_empty()
     }
 
-    pub(crate) fn behind(&self) -> Option<&ConfState> {
+    pub(crate) fn old_membership(&self) -> Option<&ConfState> {
         self.behind.as_ref()
     }
 
     /// Records a change that was handed out before the snapshot. Returns `None` when there is no snapshot, and the
     /// change must go to raft.
-    pub(crate) fn change(&mut self, change: &eraftpb::ConfChange) -> Option<ConfState> {
+    pub(crate) fn record_change(&mut self, change: &eraftpb::ConfChange) -> Option<ConfState> {
         let members = self.behind.as_mut()?;
         let id = change.node_id;
         let learns = members.learners.contains(&id);
@@ -149,7 +149,7 @@ impl Requests {
         });
     }
 
-    fn answered(&mut self, peer: u64) {
+    fn remove_request(&mut self, peer: u64) {
         self.named.remove(&peer);
     }
 
@@ -162,7 +162,7 @@ impl Requests {
 impl Driver {
     /// The index of the newest snapshot that [`Driver::step`] accepted and that is not yet applied. If this is not a
     /// snapshot's index after its step, the snapshot was not needed and can be discarded.
-    pub fn installing(&self) -> Option<u64> {
+    pub fn installing_index(&self) -> Option<u64> {
         self.installs.newest()?.index
     }
 
@@ -176,7 +176,7 @@ impl Driver {
     /// No message is produced and nothing needs to be reported. [`Error::SnapshotUnfit`] and others are temporary: the
     /// member is listed again if it still needs a snapshot. [`Error::Malformed`] is a bug in the caller.
     pub fn offer_snapshot(&mut self, to: u64, snapshot: Snapshot) -> Result<(), Error> {
-        self.requests.answered(to);
+        self.requests.remove_request(to);
         self.check_usable()?;
         let metadata = snapshot.metadata.as_ref();
         boundary::metadata(metadata).map_err(|problem| self.malformed_input(problem))?;
@@ -196,7 +196,7 @@ impl Driver {
         if progress.is_some_and(|one| one.pending_snapshot == index) {
             Ok(())
         } else {
-            Err(unfit(to, "the log still has what the member needs"))
+            Err(unfit_error(to, "the log still has what the member needs"))
         }
     }
 
@@ -207,34 +207,37 @@ impl Driver {
             return Err(self.malformed_input("a snapshot of what is not committed"));
         }
         if raft.state != StateRole::Leader {
-            return Err(unfit(to, "this member does not lead"));
+            return Err(unfit_error(to, "this member does not lead"));
         }
         let Some(progress) = raft.prs().get(to).filter(|_| to != raft.id) else {
             return Err(Error::UnknownPeer(to));
         };
         if index + 1 < log.first_index() {
-            return Err(unfit(to, "the log no longer has the entries after it"));
+            return Err(unfit_error(
+                to,
+                "the log no longer has the entries after it",
+            ));
         }
         if !log.match_term(index, metadata.term) {
             return Err(self.malformed_input("a snapshot of a term that its entry does not have"));
         }
         if !boundary::is_member(metadata.get_conf_state(), to) {
-            return Err(unfit(to, "it is older than the member"));
+            return Err(unfit_error(to, "it is older than the member"));
         }
         if progress.state == ProgressState::Snapshot {
-            return Err(unfit(to, "another one is under way"));
+            return Err(unfit_error(to, "another one is under way"));
         }
         if progress.recent_active {
             Ok(())
         } else {
-            Err(unfit(to, "the member is not active"))
+            Err(unfit_error(to, "the member is not active"))
         }
     }
 
     /// Reports the result of a snapshot for `id`. `ok` is false if it was not received or could not be created.
     pub fn report_snapshot(&mut self, id: u64, ok: bool) {
         if !ok {
-            self.requests.answered(id);
+            self.requests.remove_request(id);
         }
         // Also while this member is stalled: the result is reported only once, and a leader that missed it would never
         // send that member anything again.
@@ -266,13 +269,13 @@ impl Driver {
         let gone = gone.filter(|id| now.get(**id).is_none());
         self.removed.peers.extend(gone);
         self.removed.peers.retain(|id| now.get(*id).is_none());
-        self.installs.taken(metadata, before.1);
+        self.installs.record_accepted(metadata, before.1);
         let members = self.node.raft.prs().conf().to_conf_state();
         logger::log_members(&codec::conf_state_out(&members));
         Ok(())
     }
 }
 
-fn unfit(to: u64, problem: &'static str) -> Error {
+fn unfit_error(to: u64, problem: &'static str) -> Error {
     Error::SnapshotUnfit { to, problem }
 }

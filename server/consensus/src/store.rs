@@ -52,7 +52,7 @@ pub(crate) struct LogStore {
     needs_snapshot: RefCell<BTreeSet<u64>>,
 }
 
-pub(crate) fn weight(entry: &Entry) -> usize {
+pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     // A membership change's data is small beside its overhead.
     entry.data.len() + entry.context.len() + ENTRY_OVERHEAD
 }
@@ -136,24 +136,24 @@ impl LogStore {
                 let index = entry.index;
                 return Err(Error::Boot(format!("entry {index} does not follow")));
             }
-            self.note(entry);
+            self.index_entry(entry);
         }
         for entry in tail {
-            self.hold(entry);
+            self.cache_entry(entry);
         }
         self.evict();
         Ok(())
     }
 
-    fn note(&mut self, entry: &Entry) {
+    fn index_entry(&mut self, entry: &Entry) {
         self.terms.push(entry.index, entry.term);
         if entry.entry_type != EntryType::EntryNormal {
             self.changes.push_back(entry.index);
         }
     }
 
-    fn hold(&mut self, entry: Entry) {
-        self.cached += weight(&entry);
+    fn cache_entry(&mut self, entry: Entry) {
+        self.cached += entry_bytes(&entry);
         self.cache.push_back(entry);
     }
 
@@ -165,8 +165,8 @@ impl LogStore {
         self.truncate(first.index);
         let before = self.cached;
         for entry in entries {
-            self.note(entry);
-            self.hold(entry.clone());
+            self.index_entry(entry);
+            self.cache_entry(entry.clone());
             self.last = entry.index;
         }
         self.cached - before
@@ -179,7 +179,7 @@ impl LogStore {
         }
         while self.cache.back().is_some_and(|entry| entry.index >= index) {
             if let Some(entry) = self.cache.pop_back() {
-                self.cached -= weight(&entry);
+                self.cached -= entry_bytes(&entry);
             }
         }
         self.last = index - 1;
@@ -196,7 +196,7 @@ impl LogStore {
             && let Some(oldest) = self.cache.front()
             && oldest.index <= self.persisted
         {
-            self.cached -= weight(oldest);
+            self.cached -= entry_bytes(oldest);
             self.cache.pop_front();
         }
     }
@@ -210,7 +210,7 @@ impl LogStore {
     }
 
     /// Forgets the membership changes up to `index`.
-    pub(crate) fn applied(&mut self, index: u64) {
+    pub(crate) fn record_applied(&mut self, index: u64) {
         while self.changes.front().is_some_and(|change| *change <= index) {
             self.changes.pop_front();
         }
@@ -235,7 +235,7 @@ impl LogStore {
         self.persisted = cmp::min(self.persisted, index);
         self.changes.clear();
         self.changes_from = index + 1;
-        self.fetches.get_mut().forget();
+        self.fetches.get_mut().clear();
     }
 
     /// The peers that raft wanted to send a snapshot to.
@@ -244,7 +244,7 @@ impl LogStore {
     }
 
     /// Whether this entry is the one written at its index. Index and term determine the content.
-    pub(crate) fn holds(&self, entry: &Entry) -> bool {
+    pub(crate) fn has_entry(&self, entry: &Entry) -> bool {
         self.term_of(entry.index) == Some(entry.term)
     }
 
@@ -274,12 +274,15 @@ impl LogStore {
 }
 
 /// As many entries as fit into `max_bytes`, but at least one.
-fn fitting<'a>(entries: impl Iterator<Item = &'a Entry>, max_bytes: Option<u64>) -> Vec<Entry> {
+fn take_fitting<'a>(
+    entries: impl Iterator<Item = &'a Entry>,
+    max_bytes: Option<u64>,
+) -> Vec<Entry> {
     let max_bytes = max_bytes.unwrap_or(u64::MAX);
     let mut bytes = 0;
     let mut taken = Vec::new();
     for entry in entries {
-        bytes += weight(entry) as u64;
+        bytes += entry_bytes(entry) as u64;
         if !taken.is_empty() && bytes > max_bytes {
             break;
         }
@@ -289,7 +292,7 @@ fn fitting<'a>(entries: impl Iterator<Item = &'a Entry>, max_bytes: Option<u64>)
 }
 
 /// `low..high` out of entries without a gap, when they hold `low`.
-fn within(entries: &[Entry], low: u64, high: u64) -> Option<&[Entry]> {
+fn slice_entries(entries: &[Entry], low: u64, high: u64) -> Option<&[Entry]> {
     let first = entries.first()?.index;
     let skip = usize::try_from(low.checked_sub(first)?).ok()?;
     let end = cmp::min(usize::try_from(high - first).ok()?, entries.len());
@@ -321,7 +324,7 @@ impl Storage for LogStore {
         if let Some(skip) = low.checked_sub(self.cache_first()) {
             let skip = usize::try_from(skip).unwrap_or(usize::MAX);
             let found = self.cache.range(skip..).take((high - low) as usize);
-            return Ok(fitting(found, max_size));
+            return Ok(take_fitting(found, max_size));
         }
         let mut fetches = self.fetches.borrow_mut();
         let request = |max_bytes| FetchRequest {
@@ -331,14 +334,14 @@ impl Storage for LogStore {
             max_bytes,
         };
         if context.can_async() {
-            if let Some(found) = within(&fetches.arrived, low, high) {
-                return Ok(fitting(found.iter(), max_size));
+            if let Some(found) = slice_entries(&fetches.arrived, low, high) {
+                return Ok(take_fitting(found.iter(), max_size));
             }
             fetches.for_follower(request(max_size.unwrap_or(self.apply_bytes)), context);
             return Err(RaftError::Store(StorageError::LogTemporarilyUnavailable));
         }
-        if let Some(found) = within(&fetches.to_apply, low, high) {
-            return Ok(fitting(found.iter(), max_size));
+        if let Some(found) = slice_entries(&fetches.to_apply, low, high) {
+            return Ok(take_fitting(found.iter(), max_size));
         }
         fetches.for_apply(request(self.apply_bytes));
         Ok(Vec::new())

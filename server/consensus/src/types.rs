@@ -92,18 +92,18 @@ pub struct Output {
     /// To be written to the log, in the order of their numbers.
     pub append: Option<Append>,
     /// A durable snapshot that replaces the content of the state machine. It is applied like an entry: after everything
-    /// handed out earlier, and before `apply`. Respond with [`crate::Driver::applied`] once it can be read. The new
+    /// handed out earlier, and before `apply`. Respond with [`crate::Driver::report_applied`] once it can be read. The new
     /// content must be durable before the log drops any later entry. After a crash before that, the caller installs it
     /// again before it boots.
     pub install: Option<SnapshotMetadata>,
     /// Committed entries, durable here; each is handed out once. Answer with
-    /// [`crate::Driver::applied`].
+    /// [`crate::Driver::report_applied`].
     pub apply: Vec<Entry>,
     /// Reads that may be served once their index is applied.
     pub reads: Vec<ReadReady>,
     /// Set when leader, role or term changed, and in the first output.
     pub soft: Option<SoftState>,
-    /// Entries to be read from the log. Answer with [`crate::Driver::fetched`].
+    /// Entries to be read from the log. Answer with [`crate::Driver::report_fetched`].
     pub fetch: Option<FetchRequest>,
     /// Peers whose next entry is no longer in the log. Respond with [`crate::Driver::offer_snapshot`], or with
     /// [`crate::Driver::report_snapshot`] if no snapshot can be created. Without a response, a peer is listed again

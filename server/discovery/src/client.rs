@@ -41,7 +41,7 @@ const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 type Token = Option<MetadataValue<Ascii>>;
 
 /// A watch, and the sender that keeps its request stream open.
-pub(crate) struct Watching {
+pub(crate) struct OpenWatch {
     pub events: Streaming<WatchResponse>,
     _asking: mpsc::Sender<WatchRequest>,
 }
@@ -82,7 +82,7 @@ impl Client {
         };
         let limit = self.dial_timeout;
         let answer = self
-            .until(limit, async |channel, _| {
+            .try_endpoints(limit, async |channel, _| {
                 let request = AuthenticateRequest {
                     name: name.clone(),
                     password: password.clone(),
@@ -102,7 +102,7 @@ impl Client {
     }
 
     /// Tries endpoints in turn until one responds.
-    async fn until<T>(
+    async fn try_endpoints<T>(
         &mut self,
         limit: Duration,
         mut ask: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
@@ -126,17 +126,17 @@ impl Client {
         }
     }
 
-    /// Like `until`, as the configured user, whose token may have expired.
+    /// Like `try_endpoints`, as the configured user, whose token may have expired.
     async fn as_user<T>(
         &mut self,
         mut ask: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let limit = self.request_timeout;
-        let answer = self.until(limit, &mut ask).await;
+        let answer = self.try_endpoints(limit, &mut ask).await;
         match answer {
             Err(status) if status.code() == Code::Unauthenticated && self.user.is_some() => {
                 self.authenticate().await?;
-                self.until(limit, &mut ask).await
+                self.try_endpoints(limit, &mut ask).await
             }
             answer => answer,
         }
@@ -150,7 +150,9 @@ impl Client {
                 range_end: range_end.to_vec().into(),
                 ..RangeRequest::default()
             };
-            KvClient::new(channel).range(with(token, request)).await
+            KvClient::new(channel)
+                .range(with_token(token, request))
+                .await
         });
         Ok(answer.await?.into_inner())
     }
@@ -163,7 +165,7 @@ impl Client {
                 value: value.to_owned().into(),
                 ..PutRequest::default()
             };
-            KvClient::new(channel).put(with(token, request)).await
+            KvClient::new(channel).put(with_token(token, request)).await
         });
         answer.await.map(|_| ())
     }
@@ -174,7 +176,7 @@ impl Client {
         key: &str,
         range_end: &[u8],
         revision: i64,
-    ) -> Result<Watching, Status> {
+    ) -> Result<OpenWatch, Status> {
         self.as_user(async |channel, token| {
             let (asking, asked) = mpsc::channel(1);
             let create = WatchCreateRequest {
@@ -189,9 +191,9 @@ impl Client {
             if asking.try_send(request).is_err() {
                 return Err(Status::internal("there is no room for one request"));
             }
-            let requests = with(token, ReceiverStream::new(asked));
+            let requests = with_token(token, ReceiverStream::new(asked));
             let events = WatchClient::new(channel).watch(requests).await?;
-            Ok(Watching {
+            Ok(OpenWatch {
                 events: events.into_inner(),
                 _asking: asking,
             })
@@ -200,7 +202,7 @@ impl Client {
     }
 }
 
-fn with<T>(token: Token, request: T) -> Request<T> {
+fn with_token<T>(token: Token, request: T) -> Request<T> {
     let mut request = Request::new(request);
     if let Some(token) = token {
         request.metadata_mut().insert("token", token);
@@ -214,17 +216,17 @@ fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
         Some(("https", address)) => (true, address),
         Some(("http", address)) => (false, address),
         None => (options.secure, endpoint),
-        Some(_) => return Err(unusable(endpoint)),
+        Some(_) => return Err(endpoint_error(endpoint)),
     };
     let scheme = if secure { "https" } else { "http" };
-    let url = Url::parse(&format!("{scheme}://{address}")).map_err(|_| unusable(endpoint))?;
+    let url = Url::parse(&format!("{scheme}://{address}")).map_err(|_| endpoint_error(endpoint))?;
     let (Some(host), Some(port)) = (url.host_str(), url.port()) else {
-        return Err(unusable(endpoint));
+        return Err(endpoint_error(endpoint));
     };
     let host = host.to_owned();
-    let uri = request_uri(&url, "/").map_err(|_| unusable(endpoint))?;
+    let uri = request_uri(&url, "/").map_err(|_| endpoint_error(endpoint))?;
     let name = if secure {
-        Some(ServerName::try_from(server_name(&uri)).map_err(|_| unusable(endpoint))?)
+        Some(ServerName::try_from(server_name(&uri)).map_err(|_| endpoint_error(endpoint))?)
     } else {
         None
     };
@@ -237,7 +239,7 @@ fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
             let stream = TcpStream::connect(addresses.as_slice()).await?;
             stream.set_nodelay(true)?;
             match name {
-                Some(name) => Ok(Either::Right(secured(stream, name, &tls).await?)),
+                Some(name) => Ok(Either::Right(connect_tls(stream, name, &tls).await?)),
                 None => Ok(Either::Left(stream)),
             }
         };
@@ -254,14 +256,14 @@ fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
         uri.authority().map_or("", |place| place.as_str())
     );
     let endpoint = Endpoint::from_shared(place)
-        .map_err(|_| unusable(endpoint))?
+        .map_err(|_| endpoint_error(endpoint))?
         .origin(uri)
         .http2_keep_alive_interval(options.keepalive_time.max(MIN_KEEPALIVE))
         .keep_alive_timeout(options.keepalive_timeout);
     Ok(endpoint.connect_with_connector_lazy(service_fn(connect)))
 }
 
-async fn secured(
+async fn connect_tls(
     stream: TcpStream,
     name: ServerName<'static>,
     tls: &Tls,
@@ -270,11 +272,11 @@ async fn secured(
     let mut config = (*config).clone();
     config.alpn_protocols = vec![b"h2".to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
-    let connecting = tls::explained(connector.connect(name, stream));
+    let connecting = tls::with_go_errors(connector.connect(name, stream));
     connecting.await.map_err(std::io::Error::other)
 }
 
-fn unusable(endpoint: &str) -> Error {
+fn endpoint_error(endpoint: &str) -> Error {
     Error::Client(format!(
         "the discovery endpoint {endpoint:?} is invalid: give host:port with an optional http:// \
          or https://"

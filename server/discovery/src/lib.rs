@@ -14,4 +14,4 @@ mod registry;
 mod srv;
 
 pub use registry::{Error, Options, join};
-pub use srv::{Clients, Failed, Record, Resolver, Servers};
+pub use srv::{Clients, LookupError, Record, Resolver, Servers};

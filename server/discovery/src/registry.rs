@@ -68,7 +68,7 @@ pub async fn join(options: &Options, member_id: u64, own: &str) -> Result<String
     let mut registry = Registry {
         client: Client::new(options).await?,
         endpoints: options.endpoints.join(","),
-        folder: clean(&format!("{PREFIX}/{}", options.token)),
+        folder: clean_path(&format!("{PREFIX}/{}", options.token)),
         token: options.token.clone(),
         own_key: String::new(),
         retries: 0,
@@ -104,7 +104,7 @@ struct Registry {
 
 /// A member that was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Found {
+struct DiscoveredMember {
     key: String,
     /// Its part of `--initial-cluster`.
     member: String,
@@ -113,9 +113,9 @@ struct Found {
 
 /// What is in the registry.
 #[derive(Debug)]
-struct Known {
+struct RegistryState {
     size: usize,
-    found: Vec<Found>,
+    found: Vec<DiscoveredMember>,
     revision: i64,
 }
 
@@ -137,13 +137,13 @@ impl Registry {
     }
 
     /// Reads the registry, and fails if the cluster is full without this member.
-    async fn check(&mut self) -> Result<Known, Error> {
+    async fn check(&mut self) -> Result<RegistryState, Error> {
         loop {
             let Some(size) = self.size().await? else {
                 self.back_off("cluster status check").await;
                 continue;
             };
-            let Some((found, revision)) = self.found().await else {
+            let Some((found, revision)) = self.read_members().await else {
                 self.back_off("cluster status check").await;
                 continue;
             };
@@ -152,7 +152,7 @@ impl Registry {
             if before.unwrap_or(found.len()) >= size {
                 return Err(Error::Full);
             }
-            return Ok(Known {
+            return Ok(RegistryState {
                 size,
                 found,
                 revision,
@@ -181,7 +181,7 @@ impl Registry {
     }
 
     /// The registered members in order, and the revision of the read; `None` if no endpoint responds.
-    async fn found(&mut self) -> Option<(Vec<Found>, i64)> {
+    async fn read_members(&mut self) -> Option<(Vec<DiscoveredMember>, i64)> {
         let prefix = self.members();
         match self.client.get(&prefix, &end_of(&prefix)).await {
             Ok(RangeResponse { header, kvs, .. }) => {
@@ -204,7 +204,7 @@ impl Registry {
         }
     }
 
-    fn add(&self, found: &mut Vec<Found>, kv: &KeyValue) {
+    fn add(&self, found: &mut Vec<DiscoveredMember>, kv: &KeyValue) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         let (key, member) = (text(&kv.key), text(&kv.value));
         let added = add(found, &key, &member, kv.create_revision);
@@ -250,7 +250,7 @@ impl Registry {
     }
 
     /// Waits for more members. Returns when there are enough, or after the watch broke and the registry was read again.
-    async fn wait(&mut self, known: &mut Known) {
+    async fn wait(&mut self, known: &mut RegistryState) {
         info!(
             "discovery-token" = self.token,
             "discovery-endpoints" = self.endpoints,
@@ -288,7 +288,7 @@ impl Registry {
         }
         // The watch's next events may be compacted by now, so read everything again.
         sleep(WATCH_RETRY_DELAY).await;
-        if let Some((found, revision)) = self.found().await {
+        if let Some((found, revision)) = self.read_members().await {
             known.found = found;
             known.revision = revision;
         }
@@ -318,7 +318,12 @@ fn size_of(text: &[u8]) -> Result<usize, Error> {
 }
 
 /// Inserts a member in order of create revision.
-fn add(found: &mut Vec<Found>, key: &str, member: &str, created: i64) -> Result<(), &'static str> {
+fn add(
+    found: &mut Vec<DiscoveredMember>,
+    key: &str,
+    member: &str,
+    created: i64,
+) -> Result<(), &'static str> {
     if !member.contains('=') {
         return Err("invalid peer info returned from discovery service");
     }
@@ -329,7 +334,7 @@ fn add(found: &mut Vec<Found>, key: &str, member: &str, created: i64) -> Result<
     let (key, member) = (key.to_owned(), member.to_owned());
     found.insert(
         at,
-        Found {
+        DiscoveredMember {
             key,
             member,
             created,
@@ -348,7 +353,7 @@ fn end_of(prefix: &str) -> Vec<u8> {
 }
 
 /// Cleans a path as Go does, so that a token with slashes and dots gives the same keys as in etcd.
-fn clean(path: &str) -> String {
+fn clean_path(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {
         match part {
@@ -394,8 +399,11 @@ mod tests {
 
     #[test]
     fn keys_are_etcds() {
-        assert_eq!(clean("/_etcd/registry/t"), "/_etcd/registry/t");
-        assert_eq!(clean("/_etcd/registry//a/./b/../c"), "/_etcd/registry/a/c");
+        assert_eq!(clean_path("/_etcd/registry/t"), "/_etcd/registry/t");
+        assert_eq!(
+            clean_path("/_etcd/registry//a/./b/../c"),
+            "/_etcd/registry/a/c"
+        );
         assert_eq!(end_of("/members"), b"/membert");
     }
 }

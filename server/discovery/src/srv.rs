@@ -24,7 +24,7 @@ const SECURE: &str = "-ssl";
 /// A lookup error, with the text of Go's library or etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Failed(String);
+pub struct LookupError(String);
 
 /// One SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub struct Servers {
     /// Whether any of them uses TLS.
     pub secure: bool,
     /// The lookup error, if one of the two services has no records.
-    pub missing: Option<Failed>,
+    pub missing: Option<LookupError>,
 }
 
 /// The client endpoints of a cluster, from SRV records.
@@ -85,7 +85,7 @@ impl Resolver {
     ///
     /// # Errors
     /// The system's configuration is unusable.
-    pub fn system() -> Result<Self, Failed> {
+    pub fn from_system() -> Result<Self, LookupError> {
         let settings = read_system_conf().unwrap_or_else(|_| {
             let own = NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST));
             let config = ResolverConfig::from_parts(None, Vec::new(), vec![own]);
@@ -94,7 +94,7 @@ impl Resolver {
         Self::of(settings.0, settings.1)
     }
 
-    fn of(config: ResolverConfig, options: ResolverOpts) -> Result<Self, Failed> {
+    fn of(config: ResolverConfig, options: ResolverOpts) -> Result<Self, LookupError> {
         let server = config.name_servers().first().map(|server| {
             let port = server.connections.first().map_or(53, |how| how.port);
             SocketAddr::new(server.ip, port).to_string()
@@ -103,7 +103,8 @@ impl Resolver {
         let builder = TokioResolver::builder_with_config(config, runtime).with_options(options);
         let dns = builder.build();
         Ok(Self {
-            dns: dns.map_err(|error| Failed(format!("no name server can be asked: {error}")))?,
+            dns: dns
+                .map_err(|error| LookupError(format!("no name server can be asked: {error}")))?,
             server: server.unwrap_or_default(),
         })
     }
@@ -112,9 +113,9 @@ impl Resolver {
     ///
     /// # Errors
     /// There are no records, or no name server responds.
-    pub async fn lookup(&self, service: &str, domain: &str) -> Result<Vec<Record>, Failed> {
+    pub async fn lookup(&self, service: &str, domain: &str) -> Result<Vec<Record>, LookupError> {
         let name = format!("_{service}._tcp.{domain}");
-        let failed = |why: &str| Failed(format!("lookup {name} on {}: {why}", self.server));
+        let failed = |why: &str| LookupError(format!("lookup {name} on {}: {why}", self.server));
         let answer = self.dns.srv_lookup(name.as_str()).await;
         let answer = answer.map_err(|error| failed(&reason(&error)))?;
         let records = answer
@@ -142,13 +143,13 @@ impl Resolver {
     ///
     /// # Errors
     /// No member was found. The text is etcd's.
-    pub async fn servers(
+    pub async fn lookup_members(
         &self,
         domain: &str,
         service_name: &str,
         name: &str,
         advertised: &[String],
-    ) -> Result<Servers, Failed> {
+    ) -> Result<Servers, LookupError> {
         let mut cluster = Vec::new();
         let mut missing = Vec::new();
         for scheme in ["https", "http"] {
@@ -170,13 +171,13 @@ impl Resolver {
             );
             match found {
                 Ok(found) => cluster.extend(found),
-                Err(Failed(why)) => missing.push(why),
+                Err(LookupError(why)) => missing.push(why),
             }
         }
-        let missing = (!missing.is_empty()).then(|| Failed(missing.join("\n")));
+        let missing = (!missing.is_empty()).then(|| LookupError(missing.join("\n")));
         match (cluster.is_empty(), missing) {
             (true, missing) => Err(missing.unwrap_or_else(|| {
-                Failed(format!("no usable SRV records of members in {domain}"))
+                LookupError(format!("no usable SRV records of members in {domain}"))
             })),
             (false, missing) => Ok(Servers {
                 secure: cluster.iter().any(|member| member.contains("https://")),
@@ -186,7 +187,7 @@ impl Resolver {
         }
     }
 
-    /// Like `servers`, for one scheme.
+    /// Like `lookup_members`, for one scheme.
     async fn scheme(
         &self,
         scheme: &str,
@@ -194,20 +195,21 @@ impl Resolver {
         domain: &str,
         name: &str,
         advertised: &[String],
-    ) -> Result<Vec<String>, Failed> {
+    ) -> Result<Vec<String>, LookupError> {
         let mut own = Vec::new();
         for url in advertised {
             let parsed = Url::parse(url).ok();
             let place = parsed
                 .as_ref()
                 .and_then(|url| Some((url.host_str()?.to_owned(), url.port_or_known_default()?)));
-            let (host, port) = place.ok_or_else(|| Failed(format!("{url} has no address")))?;
+            let (host, port) = place.ok_or_else(|| LookupError(format!("{url} has no address")))?;
             let address = address(&host, port).await;
-            let address = address.map_err(|error| Failed(format!("lookup {host}: {error}")))?;
+            let address =
+                address.map_err(|error| LookupError(format!("lookup {host}: {error}")))?;
             own.push((address, url, parsed));
         }
-        let queried = |error: &Failed| {
-            Failed(format!(
+        let queried = |error: &LookupError| {
+            LookupError(format!(
                 "error querying DNS SRV records for _{service} {error}"
             ))
         };
@@ -243,7 +245,7 @@ impl Resolver {
             }
         }
         match (found.is_empty(), problem) {
-            (true, Some(problem)) => Err(queried(&Failed(problem))),
+            (true, Some(problem)) => Err(queried(&LookupError(problem))),
             _ => Ok(found),
         }
     }
@@ -252,7 +254,11 @@ impl Resolver {
     ///
     /// # Errors
     /// No endpoint was found. The text is etcd's.
-    pub async fn clients(&self, domain: &str, service_name: &str) -> Result<Clients, Failed> {
+    pub async fn lookup_endpoints(
+        &self,
+        domain: &str,
+        service_name: &str,
+    ) -> Result<Clients, LookupError> {
         let mut clients = Clients::default();
         let mut problems = Vec::new();
         for scheme in ["https", "http"] {
@@ -266,7 +272,9 @@ impl Resolver {
             }
         }
         match problems.as_slice() {
-            [secure, plain] => Err(Failed(format!("dns lookup errors: {secure} and {plain}"))),
+            [secure, plain] => Err(LookupError(format!(
+                "dns lookup errors: {secure} and {plain}"
+            ))),
             _ => Ok(clients),
         }
     }
@@ -400,7 +408,7 @@ mod tests {
         options.timeout = std::time::Duration::from_millis(20);
         options.attempts = 1;
         let resolver = Resolver::of(config, options).unwrap();
-        let error = resolver.servers("example.com", "", "a", &[]).await;
+        let error = resolver.lookup_members("example.com", "", "a", &[]).await;
         let error = error.unwrap_err().to_string();
         let address = silent.local_addr().unwrap();
         let expected = |service: &str| {

@@ -14,8 +14,8 @@ use rocksdb::checkpoint;
 
 use crate::{
     Options, RocksEngine,
-    layout::{self, OpenError, failed},
-    rocks::{flush, refused},
+    layout::{self, OpenError, io_error},
+    rocks::{engine_error, flush},
 };
 
 /// The folder of checkpoints, beside the databases. It is named like a database at an index that no log reaches, so the
@@ -77,7 +77,7 @@ pub fn is_file_name(name: &str) -> bool {
 ///
 /// # Errors
 /// `InvalidData` when the files are not those of one checkpoint, and I/O errors.
-pub fn complete(folder: &Path) -> io::Result<()> {
+pub fn complete_checkpoint(folder: &Path) -> io::Result<()> {
     let mut manifests = Vec::new();
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -112,7 +112,7 @@ impl RocksEngine {
             // Keeps RocksDB from flushing again by itself: all flushes must go through `flush`.
             checkpoint.create_checkpoint_with_log_size(&folder, u64::MAX)
         });
-        let made = made.map_err(|cause| refused("make a checkpoint", &cause));
+        let made = made.map_err(|cause| engine_error("make a checkpoint", &cause));
         // Dropping it removes a partial checkpoint after an error.
         let checkpoint = Checkpoint { folder };
         made.map(|()| checkpoint).map_err(OpenError::from)
@@ -127,7 +127,7 @@ impl RocksEngine {
     }
 
     /// Opens a database made of the `files` of a checkpoint, beside the one in use in `folder`, for the state at log
-    /// entry `index`; see [`RocksEngine::switch`]. The files stay where they are, and share their disk space with the
+    /// entry `index`; see [`RocksEngine::make_current`]. The files stay where they are, and share their disk space with the
     /// new database.
     ///
     /// # Errors
@@ -138,13 +138,13 @@ impl RocksEngine {
         files: &Path,
         options: &Options,
     ) -> Result<Self, OpenError> {
-        let database = layout::beside(folder, index)?;
-        for entry in fs::read_dir(files).map_err(failed("list", files))? {
-            let path = entry.map_err(failed("list", files))?.path();
+        let database = layout::create_spare_folder(folder, index)?;
+        for entry in fs::read_dir(files).map_err(io_error("list", files))? {
+            let path = entry.map_err(io_error("list", files))?.path();
             let name = path.file_name().and_then(|name| name.to_str());
             if let Some(name) = name.filter(|name| *name == CURRENT || is_file_name(name)) {
                 let target = database.join(name);
-                share(&path, &target).map_err(failed("link or copy", &path))?;
+                link_or_copy(&path, &target).map_err(io_error("link or copy", &path))?;
             }
         }
         layout::sync_folder(&database)?;
@@ -153,7 +153,7 @@ impl RocksEngine {
 }
 
 /// Hard-links a durable file. Copies it instead if RocksDB may change it, or if the file system has no hard links.
-fn share(from: &Path, to: &Path) -> io::Result<()> {
+fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     let is_table = from.extension().is_some_and(|end| end == "sst");
     if is_table && fs::hard_link(from, to).is_ok() {
         return Ok(());
@@ -206,7 +206,7 @@ mod tests {
         drop(checkpoint);
         assert!(!folder.exists());
         assert!(RocksEngine::open_files(&received, &options).is_err());
-        complete(&received).unwrap();
+        complete_checkpoint(&received).unwrap();
         let read = RocksEngine::open_files(&received, &options).unwrap();
         assert_eq!(row(&read, "a").unwrap(), "1");
         assert_eq!(read.verify().unwrap(), 1);
@@ -222,7 +222,7 @@ mod tests {
             assert_eq!(row(&old, "a").unwrap(), "old");
         }
         let new = RocksEngine::adopt(&two, 9, &received, &options).unwrap();
-        new.switch().unwrap();
+        new.make_current().unwrap();
         put(&new, "b", "2");
         new.flush_all(true).unwrap();
         drop((old, new));
@@ -264,7 +264,7 @@ mod tests {
         }
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(
-            complete(folder.path()).unwrap_err().kind(),
+            complete_checkpoint(folder.path()).unwrap_err().kind(),
             ErrorKind::InvalidData
         );
     }

@@ -55,7 +55,7 @@ impl Flusher {
     ///
     /// # Errors
     /// The error of an earlier flush. No other flush follows it.
-    pub(crate) fn order(&self) -> Result<(), EngineError> {
+    pub(crate) fn request_flush(&self) -> Result<(), EngineError> {
         let ordered = self.orders.as_ref().map(|orders| orders.try_send(()));
         match ordered {
             Some(Ok(()) | Err(TrySendError::Full(()))) => Ok(()),

@@ -169,7 +169,7 @@ impl From<EngineError> for OpenError {
     }
 }
 
-pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
+pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
     move |cause| OpenError::Io {
         action,
         path: path.to_owned(),
@@ -183,13 +183,13 @@ pub(crate) fn create_private(folder: &Path) -> Result<(), OpenError> {
         .recursive(true)
         .mode(FOLDER_MODE)
         .create(folder);
-    made.map_err(failed("create the folder", folder))
+    made.map_err(io_error("create the folder", folder))
 }
 
 /// Removes permissions that earlier versions left on the engine's folder. The group of a setgid folder keeps its access:
 /// Kubernetes sets that bit for a pod's `fsGroup`, and a later pod may run as another user of the group.
 fn restrict_access(folder: &Path) -> Result<(), OpenError> {
-    let found = fs::metadata(folder).map_err(failed("look at", folder))?;
+    let found = fs::metadata(folder).map_err(io_error("look at", folder))?;
     let mode = found.mode() & 0o7777;
     let taken = match mode & SETGID {
         0 => GROUP | OTHERS,
@@ -201,13 +201,13 @@ fn restrict_access(folder: &Path) -> Result<(), OpenError> {
     match fs::set_permissions(folder, Permissions::from_mode(mode & !taken)) {
         // Another user owns the folder, and this process has access through the group.
         Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        closed => closed.map_err(failed("restrict the permissions of", folder)),
+        closed => closed.map_err(io_error("restrict the permissions of", folder)),
     }
 }
 
 pub(crate) fn sync_folder(folder: &Path) -> Result<(), OpenError> {
     let synced = File::open(folder).and_then(|file| file.sync_all());
-    synced.map_err(failed("sync the folder", folder))
+    synced.map_err(io_error("sync the folder", folder))
 }
 
 /// Writes a small file atomically: a crash leaves either the old content or all of `content`.
@@ -218,9 +218,9 @@ fn write_whole(path: &Path, folder: &Path, content: &str) -> Result<(), OpenErro
         // Before the rename: otherwise a power cut can leave the new name on an empty file.
         file.sync_all()
     });
-    written.map_err(failed("write", &draft))?;
+    written.map_err(io_error("write", &draft))?;
     failpoint::ENGINE_BEFORE_RENAME.hit();
-    fs::rename(&draft, path).map_err(failed("put in place", path))?;
+    fs::rename(&draft, path).map_err(io_error("put in place", path))?;
     failpoint::ENGINE_BEFORE_DIR_SYNC.hit();
     sync_folder(folder)
 }
@@ -230,7 +230,7 @@ fn read_line(path: &Path) -> Result<Option<String>, OpenError> {
     match fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()) {
         Ok(text) => Ok(Some(text.strip_suffix('\n').unwrap_or(&text).to_owned())),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(cause) => Err(failed("read", path)(cause)),
+        Err(cause) => Err(io_error("read", path)(cause)),
     }
 }
 
@@ -247,13 +247,13 @@ pub(crate) fn database(folder: &Path) -> Result<PathBuf, OpenError> {
         sync_folder(parent)?;
     }
     let database = folder.join(FIRST);
-    make(&database)?;
+    create_database_folder(&database)?;
     point_to(folder, FIRST)?;
     Ok(database)
 }
 
 /// Makes a database folder, in the format of this build.
-fn make(database: &Path) -> Result<(), OpenError> {
+fn create_database_folder(database: &Path) -> Result<(), OpenError> {
     create_private(database)?;
     let format = format!("{FORMAT_VERSION}\n");
     write_whole(&database.join(FORMAT), database, &format)
@@ -267,21 +267,21 @@ fn point_to(folder: &Path, name: &str) -> Result<(), OpenError> {
 /// Creates an empty folder for a database that is built beside the one in use. First removes what an earlier attempt
 /// left.
 ///
-/// A crash at any step leaves a folder that the pointer does not name, which [`sweep`] removes.
-pub(crate) fn beside(folder: &Path, index: u64) -> Result<PathBuf, OpenError> {
+/// A crash at any step leaves a folder that the pointer does not name, which [`remove_unused`] removes.
+pub(crate) fn create_spare_folder(folder: &Path, index: u64) -> Result<PathBuf, OpenError> {
     let database = folder.join(format!("{index:016x}"));
     if in_use(folder)?.as_ref() == Some(&database) {
         return Err(OpenError::InUse { path: database });
     }
     remove(&database)?;
-    make(&database)?;
+    create_database_folder(&database)?;
     sync_folder(folder)?;
     Ok(database)
 }
 
 /// Makes a database the one in use, with one rename: after a crash either this one or the previous one is in use. The
 /// database's content must be durable.
-pub(crate) fn switch(database: &Path) -> Result<(), OpenError> {
+pub(crate) fn switch_to(database: &Path) -> Result<(), OpenError> {
     check_format(database)?;
     let name = database.file_name().and_then(|name| name.to_str());
     match (database.parent(), name) {
@@ -302,22 +302,22 @@ pub(crate) fn switch(database: &Path) -> Result<(), OpenError> {
 
 /// Removes databases that are not in use: a crash may have left one that was being built, or the one from before a
 /// switch. No other process may have the folder open.
-pub(crate) fn sweep(folder: &Path) -> Result<(), OpenError> {
-    for database in spare(folder)? {
+pub(crate) fn remove_unused(folder: &Path) -> Result<(), OpenError> {
+    for database in list_unused(folder)? {
         remove(&database)?;
     }
     Ok(())
 }
 
 /// The databases that are not in use. Empty if no database is in use.
-fn spare(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
+fn list_unused(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
     let Some(used) = in_use(folder)? else {
         return Ok(Vec::new());
     };
     let mut found = Vec::new();
-    let entries = fs::read_dir(folder).map_err(failed("list", folder))?;
+    let entries = fs::read_dir(folder).map_err(io_error("list", folder))?;
     for entry in entries {
-        let path = entry.map_err(failed("list", folder))?.path();
+        let path = entry.map_err(io_error("list", folder))?.path();
         let name = path.file_name().and_then(|name| name.to_str());
         if name.is_some_and(is_name) && path != used {
             found.push(path);
@@ -333,7 +333,7 @@ fn spare(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
 /// As [`check`].
 pub fn spare_bytes(folder: &Path) -> Result<u64, OpenError> {
     let mut bytes = 0;
-    for database in spare(folder)? {
+    for database in list_unused(folder)? {
         // Files, or the whole database, may disappear meanwhile.
         let files = fs::read_dir(database).into_iter().flatten().flatten();
         let files = files.filter_map(|file| file.metadata().ok());
@@ -350,12 +350,15 @@ pub fn spare_bytes(folder: &Path) -> Result<u64, OpenError> {
 pub fn clear(folder: &Path) -> Result<(), OpenError> {
     let first = in_use(folder)?.is_some_and(|used| used.ends_with(FIRST));
     // Any name but the current one. No log reaches the index `u64::MAX`.
-    switch(&beside(folder, if first { u64::MAX } else { 0 })?)?;
-    sweep(folder)
+    switch_to(&create_spare_folder(
+        folder,
+        if first { u64::MAX } else { 0 },
+    )?)?;
+    remove_unused(folder)
 }
 
 /// Removes a database that is closed, if another one is in use. What cannot be removed now is
-/// left for [`sweep`].
+/// left for [`remove_unused`].
 pub(crate) fn discard(database: &Path) {
     let folder = database.parent();
     if let Some(Ok(Some(used))) = folder.map(in_use)
@@ -371,7 +374,7 @@ fn remove(database: &Path) -> Result<(), OpenError> {
     }
     match fs::remove_dir_all(database) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-            Err(failed("remove", database)(cause))
+            Err(io_error("remove", database)(cause))
         }
         _ => Ok(()),
     }
@@ -401,7 +404,7 @@ fn in_use(folder: &Path) -> Result<Option<PathBuf>, OpenError> {
 }
 
 /// The folder of the database in use, which must already exist.
-pub(crate) fn existing(folder: &Path) -> Result<PathBuf, OpenError> {
+pub(crate) fn existing_folder(folder: &Path) -> Result<PathBuf, OpenError> {
     in_use(folder)?.ok_or_else(|| OpenError::Missing {
         path: folder.to_owned(),
     })
@@ -434,7 +437,7 @@ pub fn check(folder: &Path) -> Result<(), OpenError> {
 ///
 /// # Errors
 /// [`OpenError::Foreign`] when it has another owner; nothing is changed then.
-pub fn claim(folder: &Path, owner: &str) -> Result<(), OpenError> {
+pub fn record_owner(folder: &Path, owner: &str) -> Result<(), OpenError> {
     create_private(folder)?;
     let path = folder.join(OWNER);
     match read_line(&path)? {
@@ -569,20 +572,20 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let first = database(folder).unwrap();
-        let next = beside(folder, 0x1f).unwrap();
+        let next = create_spare_folder(folder, 0x1f).unwrap();
         assert_eq!(databases(folder), "* 1f");
         fs::write(next.join("left"), "").unwrap();
-        assert_eq!(beside(folder, 0x1f).unwrap(), next);
+        assert_eq!(create_spare_folder(folder, 0x1f).unwrap(), next);
         assert!(!next.join("left").exists(), "an earlier attempt is left");
         assert_eq!(database(folder).unwrap(), first);
-        switch(&next).unwrap();
+        switch_to(&next).unwrap();
         assert_eq!(databases(folder), " 1f*");
-        let error = beside(folder, 0x1f).unwrap_err().to_string();
+        let error = create_spare_folder(folder, 0x1f).unwrap_err().to_string();
         assert!(error.contains("is the database in use"), "{error}");
-        sweep(folder).unwrap();
+        remove_unused(folder).unwrap();
         assert_eq!(databases(folder), "1f*");
         assert_eq!(database(folder).unwrap(), next);
-        assert!(switch(&folder.join("elsewhere")).is_err());
+        assert!(switch_to(&folder.join("elsewhere")).is_err());
         assert_eq!(databases(folder), "1f*");
     }
 
@@ -590,18 +593,18 @@ mod tests {
     fn only_what_is_not_in_use_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
-        claim(folder, "member 1").unwrap();
-        sweep(folder).unwrap();
+        record_owner(folder, "member 1").unwrap();
+        remove_unused(folder).unwrap();
         let first = database(folder).unwrap();
-        let next = beside(folder, 7).unwrap();
+        let next = create_spare_folder(folder, 7).unwrap();
         discard(&first);
         assert_eq!(databases(folder), "* 7", "the one in use is gone");
         fs::write(folder.join("a file of the operator"), "").unwrap();
         fs::create_dir(folder.join("a folder")).unwrap();
         discard(&next);
-        sweep(folder).unwrap();
+        remove_unused(folder).unwrap();
         assert_eq!(databases(folder), "* a folder");
-        claim(folder, "member 1").unwrap();
+        record_owner(folder, "member 1").unwrap();
     }
 
     #[test]
@@ -610,16 +613,16 @@ mod tests {
         let folder = folder.path();
         let first = database(folder).unwrap();
         fs::write(first.join("rows"), vec![1; 100_000]).unwrap();
-        beside(folder, 7).unwrap();
+        create_spare_folder(folder, 7).unwrap();
         for name in ["ffffffffffffffff*", "*", "ffffffffffffffff*"] {
             clear(folder).unwrap();
             assert_eq!(databases(folder), name);
         }
         assert_eq!(spare_bytes(folder).unwrap(), 0);
-        let next = beside(folder, 7).unwrap();
+        let next = create_spare_folder(folder, 7).unwrap();
         fs::write(next.join("rows"), vec![1; 100_000]).unwrap();
         assert!(spare_bytes(folder).unwrap() >= 100_000);
-        switch(&next).unwrap();
+        switch_to(&next).unwrap();
         assert_eq!(databases(folder), "7* ffffffffffffffff");
     }
 
@@ -637,25 +640,25 @@ mod tests {
                 fs::write(next.join("CAIRN_FORMAT.tmp"), "").unwrap();
             }
             if step >= 2 {
-                make(&next).unwrap();
+                create_database_folder(&next).unwrap();
             }
             if step >= 3 {
                 // The draft of the pointer, torn.
                 fs::write(folder.join("CURRENT.tmp"), "00000").unwrap();
             }
             if step >= 4 {
-                switch(&next).unwrap();
+                switch_to(&next).unwrap();
             }
             let (used, other) = match step {
                 4 => (next, first),
                 _ => (first, next),
             };
             assert_eq!(database(folder).unwrap(), used, "step {step}");
-            sweep(folder).unwrap();
+            remove_unused(folder).unwrap();
             assert_eq!(database(folder).unwrap(), used, "step {step}");
             assert!(used.exists() && !other.exists(), "step {step}");
             if other.ends_with("0000000000000009") {
-                switch(&beside(folder, 9).unwrap()).unwrap();
+                switch_to(&create_spare_folder(folder, 9).unwrap()).unwrap();
                 assert_eq!(database(folder).unwrap(), other);
             }
         }
@@ -668,11 +671,11 @@ mod tests {
         check(&engine).unwrap();
         assert!(!engine.exists(), "the check created the folder");
         for _ in 0..2 {
-            claim(&engine, "member 1 of cluster 2").unwrap();
+            record_owner(&engine, "member 1 of cluster 2").unwrap();
         }
-        let error = claim(&engine, "member 3 of cluster 2").unwrap_err();
+        let error = record_owner(&engine, "member 3 of cluster 2").unwrap_err();
         assert!(error.to_string().contains("is that of member 1"), "{error}");
-        claim(&engine, "member 1 of cluster 2").unwrap();
+        record_owner(&engine, "member 1 of cluster 2").unwrap();
         super::database(&engine).unwrap();
         check(&engine).unwrap();
     }

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! With the pointer `CURRENT`, a database can be built beside the one in use and replace it with one rename
-//! ([`RocksEngine::build`], [`RocksEngine::switch`]). A database that the pointer does not name is removed when its
+//! ([`RocksEngine::build`], [`RocksEngine::make_current`]). A database that the pointer does not name is removed when its
 //! last reader is dropped, or by the next start.
 //!
 //! RocksDB runs without its own write-ahead log and with atomic flush. So a crash loses only whole batches from the
@@ -31,6 +31,8 @@ mod manifest;
 mod rocks;
 
 pub use fault::fault_of;
-pub use files::{Checkpoint, complete, is_file_name};
-pub use layout::{FORMAT_VERSION, OpenError, check, claim, clear, exists, owner, spare_bytes};
+pub use files::{Checkpoint, complete_checkpoint, is_file_name};
+pub use layout::{
+    FORMAT_VERSION, OpenError, check, clear, exists, owner, record_owner, spare_bytes,
+};
 pub use rocks::{Options, RocksEngine, RocksSnapshot};

@@ -29,7 +29,7 @@ const MASK: u32 = 0xa282_ead8;
 ///
 /// # Errors
 /// I/O errors.
-pub(crate) fn repair(database: &Path) -> io::Result<()> {
+pub(crate) fn truncate_torn_end(database: &Path) -> io::Result<()> {
     let Some((manifest, end)) = torn_end(database)? else {
         return Ok(());
     };
@@ -42,7 +42,7 @@ pub(crate) fn repair(database: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// I/O errors.
-pub(crate) fn torn(database: &Path) -> io::Result<Option<PathBuf>> {
+pub(crate) fn find_torn(database: &Path) -> io::Result<Option<PathBuf>> {
     Ok(torn_end(database)?.map(|(manifest, _)| manifest))
 }
 

@@ -86,7 +86,7 @@ struct Database {
     /// Started with the first background flush.
     flusher: OnceLock<Flusher>,
     db: Arc<DB>,
-    place: Place,
+    place: Location,
     /// Nanoseconds that batches took to write, together.
     write_nanos: AtomicU64,
 }
@@ -103,7 +103,7 @@ impl Database {
         self.flusher.get().ok_or_else(missing)
     }
 
-    fn new(db: DB, place: Place) -> Arc<Self> {
+    fn new(db: DB, place: Location) -> Arc<Self> {
         Arc::new(Self {
             flusher: OnceLock::new(),
             db: Arc::new(db),
@@ -114,7 +114,7 @@ impl Database {
 }
 
 /// Where a database is on disk.
-enum Place {
+enum Location {
     Served(PathBuf),
     /// It is read-only. The lock keeps writers out, if there can be any.
     Read(
@@ -123,7 +123,7 @@ enum Place {
     ),
 }
 
-impl Place {
+impl Location {
     fn path(&self) -> &Path {
         match self {
             Self::Served(path) | Self::Read(path, _) => path,
@@ -131,7 +131,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Location {
     fn drop(&mut self) {
         if let Self::Served(path) = self {
             layout::discard(path);
@@ -148,18 +148,18 @@ impl RocksEngine {
     pub fn open(folder: &Path, options: &Options) -> Result<Self, OpenError> {
         let engine = Self::open_database(layout::database(folder)?, options)?;
         // No other process uses the folder now: it would hold the lock of the database in use.
-        layout::sweep(folder)?;
+        layout::remove_unused(folder)?;
         Ok(engine)
     }
 
     /// Opens a new, empty database beside the one in use in `folder`, for the state at log entry `index`; see
-    /// [`RocksEngine::switch`]. Removes what an earlier attempt at this entry left. The new database is removed too if
+    /// [`RocksEngine::make_current`]. Removes what an earlier attempt at this entry left. The new database is removed too if
     /// it is dropped before the switch.
     ///
     /// # Errors
     /// When the database in use is that of the same entry, and I/O errors.
     pub fn build(folder: &Path, index: u64, options: &Options) -> Result<Self, OpenError> {
-        Self::open_built(layout::beside(folder, index)?, options)
+        Self::open_built(layout::create_spare_folder(folder, index)?, options)
     }
 
     /// Opens a database that is not in use yet.
@@ -175,9 +175,9 @@ impl RocksEngine {
     ///
     /// # Errors
     /// I/O errors. It is then unknown which of the two the next start finds.
-    pub fn switch(&self) -> Result<(), OpenError> {
+    pub fn make_current(&self) -> Result<(), OpenError> {
         self.flush_all(true)?;
-        layout::switch(self.database.place.path())
+        layout::switch_to(self.database.place.path())
     }
 
     /// Opens the engine in `folder` read-only, and changes nothing on the disk. No process can open it for writing
@@ -186,7 +186,7 @@ impl RocksEngine {
     /// # Errors
     /// As [`RocksEngine::open`]; also when a power cut tore the manifest, which the next start repairs.
     pub fn open_to_read(folder: &Path, options: &Options) -> Result<Self, OpenError> {
-        let path = layout::existing(folder)?;
+        let path = layout::existing_folder(folder)?;
         let lock = path.join(LOCK);
         let held = File::open(&lock).and_then(|file| {
             fcntl_lock(&file, FlockOperation::NonBlockingLockShared)?;
@@ -196,9 +196,9 @@ impl RocksEngine {
             io::ErrorKind::WouldBlock | io::ErrorKind::PermissionDenied => {
                 OpenError::Busy { path: path.clone() }
             }
-            _ => layout::failed("lock", &lock)(cause),
+            _ => layout::io_error("lock", &lock)(cause),
         })?;
-        if let Some(torn) = manifest::torn(&path).map_err(layout::failed("read", &path))? {
+        if let Some(torn) = manifest::find_torn(&path).map_err(layout::io_error("read", &path))? {
             return Err(OpenError::Torn { path: torn });
         }
         Self::open_read_only(path, Some(held), options)
@@ -211,8 +211,8 @@ impl RocksEngine {
     ) -> Result<Self, OpenError> {
         let (db, families) = database_options(options, false);
         let db = DB::open_cf_descriptors_read_only(&db, &path, families, false);
-        let db = db.map_err(unopened(&path))?;
-        let place = Place::Read(path, held);
+        let db = db.map_err(open_error(&path))?;
+        let place = Location::Read(path, held);
         Ok(Self {
             database: Database::new(db, place),
         })
@@ -230,7 +230,7 @@ impl RocksEngine {
             options.fill_cache(false);
             let all = scan(self.db(), options, family, b"", None, Direction::Ascending);
             let mut cursor = all?;
-            while cursor.valid() {
+            while cursor.is_valid() {
                 rows += 1;
                 cursor.next()?;
             }
@@ -239,16 +239,16 @@ impl RocksEngine {
     }
 
     fn open_database(path: PathBuf, options: &Options) -> Result<Self, OpenError> {
-        let repaired = manifest::repair(&path);
-        repaired.map_err(layout::failed("repair the manifest in", &path))?;
+        let repaired = manifest::truncate_torn_end(&path);
+        repaired.map_err(layout::io_error("repair the manifest in", &path))?;
         // Not every file system takes direct I/O; where it does, flushes and compactions stay out
         // of the page cache and out of the way of the log's fsyncs.
         let db = match open(&path, options, true) {
             Err(cause) if cause.to_string().contains("irect I/O") => open(&path, options, false),
             opened => opened,
         };
-        let db = db.map_err(unopened(&path))?;
-        let place = Place::Served(path);
+        let db = db.map_err(open_error(&path))?;
+        let place = Location::Served(path);
         Ok(Self {
             database: Database::new(db, place),
         })
@@ -308,9 +308,9 @@ fn open(path: &Path, options: &Options, direct: bool) -> Result<DB, rocksdb::Err
     DB::open_cf_descriptors(&db, path, families)
 }
 
-fn unopened(path: &Path) -> impl FnOnce(rocksdb::Error) -> EngineError {
+fn open_error(path: &Path) -> impl FnOnce(rocksdb::Error) -> EngineError {
     let action = format!("open the database {}", path.display());
-    move |cause| refused(action, &cause)
+    move |cause| engine_error(action, &cause)
 }
 
 fn database_options(
@@ -371,15 +371,15 @@ fn handle(db: &DB, family: Family) -> Result<&ColumnFamily, EngineError> {
         .ok_or_else(|| EngineError::new(format!("find the family {name}"), "it is not open"))
 }
 
-fn failed(what: &'static str, family: Family) -> impl FnOnce(rocksdb::Error) -> EngineError {
+fn family_error(what: &'static str, family: Family) -> impl FnOnce(rocksdb::Error) -> EngineError {
     move |cause| {
         let action = format!("{what} of family {}", family.name());
-        refused(action, &cause)
+        engine_error(action, &cause)
     }
 }
 
 /// An error with RocksDB's message, which names the file. If the data is damaged, it also says what to do.
-pub(crate) fn refused(action: impl Into<String>, cause: &rocksdb::Error) -> EngineError {
+pub(crate) fn engine_error(action: impl Into<String>, cause: &rocksdb::Error) -> EngineError {
     let message = cause.to_string();
     // A missing file was lost, or the reference to it is damaged.
     let is_damage = cause.kind() == ErrorKind::Corruption || message.contains("No such file");
@@ -404,7 +404,7 @@ pub(crate) fn flush(db: &DB) -> Result<(), EngineError> {
     failpoint::BEFORE_COMMIT.hit();
     let flushed = db.flush_cfs_opt(&families?, &options);
     failpoint::AFTER_COMMIT.hit();
-    flushed.map_err(|cause| refused("flush all families", &cause))
+    flushed.map_err(|cause| engine_error("flush all families", &cause))
 }
 
 fn get(
@@ -414,7 +414,7 @@ fn get(
     options: &ReadOptions,
 ) -> Result<Option<Bytes>, EngineError> {
     let row = db.get_pinned_cf_opt(handle(db, family)?, key, options);
-    let row = row.map_err(failed("read a row", family))?;
+    let row = row.map_err(family_error("read a row", family))?;
     Ok(row.map(|row| Bytes::copy_from_slice(&row)))
 }
 
@@ -427,7 +427,7 @@ fn multi_get(
     let rows = db.batched_multi_get_cf_opt(handle(db, family)?, keys.iter(), false, options);
     rows.into_iter()
         .map(|row| {
-            let row = row.map_err(failed("read rows", family))?;
+            let row = row.map_err(family_error("read rows", family))?;
             Ok(row.map(|row| Bytes::copy_from_slice(&row)))
         })
         .collect()
@@ -467,7 +467,7 @@ fn scan<'a>(
 struct NoRows;
 
 impl Cursor for NoRows {
-    fn valid(&self) -> bool {
+    fn is_valid(&self) -> bool {
         false
     }
     fn key(&self) -> &[u8] {
@@ -496,13 +496,15 @@ impl RocksCursor<'_> {
         if self.valid {
             Ok(())
         } else {
-            self.rows.status().map_err(failed("scan rows", self.family))
+            self.rows
+                .status()
+                .map_err(family_error("scan rows", self.family))
         }
     }
 }
 
 impl Cursor for RocksCursor<'_> {
-    fn valid(&self) -> bool {
+    fn is_valid(&self) -> bool {
         self.valid
     }
 
@@ -640,14 +642,14 @@ impl Engine for RocksEngine {
         let written = self.db().write_opt(rows, &options);
         let took = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         self.database.write_nanos.fetch_add(took, Relaxed);
-        written.map_err(|cause| refused("write a batch", &cause))
+        written.map_err(|cause| engine_error("write a batch", &cause))
     }
 
     fn flush_all(&self, wait: bool) -> Result<(), EngineError> {
         if wait {
             flush(self.db())
         } else {
-            self.database.flusher()?.order()
+            self.database.flusher()?.request_flush()
         }
     }
 
@@ -853,7 +855,7 @@ mod tests {
     fn an_engine_that_was_built_takes_the_place_of_the_one_that_serves() {
         let mut bench = on_disk();
         let folder = bench.folder();
-        layout::claim(&folder, "member 1").unwrap();
+        layout::record_owner(&folder, "member 1").unwrap();
         let options = Options::default();
         let old = with_row(RocksEngine::open(&folder, &options).unwrap(), "old");
         old.flush_all(true).unwrap();
@@ -862,7 +864,7 @@ mod tests {
         assert_eq!(row(&old).unwrap(), "old");
         let crashed = bench.folder();
         copy(&folder, &crashed);
-        new.switch().unwrap();
+        new.make_current().unwrap();
         let snapshot = old.snapshot().unwrap();
         drop(old);
         assert_eq!(row(&snapshot).unwrap(), "old", "a reader lost its engine");
@@ -882,8 +884,8 @@ mod tests {
             let left = fs::read_dir(&folder).unwrap();
             let left = left.filter(|entry| entry.as_ref().unwrap().path().is_dir());
             assert_eq!(left.count(), 1, "a database that is not in use was left");
-            layout::claim(&folder, "member 1").unwrap();
-            assert!(layout::claim(&folder, "member 2").is_err());
+            layout::record_owner(&folder, "member 1").unwrap();
+            assert!(layout::record_owner(&folder, "member 2").is_err());
         }
     }
 

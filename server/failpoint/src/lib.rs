@@ -109,7 +109,7 @@ impl Point {
 
     /// Like [`Self::hit`], for a step that can be skipped. Returns whether the terms say `return`.
     #[inline]
-    pub fn skips(&self) -> bool {
+    pub fn should_skip(&self) -> bool {
         ENABLED.load(Ordering::Relaxed) && self.act().is_some()
     }
 
@@ -200,9 +200,9 @@ pub fn split(text: &str) -> Result<Vec<(&str, &str)>, &str> {
 }
 
 /// A guard that delays crashes, so that the response to the request that set a failpoint arrives.
-pub struct Answering(());
+pub struct CrashDelay(());
 
-impl Answering {
+impl CrashDelay {
     /// Delays crashes until the guard is dropped.
     pub fn begin() -> Self {
         ANSWERING.fetch_add(1, Ordering::SeqCst);
@@ -210,7 +210,7 @@ impl Answering {
     }
 }
 
-impl Drop for Answering {
+impl Drop for CrashDelay {
     fn drop(&mut self) {
         ANSWERING.fetch_sub(1, Ordering::SeqCst);
     }
@@ -218,7 +218,7 @@ impl Drop for Answering {
 
 /// Kills the process at once: nothing is flushed, no destructor runs, and other threads stop as soon as the kernel
 /// stops them.
-fn die(name: &str, text: Option<&str>) -> ! {
+fn kill_process(name: &str, text: Option<&str>) -> ! {
     let began = Instant::now();
     while ANSWERING.load(Ordering::SeqCst) > 0 && began.elapsed() < ANSWERS {
         thread::sleep(POLL);
@@ -264,7 +264,7 @@ mod tests {
         enable();
         point.fail().unwrap();
         assert_eq!(point.fail().unwrap_err().to_string(), "full");
-        assert!(point.skips() && point.skips());
+        assert!(point.should_skip() && point.should_skip());
         assert_eq!(
             status(name),
             Ok((r#"1*off->1*return("full")->return"#.to_owned(), 4))
@@ -276,7 +276,7 @@ mod tests {
         set_terms(name, r#"sleep("1h")"#).unwrap();
         assert_eq!(point.pause(), Some(Duration::from_secs(3600)));
         clear_terms(name).unwrap();
-        assert!(!point.skips() && point.pause().is_none());
+        assert!(!point.should_skip() && point.pause().is_none());
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{Act, die};
+use crate::{Act, kill_process};
 
 /// The terms of one failpoint.
 pub(crate) struct Terms {
@@ -95,7 +95,7 @@ impl Terms {
     /// Returns the next action. A `panic` is executed here.
     pub fn eval(&self, name: &str) -> Act {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(position) = state.chain.iter_mut().position(Term::allows) else {
+        let Some(position) = state.chain.iter_mut().position(Term::should_fire) else {
             return Act::Nothing;
         };
         state.count += 1;
@@ -105,7 +105,7 @@ impl Terms {
 
 impl Term {
     fn parse(text: &str) -> Option<(Self, &str)> {
-        let (modifiers, text) = modifiers(text);
+        let (modifiers, text) = parse_modifiers(text);
         let (action, text) = ACTIONS
             .iter()
             .find_map(|(name, action)| Some((*action, text.strip_prefix(name)?)))?;
@@ -124,7 +124,7 @@ impl Term {
     }
 
     /// Evaluates the modifiers in order, as gofail does: a count is decremented before a later probability is drawn.
-    fn allows(&mut self) -> bool {
+    fn should_fire(&mut self) -> bool {
         self.modifiers.iter_mut().all(|modifier| match modifier {
             Modifier::Count(0) => false,
             Modifier::Count(left) => {
@@ -157,7 +157,7 @@ impl Term {
             Action::Off => Act::Nothing,
             Action::Return => Act::Return(self.text()),
             Action::Sleep => self.duration().map_or(Act::Nothing, Act::Sleep),
-            Action::Panic => die(name, self.text().as_deref()),
+            Action::Panic => kill_process(name, self.text().as_deref()),
             Action::Print => {
                 println!("failpoint print: {name}");
                 Act::Nothing
@@ -166,7 +166,7 @@ impl Term {
     }
 }
 
-fn modifiers(mut text: &str) -> (Vec<Modifier>, &str) {
+fn parse_modifiers(mut text: &str) -> (Vec<Modifier>, &str) {
     let mut found = Vec::new();
     loop {
         let digits = text

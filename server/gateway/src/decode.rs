@@ -73,7 +73,7 @@ impl<'a> Decoder<'a> {
         };
         let open = self.token()?;
         if open.kind != TokenKind::Open(b'{') {
-            return Err(self.unexpected(&open));
+            return Err(self.unexpected_token(&open));
         }
         let mut seen: Vec<u32> = Vec::new();
         let mut oneofs: Vec<String> = Vec::new();
@@ -82,7 +82,7 @@ impl<'a> Decoder<'a> {
             let text = match &name.kind {
                 TokenKind::Text(text) => text,
                 TokenKind::Close => return Ok(()),
-                _ => return Err(self.unexpected(&name)),
+                _ => return Err(self.unexpected_token(&name)),
             };
             let field = message.get_field_by_json_name(text);
             let Some(field) = field.or_else(|| message.get_field_by_name(text)) else {
@@ -90,7 +90,7 @@ impl<'a> Decoder<'a> {
                 continue;
             };
             if seen.contains(&field.number()) {
-                return Err(self.wrong(name.at, &format!("duplicate field {}", name.text())));
+                return Err(self.error_at(name.at, &format!("duplicate field {}", name.text())));
             }
             seen.push(field.number());
             if self.next_is(b'n') {
@@ -107,7 +107,7 @@ impl<'a> Decoder<'a> {
                     let name_text = name.text();
                     let problem =
                         format!("error parsing {name_text}, oneof {full_name} is already set");
-                    return Err(self.wrong(name.at, &problem));
+                    return Err(self.error_at(name.at, &problem));
                 }
                 oneofs.push(full_name);
             }
@@ -123,7 +123,7 @@ impl<'a> Decoder<'a> {
     ) -> Result<(), String> {
         let open = self.token()?;
         if open.kind != TokenKind::Open(b'[') {
-            return Err(self.unexpected(&open));
+            return Err(self.unexpected_token(&open));
         }
         while !self.next_is(b']') {
             self.value(field, depth, out)?;
@@ -159,19 +159,19 @@ impl<'a> Decoder<'a> {
             },
             // Negative numbers of 32 bits are ten bytes on the wire as well.
             Kind::Int32 => {
-                let value = integer(&token).and_then(|n| i32::try_from(n).ok());
+                let value = parse_integer(&token).and_then(|n| i32::try_from(n).ok());
                 ("int32", varint(value.map(|n| i64::from(n) as u64), out))
             }
             Kind::Int64 => {
-                let value = integer(&token).and_then(|n| i64::try_from(n).ok());
+                let value = parse_integer(&token).and_then(|n| i64::try_from(n).ok());
                 ("int64", varint(value.map(|n| n as u64), out))
             }
             Kind::Uint32 => {
-                let value = integer(&token).and_then(|n| u32::try_from(n).ok());
+                let value = parse_integer(&token).and_then(|n| u32::try_from(n).ok());
                 ("uint32", varint(value.map(u64::from), out))
             }
             Kind::Uint64 => {
-                let value = integer(&token).and_then(|n| u64::try_from(n).ok());
+                let value = parse_integer(&token).and_then(|n| u64::try_from(n).ok());
                 ("uint64", varint(value, out))
             }
             Kind::String => match &token.kind {
@@ -183,7 +183,7 @@ impl<'a> Decoder<'a> {
             },
             Kind::Bytes => match &token.kind {
                 TokenKind::Text(text) => {
-                    let bytes = base64(text);
+                    let bytes = decode_base64(text);
                     let taken = bytes.map(|bytes| encode_bytes(number, &bytes, out));
                     ("bytes", taken)
                 }
@@ -198,7 +198,7 @@ impl<'a> Decoder<'a> {
                     ("enum", Some(()))
                 }
                 TokenKind::Number => {
-                    let value = integer(&token).and_then(|n| i32::try_from(n).ok());
+                    let value = parse_integer(&token).and_then(|n| i32::try_from(n).ok());
                     ("enum", varint(value.map(|n| i64::from(n) as u64), out))
                 }
                 _ => ("enum", None),
@@ -212,7 +212,7 @@ impl<'a> Decoder<'a> {
         taken.ok_or_else(|| {
             let (name, text) = (field.json_name(), token.text());
             let problem = format!("invalid value for {kind} field {name}: {text}");
-            self.wrong(token.at, &problem)
+            self.error_at(token.at, &problem)
         })
     }
 
@@ -239,7 +239,7 @@ impl<'a> Decoder<'a> {
 
     /// The next token. Commas and colons are known to be in place, so they are skipped.
     fn token(&mut self) -> Result<Token<'a>, String> {
-        self.space();
+        self.skip_separators();
         let at = self.at;
         let rest = &self.json[at..];
         let (length, kind) = match rest.first() {
@@ -262,11 +262,11 @@ impl<'a> Decoder<'a> {
     }
 
     fn next_is(&mut self, byte: u8) -> bool {
-        self.space();
+        self.skip_separators();
         self.json.get(self.at) == Some(&byte)
     }
 
-    fn space(&mut self) {
+    fn skip_separators(&mut self) {
         let rest = &self.json[self.at..];
         let space = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n' | b',' | b':');
         self.at += rest.iter().take_while(|byte| space(byte)).count();
@@ -284,17 +284,17 @@ impl<'a> Decoder<'a> {
                 [b'"', ..] => {
                     let length = raw.len() - behind.len() + 1;
                     let text = String::from_utf8(text)
-                        .map_err(|_| self.syntax(self.at, "invalid UTF-8 in string"))?;
+                        .map_err(|_| self.syntax_error(self.at, "invalid UTF-8 in string"))?;
                     return Ok((text, length));
                 }
                 [b'\\', b'u', ..] => {
-                    let (character, length) = self.unicode(behind)?;
+                    let (character, length) = self.parse_unicode_escape(behind)?;
                     text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                     rest = &behind[length..];
                     continue;
                 }
                 [b'\\', escaped, ..] => *escaped,
-                _ => return Err(end()),
+                _ => return Err(eof_error()),
             };
             text.push(match escaped {
                 b'b' => 0x08,
@@ -309,37 +309,37 @@ impl<'a> Decoder<'a> {
     }
 
     /// The character of a `\uXXXX` escape or surrogate pair, and the length of the escape.
-    fn unicode(&self, escape: &[u8]) -> Result<(char, usize), String> {
+    fn parse_unicode_escape(&self, escape: &[u8]) -> Result<(char, usize), String> {
         let unit = |escape: &[u8]| -> Option<u16> {
             let digits = std::str::from_utf8(escape.strip_prefix(b"\\u")?.get(..4)?).ok()?;
             u16::from_str_radix(digits, 16).ok()
         };
-        let first = unit(escape).ok_or_else(end)?;
+        let first = unit(escape).ok_or_else(eof_error)?;
         let second = unit(&escape[6..]);
         let units = std::iter::once(first).chain(second);
         match char::decode_utf16(units).next() {
             Some(Ok(character)) => Ok((character, character.len_utf16() * 6)),
             _ => {
                 // As in protojson, the second half may extend past the end of the string.
-                let behind = escape[6..].get(..6).ok_or_else(end)?;
+                let behind = escape[6..].get(..6).ok_or_else(eof_error)?;
                 let behind = String::from_utf8_lossy(behind);
                 let problem = format!("invalid escape code {behind:?} in string");
-                Err(self.syntax(self.at, &problem))
+                Err(self.syntax_error(self.at, &problem))
             }
         }
     }
 
-    fn unexpected(&self, token: &Token<'_>) -> String {
+    fn unexpected_token(&self, token: &Token<'_>) -> String {
         let text = token.text();
-        self.syntax(token.at, &format!("unexpected token {text}"))
+        self.syntax_error(token.at, &format!("unexpected token {text}"))
     }
 
-    fn syntax(&self, at: usize, problem: &str) -> String {
+    fn syntax_error(&self, at: usize, problem: &str) -> String {
         let (line, column) = self.position(at);
         format!("syntax error (line {line}:{column}): {problem}")
     }
 
-    fn wrong(&self, at: usize, problem: &str) -> String {
+    fn error_at(&self, at: usize, problem: &str) -> String {
         let (line, column) = self.position(at);
         format!("(line {line}:{column}): {problem}")
     }
@@ -355,7 +355,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-fn end() -> String {
+fn eof_error() -> String {
     "unexpected EOF".to_owned()
 }
 
@@ -366,7 +366,7 @@ fn encode_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Accepts both alphabets, with or without padding, and ignores trailing bits, as protojson does.
-fn base64(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let alphabet: &Alphabet = if text.contains(['-', '_']) {
         &URL_SAFE
     } else {
@@ -390,9 +390,9 @@ fn base64(text: &str) -> Option<Vec<u8>> {
 }
 
 /// An integer, written as a number or in a string.
-fn integer(token: &Token<'_>) -> Option<i128> {
+fn parse_integer(token: &Token<'_>) -> Option<i128> {
     match &token.kind {
-        TokenKind::Number => whole(token.raw),
+        TokenKind::Number => parse_whole_number(token.raw),
         TokenKind::Text(text) => {
             let raw = text.as_bytes();
             if text.trim() != text || !raw.first().is_some_and(begins_number) {
@@ -402,7 +402,7 @@ fn integer(token: &Token<'_>) -> Option<i128> {
             // As in protojson, trailing text is ignored if it cannot be part of a number.
             let part = |byte: &u8| byte.is_ascii_alphanumeric() || b"-+._".contains(byte);
             let well_formed = is_number(number) && !behind.first().is_some_and(part);
-            well_formed.then(|| whole(number))?
+            well_formed.then(|| parse_whole_number(number))?
         }
         _ => None,
     }
@@ -446,7 +446,7 @@ fn is_number(raw: &[u8]) -> bool {
 }
 
 /// The value of a number if it is an integer, as `1e2` and `10.0` are.
-fn whole(raw: &[u8]) -> Option<i128> {
+fn parse_whole_number(raw: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(raw).ok()?;
     let (negative, text) = match text.strip_prefix('-') {
         Some(text) => (true, text),

@@ -22,7 +22,6 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod answer;
 mod decode;
 mod encode;
 mod error;
@@ -30,6 +29,7 @@ mod messages;
 mod metadata;
 mod paths;
 mod requests;
+mod response;
 mod scan;
 mod values;
 mod websocket;
@@ -49,10 +49,10 @@ use tokio::{sync::oneshot, time::timeout};
 use tonic::Status;
 use tower::ServiceExt;
 
-use answer::Streamed;
-use messages::{Messages, framed};
+use messages::{Messages, add_prefix};
 use metadata::Metadata;
 use requests::Requests;
+use response::StreamedResponse;
 use values::Values;
 
 pub use error::Error;
@@ -134,15 +134,15 @@ impl Gateway {
             None => self.0.methods.get(path),
         };
         let Some(method) = method else {
-            return answer::failed(&Status::not_found("Not Found"));
+            return response::error_response(&Status::not_found("Not Found"));
         };
         if request.method() != HttpMethod::POST {
-            return answer::failed(&Status::unimplemented("Method Not Allowed"));
+            return response::error_response(&Status::unimplemented("Method Not Allowed"));
         }
         let (parts, body) = request.into_parts();
         let metadata = match Metadata::of(&parts.headers) {
             Ok(metadata) => metadata,
-            Err(status) => return answer::failed(&status),
+            Err(status) => return response::error_response(&status),
         };
         match method.kind {
             Kind::Unary | Kind::ServerStream => {
@@ -150,9 +150,9 @@ impl Gateway {
                     Ok(message) => message,
                     Err(refused) => return refused,
                 };
-                let request = metadata.request(&method.path, Full::new(framed(&message)));
+                let request = metadata.request(&method.path, Full::new(add_prefix(&message)));
                 match method.kind {
-                    Kind::Unary => self.unary(method, request, metadata.deadline).await,
+                    Kind::Unary => self.call_unary(method, request, metadata.deadline).await,
                     _ => self.stream(method, request, metadata.deadline, None).await,
                 }
             }
@@ -188,7 +188,7 @@ impl Gateway {
                         }
                     }
                     Some(Err(error)) => return Err(Error::of_body(error)),
-                    None => break values.end()?,
+                    None => break values.finish()?,
                 }
             };
             let mut left = self.0.max_json_bytes;
@@ -205,20 +205,20 @@ impl Gateway {
             }
         };
         match timeout(self.0.body_timeout, read).await {
-            Ok(read) => read.map_err(|error| answer::failed(&error.status())),
+            Ok(read) => read.map_err(|error| response::error_response(&error.status())),
             Err(_) => {
                 let status = Status::deadline_exceeded(format!(
                     "the request's body was not received within {} s; send it without pauses",
                     BODY_TIMEOUT.as_secs()
                 ));
-                let mut response = answer::failed(&status);
+                let mut response = response::error_response(&status);
                 *response.status_mut() = StatusCode::REQUEST_TIMEOUT;
                 Err(response)
             }
         }
     }
 
-    async fn unary(
+    async fn call_unary(
         &self,
         method: &Method,
         request: http::Request<Body>,
@@ -234,9 +234,9 @@ impl Gateway {
                 Some(Ok(_)) => Err(Status::internal("more than one answer")),
             }
         };
-        match within(deadline, call).await {
-            Ok(message) => answer::message(&method.output, message),
-            Err(status) => answer::failed(&status),
+        match with_deadline(deadline, call).await {
+            Ok(message) => response::message(&method.output, message),
+            Err(status) => response::error_response(&status),
         }
     }
 
@@ -248,12 +248,13 @@ impl Gateway {
         deadline: Option<Duration>,
         refused: Option<oneshot::Receiver<Error>>,
     ) -> Response {
-        match within(deadline, self.begin(request)).await {
+        match with_deadline(deadline, self.begin(request)).await {
             Ok(messages) => {
-                let stream = Streamed::new(messages, method.output.clone(), refused, deadline);
+                let stream =
+                    StreamedResponse::new(messages, method.output.clone(), refused, deadline);
                 stream.into_response().await
             }
-            Err(status) => answer::failed(&status),
+            Err(status) => response::error_response(&status),
         }
     }
 
@@ -274,7 +275,7 @@ async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
     }
 }
 
-async fn within<T>(
+async fn with_deadline<T>(
     deadline: Option<Duration>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
@@ -282,13 +283,13 @@ async fn within<T>(
         None => call.await,
         Some(deadline) => match timeout(deadline, call).await {
             Ok(answer) => answer,
-            Err(_) => Err(late()),
+            Err(_) => Err(deadline_exceeded()),
         },
     }
 }
 
 /// The status of a call that exceeded its deadline.
-fn late() -> Status {
+fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
@@ -324,7 +325,7 @@ mod tests {
     #[tokio::test]
     async fn an_answer_may_come_in_any_pieces_and_still_fail() {
         let answer = async || {
-            let message = framed(b"\x10\x01");
+            let message = add_prefix(b"\x10\x01");
             let pieces = message.chunks(2).map(Bytes::copy_from_slice);
             let pieces: Vec<_> = pieces
                 .map(|piece| Ok(http_body::Frame::data(piece)))

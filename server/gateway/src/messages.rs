@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 const PREFIX: usize = 5;
 
 /// A message with its prefix.
-pub(crate) fn framed(message: &[u8]) -> Bytes {
+pub(crate) fn add_prefix(message: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(PREFIX + message.len());
     frame.put_u8(0);
     // The body limit is far below `u32::MAX`.
@@ -36,7 +36,7 @@ impl Messages {
     /// When the call failed before any message.
     pub fn of(response: Response<Body>) -> Result<Self, Status> {
         let (parts, body) = response.into_parts();
-        if let Some(status) = ended(&parts.headers) {
+        if let Some(status) = final_status(&parts.headers) {
             status?;
             // A response without messages.
             return Ok(Self {
@@ -72,7 +72,7 @@ impl Messages {
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
                         self.ended = true;
-                        if let Some(Err(status)) = ended(&trailers) {
+                        if let Some(Err(status)) = final_status(&trailers) {
                             return Poll::Ready(Some(Err(status)));
                         }
                     }
@@ -98,7 +98,7 @@ impl Messages {
 }
 
 /// The call's final status, if these headers or trailers have one.
-fn ended(headers: &HeaderMap) -> Option<Result<(), Status>> {
+fn final_status(headers: &HeaderMap) -> Option<Result<(), Status>> {
     let status = Status::from_header_map(headers)?;
     Some(match status.code() {
         Code::Ok => Ok(()),

@@ -66,7 +66,7 @@ impl Metadata {
                 metadata.append(name.clone(), value.clone());
             }
             let forwarded = match name.as_str().strip_prefix(METADATA) {
-                Some(name) if reserved(name) => continue,
+                Some(name) if is_reserved(name) => continue,
                 Some(name) => name.parse(),
                 None if FORWARDED.contains(name) => format!("{PERMANENT}{name}").parse(),
                 None => continue,
@@ -102,7 +102,7 @@ impl Metadata {
     }
 }
 
-fn reserved(name: &str) -> bool {
+fn is_reserved(name: &str) -> bool {
     name.starts_with("grpc-") || RESERVED.contains(&name)
 }
 

@@ -11,7 +11,7 @@ use http_body::{Body as HttpBody, Frame};
 use prost_reflect::MessageDescriptor;
 use tokio::sync::oneshot;
 
-use crate::{Error, decode, messages::framed, values::Values};
+use crate::{Error, decode, messages::add_prefix, values::Values};
 
 /// A gRPC body that is converted from a JSON body.
 pub(crate) struct Requests {
@@ -56,7 +56,7 @@ impl Requests {
                 }
                 None => {
                     self.ended = true;
-                    return Poll::Ready(self.values.end());
+                    return Poll::Ready(self.values.finish());
                 }
             }
         }
@@ -80,7 +80,7 @@ impl HttpBody for Requests {
             Err(error) => Err(error),
         };
         match message {
-            Ok(message) => Poll::Ready(Some(Ok(Frame::data(framed(&message))))),
+            Ok(message) => Poll::Ready(Some(Ok(Frame::data(add_prefix(&message))))),
             Err(error) => {
                 self.ended = true;
                 if let Some(refuse) = self.refuse.take() {

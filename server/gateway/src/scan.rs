@@ -6,7 +6,7 @@ const MAX_DEPTH: usize = 10_000;
 
 /// The result of scanning a byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fed {
+pub(crate) enum ScanResult {
     /// The value continues.
     More,
     /// The value ended with this byte.
@@ -17,7 +17,7 @@ pub(crate) enum Fed {
 
 /// What a container expects next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Within {
+enum Expectation {
     Key,
     Value,
     Element,
@@ -55,7 +55,7 @@ enum State {
 #[derive(Debug)]
 pub(crate) struct Scanner {
     state: State,
-    within: Vec<Within>,
+    within: Vec<Expectation>,
 }
 
 impl Scanner {
@@ -67,7 +67,7 @@ impl Scanner {
     }
 
     /// Whether the value has begun: whether there was anything but white space.
-    pub fn began(&self) -> bool {
+    pub fn has_begun(&self) -> bool {
         self.state != State::Value || !self.within.is_empty()
     }
 
@@ -84,75 +84,88 @@ impl Scanner {
     ///
     /// # Errors
     /// Go's error text, if the byte is not allowed here.
-    pub fn feed(&mut self, byte: u8) -> Result<Fed, String> {
+    pub fn feed(&mut self, byte: u8) -> Result<ScanResult, String> {
         let next = match self.state {
             State::Value | State::FirstElement | State::Key | State::FirstKey | State::Done
                 if is_space(byte) =>
             {
                 return if self.state == State::Done && self.within.is_empty() {
-                    Ok(Fed::Behind)
+                    Ok(ScanResult::Behind)
                 } else {
-                    Ok(Fed::More)
+                    Ok(ScanResult::More)
                 };
             }
-            State::FirstElement if byte == b']' => return self.done(byte),
+            State::FirstElement if byte == b']' => return self.scan_after_value(byte),
             State::Value | State::FirstElement => self.begin(byte)?,
             State::FirstKey if byte == b'}' => {
-                self.now(Within::Value);
-                return self.done(byte);
+                self.now(Expectation::Value);
+                return self.scan_after_value(byte);
             }
             State::Key | State::FirstKey if byte == b'"' => State::Text,
             State::Key | State::FirstKey => {
-                return Err(wrong(byte, "looking for beginning of object key string"));
+                return Err(invalid_character(
+                    byte,
+                    "looking for beginning of object key string",
+                ));
             }
-            State::Done => return self.done(byte),
+            State::Done => return self.scan_after_value(byte),
             State::Text => match byte {
                 b'"' => State::Done,
                 b'\\' => State::Escape,
-                0..0x20 => return Err(wrong(byte, "in string literal")),
+                0..0x20 => return Err(invalid_character(byte, "in string literal")),
                 _ => State::Text,
             },
             State::Escape => match byte {
                 b'b' | b'f' | b'n' | b'r' | b't' | b'\\' | b'/' | b'"' => State::Text,
                 b'u' => State::Hex(4),
-                _ => return Err(wrong(byte, "in string escape code")),
+                _ => return Err(invalid_character(byte, "in string escape code")),
             },
             State::Hex(left) => match (byte.is_ascii_hexdigit(), left) {
-                (false, _) => return Err(wrong(byte, "in \\u hexadecimal character escape")),
+                (false, _) => {
+                    return Err(invalid_character(
+                        byte,
+                        "in \\u hexadecimal character escape",
+                    ));
+                }
                 (true, 1) => State::Text,
                 (true, left) => State::Hex(left - 1),
             },
             State::Minus => match byte {
                 b'0' => State::Zero,
                 b'1'..=b'9' => State::Digits,
-                _ => return Err(wrong(byte, "in numeric literal")),
+                _ => return Err(invalid_character(byte, "in numeric literal")),
             },
             State::Digits if byte.is_ascii_digit() => State::Digits,
             State::Zero | State::Digits => match byte {
                 b'.' => State::Point,
                 b'e' | b'E' => State::Exponent,
-                _ => return self.done(byte),
+                _ => return self.scan_after_value(byte),
             },
             State::Point if byte.is_ascii_digit() => State::Fraction,
-            State::Point => return Err(wrong(byte, "after decimal point in numeric literal")),
+            State::Point => {
+                return Err(invalid_character(
+                    byte,
+                    "after decimal point in numeric literal",
+                ));
+            }
             State::Fraction => match byte {
                 b'0'..=b'9' => State::Fraction,
                 b'e' | b'E' => State::Exponent,
-                _ => return self.done(byte),
+                _ => return self.scan_after_value(byte),
             },
             State::Exponent if matches!(byte, b'+' | b'-') => State::ExponentSign,
             State::Exponent | State::ExponentSign if byte.is_ascii_digit() => State::ExponentDigits,
             State::Exponent | State::ExponentSign => {
-                return Err(wrong(byte, "in exponent of numeric literal"));
+                return Err(invalid_character(byte, "in exponent of numeric literal"));
             }
             State::ExponentDigits if byte.is_ascii_digit() => State::ExponentDigits,
-            State::ExponentDigits => return self.done(byte),
+            State::ExponentDigits => return self.scan_after_value(byte),
             State::Word(word, seen) => {
                 let expected = word.as_bytes()[usize::from(seen)];
                 if byte != expected {
                     let expected = char::from(expected);
                     let place = format!("in literal {word} (expecting '{expected}')");
-                    return Err(wrong(byte, &place));
+                    return Err(invalid_character(byte, &place));
                 }
                 if usize::from(seen) + 1 == word.len() {
                     State::Done
@@ -162,13 +175,13 @@ impl Scanner {
             }
         };
         self.state = next;
-        Ok(Fed::More)
+        Ok(ScanResult::More)
     }
 
     fn begin(&mut self, byte: u8) -> Result<State, String> {
         Ok(match byte {
-            b'{' => self.enter(byte, Within::Key, State::FirstKey)?,
-            b'[' => self.enter(byte, Within::Element, State::FirstElement)?,
+            b'{' => self.enter(byte, Expectation::Key, State::FirstKey)?,
+            b'[' => self.enter(byte, Expectation::Element, State::FirstElement)?,
             b'"' => State::Text,
             b'-' => State::Minus,
             b'0' => State::Zero,
@@ -176,53 +189,57 @@ impl Scanner {
             b't' => State::Word("true", 1),
             b'f' => State::Word("false", 1),
             b'n' => State::Word("null", 1),
-            _ => return Err(wrong(byte, "looking for beginning of value")),
+            _ => return Err(invalid_character(byte, "looking for beginning of value")),
         })
     }
 
-    fn enter(&mut self, byte: u8, within: Within, next: State) -> Result<State, String> {
+    fn enter(&mut self, byte: u8, within: Expectation, next: State) -> Result<State, String> {
         if self.within.len() == MAX_DEPTH {
-            return Err(wrong(byte, "exceeded max depth"));
+            return Err(invalid_character(byte, "exceeded max depth"));
         }
         self.within.push(within);
         Ok(next)
     }
 
     /// Sets what the innermost container expects next.
-    fn now(&mut self, within: Within) {
+    fn now(&mut self, within: Expectation) {
         if let Some(last) = self.within.last_mut() {
             *last = within;
         }
     }
 
     /// Scans a byte after a value.
-    fn done(&mut self, byte: u8) -> Result<Fed, String> {
+    fn scan_after_value(&mut self, byte: u8) -> Result<ScanResult, String> {
         self.state = State::Done;
         if is_space(byte) && !self.within.is_empty() {
-            return Ok(Fed::More);
+            return Ok(ScanResult::More);
         }
         match (self.within.last(), byte) {
-            (None, _) => return Ok(Fed::Behind),
-            (Some(Within::Key), b':') => {
-                self.now(Within::Value);
+            (None, _) => return Ok(ScanResult::Behind),
+            (Some(Expectation::Key), b':') => {
+                self.now(Expectation::Value);
                 self.state = State::Value;
             }
-            (Some(Within::Key), _) => return Err(wrong(byte, "after object key")),
-            (Some(Within::Value), b',') => {
-                self.now(Within::Key);
+            (Some(Expectation::Key), _) => return Err(invalid_character(byte, "after object key")),
+            (Some(Expectation::Value), b',') => {
+                self.now(Expectation::Key);
                 self.state = State::Key;
             }
-            (Some(Within::Element), b',') => self.state = State::Value,
-            (Some(Within::Value), b'}') | (Some(Within::Element), b']') => {
+            (Some(Expectation::Element), b',') => self.state = State::Value,
+            (Some(Expectation::Value), b'}') | (Some(Expectation::Element), b']') => {
                 self.within.pop();
                 if self.within.is_empty() {
-                    return Ok(Fed::Last);
+                    return Ok(ScanResult::Last);
                 }
             }
-            (Some(Within::Value), _) => return Err(wrong(byte, "after object key:value pair")),
-            (Some(Within::Element), _) => return Err(wrong(byte, "after array element")),
+            (Some(Expectation::Value), _) => {
+                return Err(invalid_character(byte, "after object key:value pair"));
+            }
+            (Some(Expectation::Element), _) => {
+                return Err(invalid_character(byte, "after array element"));
+            }
         }
-        Ok(Fed::More)
+        Ok(ScanResult::More)
     }
 }
 
@@ -230,12 +247,12 @@ fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-fn wrong(byte: u8, place: &str) -> String {
-    format!("invalid character '{}' {place}", quoted(byte))
+fn invalid_character(byte: u8, place: &str) -> String {
+    format!("invalid character '{}' {place}", quote_byte(byte))
 }
 
 /// A byte as Go's strconv.Quote writes the character of that number.
-fn quoted(byte: u8) -> String {
+fn quote_byte(byte: u8) -> String {
     match byte {
         b'\'' => "\\'".to_owned(),
         b'\\' => "\\\\".to_owned(),
@@ -262,9 +279,9 @@ mod tests {
         let mut scanner = Scanner::new();
         for (at, &byte) in text.iter().enumerate() {
             match scanner.feed(byte)? {
-                Fed::More => {}
-                Fed::Last => return Ok(&text[at + 1..]),
-                Fed::Behind => return Ok(&text[at..]),
+                ScanResult::More => {}
+                ScanResult::Last => return Ok(&text[at + 1..]),
+                ScanResult::Behind => return Ok(&text[at..]),
             }
         }
         if scanner.may_end() {

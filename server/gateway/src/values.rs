@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::{
     Error,
-    scan::{Fed, Scanner},
+    scan::{ScanResult, Scanner},
 };
 
 /// Reads values from chunks. At most `limit` bytes of a value are buffered.
@@ -37,7 +37,7 @@ impl Values {
     /// The input is not valid JSON, or the value is too large. Nothing can be read after that.
     pub fn next(&mut self) -> Result<Option<Bytes>, Error> {
         while let Some(&byte) = self.buffer.get(self.scanned) {
-            if !self.scanner.began() && byte.is_ascii_whitespace() {
+            if !self.scanner.has_begun() && byte.is_ascii_whitespace() {
                 // Leading white space is not buffered. Bytes that JSON does not count as white space are rejected
                 // below.
                 self.scanner.feed(byte).map_err(Error::Syntax)?;
@@ -46,9 +46,9 @@ impl Values {
             }
             let fed = self.scanner.feed(byte).map_err(Error::Syntax)?;
             match fed {
-                Fed::More => self.scanned += 1,
-                Fed::Last => return Ok(Some(self.take(self.scanned + 1))),
-                Fed::Behind => return Ok(Some(self.take(self.scanned))),
+                ScanResult::More => self.scanned += 1,
+                ScanResult::Last => return Ok(Some(self.take(self.scanned + 1))),
+                ScanResult::Behind => return Ok(Some(self.take(self.scanned))),
             }
         }
         if self.buffer.len() > self.limit {
@@ -62,8 +62,8 @@ impl Values {
     ///
     /// # Errors
     /// The value is incomplete.
-    pub fn end(&mut self) -> Result<Option<Bytes>, Error> {
-        if !self.scanner.began() {
+    pub fn finish(&mut self) -> Result<Option<Bytes>, Error> {
+        if !self.scanner.has_begun() {
             return Ok(None);
         }
         if self.scanner.may_end() {
@@ -93,7 +93,7 @@ mod tests {
                 found.push(String::from_utf8(value.to_vec()).unwrap());
             }
         }
-        let last = values.end().unwrap();
+        let last = values.finish().unwrap();
         found.extend(last.map(|value| String::from_utf8(value.to_vec()).unwrap()));
         found
     }

@@ -67,7 +67,7 @@ fn headers(given: &HeaderMap) -> HeaderMap {
             headers.insert(name, value.clone());
         }
     }
-    let token = cookie(given).or_else(|| protocol(given));
+    let token = cookie_token(given).or_else(|| protocol_token(given));
     let token = token.and_then(|token| HeaderValue::from_str(&format!("{BEARER} {token}")).ok());
     if let Some(token) = token {
         headers.insert(header::AUTHORIZATION, token);
@@ -76,13 +76,13 @@ fn headers(given: &HeaderMap) -> HeaderMap {
 }
 
 /// The token in `Sec-WebSocket-Protocol: Bearer, token`.
-fn protocol(given: &HeaderMap) -> Option<String> {
+fn protocol_token(given: &HeaderMap) -> Option<String> {
     let protocols = given.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
     let (_, token) = protocols.split_once("Bearer,")?;
     Some(token.trim().to_owned())
 }
 
-fn cookie(given: &HeaderMap) -> Option<String> {
+fn cookie_token(given: &HeaderMap) -> Option<String> {
     let cookies = given.get_all(header::COOKIE).iter();
     let mut pairs = cookies
         .filter_map(|cookies| cookies.to_str().ok())

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, hash_map::Entry};
 use crate::{
     History, Operation, Outcome, Refusal, Request, Response, ResponseKind, TxnOp, Violation,
     explain::explain,
-    log::{Log, same},
+    log::{Log, are_same_events},
     sightings::{Sightings, sighting_of},
     watches,
 };
@@ -55,10 +55,10 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
     for revokes in [false, true] {
         let all = history.operations.iter().enumerate();
         for (at, operation) in all.filter(|(_, one)| is_revoke(one) == revokes) {
-            checker.answer(at, operation)?;
+            checker.check_response(at, operation)?;
         }
     }
-    checker.times()?;
+    checker.check_real_time_order()?;
     checker.members()?;
     let Checker {
         sightings,
@@ -70,7 +70,7 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
     } = checker;
     explain(history, &log, &sightings, &claims, &mut summary)?;
     for operation in &history.operations {
-        refusal(operation, &sightings, &compactions)?;
+        check_refusal(operation, &sightings, &compactions)?;
     }
     watches::check(history, &log, &compactions, &mut summary)?;
     Ok(summary)
@@ -106,14 +106,14 @@ impl Compactions {
     }
 
     /// The highest revision that may have been compacted at a time.
-    pub fn possible(&self, time: u64) -> i64 {
+    pub fn possibly_compacted(&self, time: u64) -> i64 {
         self.asked
             .known_before(time.saturating_add(1))
             .unwrap_or(-1)
     }
 
     /// The highest revision that was compacted for certain before a time.
-    fn certain(&self, time: u64) -> i64 {
+    fn certainly_compacted(&self, time: u64) -> i64 {
         self.done.known_before(time).unwrap_or(-1)
     }
 }
@@ -130,7 +130,7 @@ struct Checker<'a> {
 
 impl Checker<'_> {
     /// Checks a response against the state at its revision.
-    fn answer(&mut self, at: usize, operation: &Operation) -> Result<(), Violation> {
+    fn check_response(&mut self, at: usize, operation: &Operation) -> Result<(), Violation> {
         let response = match &operation.outcome {
             Outcome::Done(response) => response,
             Outcome::Refused(_) => {
@@ -141,7 +141,7 @@ impl Checker<'_> {
         };
         self.summary.answered += 1;
         let (revision, last) = (response.revision, self.log.last());
-        let wrote = self.wrote(operation, response);
+        let wrote = self.has_written(operation, response);
         if revision > last && !wrote {
             return Err(Violation::NeverWas {
                 operation: format!("{operation:?}"),
@@ -161,14 +161,14 @@ impl Checker<'_> {
             };
         }
         if wrote {
-            self.claim(at, operation, response)
+            self.claim_revision(at, operation, response)
         } else {
             self.read(operation, response)
         }
     }
 
     /// Whether a completed operation changed something, and so has its own revision.
-    fn wrote(&self, operation: &Operation, response: &Response) -> bool {
+    fn has_written(&self, operation: &Operation, response: &Response) -> bool {
         let request = &operation.request;
         match request {
             Request::Range { .. } | Request::Compact { .. } | Request::LeaseGrant { .. } => false,
@@ -177,19 +177,19 @@ impl Checker<'_> {
                 let revision = response.revision;
                 let known = self.sightings.known_before(operation.start);
                 let (_, events) = self.log.model.carry_out(request, revision - 1);
-                let happened = self.log.at(revision);
+                let happened = self.log.events_at(revision);
                 !events.is_empty()
-                    && same(&events, happened)
+                    && are_same_events(&events, happened)
                     && !self.claims.contains_key(&revision)
                     && known.is_none_or(|known| known < revision)
             }
             Request::Put { .. } | Request::Delete { .. } | Request::Txn(_) => {
-                changed(&response.kind)
+                has_changed(&response.kind)
             }
         }
     }
 
-    fn claim(
+    fn claim_revision(
         &mut self,
         at: usize,
         operation: &Operation,
@@ -198,7 +198,7 @@ impl Checker<'_> {
         let revision = response.revision;
         self.summary.writes += 1;
         let (kind, events) = self.log.model.carry_out(&operation.request, revision - 1);
-        let found = self.log.at(revision);
+        let found = self.log.events_at(revision);
         match self.claims.entry(revision) {
             Entry::Occupied(first) => {
                 return Err(Violation::SharedRevision {
@@ -207,7 +207,7 @@ impl Checker<'_> {
                     second: format!("{operation:?}"),
                 });
             }
-            Entry::Vacant(_) if !same(&events, found) => {
+            Entry::Vacant(_) if !are_same_events(&events, found) => {
                 return Err(Violation::LostWrite {
                     operation: format!("{operation:?}"),
                     found: format!("{found:?}"),
@@ -222,7 +222,7 @@ impl Checker<'_> {
         let request = &operation.request;
         if let Request::Range { revision, .. } = request {
             if *revision > response.revision {
-                return self.wrong(operation, "a refusal, since that has not happened");
+                return self.wrong_response(operation, "a refusal, since that has not happened");
             }
             if *revision > 0 && *revision < self.log.base() {
                 return Ok(());
@@ -230,7 +230,7 @@ impl Checker<'_> {
         }
         let (kind, events) = self.log.model.carry_out(request, response.revision);
         if !events.is_empty() {
-            return self.wrong(operation, &format!("{kind:?}, with {events:?}"));
+            return self.wrong_response(operation, &format!("{kind:?}, with {events:?}"));
         }
         self.compare(operation, response, &kind)
     }
@@ -242,13 +242,13 @@ impl Checker<'_> {
         kind: &ResponseKind,
     ) -> Result<(), Violation> {
         if response.kind == *kind {
-            self.compacted(operation, response)
+            self.check_not_compacted(operation, response)
         } else {
-            self.wrong(operation, &format!("{kind:?}"))
+            self.wrong_response(operation, &format!("{kind:?}"))
         }
     }
 
-    fn wrong(&self, operation: &Operation, expected: &str) -> Result<(), Violation> {
+    fn wrong_response(&self, operation: &Operation, expected: &str) -> Result<(), Violation> {
         Err(Violation::WrongAnswer {
             operation: format!("{operation:?}"),
             expected: expected.to_owned(),
@@ -256,13 +256,17 @@ impl Checker<'_> {
     }
 
     /// A read must not return a revision that was already compacted.
-    fn compacted(&self, operation: &Operation, response: &Response) -> Result<(), Violation> {
-        let compacted = self.compactions.certain(operation.start);
+    fn check_not_compacted(
+        &self,
+        operation: &Operation,
+        response: &Response,
+    ) -> Result<(), Violation> {
+        let compacted = self.compactions.certainly_compacted(operation.start);
         let oldest = match (&operation.request, &response.kind) {
             (request, ResponseKind::Txn(result)) => {
-                revisions(request, Some(result.succeeded)).min()
+                read_revisions(request, Some(result.succeeded)).min()
             }
-            (request, _) => revisions(request, None).min(),
+            (request, _) => read_revisions(request, None).min(),
         };
         if oldest.is_some_and(|oldest| oldest < compacted) && !is_serializable(&operation.request) {
             Err(Violation::ReadOfCompacted {
@@ -275,7 +279,7 @@ impl Checker<'_> {
     }
 
     /// An operation that ended before another one began must be ordered before it.
-    fn times(&self) -> Result<(), Violation> {
+    fn check_real_time_order(&self) -> Result<(), Violation> {
         let writes = self.claims.iter();
         let writes = writes.filter_map(|(revision, at)| {
             let end = self.history.operations[*at].end?;
@@ -347,7 +351,7 @@ impl Checker<'_> {
 }
 
 /// The reason of a refusal must be true.
-fn refusal(
+fn check_refusal(
     operation: &Operation,
     sightings: &Sightings,
     compactions: &Compactions,
@@ -359,17 +363,17 @@ fn refusal(
     let justified = match refusal {
         Refusal::Other => true,
         Refusal::Compacted => {
-            let possible = compactions.possible(operation.end.unwrap_or(u64::MAX));
+            let possible = compactions.possibly_compacted(operation.end.unwrap_or(u64::MAX));
             match request {
                 Request::Compact { revision } => *revision <= possible.max(0),
-                _ => revisions(request, None).any(|revision| revision < possible),
+                _ => read_revisions(request, None).any(|revision| revision < possible),
             }
         }
         Refusal::FutureRevision => {
             let known = sightings.known_before(operation.start).unwrap_or_default();
             let newest = match request {
                 Request::Compact { revision } => Some(*revision),
-                _ => revisions(request, None).max(),
+                _ => read_revisions(request, None).max(),
             };
             is_serializable(request) || newest.is_some_and(|newest| newest > known)
         }
@@ -384,7 +388,7 @@ fn refusal(
 }
 
 /// The revisions that a request reads at, of both branches or of one.
-fn revisions(request: &Request, branch: Option<bool>) -> impl Iterator<Item = i64> {
+fn read_revisions(request: &Request, branch: Option<bool>) -> impl Iterator<Item = i64> {
     let mut found = Vec::new();
     match request {
         Request::Range { revision, .. } => found.push(*revision),
@@ -412,11 +416,11 @@ fn is_serializable(request: &Request) -> bool {
     )
 }
 
-fn changed(kind: &ResponseKind) -> bool {
+fn has_changed(kind: &ResponseKind) -> bool {
     match kind {
         ResponseKind::Put { .. } => true,
         ResponseKind::Delete { deleted, .. } => *deleted > 0,
-        ResponseKind::Txn(result) => result.responses.iter().any(changed),
+        ResponseKind::Txn(result) => result.responses.iter().any(has_changed),
         ResponseKind::Range { .. } | ResponseKind::Nothing => false,
     }
 }

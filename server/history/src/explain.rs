@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::{
     EventKind, History, Operation, Outcome, Request, Summary, TxnOp, Violation,
-    log::{Log, same},
+    log::{Log, are_same_events},
     sightings::Sightings,
 };
 
@@ -35,7 +35,7 @@ pub(crate) fn explain(
         if !matching.explain(revision, &mut HashSet::new()) {
             // If a lease expired early, report that instead.
             matching.check_expiry(revision)?;
-            return Err(blame(history, log, revision));
+            return Err(find_violation(history, log, revision));
         }
     }
     summary.unknown_done = matching.done.len();
@@ -44,15 +44,15 @@ pub(crate) fn explain(
 }
 
 /// The violation for an unexplained revision: either no operation caused it, or a refused one did.
-fn blame(history: &History, log: &Log<'_>, revision: i64) -> Violation {
+fn find_violation(history: &History, log: &Log<'_>, revision: i64) -> Violation {
     let refused = |operation: &Operation| matches!(operation.outcome, Outcome::Refused(_));
     let suspects = Suspects::new(&history.operations, refused);
-    let found = log.at(revision);
+    let found = log.events_at(revision);
     let culprit = suspects.of(&found[0].kv.key).find(|at| {
         let (_, events) = log
             .model
             .carry_out(&history.operations[*at].request, revision - 1);
-        same(&events, found)
+        are_same_events(&events, found)
     });
     match culprit {
         Some(at) => Violation::RefusedWriteApplied {
@@ -160,14 +160,14 @@ impl Matching<'_> {
         if let Some(found) = self.candidates.get(&revision) {
             return found.clone();
         }
-        let happened = self.log.at(revision);
+        let happened = self.log.events_at(revision);
         let seen = self.sightings.first_seen(revision);
         let could = |at: &usize| {
             let operation = &self.history.operations[*at];
             // An operation that began after the revision was seen cannot have caused it.
             operation.start <= seen && {
                 let (_, events) = self.log.model.carry_out(&operation.request, revision - 1);
-                same(&events, happened)
+                are_same_events(&events, happened)
             }
         };
         let found: Vec<usize> = self
@@ -181,10 +181,10 @@ impl Matching<'_> {
 
     /// The lease whose keys, and no others, were all deleted at a revision.
     fn ended_lease(&self, revision: i64) -> Option<i64> {
-        let happened = self.log.at(revision);
+        let happened = self.log.events_at(revision);
         let first = happened.first()?;
         let before = self.log.model.get(&first.kv.key, revision - 1)?;
-        let attached = self.log.model.attached(before.lease, revision - 1);
+        let attached = self.log.model.attached_keys(before.lease, revision - 1);
         let pairs = attached.iter().zip(happened);
         let same = before.lease != 0
             && attached.len() == happened.len()
@@ -218,7 +218,7 @@ impl Matching<'_> {
                 revision,
                 events: format!(
                     "{:?}, and lease {lease} was never granted",
-                    self.log.at(revision)
+                    self.log.events_at(revision)
                 ),
             });
         };

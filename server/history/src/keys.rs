@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::{
     Compare, KeyRange, KeyValue, Operation, Outcome, Request, ResponseKind, Target, Txn, TxnOp,
-    Violation, model::compares,
+    Violation, model::passes_compare,
 };
 
 /// The maximum number of memoized states. A search that needs more is aborted.
@@ -56,15 +56,15 @@ fn key_of(request: &Request) -> Result<Option<Bytes>, ()> {
         | Request::LeaseGrant { .. } => Ok(None),
         Request::Range {
             keys, revision: 0, ..
-        } => one(keys).map(Some),
+        } => single_key(keys).map(Some),
         Request::Put { key, .. } => Ok(Some(key.clone())),
-        Request::Delete { keys, .. } => one(keys).map(Some),
+        Request::Delete { keys, .. } => single_key(keys).map(Some),
         Request::Txn(txn) => key_of_txn(txn),
         Request::Range { .. } | Request::LeaseRevoke { .. } => Err(()),
     }
 }
 
-fn one(keys: &KeyRange) -> Result<Bytes, ()> {
+fn single_key(keys: &KeyRange) -> Result<Bytes, ()> {
     if keys.is_one() {
         Ok(keys.key.clone())
     } else {
@@ -78,14 +78,14 @@ fn key_of_txn(txn: &Txn) -> Result<Option<Bytes>, ()> {
         if let Target::CreateRevision(1..) | Target::ModRevision(1..) = compare.target {
             return Err(());
         }
-        keys.push(one(&compare.keys)?);
+        keys.push(single_key(&compare.keys)?);
     }
     for op in txn.then.iter().chain(&txn.otherwise) {
         keys.push(match op {
             TxnOp::Range {
                 keys, revision: 0, ..
             }
-            | TxnOp::Delete { keys, .. } => one(keys)?,
+            | TxnOp::Delete { keys, .. } => single_key(keys)?,
             TxnOp::Put { key, .. } => key.clone(),
             TxnOp::Range { .. } => return Err(()),
         });
@@ -203,7 +203,7 @@ impl<'a> Search<'a> {
             }
             if point.beyond.binary_search(&at).is_err() {
                 end = end.min(operation.end.unwrap_or(u64::MAX));
-                next.extend(self.placed(point, at));
+                next.extend(self.point_after(point, at));
             }
         }
         for (at, operation) in self.unknown.iter().enumerate() {
@@ -224,7 +224,7 @@ impl<'a> Search<'a> {
     }
 
     /// The point after a completed operation, if its response matches the state.
-    fn placed(&self, point: &Point, at: usize) -> Option<Point> {
+    fn point_after(&self, point: &Point, at: usize) -> Option<Point> {
         let Outcome::Done(response) = &self.answered[at].outcome else {
             return None;
         };
@@ -289,7 +289,7 @@ fn carry_out(request: &Request, state: &State) -> (State, KeyResponse) {
         Request::Delete { prev_kv, .. } => delete(*prev_kv, &mut state),
         Request::Txn(txn) => {
             let kv = state.as_ref().map(Value::as_kv);
-            let passes = |compare: &Compare| compares(compare, kv.as_ref());
+            let passes = |compare: &Compare| passes_compare(compare, kv.as_ref());
             let succeeded = txn.compares.iter().all(passes);
             let ops = if succeeded { &txn.then } else { &txn.otherwise };
             let answers = ops.iter().map(|op| match op {

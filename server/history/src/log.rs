@@ -80,7 +80,7 @@ impl<'a> Log<'a> {
     }
 
     /// The events of a revision; empty if it is not in the log.
-    pub fn at(&self, revision: i64) -> &'a [Event] {
+    pub fn events_at(&self, revision: i64) -> &'a [Event] {
         if revision <= self.base || revision > self.last() {
             return &[];
         }
@@ -90,7 +90,7 @@ impl<'a> Log<'a> {
 }
 
 /// Whether the events are equal, ignoring their previous values.
-pub(crate) fn same(one: &[Event], other: &[Event]) -> bool {
+pub(crate) fn are_same_events(one: &[Event], other: &[Event]) -> bool {
     let pairs = one.iter().zip(other);
     one.len() == other.len()
         && pairs
@@ -118,7 +118,7 @@ pub fn log_of(watches: &[WatchRecord]) -> Result<Vec<Event>, Violation> {
                 let known = log
                     .entry(received[0].kv.mod_revision)
                     .or_insert_with(|| received.to_vec());
-                if !same(known, received) {
+                if !are_same_events(known, received) {
                     return Err(Violation::WatchWrongEvent {
                         watcher,
                         event: format!("{received:?}"),

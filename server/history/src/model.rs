@@ -71,7 +71,7 @@ impl Model {
     }
 
     /// The keys that are attached to a lease at a revision, in order.
-    pub fn attached(&self, lease: i64, revision: i64) -> Vec<&KeyValue> {
+    pub fn attached_keys(&self, lease: i64, revision: i64) -> Vec<&KeyValue> {
         let keys = self.leases.get(&lease).into_iter().flatten();
         let found = keys.filter_map(|key| self.get(key, revision));
         found.filter(|kv| kv.lease == lease).collect()
@@ -122,7 +122,7 @@ impl Step<'_> {
             Request::Delete { keys, prev_kv } => self.delete(keys, *prev_kv),
             Request::Txn(txn) => self.txn(txn),
             Request::LeaseRevoke { id } => {
-                for kv in self.model.attached(*id, self.before) {
+                for kv in self.model.attached_keys(*id, self.before) {
                     self.remove(kv.clone());
                 }
                 ResponseKind::Nothing
@@ -212,8 +212,8 @@ impl Step<'_> {
         let succeeded = txn.compares.iter().all(|compare| {
             let found = self.current(&compare.keys);
             match &found[..] {
-                [] => compares(compare, None),
-                found => found.iter().all(|kv| compares(compare, Some(kv))),
+                [] => passes_compare(compare, None),
+                found => found.iter().all(|kv| passes_compare(compare, Some(kv))),
             }
         });
         let ops = if succeeded { &txn.then } else { &txn.otherwise };
@@ -241,7 +241,7 @@ impl Step<'_> {
 }
 
 /// Whether a key passes a comparison. A missing key counts as all zeros, and has no value.
-pub(crate) fn compares(compare: &Compare, kv: Option<&KeyValue>) -> bool {
+pub(crate) fn passes_compare(compare: &Compare, kv: Option<&KeyValue>) -> bool {
     let number = |of: fn(&KeyValue) -> i64, target: &i64| kv.map_or(0, of).cmp(target);
     let ordering = match &compare.target {
         Target::Value(value) => match kv {

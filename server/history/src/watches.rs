@@ -99,7 +99,7 @@ impl Watcher<'_> {
                 self.progress(revision)
             }
             WatchReport::Compacted { compact_revision } => {
-                let possible = self.compactions.possible(response.at);
+                let possible = self.compactions.possibly_compacted(response.at);
                 let (next, compacted) = (self.session.next, *compact_revision);
                 self.session.runs = false;
                 if compacted <= possible && next < compacted {
@@ -151,18 +151,18 @@ impl Watcher<'_> {
         match expected.filter(|expected| is_expected(expected)) {
             Some(expected) if self.session.runs => {
                 if expected.kv != event.kv || expected.kind != event.kind {
-                    return Err(self.wrong(event));
+                    return Err(self.wrong_event(event));
                 }
                 self.session.at += 1;
                 self.session.next = event.kv.mod_revision + 1;
-                self.previous(response, event)
+                self.check_previous(response, event)
             }
-            _ => Err(self.unexpected(event, expected)),
+            _ => Err(self.classify_unexpected(event, expected)),
         }
     }
 
     /// Classifies an event that is not the expected one.
-    fn unexpected(&self, event: &Event, expected: Option<&Event>) -> Violation {
+    fn classify_unexpected(&self, event: &Event, expected: Option<&Event>) -> Violation {
         let (watcher, session) = (self.id, &self.session);
         let (revision, text) = (event.kv.mod_revision, format!("{event:?}"));
         if !session.runs || revision < session.from || !self.watch.keys.contains(&event.kv.key) {
@@ -173,7 +173,7 @@ impl Watcher<'_> {
         }
         let is_same = |one: &&Event| one.kind == event.kind && one.kv == event.kv;
         let Some(place) = self.wanted.iter().position(is_same) else {
-            return self.wrong(event);
+            return self.wrong_event(event);
         };
         let Some(expected) = expected.filter(|_| place >= session.at) else {
             return Violation::WatchDuplicate {
@@ -212,20 +212,20 @@ impl Watcher<'_> {
             .any(|later| later.kind == event.kind && later.kv == event.kv)
     }
 
-    fn wrong(&self, event: &Event) -> Violation {
+    fn wrong_event(&self, event: &Event) -> Violation {
         Violation::WatchWrongEvent {
             watcher: self.id,
             event: format!("{event:?}"),
-            found: format!("{:?}", self.log.at(event.kv.mod_revision)),
+            found: format!("{:?}", self.log.events_at(event.kv.mod_revision)),
         }
     }
 
     /// The previous state must be correct. It may be missing only if it may be compacted.
-    fn previous(&self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
+    fn check_previous(&self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
         let revision = event.kv.mod_revision;
         let before = self.log.model.get(&event.kv.key, revision - 1);
         let expected = before.filter(|_| self.watch.prev_kv);
-        let compacted = self.compactions.possible(response.at) >= revision;
+        let compacted = self.compactions.possibly_compacted(response.at) >= revision;
         if event.prev.as_ref() == expected || (event.prev.is_none() && compacted) {
             return Ok(());
         }

@@ -21,7 +21,7 @@ const DERIVED: [Family; 4] = [Family::Cur, Family::Hist, Family::Count, Family::
 
 /// A summary of a store that passed the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckSummary {
     /// The keys that exist.
     pub keys: u64,
     /// The stored versions of keys, including tombstones.
@@ -44,31 +44,31 @@ impl<S: Read> View<S> {
     ///
     /// # Errors
     /// [`Error::Damaged`] with the first inconsistent row, or an engine error.
-    pub fn check(&self) -> Result<Checked, Error> {
+    pub fn check(&self) -> Result<CheckSummary, Error> {
         let (keys, leased) = self.check_keys()?;
         let (superseded, changes) = self.check_history()?;
         let (alive, tombstones, changed) = self.check_versions()?;
-        equal(
+        check_equal(
             "changes in the history since the last compaction",
             changes,
             "versions since then",
             changed,
         )?;
-        equal(
+        check_equal(
             "versions that a key has or a change superseded",
             keys + superseded,
             "versions that are there",
             alive,
         )?;
         let attached = count_rows(&self.snapshot, Family::LeaseKey)?;
-        equal(
+        check_equal(
             "keys with a lease",
             leased,
             "rows of family leasekey",
             attached,
         )?;
         self.check_bytes()?;
-        Ok(Checked {
+        Ok(CheckSummary {
             keys,
             versions: alive + tombstones,
             leased,
@@ -103,7 +103,7 @@ impl<S: Read> View<S> {
         for ((key, current), row) in found.iter().zip(self.versions(places)?) {
             let damaged = |problem: &str| {
                 let at = current.revision;
-                damage(key, at, &format!("the newest version {problem}"))
+                damage_error(key, at, &format!("the newest version {problem}"))
             };
             let row = row.ok_or_else(|| damaged("is missing"))?;
             let version = decode_kv(&row)?;
@@ -141,7 +141,7 @@ impl<S: Read> View<S> {
             match (lease.is_some(), item.is_some()) {
                 (true, false) => {
                     let problem = format!("is not attached to its lease {:x}", current.kv.lease);
-                    return Err(damage(key, current.revision, &problem));
+                    return Err(damage_error(key, current.revision, &problem));
                 }
                 (_, attached) => count += u64::from(attached),
             }
@@ -152,14 +152,14 @@ impl<S: Read> View<S> {
     /// Returns how many versions of keys were superseded and are still there, and how many changes
     /// there were since the last compaction.
     fn check_history(&self) -> Result<(u64, u64), Error> {
-        let finished = self.finished()?;
+        let finished = self.finished_compaction()?;
         let (mut count, mut changes) = (0, 0);
         each_batch(&self.snapshot, Family::Hist, |batch| {
             let mut found = Vec::with_capacity(batch.len());
             for (key, row) in batch {
                 let (key, superseding) = rows::decode_hist_key(key)?;
                 if superseding.main <= finished {
-                    return Err(damage(
+                    return Err(damage_error(
                         &key,
                         superseding,
                         "was compacted and is in the history",
@@ -190,9 +190,9 @@ impl<S: Read> View<S> {
             found.iter().zip(puts.into_iter().zip(deletes))
         {
             let row = put.or(delete);
-            let row = row.ok_or_else(|| damage(key, *superseding, "is missing"))?;
+            let row = row.ok_or_else(|| damage_error(key, *superseding, "is missing"))?;
             if decode_kv(&row)?.key != *key {
-                return Err(damage(key, *superseding, "is another key's"));
+                return Err(damage_error(key, *superseding, "is another key's"));
             }
         }
         Ok(())
@@ -202,7 +202,7 @@ impl<S: Read> View<S> {
         let created = |old: &Superseded| old.revision == Revision::NONE;
         for (key, superseding, old) in found {
             if created(old) && old.row_bytes != 0 {
-                return Err(damage(
+                return Err(damage_error(
                     key,
                     *superseding,
                     "superseded nothing that takes bytes",
@@ -213,7 +213,7 @@ impl<S: Read> View<S> {
         let old: Vec<_> = old.collect();
         let versions = self.versions(old.iter().map(|(_, _, old)| old.revision))?;
         for ((key, _, old), row) in old.iter().zip(versions) {
-            let damaged = |problem: &str| damage(key, old.revision, problem);
+            let damaged = |problem: &str| damage_error(key, old.revision, problem);
             let row = row.ok_or_else(|| damaged("was superseded and is missing"))?;
             let bytes = rows::row_bytes(old.revision.encode().len(), row.len());
             if decode_kv(&row)?.key != *key || bytes != i64::from(old.row_bytes) {
@@ -230,13 +230,13 @@ impl<S: Read> View<S> {
         let mut cursor = self
             .snapshot
             .scan(Family::Key, b"", None, Direction::Ascending)?;
-        while cursor.valid() {
+        while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             let kv = decode_kv(cursor.value())?;
             let at = row.revision;
             if at.main > self.revision() {
                 let problem = format!("is above the store's revision {}", self.revision());
-                return Err(damage(&kv.key, at, &problem));
+                return Err(damage_error(&kv.key, at, &problem));
             }
             let fits = if row.tombstone {
                 kv.mod_revision == 0 && kv.value.is_empty()
@@ -248,7 +248,7 @@ impl<S: Read> View<S> {
                 kv.mod_revision == at.main && created > 0 && created <= at.main && kv.version > 0
             };
             if !fits {
-                return Err(damage(&kv.key, at, "has revisions that cannot be"));
+                return Err(damage_error(&kv.key, at, "has revisions that cannot be"));
             }
             changed += u64::from(at.main > self.compacted);
             if row.tombstone {
@@ -268,7 +268,7 @@ impl<S: Read> View<S> {
             let mut cursor = self
                 .snapshot
                 .scan(family, b"", None, Direction::Ascending)?;
-            while cursor.valid() {
+            while cursor.is_valid() {
                 if !is_own(family, cursor.key()) {
                     bytes += rows::row_bytes(cursor.key().len(), cursor.value().len());
                 }
@@ -287,7 +287,7 @@ impl<S: Read> View<S> {
     }
 
     /// The revision of the last finished compaction; -1 if there is none.
-    fn finished(&self) -> Result<i64, Error> {
+    fn finished_compaction(&self) -> Result<i64, Error> {
         match self.snapshot.get(Family::Meta, rows::FINISHED_COMPACT)? {
             Some(row) => Ok(decode_row_key(&row)?.revision.main),
             None => Ok(-1),
@@ -362,7 +362,7 @@ fn each_batch<R: Read>(
 ) -> Result<(), Error> {
     let mut batch = Vec::with_capacity(BATCH_ROWS);
     let mut cursor = rows.scan(family, b"", None, Direction::Ascending)?;
-    while cursor.valid() {
+    while cursor.is_valid() {
         let row = Bytes::copy_from_slice(cursor.value());
         batch.push((Bytes::copy_from_slice(cursor.key()), row));
         if batch.len() == BATCH_ROWS {
@@ -377,14 +377,14 @@ fn each_batch<R: Read>(
 fn count_rows<R: Read>(rows: &R, family: Family) -> Result<u64, Error> {
     let mut count = 0;
     let mut cursor = rows.scan(family, b"", None, Direction::Ascending)?;
-    while cursor.valid() {
+    while cursor.is_valid() {
         count += 1;
         cursor.next()?;
     }
     Ok(count)
 }
 
-fn equal(what: &str, found: u64, other: &str, wanted: u64) -> Result<(), Error> {
+fn check_equal(what: &str, found: u64, other: &str, wanted: u64) -> Result<(), Error> {
     if found == wanted {
         Ok(())
     } else {
@@ -394,7 +394,7 @@ fn equal(what: &str, found: u64, other: &str, wanted: u64) -> Result<(), Error> 
     }
 }
 
-fn damage(key: &[u8], at: Revision, problem: &str) -> Error {
+fn damage_error(key: &[u8], at: Revision, problem: &str) -> Error {
     let (key, main, sub) = (key.escape_ascii(), at.main, at.sub);
     Error::Damaged(format!("key \"{key}\" at revision {main}.{sub}: {problem}"))
 }
@@ -460,7 +460,7 @@ mod tests {
                 .snapshot()
                 .scan(family, b"", None, Direction::Ascending)
                 .unwrap();
-            while cursor.valid() {
+            while cursor.is_valid() {
                 let key = Bytes::copy_from_slice(cursor.key());
                 let value = cursor.value().to_vec();
                 let mut changes = vec![None];

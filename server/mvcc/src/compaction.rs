@@ -64,7 +64,7 @@ impl Compactions {
     }
 
     /// Whether there is anything to do.
-    pub fn pending(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         !self.queue.is_empty()
     }
 }
@@ -88,14 +88,14 @@ impl<E: Engine> Store<E> {
         let mut deletion = Deletion::default();
         deletion.collect(self.engine(), &rows, from, to)?;
         let mut counters = self.view_ref().counters;
-        counters.account(-deletion.freed);
+        counters.count_row(-deletion.freed);
         self.compactions.deleted += deletion.rows;
         let mut batch = deletion.batch;
         if next.is_none() {
             let finished = Revision::start(to).encode();
             let old = self.engine().get(Family::Meta, rows::FINISHED_COMPACT)?;
             if old.is_none() {
-                counters.account(rows::row_bytes(
+                counters.count_row(rows::row_bytes(
                     rows::FINISHED_COMPACT.len(),
                     finished.len(),
                 ));
@@ -137,7 +137,7 @@ fn read_step<R: Read>(
 ) -> Result<(Vec<Row>, Option<Bytes>), Error> {
     let mut found = Vec::new();
     let mut cursor = rows.scan(Family::Key, lower, Some(upper), Direction::Ascending)?;
-    while cursor.valid() {
+    while cursor.is_valid() {
         if found.len() == STEP_ROWS {
             return Ok((found, Some(Bytes::copy_from_slice(cursor.key()))));
         }
@@ -174,7 +174,7 @@ impl Deletion {
         for (key, superseded) in hist.iter().zip(engine.multi_get(Family::Hist, &keys)?) {
             // If the row is missing, a step before a crash has already done this.
             if let Some(superseded) = superseded {
-                self.superseded(rows::decode_superseded(&superseded)?);
+                self.delete_superseded(rows::decode_superseded(&superseded)?);
                 self.batch.delete(Family::Hist, key.clone());
             }
         }
@@ -194,7 +194,7 @@ impl Deletion {
         Ok(())
     }
 
-    fn superseded(&mut self, superseded: Superseded) {
+    fn delete_superseded(&mut self, superseded: Superseded) {
         if superseded.revision != Revision::NONE {
             self.freed += i64::from(superseded.row_bytes);
             self.rows += 1;
@@ -224,7 +224,7 @@ impl<S: Read> CompactionHash<S> {
         let keeps_any = self.keeps_any()?;
         let mut hasher = Hasher::new(self.previous, self.revision);
         let mut cursor = rows.scan(Family::Key, b"", Some(&upper), Direction::Ascending)?;
-        while cursor.valid() {
+        while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             let old = row.revision.main <= self.previous;
             if !(old && keeps_any && gone.contains(&row.revision)) {
@@ -252,7 +252,7 @@ impl<S: Read> CompactionHash<S> {
         let upper = Revision::start(self.revision + 1).encode();
         let rows = &self.view.snapshot;
         let mut cursor = rows.scan(Family::Key, &lower, Some(&upper), Direction::Ascending)?;
-        while cursor.valid() {
+        while cursor.is_valid() {
             if decode_row_key(cursor.key())?.tombstone {
                 return Ok(true);
             }
@@ -270,7 +270,7 @@ pub(crate) fn superseded_until<R: Read>(
 ) -> Result<FxHashSet<Revision>, Error> {
     let mut found = FxHashSet::default();
     let mut cursor = rows.scan(Family::Hist, b"", None, Direction::Ascending)?;
-    while cursor.valid() {
+    while cursor.is_valid() {
         let (_, superseding) = rows::decode_hist_key(cursor.key())?;
         let superseded = rows::decode_superseded(cursor.value())?.revision;
         if superseding.main <= until

@@ -121,7 +121,7 @@ fn rows<R: Read>(
 ) -> Vec<(Bytes, Bytes)> {
     let mut cursor = read.scan(family, lower, upper, direction).unwrap();
     let mut rows = Vec::new();
-    while cursor.valid() {
+    while cursor.is_valid() {
         rows.push((
             Bytes::copy_from_slice(cursor.key()),
             Bytes::copy_from_slice(cursor.value()),

@@ -42,7 +42,7 @@ pub(crate) struct Counts {
 
 /// The place of a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct BucketPosition {
     chunk: usize,
     bucket: usize,
 }
@@ -52,7 +52,7 @@ impl Counts {
     pub fn load<R: Read>(rows: &R) -> Result<Self, Error> {
         let mut buckets = Vec::new();
         let mut cursor = rows.scan(Family::Count, b"", None, Direction::Ascending)?;
-        while cursor.valid() {
+        while cursor.is_valid() {
             let count: [u8; 4] = cursor.value().try_into().map_err(|_| {
                 Error::Damaged(format!("a row of family count: {:02x?}", cursor.value()))
             })?;
@@ -90,11 +90,11 @@ impl Counts {
         if upper.is_some_and(|upper| upper <= lower) {
             return Ok(0);
         }
-        let first = self.place(lower);
+        let first = self.find_bucket(lower);
         let Some(upper) = upper else {
             return Ok(self.total() - self.rank(rows, first, lower)?);
         };
-        let last = self.place(upper);
+        let last = self.find_bucket(upper);
         if first == last {
             return scan_count(rows, lower, upper);
         }
@@ -106,64 +106,64 @@ impl Counts {
         let end = match upper {
             Some(upper) if upper <= lower => return 0,
             Some(upper) => {
-                let last = self.place(upper);
-                self.before(last) + u64::from(self.bucket(last).1)
+                let last = self.find_bucket(upper);
+                self.count_before(last) + u64::from(self.bucket(last).1)
             }
             None => self.total(),
         };
-        end - self.before(self.place(lower))
+        end - self.count_before(self.find_bucket(lower))
     }
 
     /// The live keys before `key`, whose bucket is at `place`.
-    fn rank<R: Read>(&self, rows: &R, place: Place, key: &[u8]) -> Result<u64, Error> {
+    fn rank<R: Read>(&self, rows: &R, place: BucketPosition, key: &[u8]) -> Result<u64, Error> {
         let first = &self.bucket(place).0;
-        Ok(self.before(place) + scan_count(rows, first, key)?)
+        Ok(self.count_before(place) + scan_count(rows, first, key)?)
     }
 
     /// The live keys before the bucket at `place`.
-    fn before(&self, place: Place) -> u64 {
+    fn count_before(&self, place: BucketPosition) -> u64 {
         let chunks = self.chunks[..place.chunk].iter().map(|chunk| chunk.keys);
         let buckets = self.chunks[place.chunk].buckets[..place.bucket].iter();
         chunks.sum::<u64>() + buckets.map(|(_, keys)| u64::from(*keys)).sum::<u64>()
     }
 
-    fn place(&self, key: &[u8]) -> Place {
+    fn find_bucket(&self, key: &[u8]) -> BucketPosition {
         let after = |chunk: &Arc<Chunk>| chunk.buckets.first().is_some_and(|(at, _)| at <= key);
         let chunk = self.chunks.partition_point(after).saturating_sub(1);
         let buckets = &self.chunks[chunk].buckets;
         let bucket = buckets.partition_point(|(first, _)| first <= key);
-        Place {
+        BucketPosition {
             chunk,
             bucket: bucket.saturating_sub(1),
         }
     }
 
     /// The place of the next bucket; `None` at the end.
-    fn next(&self, place: Place) -> Option<Place> {
+    fn next(&self, place: BucketPosition) -> Option<BucketPosition> {
         if place.bucket + 1 < self.chunks[place.chunk].buckets.len() {
-            return Some(Place {
+            return Some(BucketPosition {
                 bucket: place.bucket + 1,
                 ..place
             });
         }
-        (place.chunk + 1 < self.chunks.len()).then_some(Place {
+        (place.chunk + 1 < self.chunks.len()).then_some(BucketPosition {
             chunk: place.chunk + 1,
             bucket: 0,
         })
     }
 
-    fn bucket(&self, place: Place) -> &Bucket {
+    fn bucket(&self, place: BucketPosition) -> &Bucket {
         &self.chunks[place.chunk].buckets[place.bucket]
     }
 
     /// Accounts for a created key. The overlay must already have its row in `cur`.
-    pub fn created<R: Read>(
+    pub fn count_created<R: Read>(
         &mut self,
         base: &R,
         overlay: &mut Overlay,
         key: &[u8],
     ) -> Result<(), Error> {
-        let place = self.place(key);
+        let place = self.find_bucket(key);
         let keys = self.bucket(place).1 + 1;
         if keys <= BUCKET_KEYS {
             self.set(place, keys, overlay);
@@ -173,15 +173,15 @@ impl Counts {
         let end = self.next(place).map(|next| self.bucket(next).0.clone());
         let half = keys / 2;
         let rows = Overlaid { base, overlay };
-        let middle = nth(&rows, &first, end.as_deref(), half)?;
+        let middle = nth_key(&rows, &first, end.as_deref(), half)?;
         self.set(place, half, overlay);
         self.insert(place, (middle, keys - half), overlay);
         Ok(())
     }
 
     /// Accounts for a deleted key.
-    pub fn deleted(&mut self, overlay: &mut Overlay, key: &[u8]) -> Result<(), Error> {
-        let place = self.place(key);
+    pub fn count_deleted(&mut self, overlay: &mut Overlay, key: &[u8]) -> Result<(), Error> {
+        let place = self.find_bucket(key);
         let keys = self.bucket(place).1.checked_sub(1).ok_or_else(|| {
             Error::Damaged("a bucket of family count holds fewer keys than there are".to_owned())
         })?;
@@ -203,7 +203,7 @@ impl Counts {
         Arc::make_mut(&mut Arc::make_mut(&mut self.chunks)[at])
     }
 
-    fn set(&mut self, place: Place, keys: u32, overlay: &mut Overlay) {
+    fn set(&mut self, place: BucketPosition, keys: u32, overlay: &mut Overlay) {
         let chunk = self.chunk_mut(place.chunk);
         let bucket = &mut chunk.buckets[place.bucket];
         chunk.keys = chunk.keys - u64::from(bucket.1) + u64::from(keys);
@@ -212,7 +212,7 @@ impl Counts {
         overlay.put(Family::Count, first, encode(keys));
     }
 
-    fn insert(&mut self, behind: Place, bucket: Bucket, overlay: &mut Overlay) {
+    fn insert(&mut self, behind: BucketPosition, bucket: Bucket, overlay: &mut Overlay) {
         overlay.put(Family::Count, bucket.0.clone(), encode(bucket.1));
         let chunk = self.chunk_mut(behind.chunk);
         chunk.keys += u64::from(bucket.1);
@@ -224,7 +224,7 @@ impl Counts {
         }
     }
 
-    fn remove(&mut self, place: Place, overlay: &mut Overlay) {
+    fn remove(&mut self, place: BucketPosition, overlay: &mut Overlay) {
         let chunk = self.chunk_mut(place.chunk);
         let (first, keys) = chunk.buckets.remove(place.bucket);
         chunk.keys -= u64::from(keys);
@@ -254,7 +254,7 @@ fn scan_count<R: Read>(rows: &R, lower: &[u8], upper: &[u8]) -> Result<u64, Erro
     }
     let mut keys = 0;
     let mut cursor = rows.scan(Family::Cur, lower, Some(upper), Direction::Ascending)?;
-    while cursor.valid() {
+    while cursor.is_valid() {
         keys += 1;
         cursor.next()?;
     }
@@ -262,12 +262,12 @@ fn scan_count<R: Read>(rows: &R, lower: &[u8], upper: &[u8]) -> Result<u64, Erro
 }
 
 /// The key that has `n` keys before it in the range.
-fn nth<R: Read>(rows: &R, lower: &[u8], upper: Option<&[u8]>, n: u32) -> Result<Bytes, Error> {
+fn nth_key<R: Read>(rows: &R, lower: &[u8], upper: Option<&[u8]>, n: u32) -> Result<Bytes, Error> {
     let mut cursor = rows.scan(Family::Cur, lower, upper, Direction::Ascending)?;
     for _ in 0..n {
         cursor.next()?;
     }
-    if !cursor.valid() {
+    if !cursor.is_valid() {
         let what = "a bucket of family count says more keys than there are";
         return Err(Error::Damaged(what.to_owned()));
     }
@@ -302,11 +302,11 @@ mod tests {
                 if rng.random_bool(grow) {
                     if set.insert(key.clone()) {
                         overlay.put(Family::Cur, key.clone().into(), Bytes::new());
-                        counts.created(&engine, &mut overlay, &key).unwrap();
+                        counts.count_created(&engine, &mut overlay, &key).unwrap();
                     }
                 } else if set.remove(&key) {
                     overlay.delete(Family::Cur, key.clone().into());
-                    counts.deleted(&mut overlay, &key).unwrap();
+                    counts.count_deleted(&mut overlay, &key).unwrap();
                 }
             }
             engine.write(&overlay.into_batch()).unwrap();

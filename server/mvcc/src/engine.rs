@@ -157,7 +157,7 @@ pub trait Read {
 /// A position in a scan.
 pub trait Cursor {
     /// Whether the cursor is on a row. If not, the scan is over.
-    fn valid(&self) -> bool;
+    fn is_valid(&self) -> bool;
     /// The key of the current row. Empty if there is none.
     fn key(&self) -> &[u8];
     /// The value of the current row. Empty if there is none.

@@ -95,7 +95,7 @@ impl<S: Read> View<S> {
         let mut cursor =
             self.snapshot
                 .scan(Family::Key, b"", Some(&upper), Direction::Ascending)?;
-        while cursor.valid() {
+        while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             let old = row.revision.main <= compacted;
             if !(old && (row.tombstone || gone.contains(&row.revision))) {

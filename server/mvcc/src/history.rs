@@ -29,7 +29,7 @@ impl<S: Read> View<S> {
             .scan(Family::Key, &lower, None, Direction::Ascending)?;
         let mut found: Vec<RevisionEvents> = Vec::new();
         let mut bytes = 0;
-        while cursor.valid() {
+        while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             let revision = row.revision.main;
             let begins = found.last().is_none_or(|last| last.revision != revision);

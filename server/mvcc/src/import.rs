@@ -98,12 +98,12 @@ impl<'a, E: Engine> Import<'a, E> {
     }
 
     fn meta_row(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
-        self.rises(Family::Meta, &key)?;
+        self.check_ascending(Family::Meta, &key)?;
         let compaction = [rows::SCHEDULED_COMPACT, rows::FINISHED_COMPACT].contains(&&key[..]);
         if compaction {
             let revision = RowKey::decode(&value).filter(|row| row.revision.main >= 0);
             let revision = revision
-                .ok_or_else(|| bad(Family::Meta, &key, "its value is no revision"))?
+                .ok_or_else(|| foreign_row_error(Family::Meta, &key, "its value is no revision"))?
                 .revision;
             self.compacted = self.compacted.max(revision.main);
             if key == rows::FINISHED_COMPACT {
@@ -112,9 +112,9 @@ impl<'a, E: Engine> Import<'a, E> {
         }
         if is_own(Family::Meta, &key) {
             let reason = "etcd has no such row; export writes none of Cairn's own";
-            return Err(bad(Family::Meta, &key, reason));
+            return Err(foreign_row_error(Family::Meta, &key, reason));
         }
-        self.account(&key, &value);
+        self.count_row(&key, &value);
         self.meta.push((key, value));
         Ok(())
     }
@@ -125,11 +125,15 @@ impl<'a, E: Engine> Import<'a, E> {
     /// # Errors
     /// A row out of order, or an engine error.
     pub fn row(&mut self, family: Family, key: Bytes, value: Bytes) -> Result<(), Error> {
-        self.rises(family, &key)?;
+        self.check_ascending(family, &key)?;
         if family == Family::Lease && self.last_revision.is_some() {
-            return Err(bad(family, &key, "leases must come before keys"));
+            return Err(foreign_row_error(
+                family,
+                &key,
+                "leases must come before keys",
+            ));
         }
-        self.account(&key, &value);
+        self.count_row(&key, &value);
         self.bytes += key.len() + value.len();
         self.small.put(family, key, value);
         if self.small.ops.len() >= self.batch_rows || self.bytes >= BATCH_BYTES {
@@ -138,20 +142,20 @@ impl<'a, E: Engine> Import<'a, E> {
         Ok(())
     }
 
-    fn rises(&mut self, family: Family, key: &Bytes) -> Result<(), Error> {
+    fn check_ascending(&mut self, family: Family, key: &Bytes) -> Result<(), Error> {
         if let Some((of, last)) = &self.last
             && *of == family
             && last >= key
         {
-            return Err(bad(family, key, "it is out of order"));
+            return Err(foreign_row_error(family, key, "it is out of order"));
         }
         self.last = Some((family, key.clone()));
         Ok(())
     }
 
-    fn account(&mut self, key: &Bytes, value: &Bytes) {
+    fn count_row(&mut self, key: &Bytes, value: &Bytes) {
         self.counters
-            .account(rows::row_bytes(key.len(), value.len()));
+            .count_row(rows::row_bytes(key.len(), value.len()));
     }
 
     /// Takes a row of family `key`, in the order of revisions.
@@ -164,7 +168,7 @@ impl<'a, E: Engine> Import<'a, E> {
             // Keys look for their leases in the engine.
             self.write()?;
         }
-        self.account(&row, &value);
+        self.count_row(&row, &value);
         self.counters.revision = self.counters.revision.max(at.revision.main);
         self.bytes += row.len() + value.len();
         self.versions.push(Version { at, row, value, kv });
@@ -206,10 +210,10 @@ impl<'a, E: Engine> Import<'a, E> {
         if versions.is_empty() {
             return Ok(());
         }
-        let mut derived = Derived {
+        let mut derived = DerivedRows {
             newest: newest(self.engine, &versions)?,
-            leases: leases(self.engine, &versions)?,
-            ..Derived::default()
+            leases: existing_leases(self.engine, &versions)?,
+            ..DerivedRows::default()
         };
         for version in &versions {
             self.derive(&mut derived, version)?;
@@ -224,7 +228,7 @@ impl<'a, E: Engine> Import<'a, E> {
         Ok(())
     }
 
-    fn derive(&self, derived: &mut Derived, version: &Version) -> Result<(), Error> {
+    fn derive(&self, derived: &mut DerivedRows, version: &Version) -> Result<(), Error> {
         let Version { at, row, value, kv } = version;
         let before = derived.newest.get(&kv.key).cloned().flatten();
         self.check(version, before.as_ref())?;
@@ -233,9 +237,9 @@ impl<'a, E: Engine> Import<'a, E> {
             let superseded = match &before {
                 Some(before) => Superseded {
                     revision: before.revision,
-                    row_bytes: u32::try_from(rows::row_bytes(row.len(), before.length))
-                        .map_err(|_| bad(Family::Key, row, "its predecessor is beyond 4 GiB"))?
-                        - u32::from(at.tombstone),
+                    row_bytes: u32::try_from(rows::row_bytes(row.len(), before.length)).map_err(
+                        |_| foreign_row_error(Family::Key, row, "its predecessor is beyond 4 GiB"),
+                    )? - u32::from(at.tombstone),
                 },
                 None => Superseded {
                     revision: Revision::NONE,
@@ -269,7 +273,7 @@ impl<'a, E: Engine> Import<'a, E> {
     fn check(&self, version: &Version, before: Option<&Newest>) -> Result<(), Error> {
         let Version { at, row, kv, .. } = version;
         let main = at.revision.main;
-        let wrong = |reason: &str| Err(bad(Family::Key, row, reason));
+        let wrong = |reason: &str| Err(foreign_row_error(Family::Key, row, reason));
         if main <= self.finished {
             return match (at.tombstone, before) {
                 (true, _) if main < self.finished => {
@@ -307,7 +311,7 @@ impl<'a, E: Engine> Import<'a, E> {
         // The first bucket begins at the empty key.
         let mut first = Bytes::new();
         let mut keys = 0;
-        while cur.valid() {
+        while cur.is_valid() {
             if keys == IMPORTED_KEYS {
                 batch.put(Family::Count, first, counts::encode(keys));
                 first = Bytes::copy_from_slice(cur.key());
@@ -326,7 +330,7 @@ impl<'a, E: Engine> Import<'a, E> {
 
 /// The rows of other families that are derived from a batch of family `key`.
 #[derive(Default)]
-struct Derived {
+struct DerivedRows {
     /// The newest version of each key of the batch; `None` of one that is not there.
     newest: FxHashMap<Bytes, Option<Newest>>,
     /// Those of the batch's leases that exist.
@@ -336,7 +340,7 @@ struct Derived {
     attached: FxHashMap<Bytes, bool>,
 }
 
-impl Derived {
+impl DerivedRows {
     /// As in etcd, a key is not attached to a lease that does not exist.
     fn attach(&mut self, lease: i64, key: &[u8], attached: bool) {
         if lease != 0 && (!attached || self.leases.contains(&lease)) {
@@ -411,7 +415,7 @@ fn newest<R: Read>(
 }
 
 /// Those leases of a batch that exist.
-fn leases<R: Read>(rows: &R, versions: &[Version]) -> Result<FxHashSet<i64>, Error> {
+fn existing_leases<R: Read>(rows: &R, versions: &[Version]) -> Result<FxHashSet<i64>, Error> {
     let leases: FxHashSet<i64> = versions.iter().map(|version| version.kv.lease).collect();
     let leases: Vec<i64> = leases.into_iter().filter(|lease| *lease != 0).collect();
     let keys: Vec<Bytes> = leases.iter().map(|lease| rows::lease_key(*lease)).collect();
@@ -437,7 +441,7 @@ pub fn read_version(
     value: &Bytes,
     last: Option<Revision>,
 ) -> Result<(RowKey, KeyValue), Error> {
-    let wrong = |reason: &str| Err(bad(Family::Key, row, reason));
+    let wrong = |reason: &str| Err(foreign_row_error(Family::Key, row, reason));
     let Some(at) = RowKey::decode(row) else {
         return wrong("it is no revision");
     };
@@ -462,7 +466,7 @@ fn decode(value: &Bytes) -> Result<KeyValue, prost::DecodeError> {
     prost::Message::decode(value.clone())
 }
 
-fn bad(family: Family, key: &[u8], reason: &str) -> Error {
+fn foreign_row_error(family: Family, key: &[u8], reason: &str) -> Error {
     Error::Foreign {
         bucket: family.name(),
         key: Bytes::copy_from_slice(key),

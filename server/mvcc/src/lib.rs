@@ -34,7 +34,7 @@ mod tests;
 mod txn;
 mod write;
 
-pub use check::Checked;
+pub use check::CheckSummary;
 pub use compaction::{CompactionHash, CompactionProgress};
 pub use engine::{Cursor, Direction, Engine, EngineError, Family, Fault, Op, Read, WriteBatch};
 pub use error::Error;

@@ -100,7 +100,7 @@ impl<'a> MemCursor<'a> {
 }
 
 impl Cursor for MemCursor<'_> {
-    fn valid(&self) -> bool {
+    fn is_valid(&self) -> bool {
         self.at.is_some()
     }
 
@@ -148,7 +148,7 @@ impl MemEngine {
     ///
     /// # Errors
     /// None.
-    pub fn rewrite(&self, family: Family) -> Result<(), EngineError> {
+    pub fn rewrite_family(&self, family: Family) -> Result<(), EngineError> {
         self.flush_all(true)?;
         let mut state = self.state.write();
         let rows = Rows::clone(state.durable.rows(family));
@@ -236,7 +236,7 @@ impl Engine for MemEngine {
     fn defragment(&self) -> Result<(), EngineError> {
         Family::ALL
             .into_iter()
-            .try_for_each(|family| self.rewrite(family))
+            .try_for_each(|family| self.rewrite_family(family))
     }
 }
 

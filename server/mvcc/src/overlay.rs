@@ -84,7 +84,7 @@ impl<R: Read> Read for Overlaid<'_, R> {
             direction,
             at: At::End,
         };
-        merged.settle()?;
+        merged.find_next()?;
         Ok(Box::new(merged))
     }
 }
@@ -108,13 +108,17 @@ struct Merged<'a> {
 
 impl Merged<'_> {
     /// Finds the side that comes next, past deleted rows.
-    fn settle(&mut self) -> Result<(), EngineError> {
+    fn find_next(&mut self) -> Result<(), EngineError> {
         loop {
             let Some((key, change)) = self.change else {
-                self.at = if self.base.valid() { At::Base } else { At::End };
+                self.at = if self.base.is_valid() {
+                    At::Base
+                } else {
+                    At::End
+                };
                 return Ok(());
             };
-            if self.base.valid() {
+            if self.base.is_valid() {
                 let base_first = match self.direction {
                     Direction::Ascending => self.base.key() < &key[..],
                     Direction::Descending => self.base.key() > &key[..],
@@ -137,7 +141,7 @@ impl Merged<'_> {
 }
 
 impl Cursor for Merged<'_> {
-    fn valid(&self) -> bool {
+    fn is_valid(&self) -> bool {
         !matches!(self.at, At::End)
     }
 
@@ -163,7 +167,7 @@ impl Cursor for Merged<'_> {
             At::Change => self.change = self.changes.next(),
             At::End => return Ok(()),
         }
-        self.settle()
+        self.find_next()
     }
 }
 
@@ -198,7 +202,7 @@ mod tests {
                 let mut cursor = read
                     .scan(Family::Cur, lower.as_bytes(), upper, direction)
                     .unwrap();
-                while cursor.valid() {
+                while cursor.is_valid() {
                     found.push(format!(
                         "{}={}",
                         String::from_utf8_lossy(cursor.key()),

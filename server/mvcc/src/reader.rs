@@ -61,7 +61,7 @@ impl<'a> Keys<'a> {
         }
     }
 
-    pub fn contain(&self, key: &[u8]) -> bool {
+    pub fn contains(&self, key: &[u8]) -> bool {
         if self.single {
             return key == self.lower;
         }
@@ -71,7 +71,7 @@ impl<'a> Keys<'a> {
 
 /// What a scan returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Want {
+pub(crate) enum ScanOutput {
     /// Whole KeyValues.
     Values,
     /// Key, revisions and version, and what `cur` has of the rest.
@@ -101,7 +101,7 @@ impl Allowance {
     }
 
     /// Accounts for rows that were fetched in one call.
-    fn fetched(&self, rows: &[Option<Bytes>]) -> Result<(), Error> {
+    fn spend_on_rows(&self, rows: &[Option<Bytes>]) -> Result<(), Error> {
         let bytes = rows.iter().flatten().map(Bytes::len).sum();
         let count = self.fetch_rows.get();
         self.fetch_rows.set(if bytes < FETCH_BYTES / 2 {
@@ -140,7 +140,7 @@ impl<R: Read> Reader<'_, R> {
     }
 
     /// The encoded KeyValue of a version.
-    pub fn encoded(&self, current: &Current) -> Result<Bytes, Error> {
+    pub fn encoded_key_value(&self, current: &Current) -> Result<Bytes, Error> {
         match &current.encoded {
             Some(encoded) => Ok(encoded.clone()),
             None => self.version(current.revision),
@@ -150,12 +150,12 @@ impl<R: Read> Reader<'_, R> {
     /// A row of family `key` that must be there.
     pub fn version(&self, revision: Revision) -> Result<Bytes, Error> {
         let row = self.rows.get(Family::Key, &revision.encode())?;
-        row.ok_or_else(|| missing(revision))
+        row.ok_or_else(|| missing_row_error(revision))
     }
 
     /// Answers a range.
     pub fn range(&self, r: &RangeRequest) -> Result<RangeResponse, Error> {
-        let at = self.readable(r.revision)?;
+        let at = self.resolve_revision(r.revision)?;
         let keys = Keys::new(&r.key, &r.range_end);
         let mut response = RangeResponse {
             header: self.header(),
@@ -166,9 +166,9 @@ impl<R: Read> Reader<'_, R> {
             return Ok(response);
         }
         let want = if r.keys_only && r.sort_target() != SortTarget::Value {
-            Want::Index
+            ScanOutput::Index
         } else {
-            Want::Values
+            ScanOutput::Values
         };
         let read = read_limit(r);
         let mut kvs = self.collect(keys, at, read, want)?;
@@ -200,12 +200,12 @@ impl<R: Read> Reader<'_, R> {
         if r.count_only || r.keys_only || is_filtered(r) || !by_key {
             return Ok(self.range(r)?.into());
         }
-        let at = self.readable(r.revision)?;
+        let at = self.resolve_revision(r.revision)?;
         let keys = Keys::new(&r.key, &r.range_end);
         let limit = limit(r);
         let mut found = Encoded::new(self, limit);
         let more = self.walk(keys, at, limit, &mut found)?;
-        let kvs = found.done()?;
+        let kvs = found.finish()?;
         Ok(framed::RangeResponse {
             header: self.header(),
             count: if more {
@@ -226,7 +226,7 @@ impl<R: Read> Reader<'_, R> {
     }
 
     /// The revision that a request means.
-    fn readable(&self, revision: i64) -> Result<i64, Error> {
+    fn resolve_revision(&self, revision: i64) -> Result<i64, Error> {
         if revision > self.revision {
             return Err(Error::FutureRevision);
         }
@@ -247,7 +247,7 @@ impl<R: Read> Reader<'_, R> {
         keys: Keys<'_>,
         at: i64,
         limit: Option<usize>,
-        want: Want,
+        want: ScanOutput,
     ) -> Result<Vec<KeyValue>, Error> {
         let mut found = Decoded::new(want);
         self.walk(keys, at, limit, &mut found)?;
@@ -282,10 +282,10 @@ impl<R: Read> Reader<'_, R> {
             let hist = self
                 .rows
                 .scan(Family::Hist, &behind, Some(&end), Direction::Ascending)?;
-            if hist.valid() {
+            if hist.is_valid() {
                 let superseded = rows::decode_superseded(hist.value())?.revision;
                 if superseded != Revision::NONE {
-                    sink.superseded(superseded)?;
+                    sink.add_superseded(superseded)?;
                 }
                 return Ok(());
             }
@@ -306,11 +306,11 @@ impl<R: Read> Reader<'_, R> {
             .rows
             .scan(Family::Cur, keys.lower, keys.upper, Direction::Ascending)?;
         let mut found = 0;
-        while cur.valid() {
+        while cur.is_valid() {
             if found == limit {
                 return Ok(true);
             }
-            self.show(&*cur, sink)?;
+            self.emit_current(&*cur, sink)?;
             found += 1;
             cur.next()?;
         }
@@ -330,7 +330,7 @@ impl<R: Read> Reader<'_, R> {
         let mut hist = Changes::open(self.rows, keys, at)?;
         let mut found = 0;
         loop {
-            let superseded = match (hist.change(), cur.valid()) {
+            let superseded = match (hist.change(), cur.is_valid()) {
                 (None, false) => return Ok(false),
                 (Some((key, superseded)), valid) if !valid || &key[..] <= cur.key() => {
                     if valid && key[..] == *cur.key() {
@@ -350,9 +350,9 @@ impl<R: Read> Reader<'_, R> {
             }
             found += 1;
             match superseded {
-                Some(revision) => sink.superseded(revision)?,
+                Some(revision) => sink.add_superseded(revision)?,
                 None => {
-                    self.show(&*cur, sink)?;
+                    self.emit_current(&*cur, sink)?;
                     cur.next()?;
                 }
             }
@@ -360,7 +360,7 @@ impl<R: Read> Reader<'_, R> {
     }
 
     /// Passes the cursor's current row of `cur` to a sink.
-    fn show(&self, cur: &dyn Cursor, sink: &mut impl Sink) -> Result<(), Error> {
+    fn emit_current(&self, cur: &dyn Cursor, sink: &mut impl Sink) -> Result<(), Error> {
         let row = cur.value();
         self.allowance.spend(row.len())?;
         sink.current(Row::Lent(row))
@@ -369,7 +369,7 @@ impl<R: Read> Reader<'_, R> {
     /// How many keys of the range there are at a readable revision.
     pub fn count(&self, keys: Keys<'_>, at: i64) -> Result<u64, Error> {
         if keys.single {
-            return Ok(self.collect(keys, at, None, Want::Index)?.len() as u64);
+            return Ok(self.collect(keys, at, None, ScanOutput::Index)?.len() as u64);
         }
         let now = self.counts.count(self.rows, keys.lower, keys.upper)?;
         if at >= self.revision {
@@ -378,7 +378,7 @@ impl<R: Read> Reader<'_, R> {
         let growth = if self.revision - at <= RECENT_REVISIONS {
             self.recent_growth(keys, at)?
         } else {
-            self.growth(keys, at)?
+            self.growth_from_history(keys, at)?
         };
         u64::try_from(now as i64 - growth)
             .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
@@ -391,10 +391,10 @@ impl<R: Read> Reader<'_, R> {
         let mut rows = self
             .rows
             .scan(Family::Key, &behind, None, Direction::Ascending)?;
-        while rows.valid() {
+        while rows.is_valid() {
             let row = decode_row_key(rows.key())?;
             let kv = decode_kv(rows.value())?;
-            if keys.contain(&kv.key) {
+            if keys.contains(&kv.key) {
                 growth += match (row.tombstone, kv.version) {
                     (true, _) => -1,
                     (false, 1) => 1,
@@ -407,7 +407,7 @@ impl<R: Read> Reader<'_, R> {
     }
 
     /// The same from the history of the range.
-    fn growth(&self, keys: Keys<'_>, at: i64) -> Result<i64, Error> {
+    fn growth_from_history(&self, keys: Keys<'_>, at: i64) -> Result<i64, Error> {
         let mut growth = 0;
         let mut hist = Changes::open(self.rows, keys, at)?;
         while let Some((key, superseded)) = hist.change() {
@@ -444,9 +444,9 @@ impl<R: Read> Reader<'_, R> {
             let keys: Vec<Bytes> = now.iter().map(|revision| revision.encode()).collect();
             let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
             let rows = self.rows.multi_get(Family::Key, &keys)?;
-            self.allowance.fetched(&rows)?;
+            self.allowance.spend_on_rows(&rows)?;
             for (revision, row) in now.iter().zip(rows) {
-                versions.push(row.ok_or_else(|| missing(*revision))?);
+                versions.push(row.ok_or_else(|| missing_row_error(*revision))?);
             }
         }
         Ok(versions)
@@ -464,19 +464,19 @@ trait Sink {
     /// The newest version of a key.
     fn current(&mut self, row: Row<'_>) -> Result<(), Error>;
     /// An older one, by its place in family `key`.
-    fn superseded(&mut self, revision: Revision) -> Result<(), Error>;
+    fn add_superseded(&mut self, revision: Revision) -> Result<(), Error>;
 }
 
 /// Collects decoded versions.
 struct Decoded {
-    want: Want,
+    want: ScanOutput,
     kvs: Vec<KeyValue>,
     /// Places in `kvs` whose version is still to be read from family `key`.
     absent: Vec<(usize, Revision)>,
 }
 
 impl Decoded {
-    fn new(want: Want) -> Self {
+    fn new(want: ScanOutput) -> Self {
         Self {
             want,
             kvs: Vec::new(),
@@ -491,14 +491,14 @@ impl Sink for Decoded {
             Row::Owned(row) => row,
             Row::Lent(row) => Bytes::copy_from_slice(row),
         })?;
-        if current.encoded.is_none() && self.want == Want::Values {
+        if current.encoded.is_none() && self.want == ScanOutput::Values {
             self.absent.push((self.kvs.len(), current.revision));
         }
         self.kvs.push(current.kv);
         Ok(())
     }
 
-    fn superseded(&mut self, revision: Revision) -> Result<(), Error> {
+    fn add_superseded(&mut self, revision: Revision) -> Result<(), Error> {
         self.absent.push((self.kvs.len(), revision));
         self.kvs.push(KeyValue::default());
         Ok(())
@@ -511,11 +511,11 @@ struct Encoded<'a, R> {
     limit: Option<usize>,
     gather: framed::GatherKeyValues,
     /// Versions that wait for a read from family `key`: the first needs one, and the others keep their order after it.
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingVersion>,
 }
 
 /// A version that cannot be added to the response yet.
-enum Waiting {
+enum PendingVersion {
     /// Its KeyValue.
     Here(Bytes),
     /// Its place in family `key`.
@@ -532,7 +532,7 @@ impl<'a, R: Read> Encoded<'a, R> {
         }
     }
 
-    fn wait(&mut self, version: Waiting) -> Result<(), Error> {
+    fn wait(&mut self, version: PendingVersion) -> Result<(), Error> {
         self.waiting.push(version);
         if self.waiting.len() >= FETCH_ROWS {
             self.fetch()?;
@@ -543,14 +543,14 @@ impl<'a, R: Read> Encoded<'a, R> {
     /// Reads the absent versions, and adds all waiting ones to the response.
     fn fetch(&mut self) -> Result<(), Error> {
         let absent = self.waiting.iter().filter_map(|version| match version {
-            Waiting::Here(_) => None,
-            Waiting::Absent(revision) => Some(*revision),
+            PendingVersion::Here(_) => None,
+            PendingVersion::Absent(revision) => Some(*revision),
         });
         let mut fetched = self.reader.versions(absent)?.into_iter();
         for version in std::mem::take(&mut self.waiting) {
             let encoded = match version {
-                Waiting::Here(encoded) => Some(encoded),
-                Waiting::Absent(_) => fetched.next(),
+                PendingVersion::Here(encoded) => Some(encoded),
+                PendingVersion::Absent(_) => fetched.next(),
             };
             if let Some(encoded) = encoded {
                 self.take(&encoded);
@@ -571,9 +571,9 @@ impl<'a, R: Read> Encoded<'a, R> {
         }
     }
 
-    fn done(mut self) -> Result<framed::KeyValues, Error> {
+    fn finish(mut self) -> Result<framed::KeyValues, Error> {
         self.fetch()?;
-        Ok(self.gather.done())
+        Ok(self.gather.finish())
     }
 }
 
@@ -588,13 +588,13 @@ impl<R: Read> Sink for Encoded<'_, R> {
                 self.take(encoded);
                 Ok(())
             }
-            (_, Some(encoded)) => self.wait(Waiting::Here(Bytes::copy_from_slice(encoded))),
-            (revision, None) => self.wait(Waiting::Absent(revision)),
+            (_, Some(encoded)) => self.wait(PendingVersion::Here(Bytes::copy_from_slice(encoded))),
+            (revision, None) => self.wait(PendingVersion::Absent(revision)),
         }
     }
 
-    fn superseded(&mut self, revision: Revision) -> Result<(), Error> {
-        self.wait(Waiting::Absent(revision))
+    fn add_superseded(&mut self, revision: Revision) -> Result<(), Error> {
+        self.wait(PendingVersion::Absent(revision))
     }
 }
 
@@ -625,7 +625,7 @@ impl<'a> Changes<'a> {
     /// To the next changed key.
     fn advance(&mut self) -> Result<(), Error> {
         let passed = self.change.take();
-        while self.cursor.valid() {
+        while self.cursor.is_valid() {
             let (key, superseding) = rows::decode_hist_key(self.cursor.key())?;
             let same = passed.as_ref().is_some_and(|(passed, _)| *passed == key);
             if !same && superseding.main > self.at {
@@ -692,7 +692,7 @@ fn sort(r: &RangeRequest, kvs: &mut [KeyValue]) {
     }
 }
 
-fn missing(revision: Revision) -> Error {
+fn missing_row_error(revision: Revision) -> Error {
     Error::Damaged(format!(
         "family key has no row for revision {}/{}",
         revision.main, revision.sub

@@ -208,7 +208,7 @@ impl Counters {
     };
 
     /// Accounts for a row that was added (positive) or deleted (negative).
-    pub fn account(&mut self, bytes: i64) {
+    pub fn count_row(&mut self, bytes: i64) {
         self.in_use += bytes;
         self.size = self.size.max(self.in_use);
     }

@@ -109,7 +109,7 @@ impl<E: Engine> Store<E> {
 
     /// Whether [`Store::compaction_step`] has anything to do.
     pub fn compaction_pending(&self) -> bool {
-        self.compactions.pending()
+        self.compactions.has_work()
     }
 
     /// The revision up to which compacted rows are gone; -1 before the first compaction.
@@ -121,7 +121,7 @@ impl<E: Engine> Store<E> {
     ///
     /// # Errors
     /// An engine error.
-    pub fn defragmented(&mut self) -> Result<(), Error> {
+    pub fn record_defragmentation(&mut self) -> Result<(), Error> {
         let mut counters = self.view.counters;
         counters.size = counters.in_use;
         let mut batch = WriteBatch::default();
@@ -230,7 +230,7 @@ impl<S: Read> View<S> {
     /// The error of a range in the chosen branch, [`Error::TooLong`], or an engine error.
     pub fn txn(&self, r: &TxnRequest, max_bytes: usize) -> Result<TxnResponse, Error> {
         let reader = self.reader_of(max_bytes);
-        let path = Path::choose(&reader, r)?;
+        let path = Path::evaluate(&reader, r)?;
         path.check(&reader, r)?;
         path.read(&reader, r)
     }
@@ -285,7 +285,7 @@ impl<S: Read> View<S> {
 pub(crate) fn first_used<R: Read>(rows: &R) -> Result<Option<Family>, Error> {
     for family in Family::ALL {
         let cursor = rows.scan(family, b"", None, Direction::Ascending)?;
-        if cursor.valid() {
+        if cursor.is_valid() {
             return Ok(Some(family));
         }
     }

@@ -812,7 +812,7 @@ fn all_rows(rows: &MemSnapshot, family: Family) -> Vec<(Vec<u8>, Vec<u8>)> {
     use crate::{Direction, Read};
     let mut cursor = rows.scan(family, b"", None, Direction::Ascending).unwrap();
     let mut found = Vec::new();
-    while cursor.valid() {
+    while cursor.is_valid() {
         found.push((cursor.key().to_vec(), cursor.value().to_vec()));
         cursor.next().unwrap();
     }

@@ -18,7 +18,7 @@ use proto::{
 use crate::{
     engine::{Engine, Family, Read},
     error::Error,
-    reader::{Keys, Reader, Want},
+    reader::{Keys, Reader, ScanOutput},
     rows,
     write::Writer,
 };
@@ -47,10 +47,10 @@ pub fn is_serializable(r: &TxnRequest) -> bool {
 
 impl Path {
     /// Evaluates all compares.
-    pub fn choose<R: Read>(reader: &Reader<'_, R>, r: &TxnRequest) -> Result<Self, Error> {
+    pub fn evaluate<R: Read>(reader: &Reader<'_, R>, r: &TxnRequest) -> Result<Self, Error> {
         let mut succeeded = true;
         for compare in &r.compare {
-            if !holds(reader, compare)? {
+            if !compare_range(reader, compare)? {
                 succeeded = false;
                 break;
             }
@@ -58,7 +58,7 @@ impl Path {
         let mut nested = Vec::new();
         for op in branch(r, succeeded) {
             if let Some(Request::RequestTxn(txn)) = &op.request {
-                nested.push(Self::choose(reader, txn)?);
+                nested.push(Self::evaluate(reader, txn)?);
             }
         }
         Ok(Self { succeeded, nested })
@@ -90,7 +90,7 @@ impl Path {
                     }
                     // An earlier delete, whose range etcd's static check misses, may remove the key whose value or
                     // lease the put keeps.
-                    let gone = || deleted.iter().any(|keys| keys.contain(&put.key));
+                    let gone = || deleted.iter().any(|keys| keys.contains(&put.key));
                     if (put.ignore_value || put.ignore_lease)
                         && (reader.current(&put.key)?.is_none() || gone())
                     {
@@ -181,21 +181,25 @@ fn branch(r: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded { &r.success } else { &r.failure }
 }
 
-fn holds<R: Read>(reader: &Reader<'_, R>, compare: &Compare) -> Result<bool, Error> {
+fn compare_range<R: Read>(reader: &Reader<'_, R>, compare: &Compare) -> Result<bool, Error> {
     let keys = Keys::new(&compare.key, &compare.range_end);
     let of_value = compare.target == CompareTarget::Value as i32;
-    let want = if of_value { Want::Values } else { Want::Index };
+    let want = if of_value {
+        ScanOutput::Values
+    } else {
+        ScanOutput::Index
+    };
     let kvs = reader.collect(keys, reader.revision, None, want)?;
     if kvs.is_empty() {
         // A missing key has no value, so no comparison of values holds.
-        return Ok(!of_value && compares(compare, &KeyValue::default()));
+        return Ok(!of_value && compare_key(compare, &KeyValue::default()));
     }
-    Ok(kvs.iter().all(|kv| compares(compare, kv)))
+    Ok(kvs.iter().all(|kv| compare_key(compare, kv)))
 }
 
 /// Evaluates a comparison. An operand of another kind than the target counts as zero or empty. An unknown target
 /// compares as equal, and an unknown operator holds: etcd does the same, and members must agree.
-fn compares(compare: &Compare, kv: &KeyValue) -> bool {
+fn compare_key(compare: &Compare, kv: &KeyValue) -> bool {
     let with = compare.target_union.as_ref();
     let Ok(target) = CompareTarget::try_from(compare.target) else {
         return holds_for(compare, Ordering::Equal);

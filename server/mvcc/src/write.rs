@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     event::{Event, EventKind, RevisionEvents},
     overlay::{Overlaid, Overlay},
-    reader::{Allowance, Keys, Reader, Want},
+    reader::{Allowance, Keys, Reader, ScanOutput},
     revision::{Revision, RowKey},
     rows::{self, Counters, Current, Superseded},
     store::{Store, View},
@@ -89,7 +89,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     /// The revision that the current request sees: its own once it has changed something.
-    fn reached(&self) -> i64 {
+    fn visible_revision(&self) -> i64 {
         self.counters.revision + i64::from(!self.changes.is_empty())
     }
 
@@ -97,7 +97,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         Reader {
             rows,
             counts: &self.counts,
-            revision: self.reached(),
+            revision: self.visible_revision(),
             compacted: self.compacted,
             allowance: Allowance::default(),
         }
@@ -143,12 +143,12 @@ impl<'a, E: Engine> Writer<'a, E> {
         let path = {
             let rows = self.rows();
             let reader = self.reader(&rows);
-            let path = Path::choose(&reader, r)?;
+            let path = Path::evaluate(&reader, r)?;
             path.check(&reader, r)?;
             path
         };
         let mut response = path.run(self, r)?;
-        txn::set_revision(&mut response, self.reached());
+        txn::set_revision(&mut response, self.visible_revision());
         self.finish();
         Ok(response)
     }
@@ -212,7 +212,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     pub fn put_row(&mut self, family: Family, key: Bytes, value: Bytes) -> Result<(), Error> {
         self.delete_row(family, key.clone())?;
         self.counters
-            .account(rows::row_bytes(key.len(), value.len()));
+            .count_row(rows::row_bytes(key.len(), value.len()));
         self.overlay.put(family, key, value);
         Ok(())
     }
@@ -224,7 +224,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     pub fn delete_row(&mut self, family: Family, key: Bytes) -> Result<(), Error> {
         if let Some(old) = self.row(family, &key)? {
             self.counters
-                .account(-rows::row_bytes(key.len(), old.len()));
+                .count_row(-rows::row_bytes(key.len(), old.len()));
             self.overlay.delete(family, key);
         }
         Ok(())
@@ -306,7 +306,11 @@ impl<'a, E: Engine> Writer<'a, E> {
         &mut self,
         r: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
-        let want = if r.prev_kv { Want::Values } else { Want::Index };
+        let want = if r.prev_kv {
+            ScanOutput::Values
+        } else {
+            ScanOutput::Index
+        };
         let found = {
             let rows = self.rows();
             let reader = self.reader(&rows);
@@ -317,7 +321,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             self.delete_one(&kv.key)?;
         }
         Ok(DeleteRangeResponse {
-            header: Some(header(self.reached())),
+            header: Some(header(self.visible_revision())),
             deleted: found.len() as i64,
             prev_kvs: if r.prev_kv { found } else { Vec::new() },
         })
@@ -329,7 +333,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         let Some(current) = reader.current(key)? else {
             return Ok(None);
         };
-        let encoded = reader.encoded(&current)?;
+        let encoded = reader.encoded_key_value(&current)?;
         Ok(Some(OldVersion { current, encoded }))
     }
 
@@ -362,11 +366,11 @@ impl<'a, E: Engine> Writer<'a, E> {
         let encoded = Bytes::from(kv.encode_to_vec());
         let row = rows::encode_cur(revision, &kv, &encoded);
         self.overlay.put(Family::Cur, key.clone(), row);
-        self.supersede(revision, false, &key, encoded.clone(), &old)?;
+        self.write_change(revision, false, &key, encoded.clone(), &old)?;
         if create {
             let store = &*self.store;
             self.counts
-                .created(store.engine(), &mut self.overlay, &key)?;
+                .count_created(store.engine(), &mut self.overlay, &key)?;
         }
         self.move_lease(&key, old_lease, lease);
         self.changes.push(Event {
@@ -391,8 +395,8 @@ impl<'a, E: Engine> Writer<'a, E> {
         let encoded = Bytes::from(tombstone.encode_to_vec());
         self.overlay.delete(Family::Cur, key.clone());
         let old = Some(old);
-        self.supersede(revision, true, key, encoded, &old)?;
-        self.counts.deleted(&mut self.overlay, key)?;
+        self.write_change(revision, true, key, encoded, &old)?;
+        self.counts.count_deleted(&mut self.overlay, key)?;
         self.move_lease(key, old_lease, 0);
         // The event needs the revision. The stored tombstone has it only in its row key.
         tombstone.mod_revision = revision.main;
@@ -406,7 +410,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     /// Writes the row of a change, and what it superseded.
-    fn supersede(
+    fn write_change(
         &mut self,
         revision: Revision,
         tombstone: bool,
@@ -420,7 +424,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         };
         let row = row.encode();
         self.counters
-            .account(rows::row_bytes(row.len(), encoded.len()));
+            .count_row(rows::row_bytes(row.len(), encoded.len()));
         let superseded = match old {
             Some(old) => Superseded {
                 revision: old.current.revision,
@@ -483,7 +487,7 @@ pub(crate) fn lease_keys<R: Read>(rows: &R, lease: i64) -> Result<Vec<Bytes>, Er
     let upper = upper.as_ref().map(|upper| &upper[..]);
     let mut cursor = rows.scan(Family::LeaseKey, &lower, upper, Direction::Ascending)?;
     let mut keys = Vec::new();
-    while cursor.valid() {
+    while cursor.is_valid() {
         keys.push(Bytes::copy_from_slice(&cursor.key()[lower.len()..]));
         cursor.next()?;
     }

@@ -40,7 +40,7 @@ pub(crate) const ENGINE_FORMAT: &str = "cairn-engine-format";
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
 /// A body that is already in memory.
-pub(crate) fn whole(body: impl Into<Bytes>) -> RequestBody {
+pub(crate) fn full_body(body: impl Into<Bytes>) -> RequestBody {
     Full::new(body.into())
         .map_err(|never| match never {})
         .boxed_unsync()
@@ -50,7 +50,7 @@ pub(crate) fn whole(body: impl Into<Bytes>) -> RequestBody {
 ///
 /// # Errors
 /// The URL is invalid.
-pub(crate) fn at(url: &str, path: &str) -> Result<Uri, String> {
+pub(crate) fn build_uri(url: &str, path: &str) -> Result<Uri, String> {
     let parsed = Url::parse(url).map_err(|error| error.to_string())?;
     request_uri(&parsed, path).map_err(|error| format!("{url}: {error}"))
 }
@@ -136,12 +136,12 @@ impl Client {
     ) -> Result<(StatusCode, http::HeaderMap, Bytes), String> {
         let mut request = Request::builder()
             .method(method)
-            .uri(at(url, path)?)
+            .uri(build_uri(url, path)?)
             .header(http::header::CONTENT_TYPE, "application/protobuf");
         if let Some(token) = token {
             request = request.header(http::header::AUTHORIZATION, token);
         }
-        let request = request.body(whole(body));
+        let request = request.body(full_body(body));
         let request = request.map_err(|error| format!("{url}: {error}"))?;
         let (head, body) = self.send(request).await?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect();

@@ -90,12 +90,12 @@ pub struct Decoder {
     term: u64,
     index: u64,
     /// A partly received frame of entries.
-    begun: Option<Begun>,
+    begun: Option<PartialFrame>,
 }
 
 /// A frame of entries that has begun.
 #[derive(Default)]
-struct Begun {
+struct PartialFrame {
     /// Entries that are still to come.
     left: u64,
     entries: Vec<Entry>,
@@ -139,7 +139,7 @@ impl Decoder {
             let Some(length) = self.length_at(0)? else {
                 return Ok(None);
             };
-            return self.whole(LENGTH, length).map(Some).or_else(wait);
+            return self.take_frame(LENGTH, length).map(Some).or_else(wait);
         }
         if self.begun.is_some() {
             return self.entries();
@@ -151,16 +151,16 @@ impl Decoder {
                 Ok(Some(Frame::Heartbeat))
             }
             Some(&WHOLE) => match self.length_at(1)? {
-                Some(length) => self.whole(1 + LENGTH, length).map(Some).or_else(wait),
+                Some(length) => self.take_frame(1 + LENGTH, length).map(Some).or_else(wait),
                 None => Ok(None),
             },
             Some(&ENTRIES) => {
                 let Some(mut count) = self.buffer.get(1..1 + LENGTH) else {
                     return Ok(None);
                 };
-                self.begun = Some(Begun {
+                self.begun = Some(PartialFrame {
                     left: count.get_u64(),
-                    ..Begun::default()
+                    ..PartialFrame::default()
                 });
                 self.buffer.advance(1 + LENGTH);
                 self.entries()
@@ -180,7 +180,7 @@ impl Decoder {
         }
     }
 
-    fn whole(&mut self, head: usize, length: usize) -> Result<Frame, Incomplete> {
+    fn take_frame(&mut self, head: usize, length: usize) -> Result<Frame, Incomplete> {
         if self.buffer.len() < head + length {
             return Err(Incomplete::More);
         }

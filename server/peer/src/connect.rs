@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Stream = MaybeHttpsStream<TokioIo<address::Stream>>;
-type Failed = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Opens connections with the current certificates.
 #[derive(Clone)]
@@ -46,10 +46,10 @@ impl Connector {
 
 impl Service<Uri> for Connector {
     type Response = Stream;
-    type Error = Failed;
-    type Future = Pin<Box<dyn Future<Output = Result<Stream, Failed>> + Send>>;
+    type Error = BoxError;
+    type Future = Pin<Box<dyn Future<Output = Result<Stream, BoxError>> + Send>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Failed>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         self.plain.poll_ready(context)
     }
 
@@ -63,7 +63,7 @@ impl Service<Uri> for Connector {
         Box::pin(async move {
             let name = |uri: &Uri| ServerName::try_from(server_name(uri));
             let connecting = HttpsConnector::new(plain, config?, true, Arc::new(name)).call(uri);
-            match timeout(HANDSHAKE_TIMEOUT, tls::explained(connecting)).await {
+            match timeout(HANDSHAKE_TIMEOUT, tls::with_go_errors(connecting)).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the TLS handshake took too long".into()),
             }

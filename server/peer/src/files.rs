@@ -53,7 +53,7 @@ pub fn write_list(files: &[ListedFile], sink: &mut impl Write) -> io::Result<()>
 pub fn read_list(source: &mut impl Read) -> io::Result<Vec<ListedFile>> {
     let count = u32::from_be_bytes(read_array(source)?) as usize;
     if count > MAX_FILES {
-        return Err(invalid(format!("{count} files")));
+        return Err(invalid_data(format!("{count} files")));
     }
     // Allocates by what was received, not by what was announced.
     let mut files = Vec::new();
@@ -61,8 +61,8 @@ pub fn read_list(source: &mut impl Read) -> io::Result<Vec<ListedFile>> {
         let [length] = read_array(source)?;
         let mut name = vec![0; length.into()];
         source.read_exact(&mut name)?;
-        let name =
-            String::from_utf8(name).map_err(|_| invalid("a file name that is not valid UTF-8"))?;
+        let name = String::from_utf8(name)
+            .map_err(|_| invalid_data("a file name that is not valid UTF-8"))?;
         let bytes = u64::from_be_bytes(read_array(source)?);
         files.push(ListedFile { name, bytes });
     }
@@ -72,16 +72,16 @@ pub fn read_list(source: &mut impl Read) -> io::Result<Vec<ListedFile>> {
 
 fn check_list(files: &[ListedFile]) -> io::Result<()> {
     if files.len() > MAX_FILES {
-        return Err(invalid(format!("{} files", files.len())));
+        return Err(invalid_data(format!("{} files", files.len())));
     }
     let mut names = HashSet::new();
     let mut sum: u64 = 0;
     for ListedFile { name, bytes } in files {
         if !is_plain(name) || !names.insert(name) {
-            return Err(invalid(format!("a file with the name {name:?}")));
+            return Err(invalid_data(format!("a file with the name {name:?}")));
         }
         let next = sum.checked_add(*bytes);
-        sum = next.ok_or_else(|| invalid("more bytes than any disk holds"))?;
+        sum = next.ok_or_else(|| invalid_data("more bytes than any disk holds"))?;
     }
     Ok(())
 }
@@ -125,7 +125,7 @@ pub fn read_content(
     if sum == expected {
         Ok(sum)
     } else {
-        Err(invalid("a file differs from its checksum"))
+        Err(invalid_data("a file differs from its checksum"))
     }
 }
 
@@ -154,7 +154,7 @@ fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-fn invalid(problem: impl Into<String>) -> io::Error {
+fn invalid_data(problem: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, problem.into())
 }
 

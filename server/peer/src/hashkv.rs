@@ -8,7 +8,7 @@ use http_body_util::{BodyExt, Limited};
 use serde::{Deserialize, Serialize};
 use state::{Error, ids};
 
-use crate::client::{CLUSTER_ID, Client, at, whole};
+use crate::client::{CLUSTER_ID, Client, build_uri, full_body};
 
 /// The path that etcd has for it.
 pub(crate) const PATH: &str = "/members/hashkv";
@@ -161,23 +161,23 @@ impl Client {
         let body = serde_json::to_vec(&RequestJson { revision });
         let request = Request::builder()
             .method(Method::GET)
-            .uri(at(url, PATH).map_err(problem)?)
+            .uri(build_uri(url, PATH).map_err(problem)?)
             .header(header::CONTENT_TYPE, "application/json")
             .header(CLUSTER_ID, ids::to_text(cluster_id))
-            .body(whole(body.unwrap_or_default()))
+            .body(full_body(body.unwrap_or_default()))
             .map_err(|error| problem(error.to_string()))?;
         let answer = self.send_without_timeout(request).await.map_err(problem)?;
         let (head, body) = answer.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| problem(error.to_string()))?.to_bytes();
-        understand(head.status, &body).map_err(|error| match error {
+        parse_response(head.status, &body).map_err(|error| match error {
             HashError::NoAnswer(why) => problem(why),
             other => other,
         })
     }
 }
 
-fn understand(status: StatusCode, body: &Bytes) -> Result<MemberHash, HashError> {
+fn parse_response(status: StatusCode, body: &Bytes) -> Result<MemberHash, HashError> {
     let reason = String::from_utf8_lossy(body);
     match status {
         StatusCode::OK => MemberHash::of_json(body)
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn refusals_are_distinguished() {
         let check = |status: StatusCode, body: &'static str| {
-            understand(status, &Bytes::from_static(body.as_bytes())).unwrap_err()
+            parse_response(status, &Bytes::from_static(body.as_bytes())).unwrap_err()
         };
         let bad = StatusCode::BAD_REQUEST;
         let compacted = check(bad, "mvcc: required revision has been compacted\n");

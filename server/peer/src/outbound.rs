@@ -29,11 +29,11 @@ const HEARTBEAT: Duration = Duration::from_millis(1600);
 /// The sending end of a stream.
 pub(crate) struct Outbound {
     stream: Stream,
-    attached: Mutex<Option<Attached>>,
+    attached: Mutex<Option<AttachedStream>>,
     sent_bytes: AtomicU64,
 }
 
-struct Attached {
+struct AttachedStream {
     frames: mpsc::UnboundedSender<Bytes>,
     waiting: Arc<AtomicUsize>,
 }
@@ -51,7 +51,7 @@ impl Outbound {
     pub fn attach(&self) -> Frames {
         let (frames, receiver) = mpsc::unbounded_channel();
         let waiting = Arc::new(AtomicUsize::new(0));
-        *self.attached.lock() = Some(Attached {
+        *self.attached.lock() = Some(AttachedStream {
             frames,
             waiting: Arc::clone(&waiting),
         });

@@ -38,11 +38,11 @@ type Shared = State<Arc<Transport>>;
 /// Everything that a peer port serves.
 pub(crate) fn router(transport: Arc<Transport>) -> Router {
     Router::new()
-        .route("/raft", post(raft))
+        .route("/raft", post(handle_message))
         .route("/raft/stream/message/{from}", get(message_stream))
         .route("/raft/stream/msgapp/{from}", get(append_stream))
         .route("/raft/snapshot", post(take_snapshot))
-        .route("/raft/probing", get(probing))
+        .route("/raft/probing", get(handle_probe))
         .route("/members", get(members))
         .route("/members/promote/{id}", post(promote))
         .route(hashkv::PATH, get(hash_kv))
@@ -60,7 +60,7 @@ fn text(headers: &HeaderMap, name: &str) -> String {
 }
 
 impl Transport {
-    fn refuse(&self, status: StatusCode, text: &str) -> Response {
+    fn error_response(&self, status: StatusCode, text: &str) -> Response {
         let headers = [(CLUSTER_ID, ids::to_text(self.config.cluster_id))];
         (status, headers, format!("{text}\n")).into_response()
     }
@@ -68,27 +68,30 @@ impl Transport {
     /// The error response if the sender has an incompatible version or belongs to another cluster.
     fn check_compatibility(&self, headers: &HeaderMap) -> Option<Response> {
         if !self.is_compatible(headers) {
-            return Some(self.refuse(StatusCode::PRECONDITION_FAILED, "incompatible version"));
+            return Some(
+                self.error_response(StatusCode::PRECONDITION_FAILED, "incompatible version"),
+            );
         }
         let own = ids::to_text(self.config.cluster_id);
         let foreign = text(headers, CLUSTER_ID) != own;
-        foreign.then(|| self.refuse(StatusCode::PRECONDITION_FAILED, hashkv::CLUSTER_MISMATCH))
+        foreign
+            .then(|| self.error_response(StatusCode::PRECONDITION_FAILED, hashkv::CLUSTER_MISMATCH))
     }
 
     /// The error response if a member's POST is rejected. An unknown sender is added as a peer, so that it gets
     /// responses from now on.
-    fn refusal(self: &Arc<Self>, headers: &HeaderMap) -> Option<Response> {
+    fn check_sender(self: &Arc<Self>, headers: &HeaderMap) -> Option<Response> {
         if let Some(refusal) = self.check_compatibility(headers) {
             return Some(refusal);
         }
         let from = u64::from_str_radix(&text(headers, "x-server-from"), 16).ok();
         if from.is_some_and(|from| self.handler.is_removed(from)) {
             let reason = "the member has been removed from the cluster";
-            return Some(self.refuse(StatusCode::GONE, reason));
+            return Some(self.error_response(StatusCode::GONE, reason));
         }
         let to = text(headers, "x-raft-to");
         if !to.is_empty() && to != ids::to_text(self.config.member_id) {
-            return Some(self.refuse(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
+            return Some(self.error_response(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
         }
         if let Some(from) = from.filter(|from| self.peer(*from).is_none()) {
             self.add_unknown_peer(from, &text(headers, "x-peerurls"));
@@ -112,18 +115,18 @@ impl Transport {
             return refusal;
         }
         let Ok(from) = u64::from_str_radix(from, 16) else {
-            return self.refuse(StatusCode::NOT_FOUND, "invalid from");
+            return self.error_response(StatusCode::NOT_FOUND, "invalid from");
         };
         if self.handler.is_removed(from) {
-            return self.refuse(StatusCode::GONE, "removed member");
+            return self.error_response(StatusCode::GONE, "removed member");
         }
         let Some(peer) = self.peer(from) else {
             // The sender retries soon.
             self.add_unknown_peer(from, &text(headers, "x-peerurls"));
-            return self.refuse(StatusCode::NOT_FOUND, "error sender not found");
+            return self.error_response(StatusCode::NOT_FOUND, "error sender not found");
         };
         if text(headers, "x-raft-to") != ids::to_text(self.config.member_id) {
-            return self.refuse(StatusCode::PRECONDITION_FAILED, "to field mismatch");
+            return self.error_response(StatusCode::PRECONDITION_FAILED, "to field mismatch");
         }
         let frames = peer.outbound(stream).attach();
         let headers = [
@@ -151,8 +154,8 @@ async fn append_stream(
     transport.stream(&headers, &from, Stream::Append)
 }
 
-async fn raft(State(transport): Shared, headers: HeaderMap, body: Bytes) -> Response {
-    if let Some(refusal) = transport.refusal(&headers) {
+async fn handle_message(State(transport): Shared, headers: HeaderMap, body: Bytes) -> Response {
+    if let Some(refusal) = transport.check_sender(&headers) {
         return refusal;
     }
     match Message::decode(body) {
@@ -168,7 +171,7 @@ async fn raft(State(transport): Shared, headers: HeaderMap, body: Bytes) -> Resp
 }
 
 async fn take_snapshot(State(transport): Shared, headers: HeaderMap, body: Body) -> Response {
-    if let Some(refusal) = transport.refusal(&headers) {
+    if let Some(refusal) = transport.check_sender(&headers) {
         return refusal;
     }
     snapshot::receive(&transport, &headers, body)
@@ -177,7 +180,7 @@ async fn take_snapshot(State(transport): Shared, headers: HeaderMap, body: Body)
 }
 
 /// The format that etcd's prober reads. It includes the time, because the prober warns about clock skew.
-async fn probing(State(transport): Shared) -> Response {
+async fn handle_probe(State(transport): Shared) -> Response {
     let now = transport.handler.wall_clock();
     let body = json!({ "OK": true, "Now": now }).to_string();
     let headers = [

@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 use crate::{
     OutgoingSnapshot, SnapshotBody, SnapshotForm, Transport,
-    client::{ENGINE_FORMAT, RequestBody, at, engine_format},
+    client::{ENGINE_FORMAT, RequestBody, build_uri, engine_format},
     transport::Peer,
 };
 
@@ -106,12 +106,12 @@ async fn send_to(
         .map_err(|error| error.to_string())?;
     let head = tokio_stream::once(Ok(head.freeze()));
     let sent = Arc::new(AtomicU64::new(0));
-    let counted = Counted {
+    let counted = CountedBody {
         inner: Box::pin(head.chain(body)),
         sent: Arc::clone(&sent),
     };
     let body: RequestBody = StreamBody::new(counted).boxed_unsync();
-    let uri = at(&peer.url(), "/raft/snapshot")?;
+    let uri = build_uri(&peer.url(), "/raft/snapshot")?;
     let mut request = transport.request(Method::POST, uri, peer.id, body)?;
     if form == SnapshotForm::EngineFiles {
         let headers = request.headers_mut();
@@ -156,12 +156,12 @@ async fn watch<T>(
 }
 
 /// Counts the bytes sent, so that a stalled transfer is noticed.
-struct Counted {
+struct CountedBody {
     inner: SnapshotBody,
     sent: Arc<AtomicU64>,
 }
 
-impl Stream for Counted {
+impl Stream for CountedBody {
     type Item = io::Result<Frame<Bytes>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -194,7 +194,7 @@ pub(crate) async fn receive(
         }
     };
     let mut chunks = body.into_data_stream();
-    let (message, rest) = match head(&mut chunks).await {
+    let (message, rest) = match read_head(&mut chunks).await {
         Ok(head) => head,
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
@@ -240,7 +240,7 @@ pub(crate) async fn receive(
 }
 
 /// The message, and the first bytes of the database.
-async fn head<S, E>(chunks: &mut S) -> Result<(Message, Bytes), String>
+async fn read_head<S, E>(chunks: &mut S) -> Result<(Message, Bytes), String>
 where
     S: Stream<Item = Result<Bytes, E>> + Unpin,
     E: std::fmt::Display,

@@ -22,7 +22,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     Client, Config, Handler,
-    client::{CLUSTER_ID, RequestBody, at, whole},
+    client::{CLUSTER_ID, RequestBody, build_uri, full_body},
     codec::{Decoder, Stream},
     outbound::Outbound,
     snapshot,
@@ -129,7 +129,7 @@ impl Peer {
         }
     }
 
-    fn opened(&self) {
+    fn record_stream_opened(&self) {
         let mut link = self.link.lock();
         link.open_streams += 1;
         if link.since.is_none() {
@@ -138,7 +138,7 @@ impl Peer {
         }
     }
 
-    fn closed(&self, error: &str) {
+    fn record_stream_closed(&self, error: &str) {
         let mut link = self.link.lock();
         link.open_streams -= 1;
         if link.open_streams == 0 {
@@ -205,7 +205,7 @@ impl Transport {
             let read = read(Arc::downgrade(self), Arc::clone(&peer), stream);
             tasks.spawn_on(read, &self.runtime);
         }
-        let post = post(Arc::downgrade(self), Arc::downgrade(&peer), piped);
+        let post = post_messages(Arc::downgrade(self), Arc::downgrade(&peer), piped);
         tasks.spawn_on(post, &self.runtime);
         drop(tasks);
         peers.insert(id, peer);
@@ -215,7 +215,7 @@ impl Transport {
     /// replaced. It learns about them from their log, which they can only send if it responds.
     pub(crate) fn add_unknown_peer(self: &Arc<Self>, id: u64, urls: &str) {
         let urls: Vec<String> = urls.split(',').map(str::to_owned).collect();
-        let is_url = |url: &String| at(url, "/").is_ok();
+        let is_url = |url: &String| build_uri(url, "/").is_ok();
         if urls.iter().all(is_url) && self.peers.lock().len() < MAX_PEERS_FOR_UNKNOWN_SENDERS {
             self.add_peer(id, urls);
         }
@@ -335,7 +335,7 @@ async fn read(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
                     "established TCP streaming connection with remote peer"
                 );
                 logged.clear();
-                peer.opened();
+                peer.record_stream_opened();
                 let error = drain(&transport, &peer, stream, body).await;
                 warn!(
                     "stream-reader-type" = kind,
@@ -344,7 +344,7 @@ async fn read(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
                     error,
                     "lost TCP streaming connection with remote peer"
                 );
-                peer.closed(&error);
+                peer.record_stream_closed(&error);
             }
             // Once for each reason: an unreachable member is dialed ten times a second.
             Err(error) if error != logged => {
@@ -372,8 +372,8 @@ async fn open(
     stream: Stream,
 ) -> Result<Incoming, String> {
     let own = ids::to_text(transport.config.member_id);
-    let uri = at(url, &format!("/raft/stream/{}/{own}", stream.path()))?;
-    let request = transport.request(Method::GET, uri, peer.id, whole(Bytes::new()))?;
+    let uri = build_uri(url, &format!("/raft/stream/{}/{own}", stream.path()))?;
+    let request = transport.request(Method::GET, uri, peer.id, full_body(Bytes::new()))?;
     let response = transport.client.send(request).await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
@@ -413,7 +413,7 @@ async fn drain(transport: &Transport, peer: &Peer, stream: Stream, mut body: Inc
         match decoder.feed(&bytes) {
             Ok(messages) => {
                 for message in messages {
-                    if !failpoint::RAFT_DROP_HEARTBEAT.skips() {
+                    if !failpoint::RAFT_DROP_HEARTBEAT.should_skip() {
                         transport.handler.step(message).await;
                     }
                 }
@@ -427,13 +427,17 @@ async fn drain(transport: &Transport, peer: &Peer, stream: Stream, mut body: Inc
 }
 
 /// Posts messages one by one, for when no stream is attached.
-async fn post(transport: Weak<Transport>, peer: Weak<Peer>, mut piped: mpsc::Receiver<Message>) {
+async fn post_messages(
+    transport: Weak<Transport>,
+    peer: Weak<Peer>,
+    mut piped: mpsc::Receiver<Message>,
+) {
     while let Some(message) = piped.recv().await {
         let (Some(transport), Some(peer)) = (transport.upgrade(), peer.upgrade()) else {
             return;
         };
-        let body = whole(message.encode_to_vec());
-        let request = at(&peer.url(), "/raft")
+        let body = full_body(message.encode_to_vec());
+        let request = build_uri(&peer.url(), "/raft")
             .and_then(|uri| transport.request(Method::POST, uri, peer.id, body));
         let posted = match request {
             Ok(request) => transport.client.send(request).await,

@@ -33,9 +33,9 @@ use tonic::Status;
 use tower::ServiceExt;
 
 use cache::Cache;
-use call::{Call, Keep, MemoryBudget};
+use call::{CacheCallback, Call, MemoryBudget};
 pub use cluster::Advertised;
-use cluster::Known;
+use cluster::KnownProxies;
 use feeds::Feeds;
 use lease::Renewals;
 use leasing::Leasing;
@@ -77,7 +77,7 @@ struct Proxy {
     feeds: Arc<Feeds>,
     renewals: Renewals,
     advertised: Advertised,
-    known: Known,
+    known: KnownProxies,
 }
 
 impl Grpc {
@@ -102,7 +102,7 @@ impl Grpc {
             cache: Arc::default(),
             renewals: Renewals::default(),
             advertised: options.advertised.clone(),
-            known: Known::default(),
+            known: KnownProxies::default(),
         })))
     }
 
@@ -221,17 +221,17 @@ impl Proxy {
 
     /// Forwards a call and its responses unchanged.
     async fn forward(&self, call: &Call) -> Result<Response, Status> {
-        let response = self.members.ask(call).await?;
+        let response = self.members.send_call(call).await?;
         Ok(self.pass(response, None))
     }
 
-    fn pass(&self, response: http::Response<Incoming>, keep: Option<Keep>) -> Response {
-        call::pass(response, self.max_recv_bytes, keep)
+    fn pass(&self, response: http::Response<Incoming>, keep: Option<CacheCallback>) -> Response {
+        call::stream_through(response, self.max_recv_bytes, keep)
     }
 
     /// Sends a unary call to a member and decodes the response.
     async fn answer<M: Message + Default>(&self, call: &Call) -> Result<M, Status> {
-        let response = self.members.ask(call).await?;
+        let response = self.members.send_call(call).await?;
         call::message(response, self.max_recv_bytes).await
     }
 }

@@ -85,7 +85,7 @@ impl Tcp {
         let endpoints: Vec<&str> = all.map(|remote| remote.address.as_str()).collect();
         info!(?endpoints, "ready to proxy client requests");
         let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&self).monitor());
+        tasks.spawn(Arc::clone(&self).retry_unreachable());
         loop {
             // Reap finished tasks, so that the set does not outgrow the number of connections.
             while tasks.try_join_next().is_some() {}
@@ -156,7 +156,7 @@ impl Tcp {
         }
     }
 
-    async fn connect(&self, client: &TcpStream) -> Option<(&Remote, Answering<'_>)> {
+    async fn connect(&self, client: &TcpStream) -> Option<(&Remote, EndpointConnection<'_>)> {
         while let Some(at) = self.remotes.pick() {
             let remote = &self.remotes.all()[at];
             let mut place = Arc::clone(&remote.unanswered).try_acquire_owned().ok();
@@ -175,7 +175,7 @@ impl Tcp {
             }
             match dial(remote).await {
                 Ok(stream) => {
-                    let member = Answering {
+                    let member = EndpointConnection {
                         stream,
                         remote,
                         place,
@@ -198,7 +198,7 @@ impl Tcp {
     }
 
     /// Retries unreachable endpoints periodically.
-    async fn monitor(self: Arc<Self>) {
+    async fn retry_unreachable(self: Arc<Self>) {
         let mut rounds = interval(self.retry_delay);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick is immediate.
@@ -233,14 +233,14 @@ impl Tcp {
 }
 
 /// A connection to an endpoint. It holds a permit for unanswered connections until its first byte arrives.
-struct Answering<'a> {
+struct EndpointConnection<'a> {
     stream: TcpStream,
     remote: &'a Remote,
     place: Option<OwnedSemaphorePermit>,
     is_answered: Arc<AtomicBool>,
 }
 
-impl AsyncRead for Answering<'_> {
+impl AsyncRead for EndpointConnection<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -257,7 +257,7 @@ impl AsyncRead for Answering<'_> {
     }
 }
 
-impl AsyncWrite for Answering<'_> {
+impl AsyncWrite for EndpointConnection<'_> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -5,12 +5,12 @@
 //! names its pod, and only once.
 //!
 //! Owns: the [`Record`] (written by the operator, read by the server), the [`Identity`] (a file beside the data), the
-//! exit codes, the decision table ([`decide`]), disk sizing ([`room`]), and the reports of backups to the operator
+//! exit codes, the decision table ([`decide_start`]), disk sizing ([`room`]), and the reports of backups to the operator
 //! ([`backup`]).
 //!
 //! Must never know: files, Kubernetes' API, or how a cluster is bootstrapped.
 //!
-//! Start reading in [`decide`].
+//! Start reading in [`decide_start`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -99,7 +99,7 @@ pub struct Identity {
     /// How the member was bootstrapped. After a crash between creating the log and writing its first entry, the member
     /// continues from this, even if the record has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub begun: Option<Begun>,
+    pub begun: Option<BootstrapSettings>,
     /// ID of the `force-new` record that is being executed, until that is done. A half-forced member must not contact
     /// the others, so it finishes even if the record has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -109,7 +109,7 @@ pub struct Identity {
 /// How a member was bootstrapped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Begun {
+pub struct BootstrapSettings {
     /// Whether it joined a cluster; otherwise it created one.
     pub join: bool,
     /// The record's [`Record::initial_cluster`].
@@ -186,13 +186,13 @@ pub enum Refusal {
          member, or add one under a new name"
     )]
     Removed,
-    /// The data on the disk are corrupt. The server detects this when it reads them; [`decide`] never returns it.
+    /// The data on the disk are corrupt. The server detects this when it reads them; [`decide_start`] never returns it.
     #[error("{0}")]
     Damaged(String),
-    /// The disk returns I/O errors. The server detects this while it runs; [`decide`] never returns it.
+    /// The disk returns I/O errors. The server detects this while it runs; [`decide_start`] never returns it.
     #[error("{0}")]
     DiskFailed(String),
-    /// No new cluster can be forced from the data. The server detects this in its log; [`decide`] never returns it.
+    /// No new cluster can be forced from the data. The server detects this in its log; [`decide_start`] never returns it.
     #[error("{0}")]
     NotForced(String),
     /// This version does not support the record's action.
@@ -221,13 +221,13 @@ impl Record {
     }
 
     /// The bootstrap settings of a `new` or `join` record; `None` for other actions.
-    pub fn begins(&self) -> Option<Begun> {
+    pub fn bootstrap_settings(&self) -> Option<BootstrapSettings> {
         let join = match self.action {
             Action::New => false,
             Action::Join => true,
             _ => return None,
         };
-        Some(Begun {
+        Some(BootstrapSettings {
             join,
             initial_cluster: self.initial_cluster.clone(),
             token: self.token.clone(),
@@ -286,8 +286,8 @@ pub struct Termination {
 
 /// The decision table: what a member does with this disk and this record. `used` says whether this pod has already
 /// acted on the record.
-pub fn decide(disk: &Disk, record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
-    if let Some(refusal) = foreign(disk, pod) {
+pub fn decide_start(disk: &Disk, record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
+    if let Some(refusal) = refuse_foreign_disk(disk, pod) {
         return Decision::Refuse(refusal);
     }
     // A record for another member or cluster is ignored: the mount may be stale or wrong.
@@ -303,7 +303,7 @@ pub fn decide(disk: &Disk, record: Option<&Record>, used: bool, pod: &Pod) -> De
     }
 }
 
-fn foreign(disk: &Disk, pod: &Pod) -> Option<Refusal> {
+fn refuse_foreign_disk(disk: &Disk, pod: &Pod) -> Option<Refusal> {
     let owner = match &disk.identity {
         Some(identity)
             if identity.cluster_uid == pod.cluster_uid && identity.member == pod.member =>
@@ -412,7 +412,7 @@ mod tests {
 
     /// The decision in a word.
     fn word(disk: &Disk, record: Option<&Record>, used: bool) -> String {
-        match decide(disk, record, used, &pod()) {
+        match decide_start(disk, record, used, &pod()) {
             Decision::Run => "run".into(),
             Decision::Begin => "begin".into(),
             Decision::Force(id) => format!("force {id}"),
@@ -556,7 +556,7 @@ mod tests {
         let record = Record::parse(text).unwrap();
         assert_eq!(serde_json::to_string(&record).unwrap(), text);
         assert_eq!(record.action, Action::New);
-        let begun = record.begins().unwrap();
+        let begun = record.bootstrap_settings().unwrap();
         assert_eq!((begun.join, begun.token.as_str()), (false, "t"));
     }
 
@@ -564,7 +564,7 @@ mod tests {
     fn what_a_newer_operator_adds_is_read_over_and_what_is_no_record_is_refused() {
         let text = r#"{"recordID":"r1","clusterUID":"c","member":"m","action":"run","later":[1]}"#;
         assert_eq!(Record::parse(text).unwrap().action, Action::Run);
-        assert_eq!(Record::parse(text).unwrap().begins(), None);
+        assert_eq!(Record::parse(text).unwrap().bootstrap_settings(), None);
         for bad in [
             text.replace("run", "later"),
             text.replace("\"r1\"", "\"\""),

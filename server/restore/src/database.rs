@@ -43,7 +43,7 @@ pub fn plan<R: Rows>(rows: &R) -> io::Result<Plan> {
 /// # Errors
 /// Errors of the state or of `file`.
 pub fn write<R: Rows>(rows: &R, plan: Plan, file: impl Write) -> io::Result<()> {
-    let mut sink = Writing::begin(plan, file)?;
+    let mut sink = DatabaseWriter::begin(plan, file)?;
     rows.copy_to(&mut sink).map_err(io::Error::other)?;
     sink.finish()
 }
@@ -72,9 +72,9 @@ impl BucketSink for Planning {
     }
 }
 
-pub(crate) struct Writing<W: Write>(Writer<W>);
+pub(crate) struct DatabaseWriter<W: Write>(Writer<W>);
 
-impl<W: Write> Writing<W> {
+impl<W: Write> DatabaseWriter<W> {
     pub fn begin(plan: Plan, file: W) -> io::Result<Self> {
         Writer::new(plan, file).map(Self).map_err(io::Error::other)
     }
@@ -85,7 +85,7 @@ impl<W: Write> Writing<W> {
     }
 }
 
-impl<W: Write> BucketSink for Writing<W> {
+impl<W: Write> BucketSink for DatabaseWriter<W> {
     type Error = bolt::Error;
 
     fn bucket(&mut self, name: &str) -> Result<(), bolt::Error> {

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 pub use database::{Rows, State, plan, write};
 pub use error::Error;
 pub use snapshot::{Snapshot, has_intact_sum};
-use state::{Applied, Member, Members, Refound, ids};
+use state::{Applied, Member, Members, NewCluster, ids};
 pub use status::Status;
 use target::Draft;
 pub use target::write_snap;
@@ -126,7 +126,7 @@ pub fn restore_rows<R: Rows>(
         node_id: own,
         cluster_id: ids::cluster_id(&ids),
     };
-    let refound = Refound {
+    let refound = NewCluster {
         applied: Applied {
             // As if the log had one entry for each member, as that of any new cluster.
             index: ids.len() as u64,
@@ -136,7 +136,7 @@ pub fn restore_rows<R: Rows>(
         bump: revisions.bump,
         mark_compacted: revisions.mark_compacted,
     };
-    let revision = Draft::begin(target)?.complete(rows, &refound, metadata)?;
+    let revision = Draft::begin(target)?.write_and_install(rows, &refound, metadata)?;
     Ok(Restored {
         member_id: metadata.node_id,
         cluster_id: metadata.cluster_id,

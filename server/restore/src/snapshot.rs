@@ -70,7 +70,7 @@ impl Snapshot {
             return Err(refused("is empty: use another file".to_owned()));
         }
         let again = file.try_clone().map_err(Error::disk("open", path))?;
-        let database = Database::open(again).map_err(|error| refused(unusable(&error)))?;
+        let database = Database::open(again).map_err(|error| refused(describe_error(&error)))?;
         Ok(Self {
             path: path.to_owned(),
             file,
@@ -92,10 +92,10 @@ impl Snapshot {
         match sum(&self.file).map_err(Error::disk("read", &self.path))? {
             Sum::Missing => self.check_pages(),
             Sum::Intact => Ok(()),
-            Sum::Differs { expected, found } => Err(self.refused(format!(
+            Sum::Differs { expected, found } => Err(self.snapshot_error(format!(
                 "is damaged: expected sha256 {}, got {}. Copy it again or use another snapshot",
-                listed(&expected),
-                listed(&found)
+                format_bytes(&expected),
+                format_bytes(&found)
             ))),
         }
     }
@@ -114,7 +114,7 @@ impl Snapshot {
     /// The first inconsistent page, and what to do.
     pub fn check_pages(&self) -> Result<(), Error> {
         let checked = self.database.check();
-        checked.map_err(|error| self.refused(unusable(&error)))
+        checked.map_err(|error| self.snapshot_error(describe_error(&error)))
     }
 
     /// Checks each row by itself: whether a server could start with it. Returns how many there are.
@@ -123,10 +123,10 @@ impl Snapshot {
     /// The first one that is wrong, and what to do.
     pub fn check_rows(&self) -> Result<u64, Error> {
         let checked = state::check_rows(self);
-        checked.map_err(|error| self.refused(format!("cannot be restored: {error}")))
+        checked.map_err(|error| self.snapshot_error(format!("cannot be restored: {error}")))
     }
 
-    pub(crate) fn refused(&self, problem: String) -> Error {
+    pub(crate) fn snapshot_error(&self, problem: String) -> Error {
         Error::Snapshot {
             path: self.path.clone(),
             problem,
@@ -168,13 +168,13 @@ impl BucketSource for Snapshot {
 }
 
 /// Bytes as etcd's tools print them.
-fn listed(bytes: &[u8]) -> String {
+fn format_bytes(bytes: &[u8]) -> String {
     let bytes: Vec<String> = bytes.iter().map(u8::to_string).collect();
     format!("[{}]", bytes.join(" "))
 }
 
 /// Describes why a file cannot be used, without the name of the crate that found it.
-fn unusable(error: &bolt::Error) -> String {
+fn describe_error(error: &bolt::Error) -> String {
     let error = error.to_string();
     let error = error.strip_prefix("bolt: ").unwrap_or(&error);
     format!("cannot be used: {error}")

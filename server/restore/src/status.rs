@@ -42,7 +42,7 @@ impl Snapshot {
             keys: HashSet::new(),
             problem: None,
         };
-        let damaged = |problem: String| self.refused(format!("is damaged: {problem}"));
+        let damaged = |problem: String| self.snapshot_error(format!("is damaged: {problem}"));
         let copied = self.copy_to(&mut summary);
         copied.map_err(|error: CopyError<Infallible>| damaged(error.to_string()))?;
         match summary.problem {

@@ -13,12 +13,12 @@ use proto::{
     raftpb::{self, HardState},
     snappb,
 };
-use state::{BucketSink, CopyError, Refound};
+use state::{BucketSink, CopyError, NewCluster};
 use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 
 use crate::{
     Error, Rows, Target,
-    database::{Planning, Writing},
+    database::{DatabaseWriter, Planning},
 };
 
 /// Where etcd and Cairn look for data, below the data directory.
@@ -164,10 +164,10 @@ impl<'a> Draft<'a> {
     }
 
     /// Writes everything and puts it in place. Returns the newest revision.
-    pub fn complete<R: Rows>(
+    pub fn write_and_install<R: Rows>(
         mut self,
         rows: &R,
-        refound: &Refound,
+        refound: &NewCluster,
         metadata: Metadata,
     ) -> Result<i64, Error> {
         let snap = self.folder.join("snap");
@@ -204,7 +204,7 @@ impl<'a> Draft<'a> {
     fn write_database<R: Rows>(
         &self,
         rows: &R,
-        refound: &Refound,
+        refound: &NewCluster,
         path: &Path,
     ) -> Result<i64, Error> {
         let failed = |source| Error::disk("write", path)(source);
@@ -214,7 +214,7 @@ impl<'a> Draft<'a> {
         self.check_free_space(plan.file_bytes())?;
         let file = create(path).map_err(failed)?;
         let buffer = BufWriter::with_capacity(BUFFER_BYTES, &file);
-        let mut writing = Writing::begin(plan, buffer).map_err(failed)?;
+        let mut writing = DatabaseWriter::begin(plan, buffer).map_err(failed)?;
         let revision = copy(rows, refound, &mut writing, path)?;
         writing.finish().map_err(failed)?;
         file.sync_all().map_err(failed)?;
@@ -248,7 +248,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Writes a log that begins with the snapshot.
-    fn write_log(&self, refound: &Refound, metadata: Metadata) -> Result<(), Error> {
+    fn write_log(&self, refound: &NewCluster, metadata: Metadata) -> Result<(), Error> {
         let options = wal::Options {
             prepare_ahead: false,
             ..wal::Options::default()
@@ -319,7 +319,7 @@ impl Drop for Draft<'_> {
 /// Copies the rows with the changes that make them those of a new cluster.
 fn copy<R: Rows, K: BucketSink<Error = bolt::Error>>(
     rows: &R,
-    refound: &Refound,
+    refound: &NewCluster,
     sink: &mut K,
     path: &Path,
 ) -> Result<i64, Error> {

@@ -57,7 +57,7 @@ pub(crate) struct Checks {
 
 impl Checks {
     /// The last index that any member applied.
-    pub fn applied(&self) -> u64 {
+    pub fn last_applied(&self) -> u64 {
         self.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
@@ -134,12 +134,12 @@ impl Checks {
     }
 
     /// Records a renewal: the lease must not expire before `until`.
-    pub fn renewed(&mut self, lease: i64, until: Time) {
+    pub fn record_renewal(&mut self, lease: i64, until: Time) {
         self.kept.insert(lease, until);
     }
 
     /// Records the requests with which a leader revokes expired leases.
-    pub fn decided(&mut self, requests: Vec<u64>, now: Time) {
+    pub fn record_revocations(&mut self, requests: Vec<u64>, now: Time) {
         let requests = requests.into_iter();
         self.decided.extend(requests.map(|request| (request, now)));
     }
@@ -167,7 +167,7 @@ impl Checks {
         now: Time,
     ) {
         for entry in entries {
-            if self.applied() < entry.index() {
+            if self.last_applied() < entry.index() {
                 self.lease_end(entry, now);
             }
             self.entry(id, entry);
@@ -245,7 +245,7 @@ fn on_quorum(node: &Node, status: &Status, others: &BTreeMap<u64, u64>, ups: &[&
     let voters = status.peers.iter().filter(|peer| !peer.is_learner);
     let voters: Vec<u64> = voters.map(|peer| peer.id).collect();
     let holds = |id: &&u64| match ups.iter().find(|other| other.id == **id) {
-        Some(other) => holds(other, node, status.commit),
+        Some(other) => has_durable_entry(other, node, status.commit),
         None => others.get(*id).is_some_and(|last| *last >= status.commit),
     };
     let have = voters.iter().filter(holds).count();
@@ -268,7 +268,7 @@ fn on_quorum(node: &Node, status: &Status, others: &BTreeMap<u64, u64>, ups: &[&
 }
 
 /// Whether a member has the leader's entry at an index, durably.
-fn holds(node: &Node, leader: &Node, index: u64) -> bool {
+fn has_durable_entry(node: &Node, leader: &Node, index: u64) -> bool {
     // Read the log itself: raft's view of durability may lag.
     let (own, leaders) = (node.wal.reader(), leader.wal.reader());
     let differs = match (own.term(index), leaders.term(index)) {

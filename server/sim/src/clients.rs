@@ -53,7 +53,7 @@ impl Clients {
                 prev_kv: rng.random_bool(0.5),
             },
             42..52 => self.swap(rng, n),
-            52..56 => several(self.past(rng, BACK), rng, n),
+            52..56 => multi_key_txn(self.random_past_revision(rng, BACK), rng, n),
             56..59 => Request::LeaseGrant {
                 id: rng.random_range(1..=LEASES),
                 ttl: self.lease_time,
@@ -62,14 +62,14 @@ impl Clients {
                 id: rng.random_range(1..=LEASES),
             },
             60..62 => Request::Compact {
-                revision: self.past(rng, 2 * BACK),
+                revision: self.random_past_revision(rng, 2 * BACK),
             },
-            62..66 => reading_txn(self.past(rng, BACK), rng),
+            62..66 => reading_txn(self.random_past_revision(rng, BACK), rng),
             _ => self.range(rng),
         }
     }
 
-    fn past(&self, rng: &mut StdRng, back: i64) -> i64 {
+    fn random_past_revision(&self, rng: &mut StdRng, back: i64) -> i64 {
         (self.newest - rng.random_range(0..back)).max(1)
     }
 
@@ -83,7 +83,7 @@ impl Clients {
             keys,
             limit: if rng.random_bool(0.2) { 3 } else { 0 },
             revision: match rng.random_range(0..5) {
-                0 => self.past(rng, BACK),
+                0 => self.random_past_revision(rng, BACK),
                 _ => 0,
             },
             serializable: rng.random_bool(0.25),
@@ -117,7 +117,7 @@ impl Clients {
     }
 
     /// Records what a client learns from a response.
-    pub fn note(&mut self, response: &Response) {
+    pub fn record_response(&mut self, response: &Response) {
         self.newest = self.newest.max(response.revision);
         if let ResponseKind::Range { kvs, .. } = &response.kind {
             for kv in kvs {
@@ -159,7 +159,7 @@ fn put(rng: &mut StdRng, n: usize) -> Request {
 
 /// A transaction that changes several keys and reads them. Sometimes it also reads an old revision. If that is
 /// compacted, nothing may change.
-fn several(past: i64, rng: &mut StdRng, n: usize) -> Request {
+fn multi_key_txn(past: i64, rng: &mut StdRng, n: usize) -> Request {
     let past = if rng.random_bool(0.3) { past } else { 0 };
     let first = rng.random_range(0..KEYS - 3);
     let name = |at: u64| Bytes::from(format!("k{:02}", first + at));
@@ -243,12 +243,12 @@ pub(crate) fn read(node: &Node, request: &Request) -> Outcome {
             revision: view.revision(),
             kind,
         }),
-        Err(error) => refused(Error::of_store(&error).unwrap()),
+        Err(error) => error_outcome(Error::of_store(&error).unwrap()),
     }
 }
 
 /// The outcome that a client records for an error.
-pub(crate) fn refused(error: Error) -> Outcome {
+pub(crate) fn error_outcome(error: Error) -> Outcome {
     Outcome::Refused(match error {
         Error::Compacted => Refusal::Compacted,
         Error::FutureRev => Refusal::FutureRevision,

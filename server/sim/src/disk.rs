@@ -34,9 +34,9 @@ pub(crate) enum Crash {
 
 impl Disk {
     /// The disk of an initial member: the log begins with all initial members, as the server creates it.
-    pub fn found(id: u64, members: &[Member]) -> Self {
+    pub fn bootstrap(id: u64, members: &[Member]) -> Self {
         let (disk, mut wal) = Self::create(id);
-        let changes = members::found(members);
+        let changes = members::bootstrap_changes(members);
         let hard_state = HardState {
             term: Some(1),
             vote: Some(0),
@@ -89,7 +89,7 @@ impl Disk {
     }
 
     /// Silently flips one bit near the end of the log.
-    pub fn decay(&self, chance: u64) {
+    pub fn flip_bit(&self, chance: u64) {
         let names = self.files.list(Path::new(LOG)).unwrap();
         let segments = names.iter().filter(|name| name.ends_with(".wal"));
         let Some(newest) = segments.max() else { return };
@@ -130,7 +130,7 @@ pub(crate) fn wal_options() -> wal::Options {
 }
 
 /// An engine that durably holds `state`.
-pub(crate) fn filled(state: &Buckets) -> Arc<MemEngine> {
+pub(crate) fn engine_with(state: &Buckets) -> Arc<MemEngine> {
     let engine = MemEngine::default();
     state::import(&engine, state).unwrap();
     Arc::new(engine)

@@ -52,17 +52,17 @@ impl Keeper {
     }
 
     /// Whether to flip a bit on the disk of a member that just crashed.
-    pub fn decays(&self, rng: &mut StdRng) -> bool {
+    pub fn should_flip_bit(&self, rng: &mut StdRng) -> bool {
         self.decay && rng.random_bool(0.05)
     }
 }
 
 impl World {
     /// Injects one fault.
-    pub(crate) fn fault(&mut self) {
+    pub(crate) fn inject_fault(&mut self) {
         let next = self.rng.random_range(SECOND / 2..4 * SECOND);
-        self.after(next, Event::Fault);
-        // Removed members get no faults: they must stay up, see `World::part`.
+        self.schedule_after(next, Event::Fault);
+        // Removed members get no faults: they must stay up, see `World::stop_removed`.
         let stay = self.slots.iter().filter(|(_, slot)| !slot.removed);
         let ids: Vec<u64> = stay.map(|(id, _)| *id).collect();
         let id = ids[self.rng.random_range(0..ids.len())];
@@ -107,7 +107,7 @@ impl World {
     fn fault_fuse(&mut self, id: u64) -> Option<&'static str> {
         let steps = self.rng.random_range(0..60);
         self.node(id)?.fuse = Some(steps);
-        self.after(10 * SECOND, Event::Repair(Repair::Fuse(id)));
+        self.schedule_after(10 * SECOND, Event::Repair(Repair::Fuse(id)));
         Some("crash within a step")
     }
 
@@ -144,7 +144,7 @@ impl World {
     fn fault_network(&mut self, id: u64, ids: &[u64], lasts: Time) -> Option<&'static str> {
         let others: Vec<u64> = ids.iter().copied().filter(|other| *other != id).collect();
         let other = *others.get(self.rng.random_range(0..others.len().max(1)))?;
-        self.after(lasts, Event::Repair(Repair::Network));
+        self.schedule_after(lasts, Event::Repair(Repair::Network));
         Some(match self.rng.random_range(0..7) {
             0 => {
                 self.network.cut.insert((id, other));
@@ -191,7 +191,7 @@ impl World {
             return Some("hung disk");
         }
         slot.slow_disk = slow;
-        self.after(lasts, Event::Repair(Repair::Disk(id)));
+        self.schedule_after(lasts, Event::Repair(Repair::Disk(id)));
         Some("slow disk")
     }
 
@@ -204,7 +204,7 @@ impl World {
     fn fault_apply_slow(&mut self, id: u64, lasts: Time) -> Option<&'static str> {
         let slow = self.rng.random_range(20 * MILLI..2 * SECOND);
         self.slots.get_mut(&id)?.slow_apply = slow;
-        self.after(lasts, Event::Repair(Repair::Apply(id)));
+        self.schedule_after(lasts, Event::Repair(Repair::Apply(id)));
         Some("slow apply")
     }
 
@@ -228,8 +228,8 @@ impl World {
         if let Some(slot) = self.slots.get_mut(&id) {
             slot.slow_apply = slow;
         }
-        self.after(apart, Event::Repair(Repair::Network));
-        self.after(slow, Event::Repair(Repair::Apply(id)));
+        self.schedule_after(apart, Event::Repair(Repair::Network));
+        self.schedule_after(slow, Event::Repair(Repair::Apply(id)));
         *self.report.faults.entry("slow install").or_default() += 1;
     }
 
@@ -253,7 +253,7 @@ impl World {
                     if let Some(slot) = self.slots.get_mut(id) {
                         slot.slow_disk = lasts;
                     }
-                    self.after(lasts, Event::Repair(Repair::Disk(*id)));
+                    self.schedule_after(lasts, Event::Repair(Repair::Disk(*id)));
                 }
                 Some("slow disks under a new leader")
             }
@@ -262,7 +262,7 @@ impl World {
                 let others: Vec<u64> = ids.into_iter().filter(|other| *other != id).collect();
                 let from = self.rng.random();
                 self.network.isolate(id, &others, from, !from);
-                self.after(lasts, Event::Repair(Repair::Network));
+                self.schedule_after(lasts, Event::Repair(Repair::Network));
                 Some("isolation of a new leader")
             }
         };
@@ -282,7 +282,7 @@ impl World {
         }
         let apart = self.rng.random_range(2 * SECOND..6 * SECOND);
         self.network.isolate(leader, &others, true, true);
-        self.after(apart, Event::Repair(Repair::Network));
+        self.schedule_after(apart, Event::Repair(Repair::Network));
         for id in others {
             if self.is_up(id) {
                 self.crash(id, Crash::PowerCut);
@@ -306,7 +306,7 @@ impl World {
         let Some(node) = self.node(id) else { return };
         node.driver.transfer_leader(to);
         self.network.isolate(id, &others, false, true);
-        self.after(lasts, Event::Repair(Repair::Network));
+        self.schedule_after(lasts, Event::Repair(Repair::Network));
         let name = "transfer while leases end";
         *self.report.faults.entry(name).or_default() += 1;
     }
@@ -324,7 +324,7 @@ impl World {
         let to = ids[self.rng.random_range(0..ids.len())];
         let leader = self.leader()?;
         self.node(leader)?.driver.transfer_leader(to);
-        self.settle(leader);
+        self.run_raft_thread(leader);
         Some("transfer")
     }
 
@@ -362,7 +362,7 @@ impl World {
             }
             self.node(leader)?
                 .configure(|id| members::promote(id, learner));
-            self.settle(leader);
+            self.run_raft_thread(leader);
             return Some("promotion");
         }
         let min_voters = self.keeper.min_voters;
@@ -402,7 +402,7 @@ impl World {
         if let Some(node) = self.node(leader) {
             node.configure(change);
         }
-        self.settle(leader);
+        self.run_raft_thread(leader);
     }
 
     pub(crate) fn repair(&mut self, repair: Repair) {
@@ -437,7 +437,7 @@ impl World {
             slot.slow_disk = 2 * MILLI;
             slot.slow_apply = MILLI;
             if let Some(node) = slot.node.as_deref_mut() {
-                node.spare();
+                node.cancel_crashes();
             }
         }
     }

@@ -36,7 +36,7 @@ impl Network {
     }
 
     /// Decides what happens to a message that is sent now.
-    pub fn fate(&self, rng: &mut StdRng, message: &Message, now: Time) -> Fate {
+    pub fn decide_fate(&self, rng: &mut StdRng, message: &Message, now: Time) -> Fate {
         let link = (message.from(), message.to());
         if self.cut.contains(&link) || rng.random_range(0..1000) < self.lost {
             return Fate::Lost;

@@ -21,7 +21,7 @@ use state::{Error, Lessor, Machine, MemberChange, Options, REVOKES_PER_SCAN, Rep
 use wal::{MemVfs, SnapshotMark, Wal};
 use watch::Hub;
 
-use crate::disk::{Buckets, Disk, LOG, filled, wal_options};
+use crate::disk::{Buckets, Disk, LOG, engine_with, wal_options};
 
 /// Entries that are kept for members that lag a little.
 const CATCH_UP: u64 = 10;
@@ -53,7 +53,7 @@ pub(crate) const EXPIRY_FLAG: u64 = 1 << 63;
 
 /// Why a member dies.
 #[derive(Debug)]
-pub(crate) enum Died {
+pub(crate) enum DeathCause {
     /// Its crash countdown, `fuse`, reached zero.
     Fuse,
     /// Its log could not be written.
@@ -81,7 +81,7 @@ pub(crate) enum Reader {
 }
 
 /// A lease that has expired by this leader's clock.
-struct Ended {
+struct ExpiredLease {
     lease: i64,
     /// The term in which the leader found it expired.
     term: u64,
@@ -116,7 +116,7 @@ pub(crate) struct Applied {
 
 /// The output of a member.
 #[derive(Default)]
-pub(crate) struct Out {
+pub(crate) struct NodeOutput {
     pub send: Vec<Message>,
     /// Senders of snapshots, and whether each snapshot was accepted.
     pub taken: Vec<(u64, bool)>,
@@ -161,7 +161,7 @@ pub(crate) struct Node {
     asked: BTreeMap<u64, Waiter>,
     held: VecDeque<(u64, Bytes, Duration)>,
     /// Leases that have expired by this member's clock. Their revocations are proposed a while later.
-    decided: Vec<Ended>,
+    decided: Vec<ExpiredLease>,
     readers: Vec<Reader>,
     rounds: BTreeMap<u64, Round>,
     ready: Vec<(ReadReady, Vec<Reader>)>,
@@ -188,7 +188,7 @@ impl Node {
         let start = recovered.start.mark.index;
         if start > applied {
             match disk.received.get(&start) {
-                Some(state) => disk.engine = filled(state),
+                Some(state) => disk.engine = engine_with(state),
                 None => {
                     drop(wal);
                     (wal, recovered) = open(applied)?;
@@ -270,7 +270,7 @@ impl Node {
     }
 
     /// Cancels all pending crashes.
-    pub fn spare(&mut self) {
+    pub fn cancel_crashes(&mut self) {
         self.fuse = None;
         self.disk_may_fail = false;
         self.disk.files.fail_after(u64::MAX);
@@ -278,9 +278,9 @@ impl Node {
     }
 
     /// A point at which a crash may happen.
-    fn boundary(&mut self) -> Result<(), Died> {
+    fn crash_point(&mut self) -> Result<(), DeathCause> {
         match &mut self.fuse {
-            Some(0) => Err(Died::Fuse),
+            Some(0) => Err(DeathCause::Fuse),
             Some(left) => {
                 *left -= 1;
                 Ok(())
@@ -357,18 +357,18 @@ impl Node {
     }
 
     /// One iteration of the raft thread: passes pending input to raft, and handles its outputs.
-    pub fn round(&mut self, now: Duration) -> Result<Out, Died> {
+    pub fn run_raft_round(&mut self, now: Duration) -> Result<NodeOutput, DeathCause> {
         self.hand_over(now);
-        let mut out = Out::default();
+        let mut out = NodeOutput::default();
         while let Some(output) = self.driver.poll() {
-            self.boundary()?;
+            self.crash_point()?;
             self.take(output, now, &mut out);
         }
         // If the snapshot is not queued for the log, raft has ignored it.
         if let Some((from, _)) = self.received.take_if(|(_, number)| number.is_none()) {
             out.taken.push((from, true));
         }
-        out.reads = self.due();
+        out.reads = self.take_due_reads();
         Ok(out)
     }
 
@@ -401,7 +401,7 @@ impl Node {
         }
     }
 
-    fn take(&mut self, output: Output, now: Duration, out: &mut Out) {
+    fn take(&mut self, output: Output, now: Duration, out: &mut NodeOutput) {
         if let Some(soft) = output.soft {
             if self.leads {
                 self.with_leases(Lessor::demote);
@@ -431,19 +431,19 @@ impl Node {
         }
         self.fetches.extend(output.fetch);
         for peer in output.needs_snapshot {
-            self.offer(peer);
+            self.offer_snapshot(peer);
         }
     }
 
     /// Reads whose index is applied.
-    fn due(&mut self) -> Vec<Reader> {
+    fn take_due_reads(&mut self) -> Vec<Reader> {
         let applied = self.machine.published().applied.index;
         let ready = self.ready.extract_if(.., |(read, _)| read.index <= applied);
         ready.flat_map(|(_, readers)| readers).collect()
     }
 
     /// Handles a message from a peer. `state` accompanies a snapshot.
-    pub fn step(&mut self, message: Message, state: Option<Arc<Buckets>>, out: &mut Out) {
+    pub fn step(&mut self, message: Message, state: Option<Arc<Buckets>>, out: &mut NodeOutput) {
         let from = message.from();
         let admitted = state::validate::admit_message(&message);
         assert!(admitted.is_ok(), "{admitted:?}");
@@ -469,23 +469,23 @@ impl Node {
     }
 
     /// One iteration of the log thread: performs up to `gather` pending writes with one sync.
-    pub fn write(&mut self, gather: usize) -> Result<Out, Died> {
+    pub fn write(&mut self, gather: usize) -> Result<NodeOutput, DeathCause> {
         let count = self.appends.len().min(gather);
         let appends: Vec<Append> = self.appends.drain(..count).map(|(one, _)| one).collect();
         let sync = appends.iter().any(|append| append.must_sync) && !self.forgets;
-        let mut out = Out::default();
+        let mut out = NodeOutput::default();
         let mut written = None;
         for (at, append) in appends.into_iter().enumerate() {
-            self.boundary()?;
+            self.crash_point()?;
             self.write_one(&append, sync && at + 1 == count)
-                .map_err(disk)?;
+                .map_err(disk_failure)?;
             out.send.extend(append.then_send);
             written = Some(append.number);
         }
         if let Some(number) = written {
             self.driver.persisted(number);
         }
-        self.boundary()?;
+        self.crash_point()?;
         // Not earlier: if the member crashes above, `received` must still name the sender, which then sees its
         // connection close.
         let due = |(_, at): &mut (u64, Option<u64>)| at.is_some_and(|at| Some(at) <= written);
@@ -528,15 +528,15 @@ impl Node {
                 Err(wal::Error::Unavailable { .. }) => Vec::new(),
                 entries => entries.unwrap(),
             };
-            let fetched = self.driver.fetched(request, entries);
+            let fetched = self.driver.report_fetched(request, entries);
             assert!(fetched.is_ok(), "{fetched:?}");
         }
     }
 
     /// Applies the oldest committed entries, up to `gather` outputs' at once, as the apply thread
     /// does.
-    pub fn apply(&mut self, gather: usize, now: Duration) -> Result<Applied, Died> {
-        self.boundary()?;
+    pub fn apply(&mut self, gather: usize, now: Duration) -> Result<Applied, DeathCause> {
+        self.crash_point()?;
         match self.to_apply.pop_front() {
             None => Ok(Applied::default()),
             Some(ToApply::Install(snapshot)) => {
@@ -576,17 +576,17 @@ impl Node {
         self.machine.published().members.is_removed(self.id)
     }
 
-    fn apply_entries(&mut self, entries: Vec<Entry>, now: Duration) -> Result<Applied, Died> {
+    fn apply_entries(&mut self, entries: Vec<Entry>, now: Duration) -> Result<Applied, DeathCause> {
         let asked = &self.asked;
         let outcome = self
             .machine
             .apply(&entries, now, &|id| asked.contains_key(&id))
             .unwrap();
         self.unreported = Some((entries.clone(), outcome.events.clone()));
-        self.boundary()?;
+        self.crash_point()?;
         if !outcome.conf_changes.is_empty() {
             self.disk.engine.flush_all(true).unwrap();
-            self.boundary()?;
+            self.crash_point()?;
         }
         self.unreported = None;
         let applied = outcome.published.applied;
@@ -603,7 +603,7 @@ impl Node {
             }
             members.extend(change.member);
         }
-        self.driver.applied(applied.index);
+        self.driver.report_applied(applied.index);
         let replies = outcome.replies.into_iter();
         let replies = replies.filter_map(|(id, reply)| Some((self.asked.remove(&id)?, reply)));
         let replies: Vec<_> = replies.collect();
@@ -621,7 +621,7 @@ impl Node {
     }
 
     /// Offers a snapshot of the current state to a member that is behind the log.
-    fn offer(&mut self, peer: u64) {
+    fn offer_snapshot(&mut self, peer: u64) {
         let published = self.machine.published();
         let mut state = Buckets::default();
         state::export(published.view.snapshot(), &mut state).unwrap();
@@ -637,19 +637,20 @@ impl Node {
         if index <= self.machine.published().applied.index {
             return Vec::new();
         }
-        let engine = filled(&self.disk.received[&index]);
+        let engine = engine_with(&self.disk.received[&index]);
         self.disk.engine = Arc::clone(&engine);
         let replaced = self.machine.replace(engine, now).unwrap();
         assert_eq!(replaced.published.applied.index, index);
-        self.hub.replaced(replaced.published.view.revision());
-        self.driver.applied(index);
+        self.hub
+            .resync_after_snapshot(replaced.published.view.revision());
+        self.driver.report_applied(index);
         self.disk.received.retain(|of, _| *of >= index);
         self.installed += 1;
         replaced.members
     }
 
     /// Truncates the log, as the server does.
-    pub fn truncate(&mut self) -> Result<(), Died> {
+    pub fn truncate(&mut self) -> Result<(), DeathCause> {
         let Some(persisted) = state::persisted(&*self.disk.engine).unwrap() else {
             return Ok(());
         };
@@ -666,11 +667,11 @@ impl Node {
             term: applied.term,
         };
         let saved = self.wal.save_snapshot_mark(mark, persisted.conf_state);
-        saved.map_err(disk)?;
-        self.boundary()?;
-        self.wal.release(keep).map_err(disk)?;
-        self.boundary()?;
-        self.driver.compacted(self.wal.first_index());
+        saved.map_err(disk_failure)?;
+        self.crash_point()?;
+        self.wal.release(keep).map_err(disk_failure)?;
+        self.crash_point()?;
+        self.driver.report_compacted(self.wal.first_index());
         Ok(())
     }
 
@@ -688,9 +689,9 @@ impl Node {
     /// Defragments one family, and accounts for it after the last.
     pub fn defragment(&mut self) {
         if let Some(family) = self.fragmented.pop_front() {
-            self.disk.engine.rewrite(family).unwrap();
+            self.disk.engine.rewrite_family(family).unwrap();
             if self.fragmented.is_empty() {
-                self.machine.defragmented().unwrap();
+                self.machine.record_defragmentation().unwrap();
             }
         }
     }
@@ -706,7 +707,7 @@ impl Node {
             if pause > PAUSE {
                 leases.extend_by_pause(pause - LEASE_SCAN);
             }
-            leases.expired(now, REVOKES_PER_SCAN)
+            leases.take_expired(now, REVOKES_PER_SCAN)
         });
         let (term, committed) = (self.driver.status().term, self.driver.commit());
         let mut requests = Vec::new();
@@ -721,7 +722,7 @@ impl Node {
                 lease_revoke: Some(LeaseRevokeRequest { id: lease }),
                 ..InternalRaftRequest::default()
             };
-            self.decided.push(Ended {
+            self.decided.push(ExpiredLease {
                 lease,
                 term,
                 committed,
@@ -743,7 +744,7 @@ impl Node {
     /// Ticks the raft clock, and retries unanswered reads.
     pub fn tick(&mut self, now: Duration) {
         let applied = self.machine.published().applied.index;
-        let (due, wait): (Vec<Ended>, _) = std::mem::take(&mut self.decided)
+        let (due, wait): (Vec<ExpiredLease>, _) = std::mem::take(&mut self.decided)
             .into_iter()
             .partition(|ended| ended.committed <= applied);
         self.decided = wait;
@@ -769,6 +770,6 @@ impl Node {
     }
 }
 
-fn disk(error: wal::Error) -> Died {
-    Died::Disk(error.to_string())
+fn disk_failure(error: wal::Error) -> DeathCause {
+    DeathCause::Disk(error.to_string())
 }

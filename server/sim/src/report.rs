@@ -52,7 +52,7 @@ pub struct Report {
 }
 
 impl Report {
-    pub(crate) fn judged(&mut self, summary: &Summary) {
+    pub(crate) fn add_summary(&mut self, summary: &Summary) {
         self.writes = summary.writes as u64;
         self.unknown_done = summary.unknown_done as u64;
         self.expired = summary.expired as u64;
@@ -93,7 +93,7 @@ impl Report {
     }
 
     /// The total number of faults.
-    pub fn broken(&self) -> u64 {
+    pub fn total_faults(&self) -> u64 {
         self.faults.values().sum()
     }
 }
@@ -127,6 +127,6 @@ impl fmt::Display for Report {
             "{} crashes, {} starts; {} disks decayed, {} refused; {} versions of clusters",
             self.crashes, self.starts, self.decays, self.refused_starts, self.raised
         )?;
-        write!(f, "{} faults: {:?}", self.broken(), self.faults)
+        write!(f, "{} faults: {:?}", self.total_faults(), self.faults)
     }
 }

@@ -43,7 +43,7 @@ fn a_cluster_keeps_its_promises_whatever_happens() {
     // A world without activity would pass every check.
     assert!(all.operations >= 20 * all.seconds, "{all}");
     assert!(all.answered > all.operations / 2, "{all}");
-    assert!(5 * all.broken() >= all.seconds, "{all}");
+    assert!(5 * all.total_faults() >= all.seconds, "{all}");
     assert!(all.crashes > 3 * runs && all.leaders > 2 * runs, "{all}");
     assert!(all.snapshots > runs && all.refused_starts > 0, "{all}");
     assert!(all.unknown_done > runs && all.expired > runs, "{all}");
@@ -87,7 +87,7 @@ fn a_world_without_faults_answers_everything() {
         ..Settings::default()
     };
     let report = World::new(1, settings).run();
-    assert_eq!(report.broken(), 0);
+    assert_eq!(report.total_faults(), 0);
     assert!(report.crashes == 0 && report.unknown_done == 0, "{report}");
 }
 

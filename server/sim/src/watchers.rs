@@ -158,7 +158,7 @@ impl Session {
     }
 
     /// The records of its watchers, which have waited for revision `reached`.
-    pub fn records(self, reached: i64) -> impl Iterator<Item = WatchRecord> {
+    pub fn into_records(self, reached: i64) -> impl Iterator<Item = WatchRecord> {
         self.watchers.into_iter().map(move |watcher| WatchRecord {
             reached,
             ..watcher.record

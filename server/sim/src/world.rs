@@ -21,7 +21,7 @@ use crate::{
     disk::{Buckets, Crash, Disk},
     faults::Keeper,
     network::{Fate, Network},
-    node::{Died, LEASE_SCAN, Node, Out, Reader, TICK, Waiter},
+    node::{DeathCause, LEASE_SCAN, Node, NodeOutput, Reader, TICK, Waiter},
     report::Report,
     watchers::Session,
 };
@@ -240,20 +240,20 @@ impl World {
             } else {
                 version::SERVER
             };
-            world.add_slot(id, Disk::found(id, &members), server);
+            world.add_slot(id, Disk::bootstrap(id, &members), server);
             world.start(id);
         }
         for client in 0..CLIENTS {
-            world.after(SECOND, Event::Think(client));
+            world.schedule_after(SECOND, Event::Think(client));
         }
         for session in 0..SESSIONS {
-            world.after(SECOND, Event::Watch(session));
+            world.schedule_after(SECOND, Event::Watch(session));
         }
         for lease in 1..=LEASES {
-            world.after(SECOND, Event::Renew(lease));
+            world.schedule_after(SECOND, Event::Renew(lease));
         }
         if settings.faults {
-            world.after(2 * SECOND, Event::Fault);
+            world.schedule_after(2 * SECOND, Event::Fault);
         }
         world
     }
@@ -279,7 +279,7 @@ impl World {
         self.now = end;
     }
 
-    pub(crate) fn after(&mut self, delay: Time, event: Event) {
+    pub(crate) fn schedule_after(&mut self, delay: Time, event: Event) {
         self.seq += 1;
         self.queue.push(Reverse(Due {
             at: self.now + delay,
@@ -295,19 +295,19 @@ impl World {
             Event::Taken { sender, member, ok } => {
                 if let Some(node) = self.node(sender) {
                     node.driver.report_snapshot(member, ok);
-                    self.settle(sender);
+                    self.run_raft_thread(sender);
                 }
             }
             Event::Start(id) => self.start(id),
-            Event::Part(id) => self.part(id),
-            Event::Ask { member, operation } => self.asked(member, operation),
-            Event::Answer(operation, outcome) => self.answered(operation, *outcome),
-            Event::Think(client) => self.think(client),
+            Event::Part(id) => self.stop_removed(id),
+            Event::Ask { member, operation } => self.handle_request(member, operation),
+            Event::Answer(operation, outcome) => self.handle_response(operation, *outcome),
+            Event::Think(client) => self.begin_operation(client),
             Event::GiveUp(operation) => self.give_up(operation),
             Event::Watch(session) => self.watch(session),
             Event::Renew(lease) => self.renew(lease),
             Event::Fault if self.heals => {}
-            Event::Fault => self.fault(),
+            Event::Fault => self.inject_fault(),
             Event::Repair(repair) => self.repair(repair),
         }
     }
@@ -374,23 +374,23 @@ impl World {
         self.report.starts += 1;
         for (step, period) in [(Step::Tick, TICK), (Step::Leases, LEASE_SCAN)] {
             let first = self.rng.random_range(0..period.as_nanos() as u64);
-            self.after(first, Event::Member(id, life, step));
+            self.schedule_after(first, Event::Member(id, life, step));
         }
         let first = self.rng.random_range(0..HOUSEKEEPING_INTERVAL);
-        self.after(first, Event::Member(id, life, Step::Housekeeping));
+        self.schedule_after(first, Event::Member(id, life, Step::Housekeeping));
         // The previous run may have crashed after it applied a change and before it reported it, with no other member
         // to report it.
         for change in Members::default().changes_to(&members) {
-            self.follow(&change);
+            self.apply_member_change(&change);
         }
         for removed in members.removed() {
-            self.follow(&MemberChange::Remove(removed));
+            self.apply_member_change(&MemberChange::Remove(removed));
         }
-        self.settle(id);
+        self.run_raft_thread(id);
     }
 
     /// Stops a member. Its pending requests get no response.
-    pub(crate) fn end(&mut self, id: u64, how: Crash) {
+    pub(crate) fn stop_member(&mut self, id: u64, how: Crash) {
         let chance = self.rng.random();
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -405,13 +405,13 @@ impl World {
         if let Some((sender, _)) = node.received {
             // The connection ends with it.
             let (member, ok) = (id, false);
-            self.after(MILLI, Event::Taken { sender, member, ok });
+            self.schedule_after(MILLI, Event::Taken { sender, member, ok });
         }
     }
 
     /// Crashes a member, and restarts it after a while.
     pub(crate) fn crash(&mut self, id: u64, how: Crash) {
-        self.end(id, how);
+        self.stop_member(id, how);
         self.report.crashes += 1;
         let rest = self.rng.random_range(50 * MILLI..3 * SECOND);
         if self.rng.random_bool(UPGRADES)
@@ -419,18 +419,18 @@ impl World {
         {
             slot.server = version::SERVER;
         }
-        if self.keeper.decays(&mut self.rng)
+        if self.keeper.should_flip_bit(&mut self.rng)
             && let Some(disk) = self.slots.get(&id).and_then(|slot| slot.disk.as_ref())
         {
             self.keeper.copies.insert(id, disk.copy());
-            disk.decay(self.rng.random());
+            disk.flip_bit(self.rng.random());
             self.report.decays += 1;
         }
-        self.after(rest, Event::Start(id));
+        self.schedule_after(rest, Event::Start(id));
     }
 
-    fn died(&mut self, id: u64, why: &Died) {
-        if let Died::Disk(error) = why {
+    fn handle_death(&mut self, id: u64, why: &DeathCause) {
+        if let DeathCause::Disk(error) = why {
             let expected = self.node(id).is_some_and(|node| node.disk_may_fail);
             assert!(expected, "member {id} died: {error}");
         }
@@ -459,22 +459,22 @@ impl World {
             _ => slot.paused,
         };
         if wait > now {
-            self.after(wait - now, Event::Member(id, life, step));
+            self.schedule_after(wait - now, Event::Member(id, life, step));
             return;
         }
         slot.scheduled.remove(&step);
         match self.do_step(id, step) {
-            Ok(()) => self.settle(id),
-            Err(died) => self.died(id, &died),
+            Ok(()) => self.run_raft_thread(id),
+            Err(died) => self.handle_death(id, &died),
         }
-        if let Some((step, period)) = periodic(step) {
+        if let Some((step, period)) = period_of(step) {
             let rate = self.slots.get(&id).map_or(1_000_000, |slot| slot.rate);
             let delay = period * 1_000_000 / rate;
-            self.after(delay, Event::Member(id, life, step));
+            self.schedule_after(delay, Event::Member(id, life, step));
         }
     }
 
-    fn do_step(&mut self, id: u64, step: Step) -> Result<(), Died> {
+    fn do_step(&mut self, id: u64, step: Step) -> Result<(), DeathCause> {
         let clock = self.clock(id);
         let gather = self.rng.random_range(1..5);
         let (flushes, defragments) = (self.rng.random_bool(0.4), self.rng.random_bool(0.02));
@@ -488,7 +488,7 @@ impl World {
             }
             Step::Write => {
                 let out = node.write(gather)?;
-                self.sent(id, out);
+                self.dispatch_outputs(id, out);
             }
             Step::Fetch => node.fetch(),
             Step::Apply => {
@@ -497,7 +497,7 @@ impl World {
                     self.checks
                         .entries_and_events(id, &entries, &events, self.now);
                 }
-                self.applied(id, applied?);
+                self.handle_applied(id, applied?);
             }
             Step::Compact => {
                 node.compact();
@@ -520,7 +520,7 @@ impl World {
             Step::Leases => {
                 let requests = node.scan_leases(clock);
                 if !requests.is_empty() {
-                    self.checks.decided(requests, self.now);
+                    self.checks.record_revocations(requests, self.now);
                     self.disturb_revocation(id);
                 }
             }
@@ -552,18 +552,18 @@ impl World {
             let slot = self.slots.get(&member.id)?;
             slot.node.as_ref().map(|_| slot.server)
         });
-        version::decide(None, versions, &version::Downgrade::default())
+        version::next_cluster_version(None, versions, &version::Downgrade::default())
     }
 
     /// Runs a member's raft thread after each of its steps, and dispatches the outputs.
-    pub(crate) fn settle(&mut self, id: u64) {
+    pub(crate) fn run_raft_thread(&mut self, id: u64) {
         let clock = self.clock(id);
         let Some(node) = self.node(id) else {
             return;
         };
-        match node.round(clock) {
-            Ok(out) => self.sent(id, out),
-            Err(died) => return self.died(id, &died),
+        match node.run_raft_round(clock) {
+            Ok(out) => self.dispatch_outputs(id, out),
+            Err(died) => return self.handle_death(id, &died),
         }
         if self
             .node(id)
@@ -595,18 +595,18 @@ impl World {
             let slot = self.slots.get_mut(&id).unwrap();
             if wanted && slot.scheduled.insert(step, life).is_none() {
                 let delay = self.rng.random_range(most / 10..=most);
-                self.after(delay, Event::Member(id, life, step));
+                self.schedule_after(delay, Event::Member(id, life, step));
             }
         }
     }
 
-    fn sent(&mut self, id: u64, out: Out) {
+    fn dispatch_outputs(&mut self, id: u64, out: NodeOutput) {
         for message in out.send {
             self.send(message);
         }
         for (sender, ok) in out.taken {
             let member = id;
-            self.after(MILLI, Event::Taken { sender, member, ok });
+            self.schedule_after(MILLI, Event::Taken { sender, member, ok });
         }
         for reader in out.reads {
             let clock = self.clock(id);
@@ -617,12 +617,12 @@ impl World {
                 Reader::Client(operation) => {
                     let request = &self.clients.operations[operation].request;
                     let outcome = clients::read(node, request);
-                    self.answer(operation, outcome);
+                    self.send_response(operation, outcome);
                 }
                 Reader::Holder(lease, since) if node.renew(lease, since, clock) => {
                     self.report.renewed += 1;
                     let until = self.now + self.clients.lease_time;
-                    self.checks.renewed(lease, until);
+                    self.checks.record_renewal(lease, until);
                 }
                 Reader::Holder(..) => {}
             }
@@ -630,24 +630,24 @@ impl World {
     }
 
     fn send(&mut self, message: Message) {
-        match self.network.fate(&mut self.rng, &message, self.now) {
-            Fate::Lost => self.lose(&message),
+        match self.network.decide_fate(&mut self.rng, &message, self.now) {
+            Fate::Lost => self.drop_message(&message),
             Fate::Arrives(delay, again) => {
                 if let Some(again) = again {
-                    self.after(again, Event::Deliver(Box::new(message.clone())));
+                    self.schedule_after(again, Event::Deliver(Box::new(message.clone())));
                 }
-                self.after(delay, Event::Deliver(Box::new(message)));
+                self.schedule_after(delay, Event::Deliver(Box::new(message)));
             }
         }
     }
 
     /// Drops a message. If it carries a snapshot, its sender is notified.
-    fn lose(&mut self, message: &Message) {
+    fn drop_message(&mut self, message: &Message) {
         self.report.lost += 1;
         if message.r#type() == MessageType::MsgSnap {
             let (sender, member) = (message.from(), message.to());
             let ok = false;
-            self.after(MILLI, Event::Taken { sender, member, ok });
+            self.schedule_after(MILLI, Event::Taken { sender, member, ok });
         }
     }
 
@@ -655,11 +655,11 @@ impl World {
         let (from, to) = (message.from(), message.to());
         let now = self.now;
         let Some(slot) = self.slots.get(&to).filter(|slot| slot.node.is_some()) else {
-            return self.lose(&message);
+            return self.drop_message(&message);
         };
         if slot.paused > now {
             let delay = slot.paused - now + self.rng.random_range(0..MILLI);
-            self.after(delay, Event::Deliver(message));
+            self.schedule_after(delay, Event::Deliver(message));
             return;
         }
         let mut state = None;
@@ -667,17 +667,17 @@ impl World {
             state = self.sent_state(from, &message);
             if state.is_none() {
                 // Its sender crashed meanwhile, and with it the connection.
-                return self.lose(&message);
+                return self.drop_message(&message);
             }
         }
         self.report.delivered += 1;
         if state.is_some() {
             self.disturb_install(to);
         }
-        let mut out = Out::default();
+        let mut out = NodeOutput::default();
         self.node(to).unwrap().step(*message, state, &mut out);
-        self.sent(to, out);
-        self.settle(to);
+        self.dispatch_outputs(to, out);
+        self.run_raft_thread(to);
     }
 
     fn sent_state(&mut self, from: u64, message: &Message) -> Option<Arc<Buckets>> {
@@ -685,45 +685,45 @@ impl World {
         self.node(from)?.sends.get(&index).cloned()
     }
 
-    fn applied(&mut self, id: u64, applied: crate::node::Applied) {
+    fn handle_applied(&mut self, id: u64, applied: crate::node::Applied) {
         let node = self.slots[&id].node.as_deref().unwrap();
         self.checks.applied_batch(node, &applied, self.now);
         for (waits, reply) in applied.replies {
             if let Waiter::Client(operation) = waits {
                 let outcome = match reply {
                     Ok(reply) => Outcome::Done(convert::of_reply(reply)),
-                    Err(error) => clients::refused(error),
+                    Err(error) => clients::error_outcome(error),
                 };
-                self.answer(operation, outcome);
+                self.send_response(operation, outcome);
             }
         }
         for change in applied.members {
-            self.follow(&change);
+            self.apply_member_change(&change);
         }
         if applied.removed_self {
-            self.after(PARTING, Event::Part(id));
+            self.schedule_after(PARTING, Event::Part(id));
         }
     }
 
     /// Shuts down a removed member. If at most two members remain, they must first know of the removal, or they may
     /// wait for its vote forever. Users are advised to keep the other members up when they shrink a small cluster.
-    fn part(&mut self, id: u64) {
+    fn stop_removed(&mut self, id: u64) {
         let mut stay = self.slots.values().filter(|slot| !slot.removed);
         let knows = |slot: &Slot| {
             let node = slot.node.as_deref();
             node.is_some_and(|node| node.machine.published().members.is_removed(id))
         };
         if stay.clone().count() < 3 && !stay.all(knows) {
-            return self.after(PARTING, Event::Part(id));
+            return self.schedule_after(PARTING, Event::Part(id));
         }
-        self.end(id, Crash::Kill);
+        self.stop_member(id, Crash::Kill);
         if let Some(slot) = self.slots.remove(&id) {
             self.parted.insert(id, slot.persisted);
         }
     }
 
     /// Follows a membership change: starts a new member, and eventually shuts down a removed one.
-    fn follow(&mut self, change: &MemberChange) {
+    fn apply_member_change(&mut self, change: &MemberChange) {
         match change {
             // Each member reports the change. Only the first report counts.
             MemberChange::Add(member)
@@ -732,16 +732,16 @@ impl World {
                     && self.keeper.started.insert(member.id) =>
             {
                 self.add_slot(member.id, Disk::join(member.id), version::SERVER);
-                self.after(100 * MILLI, Event::Start(member.id));
+                self.schedule_after(100 * MILLI, Event::Start(member.id));
             }
             MemberChange::Remove(id) => {
                 if let Some(slot) = self.slots.get_mut(id)
                     && !std::mem::replace(&mut slot.removed, true)
                 {
                     if let Some(node) = slot.node.as_deref_mut() {
-                        node.spare();
+                        node.cancel_crashes();
                     }
-                    self.after(5 * SECOND, Event::Part(*id));
+                    self.schedule_after(5 * SECOND, Event::Part(*id));
                 }
             }
             _ => {}
@@ -774,14 +774,14 @@ impl World {
     // Clients.
 
     /// A client begins an operation, with any member that serves.
-    fn think(&mut self, client: u64) {
+    fn begin_operation(&mut self, client: u64) {
         if self.heals {
             return;
         }
-        let serving = self.serving();
+        let serving = self.serving_members();
         if serving.is_empty() {
             let delay = self.rng.random_range(50 * MILLI..200 * MILLI);
-            self.after(delay, Event::Think(client));
+            self.schedule_after(delay, Event::Think(client));
             return;
         }
         let member = serving[self.rng.random_range(0..serving.len())];
@@ -800,8 +800,8 @@ impl World {
             outcome: Outcome::Unknown,
         });
         let delay = self.on_the_way();
-        self.after(delay, Event::Ask { member, operation });
-        self.after(REQUEST_TIMEOUT, Event::GiveUp(operation));
+        self.schedule_after(delay, Event::Ask { member, operation });
+        self.schedule_after(REQUEST_TIMEOUT, Event::GiveUp(operation));
     }
 
     fn on_the_way(&mut self) -> Time {
@@ -809,7 +809,7 @@ impl World {
     }
 
     /// Members that clients may use. Learners are excluded, because they serve few requests.
-    pub(crate) fn serving(&self) -> Vec<u64> {
+    pub(crate) fn serving_members(&self) -> Vec<u64> {
         let ups = self.slots.iter().filter_map(|(id, slot)| {
             let node = slot.node.as_deref()?;
             let members = &node.machine.published().members;
@@ -819,26 +819,26 @@ impl World {
         ups.collect()
     }
 
-    fn asked(&mut self, member: u64, operation: usize) {
+    fn handle_request(&mut self, member: u64, operation: usize) {
         let clock = self.slots.get(&member).map(|_| self.clock(member));
         let paused = self.slots.get(&member).map_or(0, |slot| slot.paused);
         if paused > self.now {
             let delay = paused - self.now;
-            self.after(delay, Event::Ask { member, operation });
+            self.schedule_after(delay, Event::Ask { member, operation });
             return;
         }
         let request = self.clients.operations[operation].request.clone();
         let node = self.node(member).filter(|node| node.serving);
         let (Some(node), Some(clock)) = (node, clock) else {
             // The connection is refused.
-            return self.answer(operation, Outcome::Refused(history::Refusal::Other));
+            return self.send_response(operation, Outcome::Refused(history::Refusal::Other));
         };
         if let Request::Range {
             serializable: true, ..
         } = request
         {
             let outcome = clients::read(node, &request);
-            return self.answer(operation, outcome);
+            return self.send_response(operation, outcome);
         }
         if clients::is_read_only(&request) {
             node.read(Reader::Client(operation))
@@ -849,15 +849,15 @@ impl World {
                 clock,
             )
         }
-        self.settle(member);
+        self.run_raft_thread(member);
     }
 
-    fn answer(&mut self, operation: usize, outcome: Outcome) {
+    fn send_response(&mut self, operation: usize, outcome: Outcome) {
         let delay = self.on_the_way();
-        self.after(delay, Event::Answer(operation, Box::new(outcome)));
+        self.schedule_after(delay, Event::Answer(operation, Box::new(outcome)));
     }
 
-    fn answered(&mut self, operation: usize, outcome: Outcome) {
+    fn handle_response(&mut self, operation: usize, outcome: Outcome) {
         let recorded = &mut self.clients.operations[operation];
         if recorded.end.is_some() {
             // The client has timed out.
@@ -867,7 +867,7 @@ impl World {
         let client = recorded.client;
         if let Outcome::Done(response) = &outcome {
             self.report.answered += 1;
-            self.clients.note(response);
+            self.clients.record_response(response);
         }
         self.clients.operations[operation].outcome = outcome;
         self.next(client);
@@ -884,7 +884,7 @@ impl World {
 
     fn next(&mut self, client: u64) {
         let delay = self.rng.random_range(20 * MILLI..400 * MILLI);
-        self.after(delay, Event::Think(client));
+        self.schedule_after(delay, Event::Think(client));
     }
 
     /// The holder of a lease renews it at the leader that some member reports, sometimes too late.
@@ -893,8 +893,8 @@ impl World {
             return;
         }
         let delay = self.rng.random_range(200 * MILLI..4 * SECOND);
-        self.after(delay, Event::Renew(lease));
-        let serving = self.serving();
+        self.schedule_after(delay, Event::Renew(lease));
+        let serving = self.serving_members();
         if serving.is_empty() {
             return;
         }
@@ -911,7 +911,7 @@ impl World {
             let clock = self.clock(leader);
             let node = self.node(leader).unwrap();
             node.read(Reader::Holder(lease, clock));
-            self.settle(leader);
+            self.run_raft_thread(leader);
         }
     }
 
@@ -921,8 +921,8 @@ impl World {
             0 => self.rng.random_range(0..3 * SECOND),
             _ => self.rng.random_range(0..200 * MILLI),
         };
-        self.after(delay, Event::Watch(session));
-        let serving = self.serving();
+        self.schedule_after(delay, Event::Watch(session));
+        let serving = self.serving_members();
         let other = if serving.is_empty() {
             None
         } else {
@@ -980,7 +980,7 @@ impl World {
             self.describe()
         );
         // A recovered cluster must serve requests. Removed members may not have noticed their removal yet.
-        let mut members = self.serving();
+        let mut members = self.serving_members();
         members.retain(|id| !self.slots[id].removed);
         let first = self.clients.operations.len();
         for (client, member) in (0..).zip(members) {
@@ -1001,7 +1001,7 @@ impl World {
 
     /// The cluster's applied index, if all members have reached it.
     fn converged_index(&self) -> Option<u64> {
-        let applied = self.checks.applied();
+        let applied = self.checks.last_applied();
         let nodes = self.slots.values().filter(|slot| !slot.removed);
         let at = |slot: &Slot| {
             // A member that is still paused has not converged, although its state does not change.
@@ -1065,7 +1065,7 @@ impl World {
         for slot in self.slots.values_mut().filter(|slot| !slot.removed) {
             let node = slot.node.as_deref_mut().unwrap();
             while node.compact() {}
-            self.checks.compare(node, self.checks.applied());
+            self.checks.compare(node, self.checks.last_applied());
             self.report.snapshots += node.installed as u64;
         }
         self.check_version();
@@ -1073,15 +1073,15 @@ impl World {
         let sessions = std::mem::take(&mut self.sessions).into_iter();
         let history = History {
             operations: std::mem::take(&mut self.clients.operations),
-            watches: sessions.flat_map(|one| one.records(reached)).collect(),
+            watches: sessions.flat_map(|one| one.into_records(reached)).collect(),
             log: self.checks.log(),
             ..History::default()
         };
         let summary = history::check(&history).unwrap_or_else(|violation| panic!("{violation}"));
         self.report.operations = history.operations.len() as u64;
         self.report.leaders = self.checks.leaders.len() as u64;
-        self.report.entries = self.checks.applied();
-        self.report.judged(&summary);
+        self.report.entries = self.checks.last_applied();
+        self.report.add_summary(&summary);
         self.report
     }
 }
@@ -1097,7 +1097,7 @@ fn take_all(session: &mut Session, node: &mut Node, now: Time) {
     session.take(node, now);
 }
 
-fn periodic(step: Step) -> Option<(Step, Time)> {
+fn period_of(step: Step) -> Option<(Step, Time)> {
     match step {
         Step::Tick => Some((step, TICK.as_nanos() as u64)),
         Step::Leases => Some((step, LEASE_SCAN.as_nanos() as u64)),

@@ -16,7 +16,7 @@ use opentelemetry_sdk::{
 
 use crate::{
     Part,
-    part::{self, Parts},
+    part::{self, ChildTracer},
 };
 
 /// The scopes are etcd's, because users search for spans by them.
@@ -114,7 +114,7 @@ impl Tracer {
         let context = Context::new().with_span(span);
         // Child spans of an unsampled call are not sampled either, so it needs no context.
         let sampled = context.span().span_context().is_sampled();
-        sampled.then(|| Call(context.with_value(Parts(self.parts.clone()))))
+        sampled.then(|| Call(context.with_value(ChildTracer(self.parts.clone()))))
     }
 }
 
@@ -124,12 +124,12 @@ pub struct Call(Context);
 
 impl Call {
     /// The call's own span, as the parent for work done in it.
-    pub fn whole(&self) -> Part {
+    pub fn own_span(&self) -> Part {
         Part::of_context(self.0.clone())
     }
 
     /// Records the gRPC code and error message of the response.
-    pub fn answered(&self, code: usize, message: &str) {
+    pub fn record_status(&self, code: usize, message: &str) {
         let (_, fault) = code_of(code);
         if fault {
             self.0.span().set_status(Status::error(message.to_owned()));

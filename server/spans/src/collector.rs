@@ -111,12 +111,12 @@ impl Collector {
     }
 
     /// The tracer for this process's background work, with this scope.
-    pub fn work(&self, scope: &'static str) -> Work {
+    pub fn background_tracer(&self, scope: &'static str) -> Work {
         Work::new(&self.provider, scope)
     }
 
     /// Flushes queued spans, for a few seconds at most.
-    pub fn end(self) {
+    pub fn shut_down(self) {
         self.end_within(FLUSH_TIMEOUT);
     }
 

@@ -5,7 +5,7 @@
 //!
 //! Must never know: what the calls are about.
 //!
-//! Start reading in [`Collector::start`], then [`Tracer::call`], [`Work::begin`] and [`part()`].
+//! Start reading in [`Collector::start`], then [`Tracer::call`], [`Work::begin`] and [`start_child()`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -18,5 +18,7 @@ mod work;
 
 pub use call::{Call, Local, Tracer};
 pub use collector::{Collector, Error, Settings};
-pub use part::{Part, Within, attribute, event, failed, part, request, text, this_call};
+pub use part::{
+    Part, Within, attribute, event, record_error, request, start_child, text, this_call,
+};
 pub use work::Work;

@@ -35,7 +35,7 @@ fn is_enabled() -> bool {
 }
 
 /// The tracer for child spans, stored in a call's context.
-pub(crate) struct Parts(pub SdkTracer);
+pub(crate) struct ChildTracer(pub SdkTracer);
 
 /// A child span, or a no-op if the call is not sampled. The span ends when this and the work that runs in it are
 /// dropped.
@@ -44,14 +44,14 @@ pub(crate) struct Parts(pub SdkTracer);
 pub struct Part(Option<Context>);
 
 /// Starts a child of the current span. `attributes` is called only if there is one.
-pub fn part<const N: usize>(
+pub fn start_child<const N: usize>(
     name: &'static str,
     attributes: impl FnOnce() -> [KeyValue; N],
 ) -> Part {
     begin_part(SpanKind::Internal, || (name.into(), attributes()))
 }
 
-/// Like [`part`], for a request to another process. `describe` returns its name and attributes.
+/// Like [`start_child`], for a request to another process. `describe` returns its name and attributes.
 pub fn request<const N: usize>(describe: impl FnOnce() -> (String, [KeyValue; N])) -> Part {
     begin_part(SpanKind::Client, || {
         let (name, attributes) = describe();
@@ -67,7 +67,7 @@ fn begin_part<const N: usize>(
         return Part::default();
     }
     Part(Context::map_current(|context| {
-        let Parts(tracer) = context.get()?;
+        let ChildTracer(tracer) = context.get()?;
         let (name, attributes) = describe();
         let span = tracer.span_builder(name).with_kind(kind);
         let span = span.with_attributes(attributes);
@@ -95,7 +95,7 @@ pub fn event(what: &'static str) {
 }
 
 /// Records an error in the current span.
-pub fn failed(error: &dyn Error) {
+pub fn record_error(error: &dyn Error) {
     get_active_span(|span| span.record_error(error));
 }
 
@@ -120,23 +120,23 @@ impl Part {
     }
 
     /// Adds an attribute. `attribute` is called only if there is a span.
-    pub fn note(&self, attribute: impl FnOnce() -> KeyValue) {
+    pub fn add_attribute(&self, attribute: impl FnOnce() -> KeyValue) {
         if let Some(context) = &self.0 {
             context.span().set_attribute(attribute());
         }
     }
 
     /// Marks the span as failed.
-    pub fn fail(&self, error: &dyn Error) {
+    pub fn mark_failed(&self, error: &dyn Error) {
         if let Some(context) = &self.0 {
             context.span().set_status(Status::error(error.to_string()));
         }
     }
 
     /// Writes the trace context into the headers of an outgoing request.
-    pub fn announce(&self, headers: &mut HeaderMap) {
+    pub fn inject_context(&self, headers: &mut HeaderMap) {
         if let Some(context) = &self.0 {
-            TraceContextPropagator::new().inject_context(context, &mut Announced(headers));
+            TraceContextPropagator::new().inject_context(context, &mut HeaderInjector(headers));
         }
     }
 
@@ -149,9 +149,9 @@ impl Part {
     }
 }
 
-struct Announced<'a>(&'a mut HeaderMap);
+struct HeaderInjector<'a>(&'a mut HeaderMap);
 
-impl Injector for Announced<'_> {
+impl Injector for HeaderInjector<'_> {
     fn set(&mut self, key: &str, value: String) {
         // Omit an empty trace state.
         if let (Ok(key), Ok(value)) = (key.parse::<HeaderName>(), HeaderValue::try_from(value))

@@ -2,7 +2,7 @@ use std::{net::SocketAddr, path::Path};
 
 use http::Request;
 
-use crate::{Collector, Local, Settings, Tracer, part, this_call};
+use crate::{Collector, Local, Settings, Tracer, start_child, this_call};
 
 /// Nothing listens at this address: the code under test must not wait for a collector.
 fn collector(per_million: u32) -> Collector {
@@ -55,11 +55,11 @@ fn code_finds_the_call_that_it_works_for() {
 async fn finds_its_call(tracer: &Tracer) {
     assert!(!this_call().is_traced());
     let unasked = || -> [_; 1] { panic!("asked for attributes") };
-    assert!(!part("nowhere", unasked).is_traced());
+    assert!(!start_child("nowhere", unasked).is_traced());
     let call = tracer.call(&request(None)).unwrap();
-    let there = call.whole().run(async {
+    let there = call.own_span().run(async {
         tokio::task::yield_now().await;
-        let inner = part("inner", || []);
+        let inner = start_child("inner", || []);
         (this_call(), inner)
     });
     let (outer, inner) = there.await;

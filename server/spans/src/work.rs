@@ -8,7 +8,7 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
 use crate::{
     Part,
-    part::{self, Parts},
+    part::{self, ChildTracer},
 };
 
 /// Starts traces of background work. Clones are cheap.
@@ -27,7 +27,7 @@ impl Work {
         let span = self.0.build_with_context(span, &Context::new());
         let context = Context::new().with_span(span);
         if context.span().span_context().is_sampled() {
-            Part::of_context(context.with_value(Parts(self.0.clone())))
+            Part::of_context(context.with_value(ChildTracer(self.0.clone())))
         } else {
             Part::default()
         }

@@ -13,9 +13,9 @@ use record::backup::BaseInfo;
 use tokio::task::spawn_blocking;
 
 use super::{
-    client::{FollowError, Following, Members, receive},
+    client::{FollowError, JournalStream, Members, receive},
     history, now,
-    progress::{during, size},
+    progress::{size, with_progress},
     scratch::Scratch,
 };
 
@@ -61,7 +61,7 @@ pub(super) async fn take_with_position(
     scratch: &Scratch,
     previous: Option<&str>,
 ) -> anyhow::Result<DownloadedBase> {
-    let mut following = members.follow(None).await?;
+    let mut following = members.open_journal(None).await?;
     let mut taken = take(members, scratch, previous).await?;
     let (found, needed) = (taken.manifest.index, following.after.index);
     // The archived log may begin no earlier than that entry.
@@ -76,7 +76,7 @@ pub(super) async fn take_with_position(
 }
 
 /// Reads the journal up to the entry at `index`.
-async fn checksum_at(following: &mut Following, index: u64) -> anyhow::Result<u32> {
+async fn checksum_at(following: &mut JournalStream, index: u64) -> anyhow::Result<u32> {
     if following.after.index == index {
         return Ok(following.after.checksum);
     }
@@ -102,13 +102,13 @@ async fn take(
         file.write_all(&blob.blob)
             .context("could not write to the folder for temporary files; name a larger one with --scratch-dir")
     });
-    during(
+    with_progress(
         || format!("receiving the database: {} left", size(remaining.get())),
         received,
     )
     .await?;
     let taken = spawn_blocking(move || {
-        let (index, term, revision) = contents(&file)?;
+        let (index, term, revision) = read_position(&file)?;
         file.rewind()?;
         anyhow::Ok((file, index, term, revision))
     });
@@ -132,14 +132,14 @@ async fn take(
 impl DownloadedBase {
     /// Uploads the snapshot as a base.
     pub async fn upload(self, archive: &Archive, history: HistoryId) -> anyhow::Result<BaseInfo> {
-        let before = archive.transferred();
+        let before = archive.transferred_bytes();
         let progress = || {
             format!(
                 "uploading the base: {} so far",
-                size(archive.transferred() - before)
+                size(archive.transferred_bytes() - before)
             )
         };
-        let base = during(
+        let base = with_progress(
             progress,
             archive.put_base(history, self.file, self.manifest),
         )
@@ -161,7 +161,7 @@ pub(super) fn describe(history: HistoryId, base: &Base) -> BaseInfo {
     BaseInfo {
         history: history.to_string(),
         name: base.name.to_string(),
-        verified: base.verified(),
+        verified: base.verified_at(),
         index,
         revision,
         taken,
@@ -172,7 +172,7 @@ pub(super) fn describe(history: HistoryId, base: &Base) -> BaseInfo {
 }
 
 /// Index and term of the last entry in a database, and the revision of its keys.
-fn contents(file: &File) -> anyhow::Result<(u64, u64, i64)> {
+fn read_position(file: &File) -> anyhow::Result<(u64, u64, i64)> {
     let database = Database::open(file.try_clone()?)?;
     let meta: Result<Vec<_>, _> = database.rows(b"meta")?.collect();
     let meta = meta?;

@@ -73,7 +73,7 @@ pub(crate) struct Members {
 }
 
 /// An open journal stream.
-pub(crate) struct Following {
+pub(crate) struct JournalStream {
     pub opened: Opened,
     pub after: Position,
     responses: Streaming<FollowResponse>,
@@ -82,7 +82,7 @@ pub(crate) struct Following {
     pub endpoint: String,
 }
 
-impl Following {
+impl JournalStream {
     /// The next response. No response is lost when this is cancelled.
     pub(super) async fn next(&mut self) -> anyhow::Result<FollowResponse> {
         if let Some(first) = self.first.take() {
@@ -129,12 +129,12 @@ impl Members {
                     key: pair.key.clone(),
                 }),
                 trusted_ca: client.ca.clone(),
-                self_made: client.insecure_skip_verify,
+                self_signed_pair: client.insecure_skip_verify,
                 ..tls::Options::default()
             },
         )?;
         // The archiver runs for longer than a certificate is valid.
-        tokio::spawn(Arc::clone(&tls).follow());
+        tokio::spawn(Arc::clone(&tls).reload_on_change());
         let members = client.endpoints.iter().map(|endpoint| {
             let channel = channel(endpoint, secure, &tls, client.dial_timeout);
             Ok(Member {
@@ -154,7 +154,7 @@ impl Members {
     }
 
     /// With `all`, the endpoints are only asked for the member list, and the members in it are used.
-    pub(super) fn discovering(mut self, all: bool) -> Self {
+    pub(super) fn with_discovery(mut self, all: bool) -> Self {
         self.discovered = all.then(Arc::default);
         self
     }
@@ -245,7 +245,10 @@ impl Members {
 
     /// Opens a member's journal after the position `after`, or after the newest entry. The next entry counts as gone
     /// only if no member has it.
-    pub(super) async fn follow(&self, after: Option<Position>) -> Result<Following, FollowError> {
+    pub(super) async fn open_journal(
+        &self,
+        after: Option<Position>,
+    ) -> Result<JournalStream, FollowError> {
         match self.follow_any(after).await {
             Err((FollowError::Gone, true)) => sleep(GAP_GRACE_PERIOD).await,
             followed => return followed.map_err(|(error, _)| error),
@@ -254,8 +257,11 @@ impl Members {
     }
 
     /// The flag in the error is true if some members did not respond.
-    async fn follow_any(&self, after: Option<Position>) -> Result<Following, (FollowError, bool)> {
-        let (found, mut failed) = self.statuses().await;
+    async fn follow_any(
+        &self,
+        after: Option<Position>,
+    ) -> Result<JournalStream, (FollowError, bool)> {
+        let (found, mut failed) = self.fetch_statuses().await;
         let (mut gone, mut unsupported) = (0, 0);
         for (member, _) in &found {
             let opened = self.call(member, self.limit, async |channel, token| {
@@ -273,7 +279,7 @@ impl Members {
                     let opened = first.opened.take();
                     match opened.and_then(|opened| Some((opened.after?, opened))) {
                         Some((after, opened)) => {
-                            return Ok(Following {
+                            return Ok(JournalStream {
                                 opened,
                                 after,
                                 responses,
@@ -302,7 +308,7 @@ impl Members {
     }
 
     /// The members that respond, and the errors of the others. Followers come first because they have less load.
-    async fn statuses(&self) -> (Vec<(Member, StatusResponse)>, Vec<String>) {
+    async fn fetch_statuses(&self) -> (Vec<(Member, StatusResponse)>, Vec<String>) {
         let members = self.current().await;
         let statuses = join_all(members.iter().map(|member| self.status(member))).await;
         let (mut found, mut failed) = (Vec::new(), Vec::new());
@@ -349,7 +355,7 @@ impl Members {
     /// # Errors
     /// No member responds.
     pub async fn check(&self) -> anyhow::Result<()> {
-        let (found, failed) = self.statuses().await;
+        let (found, failed) = self.fetch_statuses().await;
         ensure!(
             !found.is_empty(),
             "no member answers: {}",
@@ -363,7 +369,7 @@ impl Members {
     /// # Errors
     /// No member sends a snapshot.
     pub async fn snapshot(&self) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
-        let (found, failed) = self.statuses().await;
+        let (found, failed) = self.fetch_statuses().await;
         self.open_snapshot(found, failed).await
     }
 
@@ -373,7 +379,7 @@ impl Members {
         &self,
         previous: Option<&str>,
     ) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
-        let (mut found, failed) = self.statuses().await;
+        let (mut found, failed) = self.fetch_statuses().await;
         found.sort_by_key(|(_, status)| {
             (
                 is_unfit(status),
@@ -510,7 +516,7 @@ fn channel(
             config.alpn_protocols = vec![b"h2".to_vec()];
             let name = |uri: &Uri| ServerName::try_from(server_name(uri));
             let mut connector = HttpsConnector::new(plain, Arc::new(config), false, Arc::new(name));
-            match timeout(limit, tls::explained(connector.call(uri))).await {
+            match timeout(limit, tls::with_go_errors(connector.call(uri))).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the connection took too long".into()),
             }

@@ -17,8 +17,8 @@ use tracing::{info, warn};
 
 use super::{
     backoff,
-    client::{FollowError, Following, Members},
-    history::{self, Continued},
+    client::{FollowError, JournalStream, Members},
+    history::{self, ResumedHistory},
     pending::Pending,
     status::Status,
 };
@@ -28,7 +28,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(8);
 
 /// How far the log is archived.
 #[derive(Clone, Debug)]
-pub(super) struct Archived {
+pub(super) struct ArchivePosition {
     pub history: History,
     /// This process has archived all entries after this index.
     pub start: u64,
@@ -36,7 +36,7 @@ pub(super) struct Archived {
     pub last: Position,
 }
 
-impl Archived {
+impl ArchivePosition {
     fn at(history: History, last: Position) -> Self {
         Self {
             history,
@@ -50,7 +50,7 @@ pub(super) struct Follower {
     archive: Archive,
     members: Members,
     status: Status,
-    archived: watch::Sender<Archived>,
+    archived: watch::Sender<ArchivePosition>,
     pending: Pending,
     upload: Option<BoxFuture<'static, LogName>>,
 }
@@ -61,27 +61,27 @@ impl Follower {
         archive: Archive,
         members: Members,
         status: Status,
-    ) -> anyhow::Result<(Self, Following)> {
-        let Continued {
+    ) -> anyhow::Result<(Self, JournalStream)> {
+        let ResumedHistory {
             history, following, ..
         } = find_history(&archive, &members, &status).await?;
         let follower = Self {
             archive,
             members,
             status,
-            archived: watch::Sender::new(Archived::at(history, following.after)),
+            archived: watch::Sender::new(ArchivePosition::at(history, following.after)),
             pending: Pending::after(following.after),
             upload: None,
         };
         Ok((follower, following))
     }
 
-    pub fn subscribe(&self) -> watch::Receiver<Archived> {
+    pub fn subscribe(&self) -> watch::Receiver<ArchivePosition> {
         self.archived.subscribe()
     }
 
     /// Archives the journal until a permanent error occurs.
-    pub async fn follow(&mut self, mut following: Following) -> anyhow::Result<()> {
+    pub async fn archive_journal(&mut self, mut following: JournalStream) -> anyhow::Result<()> {
         loop {
             info!(
                 endpoint = following.endpoint,
@@ -104,10 +104,10 @@ impl Follower {
 
     async fn read(
         &mut self,
-        following: &mut Following,
+        following: &mut JournalStream,
     ) -> anyhow::Result<std::convert::Infallible> {
         loop {
-            let due = self.pending.due().filter(|_| self.upload.is_none());
+            let due = self.pending.deadline().filter(|_| self.upload.is_none());
             tokio::select! {
                 biased;
                 Some(name) = OptionFuture::from(self.upload.as_mut()) => self.end_upload(&name),
@@ -129,16 +129,16 @@ impl Follower {
     }
 
     /// Continues at any member that has the next entry. Otherwise continues after a gap, or in another history.
-    async fn reopen(&mut self) -> anyhow::Result<Following> {
+    async fn reopen(&mut self) -> anyhow::Result<JournalStream> {
         for failures in 1.. {
-            match self.members.follow(Some(self.pending.last)).await {
+            match self.members.open_journal(Some(self.pending.last)).await {
                 Ok(following)
                     if format!("{:x}", following.opened.cluster_id)
                         == self.archived.borrow().history.cluster_id =>
                 {
                     return Ok(following);
                 }
-                Err(error @ FollowError::Failed(_)) => self.status.fail(
+                Err(error @ FollowError::Failed(_)) => self.status.report_failure(
                     Reason::ClusterUnreachable,
                     &history::Error::from(error).into(),
                 ),
@@ -146,12 +146,12 @@ impl Follower {
             }
             sleep(backoff(failures, MAX_BACKOFF)).await;
         }
-        let Continued {
+        let ResumedHistory {
             history, following, ..
         } = find_history(&self.archive, &self.members, &self.status).await?;
         self.pending = Pending::after(following.after);
         self.archived
-            .send_replace(Archived::at(history, following.after));
+            .send_replace(ArchivePosition::at(history, following.after));
         Ok(following)
     }
 
@@ -176,7 +176,7 @@ impl Follower {
         let upload = async move {
             let mut failures = 0;
             while let Err(error) = archive.put_log(history, &name, object.clone()).await {
-                status.fail(Reason::StoreFailing, &error.into());
+                status.report_failure(Reason::StoreFailing, &error.into());
                 failures += 1;
                 sleep(backoff(failures, MAX_BACKOFF)).await;
             }
@@ -204,7 +204,7 @@ async fn find_history(
     archive: &Archive,
     members: &Members,
     status: &Status,
-) -> anyhow::Result<Continued> {
+) -> anyhow::Result<ResumedHistory> {
     let mut failures = 0;
     let continued = loop {
         let error = match history::find(archive, members).await {
@@ -218,7 +218,7 @@ async fn find_history(
             }
             _ => return Err(error.into()),
         };
-        status.fail(reason, &error.into());
+        status.report_failure(reason, &error.into());
         failures += 1;
         sleep(backoff(failures, MAX_BACKOFF)).await;
     };

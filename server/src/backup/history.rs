@@ -5,7 +5,7 @@ use proto::cairnpb::Position;
 use tracing::info;
 
 use super::{
-    client::{FollowError, Following, Members},
+    client::{FollowError, JournalStream, Members},
     now,
 };
 
@@ -13,9 +13,9 @@ use super::{
 const MAX_COMPARED: usize = 16;
 
 /// A history, and the journal from where it continues.
-pub(super) struct Continued {
+pub(super) struct ResumedHistory {
     pub history: History,
-    pub following: Following,
+    pub following: JournalStream,
     /// The last archived entry, if no member has the next one any more.
     pub gap_after: Option<u64>,
 }
@@ -30,18 +30,18 @@ pub(super) enum Error {
 }
 
 /// Finds the history whose last entry is in the cluster's log, and opens the journal there.
-pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Continued, Error> {
-    let newest = members.follow(None).await?;
+pub(super) async fn find(archive: &Archive, members: &Members) -> Result<ResumedHistory, Error> {
+    let newest = members.open_journal(None).await?;
     let cluster_id = format!("{:x}", newest.opened.cluster_id);
     let (mut gaps, mut parent) = (Vec::new(), None);
-    for history in candidates(archive, &cluster_id).await? {
+    for history in continuable_histories(archive, &cluster_id).await? {
         let Some(last) = last_position(&archive.list(history.clone()).await?) else {
             continue;
         };
-        match members.follow(Some(last)).await {
+        match members.open_journal(Some(last)).await {
             Ok(following) => {
                 info!(history = %history.id, index = last.index, "continuing the archive");
-                return Ok(Continued {
+                return Ok(ResumedHistory {
                     history,
                     following,
                     gap_after: None,
@@ -64,7 +64,7 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Continu
             None,
         ),
     };
-    Ok(Continued {
+    Ok(ResumedHistory {
         history,
         following: newest,
         gap_after,
@@ -78,7 +78,11 @@ pub(super) async fn find_for_etcd(
     cluster_id: &str,
     taken: &Manifest,
 ) -> Result<History, archive::Error> {
-    if let Some(newest) = candidates(archive, cluster_id).await?.into_iter().next() {
+    if let Some(newest) = continuable_histories(archive, cluster_id)
+        .await?
+        .into_iter()
+        .next()
+    {
         let bases = archive.list(newest.clone()).await?.bases;
         let precedes = |Base { manifest, .. }: &Base| {
             manifest.index <= taken.index && manifest.term <= taken.term
@@ -92,8 +96,11 @@ pub(super) async fn find_for_etcd(
 
 /// The histories that a cluster may continue, newest first. A new encryption key begins a new history, because a
 /// restore reads a base and its log with one key.
-async fn candidates(archive: &Archive, cluster_id: &str) -> Result<Vec<History>, archive::Error> {
-    let histories = archive.histories().await?.into_iter().rev();
+async fn continuable_histories(
+    archive: &Archive,
+    cluster_id: &str,
+) -> Result<Vec<History>, archive::Error> {
+    let histories = archive.list_histories().await?.into_iter().rev();
     let own = histories
         .filter(|history| history.cluster_id == cluster_id && history.key_id == archive.key_id());
     Ok(own.take(MAX_COMPARED).collect())

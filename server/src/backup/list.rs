@@ -33,12 +33,12 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
             "History {} of cluster {}, begun {}{encrypted}",
             history.id,
             history.cluster_id,
-            time(history.created)
+            format_time(history.created)
         ))?;
         if bases.is_empty() {
             print_line("  nothing can be restored yet: there is no complete base")?;
         }
-        let stretches = plan::stretches(bases, logs);
+        let stretches = plan::restorable_stretches(bases, logs);
         for line in stretches
             .iter()
             .map(to_text)
@@ -74,22 +74,22 @@ fn history_to_json(
         json!({
             "index": base.manifest.index,
             "revision": base.manifest.revision,
-            "taken": time(base.manifest.taken),
+            "taken": format_time(base.manifest.taken),
             "bytes": base.manifest.bytes,
             "compressedBytes": base.manifest.compressed_bytes,
             "serverVersion": base.manifest.server_version,
             "memberId": base.manifest.member_id,
-            "verified": base.verified().map(time),
+            "verified": base.verified_at().map(format_time),
             "problem": base.verification.as_ref().map(|of| &of.problem),
         })
     };
     json!({
         "history": history.id,
         "clusterId": history.cluster_id,
-        "created": time(history.created),
+        "created": format_time(history.created),
         "parent": history.parent,
         "encrypted": history.key_id.is_some(),
-        "restorable": plan::stretches(bases, logs).iter().map(to_json).collect::<Vec<_>>(),
+        "restorable": plan::restorable_stretches(bases, logs).iter().map(to_json).collect::<Vec<_>>(),
         "bases": bases.iter().map(base).collect::<Vec<_>>(),
         "damagedBases": damaged.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "logObjects": logs.len(),
@@ -106,12 +106,12 @@ fn base_to_text(
 ) -> String {
     let verified = match verification.as_ref().map(|of| (of.time, &of.problem)) {
         None => "not verified".to_owned(),
-        Some((at, None)) => format!("verified {}", time(at)),
+        Some((at, None)) => format!("verified {}", format_time(at)),
         Some((_, Some(problem))) => format!("VERIFICATION FAILED: {problem}"),
     };
     format!(
         "base of {}: revision {}, index {}, {} ({} compressed), {verified}",
-        time(manifest.taken),
+        format_time(manifest.taken),
         manifest.revision,
         manifest.index,
         size(manifest.bytes),
@@ -119,7 +119,7 @@ fn base_to_text(
     )
 }
 
-fn time(millis: i64) -> String {
+fn format_time(millis: i64) -> String {
     Timestamp::from_millisecond(millis).map_or_else(|_| String::new(), |time| format!("{time:.0}"))
 }
 
@@ -130,8 +130,8 @@ fn to_text(stretch: &Stretch) -> String {
     };
     format!(
         "from {} to {}, revisions {} to {}, indexes {} to {}, {bases}",
-        time(stretch.since),
-        time(stretch.until),
+        format_time(stretch.since),
+        format_time(stretch.until),
         stretch.first_revision,
         stretch.last_revision,
         stretch.first,
@@ -141,8 +141,8 @@ fn to_text(stretch: &Stretch) -> String {
 
 fn to_json(stretch: &Stretch) -> Value {
     json!({
-        "from": { "time": time(stretch.since), "revision": stretch.first_revision, "index": stretch.first },
-        "to": { "time": time(stretch.until), "revision": stretch.last_revision, "index": stretch.last },
+        "from": { "time": format_time(stretch.since), "revision": stretch.first_revision, "index": stretch.first },
+        "to": { "time": format_time(stretch.until), "revision": stretch.last_revision, "index": stretch.last },
         "bases": stretch.bases,
     })
 }

@@ -36,11 +36,11 @@ pub(super) async fn log(
     json: bool,
 ) -> anyhow::Result<()> {
     let all = archive.list_all().await?;
-    let stretches = moment::stretches(moment::select(archive, &all, history)?);
+    let stretches = moment::restorable_stretches(moment::select(archive, &all, history)?);
     for found in stretches.filter(|found| !found.objects.is_empty()) {
         let key = Bytes::copy_from_slice(key.as_bytes());
         let show = move |done: &ReplayedEntry<'_>| -> anyhow::Result<()> {
-            for change in changes(done, &key) {
+            for change in find_changes(done, &key) {
                 let line = if json {
                     change.to_json().to_string()
                 } else {
@@ -80,7 +80,7 @@ enum ChangeKind {
     Refused(String),
 }
 
-fn changes(done: &ReplayedEntry<'_>, key: &[u8]) -> Vec<Change> {
+fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> Vec<Change> {
     let request = InternalRaftRequest::decode(done.entry.data.clone().unwrap_or_default());
     // Only deeply nested transactions fail to decode here. Their changes are shown without the user.
     let request = request.unwrap_or_default();
@@ -115,7 +115,7 @@ fn changes(done: &ReplayedEntry<'_>, key: &[u8]) -> Vec<Change> {
         .replies
         .iter()
         .find_map(|(_, reply)| reply.as_ref().err());
-    if let Some(refusal) = refusal.filter(|_| found.is_empty() && concerns(&request, key)) {
+    if let Some(refusal) = refusal.filter(|_| found.is_empty() && writes_key(&request, key)) {
         found.push(ChangeKind::Refused(refusal.text().to_owned()));
     }
     let user = request.header.unwrap_or_default().username;
@@ -129,15 +129,15 @@ fn changes(done: &ReplayedEntry<'_>, key: &[u8]) -> Vec<Change> {
 }
 
 /// Whether a request would write a key.
-fn concerns(request: &InternalRaftRequest, key: &[u8]) -> bool {
+fn writes_key(request: &InternalRaftRequest, key: &[u8]) -> bool {
     let put = request.put.as_ref().is_some_and(|put| put.key == key);
     let delete = request.delete_range.as_ref();
     let txn = request.txn.as_ref();
-    put || delete.is_some_and(|delete| covers(delete, key))
-        || txn.is_some_and(|txn| writes(txn, key))
+    put || delete.is_some_and(|delete| deletes_key(delete, key))
+        || txn.is_some_and(|txn| txn_writes_key(txn, key))
 }
 
-fn covers(delete: &DeleteRangeRequest, key: &[u8]) -> bool {
+fn deletes_key(delete: &DeleteRangeRequest, key: &[u8]) -> bool {
     match &delete.range_end[..] {
         [] => delete.key == key,
         [0] => delete.key <= key,
@@ -145,17 +145,17 @@ fn covers(delete: &DeleteRangeRequest, key: &[u8]) -> bool {
     }
 }
 
-fn writes(txn: &TxnRequest, key: &[u8]) -> bool {
+fn txn_writes_key(txn: &TxnRequest, key: &[u8]) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.any(|RequestOp { request }| match request {
         Some(Request::RequestPut(put)) => put.key == key,
-        Some(Request::RequestDeleteRange(delete)) => covers(delete, key),
-        Some(Request::RequestTxn(txn)) => writes(txn, key),
+        Some(Request::RequestDeleteRange(delete)) => deletes_key(delete, key),
+        Some(Request::RequestTxn(txn)) => txn_writes_key(txn, key),
         _ => false,
     })
 }
 
-fn time(millis: i64) -> Option<String> {
+fn format_time(millis: i64) -> Option<String> {
     let time = Timestamp::from_millisecond(millis)
         .ok()
         .filter(|_| millis != 0);
@@ -163,7 +163,7 @@ fn time(millis: i64) -> Option<String> {
 }
 
 /// Formats a value for text output.
-fn shown(value: &[u8]) -> String {
+fn format_value(value: &[u8]) -> String {
     let text: String = String::from_utf8_lossy(value).escape_debug().collect();
     match text.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => format!("\"{}\"… ({} bytes)", &text[..end], value.len()),
@@ -173,13 +173,13 @@ fn shown(value: &[u8]) -> String {
 
 impl Change {
     fn to_text(&self) -> String {
-        let time = time(self.time).unwrap_or_else(|| "at an unknown time".to_owned());
+        let time = format_time(self.time).unwrap_or_else(|| "at an unknown time".to_owned());
         let user = match self.user.as_str() {
             "" => String::new(),
             user => format!(" by {user}"),
         };
         let before = |value: &Option<Bytes>| match value {
-            Some(value) => format!(", before {}", shown(value)),
+            Some(value) => format!(", before {}", format_value(value)),
             None => String::new(),
         };
         match &self.what {
@@ -189,7 +189,7 @@ impl Change {
                 revision,
             } => format!(
                 "{time} revision {revision}: put{user} {}{}",
-                shown(after),
+                format_value(after),
                 before(old)
             ),
             ChangeKind::Deleted {
@@ -212,7 +212,8 @@ impl Change {
     fn to_json(&self) -> Value {
         let encode =
             |value: &Option<Bytes>| value.as_ref().map(|value| BASE64_STANDARD.encode(value));
-        let mut all = json!({ "time": time(self.time), "index": self.index, "user": self.user });
+        let mut all =
+            json!({ "time": format_time(self.time), "index": self.index, "user": self.user });
         let more = match &self.what {
             ChangeKind::Put {
                 before,

@@ -33,14 +33,14 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use archive::{Archive, Key, Place, Variables};
+use archive::{Archive, Key, Location, Variables};
 pub(crate) use client::{Members, receive};
 use config::{Backup, BackupTask};
 use jiff::Timestamp;
 use serde::Serialize;
 
 use self::scratch::Scratch;
-use crate::{FAILED, failure, files, logging, snapshot::interrupted};
+use crate::{FAILED, failure, files, logging, snapshot::wait_for_signal};
 
 /// How long threads get at exit to remove their temporary files. A thread may hang in a cancelled call.
 const CLEAN_UP: Duration = Duration::from_secs(2);
@@ -63,7 +63,7 @@ pub(crate) fn start(backup: &Backup) -> ExitCode {
             tokio::select! {
                 done = run(backup) => done,
                 // The archiver handles signals itself: it must write its pending entries first.
-                signal = interrupted(), if !is_service => signal.and(Err(anyhow!("interrupted; run the command again"))),
+                signal = wait_for_signal(), if !is_service => signal.and(Err(anyhow!("interrupted; run the command again"))),
             }
         });
         runtime.shutdown_timeout(CLEAN_UP);
@@ -84,7 +84,7 @@ pub(crate) fn start(backup: &Backup) -> ExitCode {
 }
 
 async fn run(backup: &Backup) -> anyhow::Result<()> {
-    let place: Place = backup.archive.parse()?;
+    let place: Location = backup.archive.parse()?;
     let variables: Variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
@@ -102,7 +102,7 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
         )
     };
     let members =
-        |client| Members::new(client).map(|members| members.discovering(backup.all_members));
+        |client| Members::new(client).map(|members| members.with_discovery(backup.all_members));
     match &backup.task {
         BackupTask::Run(client, settings) => {
             logging::init_default(false)?;

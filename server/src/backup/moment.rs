@@ -45,14 +45,14 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Target> {
 }
 
 /// The base and the log objects that lead to a moment.
-pub(super) struct Found {
+pub(super) struct RestoreSource {
     pub history: HistoryId,
     pub base: Base,
     pub objects: Vec<LogName>,
     pub stop: Stop,
 }
 
-impl Found {
+impl RestoreSource {
     pub fn new(listing: &Listing, plan: Plan<'_>) -> Self {
         Self {
             history: listing.history.id,
@@ -68,10 +68,10 @@ impl Found {
             .iter()
             .find(|listing| listing.history.id == self.history)?;
         let earlier = &listing.bases[..listing.bases.iter().position(|base| *base == self.base)?];
-        plan::choose(earlier, &listing.logs, Stop::Index(self.base.name.index)).ok()?;
+        plan::plan_restore(earlier, &listing.logs, Stop::Index(self.base.name.index)).ok()?;
         Some(Self::new(
             listing,
-            plan::choose(earlier, &listing.logs, self.stop).ok()?,
+            plan::plan_restore(earlier, &listing.logs, self.stop).ok()?,
         ))
     }
 }
@@ -107,10 +107,10 @@ pub(super) fn select<'a>(
     let listing = if id.is_empty() {
         let restorable = || all.iter().filter(|listing| !listing.bases.is_empty());
         let newest = restorable()
-            .max_by_key(|listing| listing.until())
+            .max_by_key(|listing| listing.end_time())
             .with_context(|| format!("there is no backup in {} yet", archive.place()))?;
         ensure!(
-            restorable().count() == 1 || newest.until() <= now() + MAX_SKEW_MS,
+            restorable().count() == 1 || newest.end_time() <= now() + MAX_SKEW_MS,
             "history {} ends in the future, so it is not known which history is the newest. Check the clock of this \
              machine, or choose one with --history; 'cairn backup list' shows them",
             newest.history.id
@@ -137,7 +137,7 @@ pub(super) async fn find(
     all: &[Listing],
     history: &str,
     to: Target,
-) -> anyhow::Result<Found> {
+) -> anyhow::Result<RestoreSource> {
     let listings = if history.is_empty() && to != Target::Newest && !all.is_empty() {
         all
     } else {
@@ -178,18 +178,18 @@ pub(super) async fn find(
         );
     };
     archive.check_key(&listing.history)?;
-    Ok(Found::new(listing, plan))
+    Ok(RestoreSource::new(listing, plan))
 }
 
 /// Everything restorable in a history: for each stretch without a gap, its first base and the log after it.
-pub(super) fn stretches(listing: &Listing) -> impl Iterator<Item = Found> {
+pub(super) fn restorable_stretches(listing: &Listing) -> impl Iterator<Item = RestoreSource> {
     let Listing { bases, logs, .. } = listing;
-    plan::stretches(bases, logs)
+    plan::restorable_stretches(bases, logs)
         .into_iter()
         .filter_map(move |stretch| {
             let base = bases.iter().find(|base| base.name.index == stretch.first)?;
             let objects = plan::chain(logs, stretch.first, base.manifest.term);
-            Some(Found::new(
+            Some(RestoreSource::new(
                 listing,
                 Plan {
                     base,
@@ -211,13 +211,14 @@ async fn plan_for<'a>(
         Target::Index(index) => Stop::Index(index),
         Target::Time(time) => Stop::Index(index_at(archive, listing, time).await?),
     };
-    Ok(plan::choose(&listing.bases, &listing.logs, stop)?)
+    Ok(plan::plan_restore(&listing.bases, &listing.logs, stop)?)
 }
 
 async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Result<u64> {
     let history = &listing.history;
     // The first moment of a history can reach back into the one before it.
-    let objects = timeline::objects_at(&listing.logs, time).filter(|_| time >= listing.since());
+    let objects =
+        timeline::objects_at(&listing.logs, time).filter(|_| time >= listing.start_time());
     let objects: Vec<&LogName> = objects.collect();
     ensure!(
         objects.len() <= MAX_OBJECTS_AT_TIME,

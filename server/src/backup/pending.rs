@@ -88,7 +88,7 @@ impl Pending {
     }
 
     /// When the buffer must be written.
-    pub fn due(&self) -> Option<Instant> {
+    pub fn deadline(&self) -> Option<Instant> {
         let is_timed = |moment: &Moment| moment.index == self.last.index;
         let wait = if self.bytes >= MAX_LOG_BYTES {
             Duration::ZERO

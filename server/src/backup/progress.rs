@@ -8,7 +8,10 @@ use tokio::time::timeout;
 const EVERY: Duration = Duration::from_secs(5);
 
 /// Waits for `work`, and reports the text from `describe` periodically.
-pub(super) async fn during<T>(describe: impl Fn() -> String, work: impl Future<Output = T>) -> T {
+pub(super) async fn with_progress<T>(
+    describe: impl Fn() -> String,
+    work: impl Future<Output = T>,
+) -> T {
     let mut work = pin!(work);
     loop {
         match timeout(EVERY, &mut work).await {

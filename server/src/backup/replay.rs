@@ -19,8 +19,8 @@ use state::{
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use super::{
-    moment::Found,
-    progress::{during, size},
+    moment::RestoreSource,
+    progress::{size, with_progress},
     scratch::{Scratch, Workspace},
 };
 use crate::{
@@ -65,7 +65,7 @@ pub(super) struct DamagedBase(archive::Error);
 /// An object is missing or damaged, disk space is too low, or this version is too old for the log.
 pub(super) async fn replay(
     archive: &Archive,
-    found: &Found,
+    found: &RestoreSource,
     scratch: &Scratch,
     observer: Option<Observer>,
 ) -> anyhow::Result<Replayed> {
@@ -76,15 +76,15 @@ pub(super) async fn replay(
             .saturating_add(room::to_install(manifest.bytes)),
     )?;
     let file = workspace.path().join("database");
-    let before = archive.transferred();
+    let before = archive.transferred_bytes();
     let progress = || {
         format!(
             "downloading the base: {} of {}",
-            size(archive.transferred() - before),
+            size(archive.transferred_bytes() - before),
             size(manifest.compressed_bytes)
         )
     };
-    match during(
+    match with_progress(
         progress,
         archive.get_base(found.history, &found.base, &file),
     )
@@ -101,7 +101,7 @@ pub(super) async fn replay(
         std::fs::remove_file(&file)?;
         anyhow::Ok(replay)
     });
-    let mut replay = during(
+    let mut replay = with_progress(
         || format!("importing the base: {}", size(manifest.bytes)),
         opened,
     )
@@ -128,7 +128,7 @@ pub(super) async fn replay(
         }
         drop(objects);
     };
-    during(
+    with_progress(
         || {
             format!(
                 "applying the log: {} of {} objects",

@@ -15,8 +15,8 @@ use record::{IDENTITY_FILE, Identity, backup::Restored};
 use tokio::task::spawn_blocking;
 
 use super::{
-    moment::{self, Found},
-    progress::during,
+    moment::{self, RestoreSource},
+    progress::with_progress,
     replay::{DamagedBase, Replayed, replay},
     rows::{Restorable, Users},
     scratch::Scratch,
@@ -194,13 +194,13 @@ pub(super) async fn restore(
             restored,
         )
     });
-    during(|| "writing the restored database".to_owned(), created).await?
+    with_progress(|| "writing the restored database".to_owned(), created).await?
 }
 
 async fn replay_from_any_base(
     archive: &Archive,
     all: &[Listing],
-    mut found: Found,
+    mut found: RestoreSource,
     scratch: &Scratch,
 ) -> anyhow::Result<Replayed> {
     loop {
@@ -289,22 +289,22 @@ fn write_snapshot(rows: &impl Rows, path: &Path) -> anyhow::Result<()> {
 }
 
 fn write_summed(rows: &impl Rows, file: &File) -> io::Result<()> {
-    let mut summed = Summed {
+    let mut summed = HashingWriter {
         file: BufWriter::with_capacity(BUFFER_BYTES, file),
         sum: digest::Context::new(&digest::SHA256),
     };
     ::restore::write(rows, ::restore::plan(rows)?, &mut summed)?;
-    let Summed { mut file, sum } = summed;
+    let HashingWriter { mut file, sum } = summed;
     file.write_all(sum.finish().as_ref())?;
     file.flush()
 }
 
-struct Summed<'a> {
+struct HashingWriter<'a> {
     file: BufWriter<&'a File>,
     sum: digest::Context,
 }
 
-impl Write for Summed<'_> {
+impl Write for HashingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let n = self.file.write(bytes)?;
         self.sum.update(&bytes[..n]);

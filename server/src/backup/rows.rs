@@ -18,7 +18,7 @@ pub(super) fn visit_rows(
     mut visit: impl FnMut(&[u8], &[u8]),
 ) -> anyhow::Result<()> {
     let mut cursor = state.scan(family, b"", None, Direction::Ascending)?;
-    while cursor.valid() {
+    while cursor.is_valid() {
         visit(cursor.key(), cursor.value());
         cursor.next()?;
     }

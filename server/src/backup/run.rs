@@ -11,7 +11,7 @@ use tracing::{info, warn};
 use super::{client::Members, follow::Follower, scratch::Scratch, status::Status, upkeep::Upkeep};
 use crate::{
     listen::{self, Options, TlsMode},
-    snapshot::interrupted,
+    snapshot::wait_for_signal,
 };
 
 /// How long the last log objects may take after a signal.
@@ -41,7 +41,7 @@ pub(super) async fn run(
         ));
     }
     tokio::spawn(status.clone().watch_space(archive.place().clone()));
-    let mut signal = std::pin::pin!(interrupted());
+    let mut signal = std::pin::pin!(wait_for_signal());
     let (mut follower, following) = tokio::select! {
         begun = Follower::begin(archive.clone(), members.clone(), status.clone()) => begun?,
         signal = &mut signal => return signal,
@@ -68,7 +68,7 @@ pub(super) async fn run(
         });
     });
     let ended = tokio::select! {
-        ended = follower.follow(following) => ended,
+        ended = follower.archive_journal(following) => ended,
         signal = signal => signal,
         panicked = &mut upkeep => panicked.map_err(Into::into),
     };

@@ -54,14 +54,14 @@ impl Scratch {
     /// Creates a file, if `bytes` are free. It has no name, so it disappears with the process.
     pub fn create_file(&self, bytes: u64) -> anyhow::Result<File> {
         self.check_space(bytes)?;
-        tempfile::tempfile_in(&self.0).with_context(|| self.unusable())
+        tempfile::tempfile_in(&self.0).with_context(|| self.error_message())
     }
 
     /// Creates a folder, if `bytes` are free.
     pub fn create_workspace(&self, bytes: u64) -> anyhow::Result<Workspace> {
         self.check_space(bytes)?;
         let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(&self.0);
-        let folder = folder.with_context(|| self.unusable())?;
+        let folder = folder.with_context(|| self.error_message())?;
         let lock = File::open(folder.path())?;
         // On a file system without locks no other process gets one either.
         let _ = lock.try_lock();
@@ -72,7 +72,7 @@ impl Scratch {
     }
 
     fn check_space(&self, needed: u64) -> anyhow::Result<()> {
-        let free = free_bytes(&self.0).with_context(|| self.unusable())?;
+        let free = free_bytes(&self.0).with_context(|| self.error_message())?;
         ensure!(
             free >= needed,
             "{} has {} free, and temporary files need {}: use a larger volume, or another --scratch-dir",
@@ -83,7 +83,7 @@ impl Scratch {
         Ok(())
     }
 
-    fn unusable(&self) -> String {
+    fn error_message(&self) -> String {
         format!(
             "could not create temporary files in {}; name another folder with --scratch-dir",
             self.0.display()

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use archive::Place;
+use archive::Location;
 use axum::{Json, Router, extract, routing::get};
 use parking_lot::{Mutex, MutexGuard};
 use record::backup::{Problem, REPORT_PATH, Reason, Report};
@@ -61,7 +61,7 @@ impl Status {
     }
 
     /// Logs a failure, and reports it until it is cleared.
-    pub fn fail(&self, reason: Reason, error: &anyhow::Error) {
+    pub fn report_failure(&self, reason: Reason, error: &anyhow::Error) {
         let error = failure::describe(error);
         error!(?reason, error, "the backup has a problem; retrying");
         self.lock().failures.insert(reason, error);
@@ -72,8 +72,8 @@ impl Status {
     }
 
     /// Measures the free space of a folder archive periodically.
-    pub async fn watch_space(self, place: Place) {
-        while let Place::Folder(path) = place.clone() {
+    pub async fn watch_space(self, place: Location) {
+        while let Location::Folder(path) = place.clone() {
             let free = spawn_blocking(move || free_bytes(&path).ok()).await;
             self.lock().free_bytes = free.ok().flatten();
             sleep(SPACE_EVERY).await;
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(reasons(), []);
         sleep(2 * MAX_LAG).await;
         status.lock().free_bytes = Some(MIN_FREE_BYTES - 1);
-        status.fail(Reason::StoreFailing, &anyhow::anyhow!("503"));
+        status.report_failure(Reason::StoreFailing, &anyhow::anyhow!("503"));
         assert_eq!(
             reasons(),
             [

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use super::{
     backoff, base,
     client::{FollowError, Members},
-    follow::Archived,
+    follow::ArchivePosition,
     now,
     scratch::Scratch,
     status::Status,
@@ -33,7 +33,7 @@ pub(super) struct Upkeep {
     pub scratch: Scratch,
     pub status: Status,
     pub settings: BackupRun,
-    pub archived: watch::Receiver<Archived>,
+    pub archived: watch::Receiver<ArchivePosition>,
 }
 
 /// The result of listing the archive.
@@ -43,7 +43,7 @@ struct Survey {
     current: usize,
     /// Whether a base and its log lead to the last archived entry.
     is_complete: bool,
-    archived: Archived,
+    archived: ArchivePosition,
 }
 
 impl Survey {
@@ -59,7 +59,7 @@ impl Upkeep {
         let mut changes = self.archived.clone();
         while changes.has_changed().is_ok() {
             let before = changes.borrow().clone();
-            let is_other = |now: &Archived| now.history.id != before.history.id;
+            let is_other = |now: &ArchivePosition| now.history.id != before.history.id;
             let pause = tokio::select! {
                 pause = self.run_round() => pause,
                 Ok(_) = changes.wait_for(is_other) => continue,
@@ -81,7 +81,7 @@ impl Upkeep {
     /// Returns the time until the next round, or `None` after a failure. A failed step does not block the others: in a
     /// full archive only deleting works.
     async fn run_round(&self) -> Option<Duration> {
-        let survey_again = async || self.report(Reason::ListingFailed, self.survey().await);
+        let survey_again = async || self.report(Reason::ListingFailed, self.list_archive().await);
         let mut survey = survey_again().await?;
         let mut has_failed = false;
         if self.until_next_base(&survey).is_zero() {
@@ -99,7 +99,7 @@ impl Upkeep {
             .filter(|_| self.settings.verify);
         if let Some(base) = newest.filter(|base| base.verification.is_none()) {
             if let Err(error) = self.verify_base(&survey, base).await {
-                self.status.fail(
+                self.status.report_failure(
                     Reason::VerificationFailed,
                     &error.context("could not run the test restore"),
                 );
@@ -117,13 +117,13 @@ impl Upkeep {
     fn report<T>(&self, reason: Reason, result: anyhow::Result<T>) -> Option<T> {
         match &result {
             Ok(_) => self.status.clear(reason),
-            Err(error) => self.status.fail(reason, error),
+            Err(error) => self.status.report_failure(reason, error),
         }
         result.ok()
     }
 
     /// Lists the archive, and updates the status.
-    async fn survey(&self) -> anyhow::Result<Survey> {
+    async fn list_archive(&self) -> anyhow::Result<Survey> {
         // Read before listing, so that the listing has all objects up to this position.
         let (archived, listed) = (self.archived.borrow().clone(), now());
         let mut all = self.archive.list_all().await?;
@@ -137,7 +137,7 @@ impl Upkeep {
             all.push(self.archive.list(archived.history.clone()).await?);
         }
         let Listing { bases, logs, .. } = &all[current];
-        let mut stretches = plan::stretches(bases, logs).into_iter();
+        let mut stretches = plan::restorable_stretches(bases, logs).into_iter();
         let stretch = stretches.find(|stretch| stretch.last >= archived.last.index);
         if let Some(verification) = bases.last().and_then(|base| base.verification.as_ref()) {
             let problem = verification.problem.clone();
@@ -168,7 +168,7 @@ impl Upkeep {
             .or(stretch.map(|stretch| stretch.until))
             .max(report.recoverable_from);
         report.last_base = bases.last().map(|base| base.manifest.taken);
-        report.last_verified = bases.iter().rev().find_map(Base::verified);
+        report.last_verified = bases.iter().rev().find_map(Base::verified_at);
         Ok(Survey {
             all,
             current,
@@ -182,7 +182,7 @@ impl Upkeep {
             return Duration::ZERO;
         };
         let mut interval = self.settings.base_interval;
-        if newest.verification.is_some() && newest.verified().is_none() {
+        if newest.verification.is_some() && newest.verified_at().is_none() {
             interval = interval.min(ROUND_EVERY);
         }
         // A wrong clock can date a base in the future. That must not defer the next base until then. Such a base stays
@@ -197,7 +197,7 @@ impl Upkeep {
     }
 
     async fn take_base(&self, survey: &Survey) -> anyhow::Result<()> {
-        let Archived { history, last, .. } = &survey.archived;
+        let ArchivePosition { history, last, .. } = &survey.archived;
         let previous = survey
             .listing()
             .bases
@@ -205,7 +205,7 @@ impl Upkeep {
             .map(|base| &base.manifest.member_id[..]);
         let mut taken = base::take_with_position(&self.members, &self.scratch, previous).await?;
         // The cluster may have been restored to an older state during the download.
-        let followed = self.members.follow(Some(*last)).await.map(drop);
+        let followed = self.members.open_journal(Some(*last)).await.map(drop);
         if taken.cluster_id != history.cluster_id
             || matches!(followed, Err(FollowError::OtherHistory))
         {
@@ -266,7 +266,7 @@ impl Upkeep {
         let Some(member_clock) = member_clock.filter(|_| retention != Retention::default()) else {
             return Ok(false);
         };
-        let expired = retention.expired(
+        let expired = retention.find_expired(
             &survey.all,
             survey.archived.history.id,
             now().min(member_clock),

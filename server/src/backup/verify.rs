@@ -12,9 +12,9 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::{
-    moment::{self, Found},
+    moment::{self, RestoreSource},
     now, print_line,
-    progress::during,
+    progress::with_progress,
     replay::{DamagedBase, Replayed, replay},
     rows::{AUTH, visit_rows, with_whole_ttl},
     scratch::Scratch,
@@ -69,9 +69,9 @@ pub(super) async fn verify_history(
         listing.bases[at].verification = Some(result);
     }
     ensure!(problems.is_empty(), "{}", problems.join("; "));
-    let newest = Found::new(
+    let newest = RestoreSource::new(
         &listing,
-        plan::choose(&listing.bases, &listing.logs, Stop::End)?,
+        plan::plan_restore(&listing.bases, &listing.logs, Stop::End)?,
     );
     if let Some(last) = newest.objects.last().map(|log| log.last.index) {
         replay(archive, &newest, scratch, None).await?;
@@ -97,8 +97,8 @@ pub(super) async fn verify_base(
     let from_index = earlier.as_ref().map(|plan| plan.base.name.index);
     // One state at a time, so that the space for one is enough.
     let restore = async |plan| {
-        let state = replay(archive, &Found::new(listing, plan), scratch, None).await?;
-        during(
+        let state = replay(archive, &RestoreSource::new(listing, plan), scratch, None).await?;
+        with_progress(
             || "computing checksums".to_owned(),
             spawn_blocking(move || checksums(&state)),
         )

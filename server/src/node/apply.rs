@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use super::{
     peers,
     raft::RaftInput,
-    shared::{Ended, Shared, Snapshot},
+    shared::{Shared, Snapshot, StopReason},
 };
 use crate::{
     database::{Engines, Source},
@@ -85,7 +85,8 @@ impl ApplyThread {
     /// Runs until it is stopped, or a fatal error occurs.
     pub fn run(mut self) {
         if let Err(error) = self.serve() {
-            self.shared.end(Ended::Fatal(Failure::from(&error)));
+            self.shared
+                .stop_node(StopReason::Fatal(Failure::from(&error)));
         }
     }
 
@@ -105,28 +106,30 @@ impl ApplyThread {
             };
             match input {
                 ApplyInput::Entries(entries) => {
-                    let (entries, then) = self.gather(entries);
+                    let (entries, then) = self.gather_batch(entries);
                     self.apply(&entries)?;
                     // One compaction step for each batch, so that compaction progresses under load.
                     if self.machine.compaction_pending() {
                         self.compact()?;
                     }
                     match then {
-                        Some(ApplyInput::Defragmented(done)) => self.defragmented(done)?,
+                        Some(ApplyInput::Defragmented(done)) => {
+                            self.finish_defragmentation(done)?
+                        }
                         Some(ApplyInput::Install(snapshot)) => self.install(&snapshot)?,
                         Some(ApplyInput::Stop) => return Ok(()),
                         _ => {}
                     }
                 }
                 ApplyInput::Install(snapshot) => self.install(&snapshot)?,
-                ApplyInput::Defragmented(done) => self.defragmented(done)?,
+                ApplyInput::Defragmented(done) => self.finish_defragmentation(done)?,
                 ApplyInput::Stop => return Ok(()),
             }
         }
     }
 
     /// Adds queued entries to the batch, up to a limit. Also returns the next input if it is of another kind.
-    fn gather(&self, mut entries: Vec<Entry>) -> (Vec<Entry>, Option<ApplyInput>) {
+    fn gather_batch(&self, mut entries: Vec<Entry>) -> (Vec<Entry>, Option<ApplyInput>) {
         let size = |entries: &[Entry]| -> usize {
             let data = entries.iter().filter_map(|entry| entry.data.as_ref());
             data.map(bytes::Bytes::len).sum()
@@ -153,8 +156,10 @@ impl ApplyThread {
         let written = self.machine.engine().write_time();
         let outcome = self.machine.apply(entries, shared.now(), &awaited)?;
         let (took, slow) = (began.elapsed(), shared.settings.slow.apply);
-        shared.counters.committed(self.written_since(written));
-        shared.counters.applied(&outcome.counts, took, took > slow);
+        shared.counters.record_commit(self.written_since(written));
+        shared
+            .counters
+            .record_batch(&outcome.counts, took, took > slow);
         if took > slow {
             log_slow_apply(entries, took, slow);
         }
@@ -193,13 +198,13 @@ impl ApplyThread {
         if outcome.term_began {
             // Check under the lessor's lock. If leadership is lost now, the raft thread takes the lock afterwards and
             // demotes.
-            let mut lessor = super::lessor(shared);
+            let mut lessor = super::lock_lessor(shared);
             if shared.is_leader() && applied.term == shared.raft.term.load(Ordering::Acquire) {
                 // All entries of earlier terms are applied. From now on leases expire by this member's clock.
                 lessor.promote(shared.now(), shared.settings.election);
             }
         }
-        shared.answer(outcome.replies);
+        shared.send_replies(outcome.replies);
         shared.set_applied(applied.index);
         for change in &outcome.conf_changes {
             if let Some(member) = &change.member {
@@ -231,13 +236,15 @@ impl ApplyThread {
         let written = self.machine.engine().write_time();
         let progress = self.machine.compaction_step()?;
         if progress != CompactionProgress::Idle {
-            self.shared.counters.committed(self.written_since(written));
+            self.shared
+                .counters
+                .record_commit(self.written_since(written));
         }
         self.shared.publish(self.machine.published());
         let finished = matches!(progress, CompactionProgress::Finished(_));
         let total = finished.then(|| since.elapsed());
         let counters = &self.shared.counters;
-        counters.compacted(began.elapsed(), total);
+        counters.record_compaction_step(began.elapsed(), total);
         let rows = self.machine.compacted_rows();
         counters.compacted_rows.store(rows, Ordering::Relaxed);
         if let CompactionProgress::Finished(revision) = progress {
@@ -276,7 +283,7 @@ impl ApplyThread {
         self.machine.engine().flush_all(wait)?;
         if wait {
             // Without `wait` the flush continues in the background, so its duration is unknown.
-            self.shared.counters.flushed(began.elapsed());
+            self.shared.counters.record_flush(began.elapsed());
         }
         Ok(())
     }
@@ -294,7 +301,7 @@ impl ApplyThread {
         info!(index, "applying snapshot");
         let installing = &shared.counters.snapshots.installing;
         installing.store(1, Ordering::Relaxed);
-        let file = shared.snapshots.received(index);
+        let file = shared.snapshots.received_path(index);
         failpoint::APPLY_BEFORE_OPEN_SNAPSHOT.hit();
         let engine = Source::open(&file).and_then(|source| {
             source.check_index(index)?;
@@ -313,7 +320,7 @@ impl ApplyThread {
         self.compacting = None;
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));
-        shared.watches.replaced(revision);
+        shared.watches.resync_after_snapshot(revision);
         shared.set_applied(index);
         for change in &replaced.members {
             peers::apply_member_change(&shared, change);
@@ -329,14 +336,14 @@ impl ApplyThread {
         if replaced.removed_self {
             let _ = self.chores.send(Chore::Removed);
         }
-        if let Err(error) = shared.snapshots.sweep(index) {
+        if let Err(error) = shared.snapshots.delete_received(index) {
             warn!(%error, "could not remove snapshots that were installed");
         }
         Ok(())
     }
 
-    fn defragmented(&mut self, done: oneshot::Sender<()>) -> Result<(), state::Fatal> {
-        self.machine.defragmented()?;
+    fn finish_defragmentation(&mut self, done: oneshot::Sender<()>) -> Result<(), state::Fatal> {
+        self.machine.record_defragmentation()?;
         self.shared.publish(self.machine.published());
         let _ = done.send(());
         Ok(())

@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context;
 use api::{
     Caller,
-    backend::{AuthRequest, ReadPermit, Watching},
+    backend::{AuthRequest, ReadPermit, WatchPermit},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -131,7 +131,7 @@ impl Access {
     }
 
     /// Hashes a password, in the encoding that log entries use.
-    async fn hashed(&self, password: String) -> Result<String, Error> {
+    async fn hash_password(&self, password: String) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Error::PasswordTooLong);
         }
@@ -218,7 +218,7 @@ impl NodeBackend {
     ///
     /// # Errors
     /// The error of `check`, or `InvalidAuthToken`.
-    pub(super) async fn permitted(
+    pub(super) async fn check_permission(
         &self,
         caller: &Caller,
         check: impl FnOnce(&Published<Snapshot>, &AuthInfo) -> Result<(), Error>,
@@ -249,7 +249,7 @@ impl NodeBackend {
         let check = |published: &Published<Snapshot>, by: &AuthInfo| {
             published.auth.check_read(by, key, range_end)
         };
-        let published = self.permitted(caller, check).await?;
+        let published = self.check_permission(caller, check).await?;
         Ok(ReadPermit(Some(published.auth.revision())))
     }
 
@@ -259,15 +259,15 @@ impl NodeBackend {
         caller: &Caller,
         key: &[u8],
         range_end: &[u8],
-    ) -> Result<Watching, Error> {
-        let mut watching = Watching::default();
+    ) -> Result<WatchPermit, Error> {
+        let mut watching = WatchPermit::default();
         let check = |published: &Published<Snapshot>, by: &AuthInfo| {
             let auth = &published.auth;
             auth.check_read(by, key, range_end)?;
             watching.0 = auth.is_enabled().then(|| by.username.as_str().into());
             Ok(())
         };
-        self.permitted(caller, check).await?;
+        self.check_permission(caller, check).await?;
         Ok(watching)
     }
 
@@ -290,7 +290,7 @@ impl NodeBackend {
 
     pub(super) async fn root(&self, caller: &Caller) -> Result<(), Error> {
         let check = |published: &Published<Snapshot>, by: &AuthInfo| published.auth.check_admin(by);
-        self.permitted(caller, check).await.map(|_| ())
+        self.check_permission(caller, check).await.map(|_| ())
     }
 
     /// Checks a caller's permission for each key of the leases. Root needs none. The returned permit has the auth
@@ -316,7 +316,7 @@ impl NodeBackend {
             }
             Ok(())
         };
-        let published = self.permitted(caller, check).await?;
+        let published = self.check_permission(caller, check).await?;
         Ok(ReadPermit(Some(published.auth.revision())))
     }
 
@@ -373,7 +373,7 @@ impl NodeBackend {
     async fn hash_new(&self, mut r: AuthUserAddRequest) -> Result<AuthUserAddRequest, Error> {
         if !r.options.is_some_and(|options| options.no_password) {
             let password = std::mem::take(&mut r.password);
-            r.hashed_password = self.shared().access.hashed(password).await?;
+            r.hashed_password = self.shared().access.hash_password(password).await?;
         }
         Ok(r)
     }
@@ -384,7 +384,7 @@ impl NodeBackend {
     ) -> Result<AuthUserChangePasswordRequest, Error> {
         if !r.password.is_empty() {
             let password = std::mem::take(&mut r.password);
-            r.hashed_password = self.shared().access.hashed(password).await?;
+            r.hashed_password = self.shared().access.hash_password(password).await?;
         }
         Ok(r)
     }
@@ -407,7 +407,7 @@ impl NodeBackend {
             };
             let reply = auth_reply(self.propose(request).await?)?;
             if checked == auth_of(self.shared()).revision() {
-                return self.signed(&r.name, reply);
+                return self.add_jwt(&r.name, reply);
             }
             // The password may have been changed between the check and the entry.
             info!("users or roles were changed meanwhile; checking the password again");
@@ -415,7 +415,7 @@ impl NodeBackend {
     }
 
     /// Adds a JWT to the reply, if JWTs are configured.
-    fn signed(&self, user: &str, mut reply: AuthReply) -> Result<AuthReply, Error> {
+    fn add_jwt(&self, user: &str, mut reply: AuthReply) -> Result<AuthReply, Error> {
         if let (Some(signer), AuthReply::Authenticated(response, revision)) =
             (self.shared().access.signer(), &mut reply)
         {
@@ -524,11 +524,11 @@ mod tests {
     #[tokio::test]
     async fn passwords_are_hashed_as_go_reads_them() {
         let access = Access::new(4, Arc::default());
-        let hashed = access.hashed("secret".to_owned()).await.unwrap();
+        let hashed = access.hash_password("secret".to_owned()).await.unwrap();
         let hash = Bytes::from(STANDARD.decode(hashed).unwrap());
         assert!(hash.starts_with(b"$2a$04$"));
         assert!(is_password(&hash, "secret") && !is_password(&hash, "secre"));
-        let long = access.hashed("x".repeat(73)).await;
+        let long = access.hash_password("x".repeat(73)).await;
         assert_eq!(long, Err(Error::PasswordTooLong));
         assert_eq!(Access::new(3, Arc::default()).bcrypt_cost, 10);
     }

@@ -11,8 +11,8 @@ use std::{
 use api::{
     Backend, Caller, SnapshotFile,
     backend::{
-        AuthRequest, Identity, Limits, LogEntry, ReadPermit, SnapshotRoom, Standing, Unfollowed,
-        Versions, Watching,
+        AuthRequest, Identity, JournalError, Limits, LogEntry, MemberState, ReadPermit,
+        SnapshotRoom, Versions, WatchPermit,
     },
 };
 use mvcc::Engine;
@@ -99,14 +99,14 @@ impl NodeBackend {
     ) -> Result<Reply, Error> {
         let shared = &self.shared;
         let id = self.set_header(by, &mut request).map_err(trace_failure)?;
-        validate::admit(&request)?;
+        validate::check_request(&request)?;
         let asked = state::request_type(&request);
         let length = request.encoded_len();
         if length > shared.settings.max_request_bytes {
             return Err(trace_failure(Error::RequestTooLarge));
         }
         let answered = self.answer_bytes(&request);
-        let _counted = shared.meter.hold(length);
+        let _counted = shared.meter.count_request(length);
         let began = shared.now();
         let limit = shared.settings.request_timeout();
         let deadline = Instant::now() + limit;
@@ -116,7 +116,7 @@ impl NodeBackend {
             // The expected size of the response counts too, so requests with large responses wait for each other.
             let bytes = length.saturating_add(answered).min(PROPOSAL_BYTES - 1);
             let units = bytes / PROPOSAL_UNIT + 1;
-            let waiting = shared.wait_for(id).counted();
+            let waiting = shared.wait_for(id).count_failure_on_drop();
             let permit = Arc::clone(&shared.proposal_budget).acquire_many_owned(units as u32);
             let permit = Arc::new(permit.await.map_err(|_| Error::Stopped)?);
             let data = request.encode_to_vec().into();
@@ -129,14 +129,14 @@ impl NodeBackend {
             });
             spans::event("Send raft proposal");
             shared.to_raft.send(input).map_err(|_| Error::Stopped)?;
-            let reply = waiting.reply().await;
+            let reply = waiting.wait_for_reply().await;
             spans::event("Receive raft result");
             reply
         });
         let outcome = outcome.await;
         let took = shared.now().saturating_sub(began);
         let through = !matches!(outcome, Err(_) | Ok(Err(Error::Stopped)));
-        shared.counters.requested(asked, took, through);
+        shared.counters.record_request(asked, took, through);
         match outcome {
             Ok(outcome) => outcome,
             Err(_) if taken.load(Ordering::Acquire) => {
@@ -247,7 +247,7 @@ impl NodeBackend {
             view.hash_kv(revision).map(|hash| (hash, view.revision()))
         };
         let (hash, current) = self.read_blocking(self.published(), hash).await?;
-        self.shared.counters.hashed(began.elapsed());
+        self.shared.counters.record_hash(began.elapsed());
         Ok(MemberHash {
             current,
             hash: hash.hash,
@@ -260,7 +260,7 @@ impl NodeBackend {
     pub(super) fn map_store_error<T>(&self, result: Result<T, mvcc::Error>) -> Result<T, Error> {
         result.map_err(|error| {
             Error::of_store(&error).unwrap_or_else(|| {
-                self.shared.fatal(error);
+                self.shared.fail_node(error);
                 Error::Stopped
             })
         })
@@ -272,7 +272,7 @@ impl NodeBackend {
         let revoked = async {
             loop {
                 {
-                    let lessor = super::lessor(&self.shared);
+                    let lessor = super::lock_lessor(&self.shared);
                     if !lessor.contains(id) {
                         return Error::LeaseNotFound;
                     }
@@ -289,7 +289,7 @@ impl NodeBackend {
     /// On the primary lessor, waits until all committed entries are applied. A follower may apply a grant before this
     /// member does, and its client may already use the lease.
     pub async fn wait_granted(&self) -> Result<(), Error> {
-        if !super::lessor(&self.shared).is_primary() {
+        if !super::lock_lessor(&self.shared).is_primary() {
             return Err(Error::NotLeader);
         }
         let committed = self.shared.raft.committed.load(Ordering::Acquire);
@@ -330,7 +330,7 @@ impl NodeBackend {
     /// Confirms leadership before an unknown lease is reported as not found. A new leader may have granted the lease
     /// while this member still considers itself the leader.
     async fn confirm_unknown_lease(&self, id: i64) -> Result<(), Error> {
-        if super::lessor(&self.shared).contains(id) {
+        if super::lock_lessor(&self.shared).contains(id) {
             return Ok(());
         }
         self.confirm_leadership().await
@@ -339,19 +339,19 @@ impl NodeBackend {
     /// Renews a lease locally, if this member is the primary lessor.
     pub async fn renew_here(&self, id: i64) -> Result<i64, Error> {
         self.check_still_leader().await?;
-        let known = super::lessor(&self.shared).contains(id);
+        let known = super::lock_lessor(&self.shared).contains(id);
         // A known lease is renewed without waiting for the apply backlog.
         if !(known && self.shared.settings.fast_lease_keep_alive) {
             self.wait_granted().await?;
             self.confirm_unknown_lease(id).await?;
         }
         // Clear the checkpoint, or the next leader would expire the lease too early.
-        let must_clear = super::lessor(&self.shared).must_forget_checkpoint(id);
+        let must_clear = super::lock_lessor(&self.shared).must_forget_checkpoint(id);
         if must_clear {
             tasks::checkpoint(&self.shared, vec![(id, 0)]).await?;
         }
         let renewed = {
-            let mut lessor = super::lessor(&self.shared);
+            let mut lessor = super::lock_lessor(&self.shared);
             if !lessor.is_primary() {
                 return Err(Error::NotLeader);
             }
@@ -393,7 +393,7 @@ impl NodeBackend {
         self.wait_granted().await?;
         self.confirm_unknown_lease(r.id).await?;
         let left = {
-            let lessor = super::lessor(&self.shared);
+            let lessor = super::lock_lessor(&self.shared);
             if !lessor.is_primary() {
                 return Err(Error::NotLeader);
             }
@@ -446,7 +446,7 @@ impl NodeBackend {
 
 /// Records in the span why a proposal was not applied.
 pub(super) fn trace_failure(error: Error) -> Error {
-    spans::failed(&error);
+    spans::record_error(&error);
     error
 }
 
@@ -475,9 +475,9 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
     counters.defragmenting.fetch_add(1, Ordering::Relaxed);
     let done = tokio::task::spawn_blocking(move || engine.defragment()).await;
     counters.defragmenting.fetch_sub(1, Ordering::Relaxed);
-    counters.defragmented(began.elapsed());
+    counters.record_defragmentation(began.elapsed());
     if let Err(error) = done.map_err(|_| Error::Stopped)? {
-        shared.fatal(error);
+        shared.fail_node(error);
         return Err(Error::Stopped);
     }
     let (done, accounted) = oneshot::channel();
@@ -498,11 +498,11 @@ impl Backend for NodeBackend {
         }
     }
 
-    fn standing(&self) -> Standing {
+    fn member_state(&self) -> MemberState {
         let shared = &self.shared;
         let published = shared.published.load();
         let own = published.members.get(shared.settings.member_id);
-        Standing {
+        MemberState {
             revision: published.view.revision(),
             term: shared.raft.term.load(Ordering::Acquire),
             leader: shared.leader(),
@@ -543,7 +543,7 @@ impl Backend for NodeBackend {
         telemetry::metrics(&self.shared)
     }
 
-    async fn linearizable(&self) -> Result<(), Error> {
+    async fn wait_linearizable(&self) -> Result<(), Error> {
         self.wait_linearizable().await
     }
 
@@ -575,11 +575,11 @@ impl Backend for NodeBackend {
         caller: &Caller,
         key: &[u8],
         range_end: &[u8],
-    ) -> Result<Watching, Error> {
+    ) -> Result<WatchPermit, Error> {
         self.permit_watcher(caller, key, range_end).await
     }
 
-    fn recheck(&self, permit: ReadPermit) -> Result<(), Error> {
+    fn recheck_permit(&self, permit: ReadPermit) -> Result<(), Error> {
         self.recheck_permit(permit)
     }
 
@@ -603,16 +603,19 @@ impl Backend for NodeBackend {
         let _part = parts::range(&r);
         let began = self.shared.now();
         if !r.serializable {
-            let _counted = self.shared.meter.hold(r.key.len() + r.range_end.len());
+            let _counted = self
+                .shared
+                .meter
+                .count_request(r.key.len() + r.range_end.len());
             self.wait_linearizable().await?;
         }
         let waited = self.shared.now();
         let answer = self.read_for(caller, r).await;
         let ended = self.shared.now();
         let counters = &self.shared.counters;
-        counters.ranged(ended.saturating_sub(waited), answer.is_ok());
+        counters.record_range(ended.saturating_sub(waited), answer.is_ok());
         let took = ended.saturating_sub(began);
-        counters.requested(state::RANGE, took, answer.is_ok());
+        counters.record_request(state::RANGE, took, answer.is_ok());
         answer
     }
 
@@ -628,7 +631,7 @@ impl Backend for NodeBackend {
         let read = self.read_blocking(self.published(), move |published| published.view.range(&r));
         let answer = read.await;
         let took = self.shared.now().saturating_sub(began);
-        self.shared.counters.ranged(took, answer.is_ok());
+        self.shared.counters.record_range(took, answer.is_ok());
         answer
     }
 
@@ -661,14 +664,14 @@ impl Backend for NodeBackend {
         if mvcc::is_read_only(&r) {
             let _part = parts::txn(&r);
             if !mvcc::is_serializable(&r) {
-                let _counted = self.shared.meter.hold(r.encoded_len());
+                let _counted = self.shared.meter.count_request(r.encoded_len());
                 self.wait_linearizable().await?;
             }
             let began = self.shared.now();
             let answer = self.read_for(caller, r).await;
             let counters = &self.shared.counters;
             let took = self.shared.now().saturating_sub(began);
-            counters.requested(telemetry::READONLY_TXN, took, answer.is_ok());
+            counters.record_request(telemetry::READONLY_TXN, took, answer.is_ok());
             return answer.map(|(response, ranges)| {
                 counters.read_txn(ranges);
                 response
@@ -778,7 +781,7 @@ impl Backend for NodeBackend {
     }
 
     async fn lease_leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse, Error> {
-        let ids = super::lessor(&self.shared).ids();
+        let ids = super::lock_lessor(&self.shared).ids();
         let permit = self.permit_lease(caller, &ids, may_read).await?;
         self.recheck_permit(permit)?;
         Ok(LeaseLeasesResponse {
@@ -823,7 +826,7 @@ impl Backend for NodeBackend {
     async fn status(&self) -> Result<StatusResponse, Error> {
         let shared = &self.shared;
         let published = self.published();
-        let standing = self.standing();
+        let standing = self.member_state();
         let mut errors = Vec::new();
         if standing.leader == 0 {
             errors.push(Error::NoLeader.text().to_owned());
@@ -860,12 +863,12 @@ impl Backend for NodeBackend {
     }
 
     fn last_entry(&self) -> Option<LogEntry> {
-        let (term, index) = self.shared.log.synced()?;
+        let (term, index) = self.shared.log.last_synced()?;
         Some(LogEntry { term, index })
     }
 
     fn snapshot_room(&self) -> Option<SnapshotRoom> {
-        self.shared.snapshots.room()
+        self.shared.snapshots.recorded_space()
     }
 
     async fn hash(&self) -> Result<HashResponse, Error> {
@@ -899,10 +902,10 @@ impl Backend for NodeBackend {
         let turn = self.shared.snapshots.turn_of_client().await;
         let published = self.published();
         let version = published.storage_version;
-        let made = snapshots::make(&self.shared, published, turn)
+        let made = snapshots::stream_database(&self.shared, published, turn)
             .await
             .map_err(|error| {
-                self.shared.fatal(error);
+                self.shared.fail_node(error);
                 Error::Stopped
             })?;
         Ok(SnapshotFile {
@@ -917,8 +920,8 @@ impl Backend for NodeBackend {
     async fn journal(
         &self,
         after: Option<Position>,
-    ) -> Result<mpsc::Receiver<Result<FollowResponse, Unfollowed>>, Unfollowed> {
-        journal::follow(&self.shared, after).await
+    ) -> Result<mpsc::Receiver<Result<FollowResponse, JournalError>>, JournalError> {
+        journal::stream_entries(&self.shared, after).await
     }
 
     async fn defragment(&self) -> Result<(), Error> {
@@ -929,7 +932,7 @@ impl Backend for NodeBackend {
     }
 
     async fn downgrade(&self, r: DowngradeRequest) -> Result<String, Error> {
-        Ok(self.change_downgrade(&r).await?.short())
+        Ok(self.change_downgrade(&r).await?.major_minor())
     }
 
     async fn move_leader(&self, target: u64) -> Result<(), Error> {

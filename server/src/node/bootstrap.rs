@@ -47,7 +47,7 @@ const REPLACE: &str = "Put the data back as it was, or remove this member from t
 const FOUNDING_TERM: u64 = 1;
 
 /// A node's parts before it runs.
-pub(crate) struct Parts {
+pub(crate) struct NodeParts {
     pub metadata: Metadata,
     /// The initial peers. Later changes come from the log.
     pub members: Vec<Member>,
@@ -86,20 +86,20 @@ impl Leftovers {
         }
         // The engine's lock is held, so no other process writes there.
         snapshots::remove_parts(&self.snapshots)
-            .and_then(|()| snapshots::sweep(&self.snapshots, self.applied))
+            .and_then(|()| snapshots::delete_received_in(&self.snapshots, self.applied))
             .with_context(|| format!("could not clean {}", self.snapshots.display()))
     }
 }
 
 /// The paths in a data directory.
-pub(crate) struct Places {
+pub(crate) struct DataPaths {
     /// The `member` folder.
     pub folder: PathBuf,
     /// The WAL folder.
     pub log: PathBuf,
 }
 
-impl Places {
+impl DataPaths {
     pub fn of(config: &Config) -> Self {
         Self {
             folder: config.data_dir.join(MEMBER),
@@ -123,13 +123,13 @@ impl Places {
     }
 
     /// The folder for etcd's database and for received snapshots.
-    pub fn snapshots(&self) -> PathBuf {
+    pub fn snapshot_folder(&self) -> PathBuf {
         self.folder.join(SNAPSHOTS)
     }
 
     /// The path of etcd's database, if etcd left one.
     pub fn database(&self) -> PathBuf {
-        self.snapshots().join(DATABASE)
+        self.snapshot_folder().join(DATABASE)
     }
 }
 
@@ -138,15 +138,15 @@ pub(crate) async fn open(
     config: &Config,
     min_lease_ttl: i64,
     client: &peer::Client,
-) -> anyhow::Result<Parts> {
+) -> anyhow::Result<NodeParts> {
     let vfs = Arc::new(if config.unsafe_no_fsync {
         OsVfs::without_sync()
     } else {
         OsVfs::new()
     });
-    let places = Places::of(config);
+    let places = DataPaths::of(config);
     let (folder, log) = (&places.folder, &places.log);
-    for folder in [&config.data_dir, folder, &places.snapshots()] {
+    for folder in [&config.data_dir, folder, &places.snapshot_folder()] {
         files::warn_of_access(folder);
     }
     // Check first, because opening the WAL changes it.
@@ -174,12 +174,12 @@ pub(crate) async fn open(
             Some(new) => new,
             None => Founding::find(config, client).await?,
         };
-        found(config, log, &new, &mut wal, &mut recovered)?;
+        write_bootstrap_entries(config, log, &new, &mut wal, &mut recovered)?;
         founding = Some(new);
     }
     let metadata = recovered.metadata;
     let owner = owner(&metadata);
-    engine::claim(&places.engine(), &owner).context("could not open the engine")?;
+    engine::record_owner(&places.engine(), &owner).context("could not open the engine")?;
     failpoint::BOOT_AFTER_CLAIM.hit();
     if let Some(left) = &mut left {
         left.is_of_other_log = is_of_other_log(&vfs, &places, &wal, left.applied)?;
@@ -223,7 +223,7 @@ pub(crate) async fn open(
         }
         alone_from = recovered.hard_state.commit();
     }
-    let boot = boot(&wal, &machine, recovered, applied)?;
+    let boot = read_boot_state(&wal, &machine, recovered, applied)?;
     let published = machine.published();
     ensure!(
         applied == 0 || !published.members.is_empty(),
@@ -248,19 +248,19 @@ pub(crate) async fn open(
         },
         (true, None) => Founding::of(config).members,
     };
-    Ok(Parts {
+    Ok(NodeParts {
         metadata,
         members,
         wal,
         engine,
         engines: places.engines(),
-        snapshot_folder: places.snapshots(),
+        snapshot_folder: places.snapshot_folder(),
         machine,
         boot,
         alone_from,
         leftovers: Leftovers {
             database: Some(places.database()).filter(|database| database.exists()),
-            snapshots: places.snapshots(),
+            snapshots: places.snapshot_folder(),
             applied,
         },
     })
@@ -271,7 +271,7 @@ pub(crate) async fn open(
 fn align_log_with_state(
     config: &Config,
     vfs: &Arc<OsVfs>,
-    places: &Places,
+    places: &DataPaths,
     machine: &Machine<RocksEngine>,
     end_of_etcd: Option<u64>,
     (mut wal, mut recovered): (Wal<OsVfs>, wal::Recovered),
@@ -313,7 +313,7 @@ fn align_log_with_state(
 /// it may have to if this start fails.
 fn restart_log_after_state(
     wal: &mut Wal<OsVfs>,
-    places: &Places,
+    places: &DataPaths,
     machine: &Machine<RocksEngine>,
     hard_state: HardState,
 ) -> anyhow::Result<()> {
@@ -326,8 +326,8 @@ fn restart_log_after_state(
     );
     let mark = SnapshotMark { index, term };
     // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
-    export::write_snap(&published, &places.snapshots())?;
-    sync_folder(&places.snapshots())?;
+    export::write_snap(&published, &places.snapshot_folder())?;
+    sync_folder(&places.snapshot_folder())?;
     let hard_state = raise_to_log_term(hard_state, term);
     wal.restart_at(mark, machine.conf_state(), &hard_state)
         .context("could not restart the log after the applied index")
@@ -346,7 +346,7 @@ struct LeftByEtcd {
 ///
 /// # Errors
 /// When an etcd runs on this directory, or the file is damaged and the member has no engine.
-fn left_by_etcd(places: &Places) -> anyhow::Result<Option<LeftByEtcd>> {
+fn left_by_etcd(places: &DataPaths) -> anyhow::Result<Option<LeftByEtcd>> {
     let file = places.database();
     if !file.exists() {
         return Ok(None);
@@ -377,7 +377,7 @@ fn left_by_etcd(places: &Places) -> anyhow::Result<Option<LeftByEtcd>> {
 /// the member's `--wal-dir` finds no log and founds a new cluster in the data directory.
 fn is_of_other_log(
     vfs: &OsVfs,
-    places: &Places,
+    places: &DataPaths,
     wal: &Wal<OsVfs>,
     applied: Applied,
 ) -> anyhow::Result<bool> {
@@ -401,7 +401,7 @@ pub(crate) fn owner(metadata: &Metadata) -> String {
 /// Opens or builds the engine with the newest local state. The candidates are the member's own engine, the database
 /// that etcd left, and the received snapshot at which the WAL begins.
 fn newest_state(
-    places: &Places,
+    places: &DataPaths,
     owner: &str,
     left: Option<&LeftByEtcd>,
     log: &wal::Recovered,
@@ -424,8 +424,8 @@ fn newest_state(
         is_needed
     });
     let left_applied = left.map_or(0, |left| left.applied.index);
-    let folder = places.snapshots();
-    let received = snapshots::received(&folder)
+    let folder = places.snapshot_folder();
+    let received = snapshots::list_received(&folder)
         .with_context(|| format!("could not list {}", folder.display()))?
         .into_iter()
         .find(|(index, _)| *index == log.start.mark.index);
@@ -443,7 +443,7 @@ fn newest_state(
         (mut own, _, Some(left)) if left_applied > own_applied || own.is_none() => {
             if own.take().is_some() {
                 rename_superseded(&places.engine())?;
-                engine::claim(&places.engine(), owner)?;
+                engine::record_owner(&places.engine(), owner)?;
             }
             info!(index = left_applied, file = %left.file.display(), "taking over a database of etcd");
             engines.import(&Source::open(&left.file)?)
@@ -472,7 +472,7 @@ fn rename_superseded(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn boot(
+fn read_boot_state(
     wal: &Wal<OsVfs>,
     machine: &Machine<RocksEngine>,
     recovered: wal::Recovered,
@@ -542,7 +542,7 @@ fn has_log(vfs: &OsVfs, log: &Path) -> anyhow::Result<bool> {
 fn create_log(
     config: &Config,
     vfs: &Arc<OsVfs>,
-    places: &Places,
+    places: &DataPaths,
     left: Option<&LeftByEtcd>,
     metadata: Metadata,
 ) -> anyhow::Result<()> {
@@ -608,7 +608,7 @@ fn is_unfounded(config: &Config, wal: &Wal<OsVfs>, recovered: &wal::Recovered) -
 }
 
 /// Writes the bootstrap entries to such a WAL. A joining member writes none.
-fn found(
+fn write_bootstrap_entries(
     config: &Config,
     log: &Path,
     founding: &Founding,
@@ -637,7 +637,7 @@ fn found(
 
 /// The first entries of a new cluster's log. They are identical on all members, so they count as committed.
 fn founding_entries(members: &[Member]) -> (Vec<Entry>, HardState) {
-    let changes = members::found(members);
+    let changes = members::bootstrap_changes(members);
     let count = changes.len() as u64;
     let entries = changes.iter().zip(1..).map(|(change, index)| Entry {
         r#type: Some(EntryType::EntryConfChange as i32),
@@ -717,7 +717,8 @@ mod tests {
             for _ in 0..2 {
                 let (mut wal, mut recovered) = open_log(&config, &vfs, &log, u64::MAX).unwrap();
                 if is_unfounded(&config, &wal, &recovered) {
-                    found(&config, &log, &founding, &mut wal, &mut recovered).unwrap();
+                    write_bootstrap_entries(&config, &log, &founding, &mut wal, &mut recovered)
+                        .unwrap();
                 }
                 assert_eq!(wal.last_index(), 2);
                 assert_eq!(

@@ -55,19 +55,19 @@ impl Periodic {
     }
 
     /// The number of samples in a period, including both ends.
-    fn notes(&self) -> usize {
+    fn samples_per_period(&self) -> usize {
         let notes = self.period.as_nanos() / self.pause().as_nanos();
         usize::try_from(notes).map_or(usize::MAX, |notes| notes.saturating_add(1))
     }
 
-    fn note(&mut self, revision: i64) {
+    fn add_sample(&mut self, revision: i64) {
         self.noted.push_back(revision);
-        if self.noted.len() > self.notes() {
+        if self.noted.len() > self.samples_per_period() {
             self.noted.pop_front();
         }
     }
 
-    fn due(&mut self, now: Duration) -> Option<i64> {
+    fn due_revision(&mut self, now: Duration) -> Option<i64> {
         let oldest = *self.noted.front()?;
         if now.saturating_sub(self.since) < self.wait || oldest == self.last {
             return None;
@@ -101,16 +101,16 @@ impl Schedule {
     }
 
     /// Samples the current revision. Call it before each pause.
-    pub fn note(&mut self, revision: i64) {
+    pub fn add_sample(&mut self, revision: i64) {
         if let Self::Periodic(periodic) = self {
-            periodic.note(revision);
+            periodic.add_sample(revision);
         }
     }
 
     /// The revision to compact at, if a compaction is due. The leader calls it after each pause.
-    pub fn due(&mut self, now: Duration, revision: i64) -> Option<i64> {
+    pub fn due_revision(&mut self, now: Duration, revision: i64) -> Option<i64> {
         match self {
-            Self::Periodic(periodic) => periodic.due(now),
+            Self::Periodic(periodic) => periodic.due_revision(now),
             Self::Revisions { kept, last } => {
                 let at = revision.saturating_sub(*kept);
                 (at > 0 && at != *last).then_some(at)
@@ -119,7 +119,7 @@ impl Schedule {
     }
 
     /// Records a successful compaction. Without this call, it is due again after the next pause.
-    pub fn done(&mut self, at: i64, now: Duration) {
+    pub fn record_compaction(&mut self, at: i64, now: Duration) {
         match self {
             Self::Periodic(periodic) => {
                 periodic.last = at;
@@ -143,12 +143,12 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: AutoCompaction) {
     let revision = || shared.published.load().view.revision();
     let mode = schedule.mode();
     loop {
-        schedule.note(revision());
+        schedule.add_sample(revision());
         tokio::time::sleep(schedule.pause()).await;
         if !shared.is_leader() {
             continue;
         }
-        let Some(at) = schedule.due(shared.now(), revision()) else {
+        let Some(at) = schedule.due_revision(shared.now(), revision()) else {
             continue;
         };
         info!(revision = at, "starting auto {mode} compaction");
@@ -161,7 +161,7 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: AutoCompaction) {
             // A client may have compacted further already.
             Ok(_) | Err(Error::Compacted) => {
                 info!(revision = at, "completed auto {mode} compaction");
-                schedule.done(at, shared.now());
+                schedule.record_compaction(at, shared.now());
             }
             Err(error) => warn!(revision = at, %error, "failed auto {mode} compaction"),
         }
@@ -188,14 +188,14 @@ mod tests {
         let mut schedule = Schedule::new(policy, now);
         let mut done = Vec::new();
         while now < time {
-            schedule.note(revision(now));
+            schedule.add_sample(revision(now));
             now += schedule.pause();
             if !works(now) {
                 continue;
             }
-            if let Some(at) = schedule.due(now, revision(now)) {
+            if let Some(at) = schedule.due_revision(now, revision(now)) {
                 done.push((now.as_secs(), at));
-                schedule.done(at, now);
+                schedule.record_compaction(at, now);
             }
         }
         done
@@ -238,11 +238,11 @@ mod tests {
         let mut now = Duration::ZERO;
         let mut found = Vec::new();
         for _ in 0..100 {
-            schedule.note(7);
+            schedule.add_sample(7);
             now += schedule.pause();
-            if let Some(at) = schedule.due(now, 7) {
+            if let Some(at) = schedule.due_revision(now, 7) {
                 found.push(at);
-                schedule.done(at, now);
+                schedule.record_compaction(at, now);
             }
         }
         assert_eq!(found, [7]);
@@ -263,11 +263,11 @@ mod tests {
     #[test]
     fn a_failed_compaction_is_due_again() {
         let mut schedule = Schedule::new(AutoCompaction::Revisions(10), Duration::ZERO);
-        assert_eq!(schedule.due(REVISION_PAUSE, 10), None);
-        assert_eq!(schedule.due(REVISION_PAUSE, 11), Some(1));
-        assert_eq!(schedule.due(REVISION_PAUSE, 11), Some(1));
-        schedule.done(1, REVISION_PAUSE);
-        assert_eq!(schedule.due(REVISION_PAUSE, 11), None);
+        assert_eq!(schedule.due_revision(REVISION_PAUSE, 10), None);
+        assert_eq!(schedule.due_revision(REVISION_PAUSE, 11), Some(1));
+        assert_eq!(schedule.due_revision(REVISION_PAUSE, 11), Some(1));
+        schedule.record_compaction(1, REVISION_PAUSE);
+        assert_eq!(schedule.due_revision(REVISION_PAUSE, 11), None);
     }
 
     #[test]

@@ -9,7 +9,6 @@ mod judge;
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{bail, ensure};
-use api::Backend as _;
 use mvcc::{KeyValueHash, Read, View};
 use peer::Client;
 use proto::etcdserverpb::{
@@ -22,7 +21,7 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use self::judge::{Compacted, Finding, Initial, Own, Peer};
+use self::judge::{CompactionVerdict, Finding, Initial, OwnHash, Peer};
 use super::{backend::NodeBackend, shared::Shared};
 
 /// The intervals of the periodic checks.
@@ -57,7 +56,7 @@ impl Local<'_> {
             Ok(hash) => hash,
             Err(error) => bail!("{member} failed to fetch hash ({error})"),
         };
-        let others = others(self.members, self.member_id);
+        let others = other_members(self.members, self.member_id);
         let peers = fetch_hashes(
             self.client,
             self.cluster_id,
@@ -68,7 +67,7 @@ impl Local<'_> {
         .await;
         let mut differ = 0;
         for peer in &peers {
-            let outcome = judge::initial(&hash, peer);
+            let outcome = judge::judge_initial(&hash, peer);
             if outcome == Initial::Differs {
                 differ += 1;
             }
@@ -115,7 +114,7 @@ fn log_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: Initial) 
 }
 
 /// All members but one.
-fn others(members: &Members, own: u64) -> Vec<Member> {
+fn other_members(members: &Members, own: u64) -> Vec<Member> {
     let others = members.iter().filter(|member| member.id != own);
     others.cloned().collect()
 }
@@ -180,18 +179,18 @@ async fn compare_keys(shared: Arc<Shared>, every: Duration) {
 
 async fn check_keys(shared: &Arc<Shared>) -> Result<(), Error> {
     let backend = NodeBackend::new(Arc::clone(shared));
-    let before = Own::of(backend.hash_at(0).await?);
+    let before = OwnHash::of(backend.hash_at(0).await?);
     let peers = fetch_peer_hashes(shared, before.hash.revision).await;
     // A peer may be ahead because of requests in flight. Catch up first, so that only real differences remain.
-    backend.linearizable().await?;
-    let after = Own::of(backend.hash_at(0).await?);
+    backend.wait_linearizable().await?;
+    let after = OwnHash::of(backend.hash_at(0).await?);
     let findings = judge::keys(shared.settings.member_id, &before, &after, &peers);
     for finding in &findings {
         log_finding(finding);
     }
     // As in etcd, only the first finding raises an alarm. The others may be its consequence.
     if let Some(finding) = findings.first() {
-        raise(shared, finding.member());
+        raise_corrupt_alarm(shared, finding.member());
     }
     let checked = peers.iter().filter(|peer| peer.answer.is_ok()).count();
     info!(
@@ -266,8 +265,8 @@ async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
             continue;
         }
         log_skipped(leader, &own, &peers);
-        match judge::compaction(leader, &own, &peers) {
-            Compacted::Agreed => {
+        match judge::judge_compaction(leader, &own, &peers) {
+            CompactionVerdict::Agreed => {
                 info!(
                     "number-of-peers-checked" = peers.len(),
                     revision = own.revision,
@@ -277,16 +276,16 @@ async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
                 agreed = own.revision;
                 break;
             }
-            Compacted::Incomplete { compared } => warn!(
+            CompactionVerdict::Incomplete { compared } => warn!(
                 "number-of-peers-checked" = compared,
                 "number-of-peers" = peers.len(),
                 revision = own.revision,
                 compactRevision = own.compact_revision,
                 "skipped revision in compaction hash check; was not able to check all peers"
             ),
-            Compacted::Differ { alarms, groups } => {
+            CompactionVerdict::Differ { alarms, groups } => {
                 for id in &alarms {
-                    raise(shared, *id);
+                    raise_corrupt_alarm(shared, *id);
                 }
                 log_differing(leader, &own, &alarms, &groups);
                 break;
@@ -352,13 +351,13 @@ async fn fetch_peer_hashes(shared: &Shared, revision: i64) -> Vec<Peer> {
     let Some(transport) = shared.transport() else {
         return Vec::new();
     };
-    let others = others(&shared.published.load().members, settings.member_id);
+    let others = other_members(&shared.published.load().members, settings.member_id);
     let (cluster, limit) = (settings.cluster_id, settings.request_timeout());
     fetch_hashes(transport.client(), cluster, others, revision, limit).await
 }
 
 /// Proposes a member's CORRUPT alarm without waiting. If that fails, the next check finds the mismatch again.
-fn raise(shared: &Arc<Shared>, member_id: u64) {
+fn raise_corrupt_alarm(shared: &Arc<Shared>, member_id: u64) {
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
         let request = InternalRaftRequest {

@@ -56,7 +56,7 @@ pub(crate) struct Policy {
 
 impl Policy {
     pub fn of(config: &Config) -> Self {
-        let places = bootstrap::Places::of(config);
+        let places = bootstrap::DataPaths::of(config);
         let segment = config.wal_segment_bytes;
         let flush = apply::FLUSH_AT_BYTES.min(2 * segment);
         Self {
@@ -73,11 +73,11 @@ impl Policy {
         self.low_bytes + self.low_bytes / 2
     }
 
-    fn ballast(&self) -> PathBuf {
+    fn ballast_path(&self) -> PathBuf {
         self.member.join(BALLAST)
     }
 
-    fn marker(&self) -> PathBuf {
+    fn marker_path(&self) -> PathBuf {
         self.member.join(MARKER)
     }
 
@@ -87,7 +87,7 @@ impl Policy {
     /// # Errors
     /// The disk fails.
     pub fn release_ballast(&self) -> io::Result<()> {
-        if !self.ballast().exists() {
+        if !self.ballast_path().exists() {
             return Ok(());
         }
         match self.fullest_disk() {
@@ -97,7 +97,7 @@ impl Policy {
                     "free-bytes" = free,
                     "the disk is nearly full; deleting the ballast file"
                 );
-                fs::remove_file(self.ballast())
+                fs::remove_file(self.ballast_path())
             }
             Ok(_) => Ok(()),
             // The start reports a missing folder itself.
@@ -120,7 +120,7 @@ impl Policy {
 
     /// Reserves the ballast, if there is enough space.
     fn reserve_ballast(&self, free: u64) -> io::Result<()> {
-        let path = self.ballast();
+        let path = self.ballast_path();
         let there = fs::metadata(&path).map_or(0, |found| found.len());
         // Compare the length, because a power cut can leave a partial file.
         if free < self.enough_bytes() + self.ballast_bytes || there == self.ballast_bytes {
@@ -158,7 +158,7 @@ fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
 
 /// The inputs of one check.
 #[derive(Clone, Copy, Debug)]
-struct Found {
+struct DiskState {
     free: u64,
     /// This member's alarm is raised.
     raised: bool,
@@ -182,7 +182,7 @@ enum Step {
     Unmark,
 }
 
-fn decide(policy: &Policy, found: Found) -> Step {
+fn next_step(policy: &Policy, found: DiskState) -> Step {
     if found.free < policy.low_bytes {
         return if found.raised {
             Step::Nothing
@@ -212,7 +212,7 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
         ticks.tick().await;
         if shared.engine.load().background_errors() > 0 {
             // A background flush or compaction failed. No further write would become durable.
-            shared.fatal(format!(
+            shared.fail_node(format!(
                 "the engine in {} could not write to its disk; its LOG file there says why",
                 policy.member.display()
             ));
@@ -293,14 +293,14 @@ fn check_disk(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Ste
     }
     let raised = published.alarms.of(AlarmType::Nospace);
     let own = shared.settings.member_id;
-    let found = Found {
+    let found = DiskState {
         free,
         raised: raised.iter().any(|alarm| alarm.member_id == own),
-        marked: policy.marker().exists(),
+        marked: policy.marker_path().exists(),
         beyond_quota: published.view.size() >= quota(shared),
         cleared,
     };
-    let step = decide(policy, found);
+    let step = next_step(policy, found);
     match step {
         Step::Raise => {
             error!(
@@ -312,12 +312,12 @@ fn check_disk(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Ste
                 policy.enough_bytes()
             );
             // If the disk is too full for the marker, a user must disarm the alarm after a restart.
-            if let Err(error) = File::create(policy.marker()) {
+            if let Err(error) = File::create(policy.marker_path()) {
                 warn!(%error, "could not create the low-water marker; after a restart, run 'etcdctl alarm disarm' once space is free");
             }
         }
         Step::Clear => info!("free-bytes" = free, "the disk has enough free space again"),
-        Step::Unmark => fs::remove_file(policy.marker())?,
+        Step::Unmark => fs::remove_file(policy.marker_path())?,
         Step::Nothing => policy.reserve_ballast(free)?,
     }
     Ok(step)
@@ -374,15 +374,15 @@ mod tests {
             (150, true, false, false, Step::Nothing),
             (150, false, false, true, Step::Nothing),
         ] {
-            let found = Found {
+            let found = DiskState {
                 free,
                 raised,
                 marked,
                 beyond_quota,
                 cleared: false,
             };
-            assert_eq!(decide(&policy, found), expected, "{found:?}");
-            let cleared = Found {
+            assert_eq!(next_step(&policy, found), expected, "{found:?}");
+            let cleared = DiskState {
                 cleared: true,
                 ..found
             };
@@ -390,7 +390,7 @@ mod tests {
                 Step::Clear => Step::Unmark,
                 same => same,
             };
-            assert_eq!(decide(&policy, cleared), then, "{cleared:?}");
+            assert_eq!(next_step(&policy, cleared), then, "{cleared:?}");
         }
     }
 
@@ -400,18 +400,18 @@ mod tests {
         let mut policy = policy(folder.path());
         policy.release_ballast().unwrap();
         policy.reserve_ballast(149).unwrap();
-        assert!(!policy.ballast().exists());
+        assert!(!policy.ballast_path().exists());
         for _ in 0..2 {
             policy.reserve_ballast(u64::MAX).unwrap();
-            let length = fs::metadata(policy.ballast()).unwrap().len();
+            let length = fs::metadata(policy.ballast_path()).unwrap().len();
             assert_eq!(length, policy.ballast_bytes);
         }
         // There is enough space, so it stays.
         policy.release_ballast().unwrap();
-        assert!(policy.ballast().exists());
+        assert!(policy.ballast_path().exists());
         policy.low_bytes = u64::MAX;
         policy.release_ballast().unwrap();
-        assert!(!policy.ballast().exists());
+        assert!(!policy.ballast_path().exists());
         let (found, free) = policy.fullest_disk().unwrap();
         assert!(found == folder.path() && free > 0);
     }

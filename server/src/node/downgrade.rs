@@ -1,5 +1,5 @@
 //! Cluster downgrade to the previous release, by etcd's rules. Clients validate, enable and cancel the job. The leader
-//! ends it when all members run the target release. `state::version::decide` derives the cluster version.
+//! ends it when all members run the target release. `state::version::next_cluster_version` derives the cluster version.
 
 use std::{sync::Arc, time::Duration};
 
@@ -55,7 +55,7 @@ impl NodeBackend {
         let target = Version::of_release(text).ok_or(Error::WrongDowngradeVersionFormat)?;
         self.cluster_version()?;
         self.wait_linearizable().await?;
-        if self.cluster_version()?.before() != Some(target) {
+        if self.cluster_version()?.previous_minor() != Some(target) {
             return Err(Error::InvalidDowngradeTargetVersion);
         }
         if self.downgrade_job().enabled {

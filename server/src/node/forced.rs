@@ -167,7 +167,7 @@ fn members_at(
             if entry.r#type == Some(EntryType::EntryConfChange as i32) {
                 let change = ConfChange::decode(entry.data.clone().unwrap_or_default())
                     .context("could not decode a change of the members")?;
-                members.change(&change);
+                members.apply_change(&change);
             }
         }
         next = last + 1;
@@ -176,7 +176,7 @@ fn members_at(
 }
 
 impl Members {
-    fn change(&mut self, change: &ConfChange) {
+    fn apply_change(&mut self, change: &ConfChange) {
         let id = change.node_id();
         match change.r#type() {
             ConfChangeType::ConfChangeAddNode => {
@@ -236,7 +236,7 @@ mod tests {
         let mut wal = Wal::create(Arc::clone(&vfs), folder, metadata, Options::default()).unwrap();
         let founders: Vec<Member> = (1..=3).map(member).collect();
         let mut entries: Vec<Entry> = (1..)
-            .zip(members::found(&founders))
+            .zip(members::bootstrap_changes(&founders))
             .map(|(index, found)| change(index, 1, &found))
             .collect();
         entries.push(change(4, 2, &members::add(7, &member(4))));

@@ -107,7 +107,7 @@ impl Founding {
     /// Refuses to bootstrap if the cluster already had this member. A member that lost its data would vote again
     /// without knowing what it acknowledged. As in etcd, the first peer that responds decides.
     async fn refuse_known(&self, config: &Config, client: &peer::Client) -> anyhow::Result<()> {
-        for url in others(config) {
+        for url in other_peer_urls(config) {
             let asked = timeout(
                 BOOTSTRAP_CHECK_TIMEOUT,
                 client.members(slice::from_ref(&url)),
@@ -132,7 +132,7 @@ impl Founding {
 
     /// Gets this member's ID from the existing members. It was added under an ID that only they know.
     pub async fn join(config: &Config, client: &peer::Client) -> anyhow::Result<Self> {
-        let urls = others(config);
+        let urls = other_peer_urls(config);
         let listed = config.initial_cluster.get(&config.name);
         let listed: Vec<String> = listed.into_iter().flatten().cloned().collect();
         let began = Instant::now();
@@ -171,7 +171,7 @@ impl Founding {
 }
 
 /// The peer URLs of the others in `--initial-cluster`.
-fn others(config: &Config) -> Vec<String> {
+fn other_peer_urls(config: &Config) -> Vec<String> {
     let others = config.initial_cluster.iter();
     let others = others.filter(|(name, _)| **name != config.name);
     others.flat_map(|(_, urls)| urls.iter().cloned()).collect()
@@ -210,7 +210,7 @@ async fn may_join(client: &peer::Client, urls: &[String]) -> anyhow::Result<()> 
     bail!(
         "incompatible with current running cluster: its version is {}, this server is of {}; \
          join with a newer one, or let the cluster go down first, with 'etcdctl downgrade enable'",
-        newer.short(),
-        version::SERVER.short()
+        newer.major_minor(),
+        version::SERVER.major_minor()
     )
 }

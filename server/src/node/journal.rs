@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use api::{Backend as _, backend::Unfollowed};
+use api::backend::JournalError;
 use archive::timeline::MAX_STEP_MS;
 use parking_lot::Mutex;
 use proto::{
@@ -15,7 +15,7 @@ use proto::{
     raftpb::Entry,
 };
 use state::{
-    journal::{position, shown},
+    journal::{position, redact_login},
     version,
 };
 use tokio::{
@@ -43,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// batch would slow the member down.
 const GATHER: Duration = Duration::from_millis(50);
 
-type Responses = mpsc::Receiver<Result<FollowResponse, Unfollowed>>;
+type Responses = mpsc::Receiver<Result<FollowResponse, JournalError>>;
 
 /// A member's state for journal readers.
 pub(crate) struct Journal {
@@ -62,7 +62,7 @@ impl Default for Journal {
 
 impl Journal {
     /// Records that `index` is the last entry at `now`, in milliseconds since 1970.
-    fn note(&self, index: u64, revision: i64, now: i64) {
+    fn record_time(&self, index: u64, revision: i64, now: i64) {
         let mut moments = self.moments.lock();
         // A span must not cover a clock jump: a restore would map all times in it to this entry.
         let continues = |last: &&mut Moment| {
@@ -95,7 +95,7 @@ impl Journal {
 
 /// Records the applied index with the time, every second. Entries have no timestamp, and the time at which a reader
 /// receives them is wrong after a pause.
-pub(crate) async fn note(shared: Arc<Shared>) {
+pub(crate) async fn record_times(shared: Arc<Shared>) {
     let mut ticks = interval(NOTE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -106,7 +106,7 @@ pub(crate) async fn note(shared: Arc<Shared>) {
         let now = now.map_or(0, |now| now.as_millis() as i64);
         let revision = published.view.revision();
         let index = published.applied.index;
-        shared.journal.note(index, revision, now);
+        shared.journal.record_time(index, revision, now);
     }
 }
 
@@ -114,19 +114,19 @@ pub(crate) async fn note(shared: Arc<Shared>) {
 ///
 /// # Errors
 /// This member cannot serve that position, or has too many readers.
-pub(crate) async fn follow(
+pub(crate) async fn stream_entries(
     shared: &Arc<Shared>,
     after: Option<Position>,
-) -> Result<Responses, Unfollowed> {
+) -> Result<Responses, JournalError> {
     let readers = Arc::clone(&shared.journal.readers);
     let turn = readers.try_acquire_owned();
-    let turn = turn.map_err(|_| Unfollowed::Busy(MAX_READERS))?;
+    let turn = turn.map_err(|_| JournalError::Busy(MAX_READERS))?;
     let after = match after {
         Some(after) => check_position(shared, after).await?,
         None => {
             let applied = shared.applied.load(Ordering::Acquire);
             let entry = entry_at(shared, applied).await?;
-            position(&entry.ok_or(Unfollowed::Empty)?)
+            position(&entry.ok_or(JournalError::Empty)?)
         }
     };
     let (responses, receiver) = mpsc::channel(MAX_QUEUED_RESPONSES);
@@ -141,47 +141,47 @@ pub(crate) async fn follow(
 }
 
 /// Checks that the log has the reader's last entry.
-async fn check_position(shared: &Arc<Shared>, after: Position) -> Result<Position, Unfollowed> {
+async fn check_position(shared: &Arc<Shared>, after: Position) -> Result<Position, JournalError> {
     let is_applied = || shared.applied.load(Ordering::Acquire) >= after.index;
     if !is_applied() {
         // This member may lag. After a linearizable read it has applied all committed entries.
         let backend = NodeBackend::new(Arc::clone(shared));
-        let caught_up = backend.linearizable().await;
-        caught_up.map_err(Unfollowed::Failed)?;
+        let caught_up = backend.wait_linearizable().await;
+        caught_up.map_err(JournalError::Failed)?;
     }
     if !is_applied() {
-        return Err(Unfollowed::OtherHistory(after.index));
+        return Err(JournalError::OtherHistory(after.index));
     }
     match entry_at(shared, after.index).await? {
         Some(entry) if position(&entry) == after => Ok(after),
-        Some(_) => Err(Unfollowed::OtherHistory(after.index)),
-        None => Err(Unfollowed::Gone(shared.log.first_index())),
+        Some(_) => Err(JournalError::OtherHistory(after.index)),
+        None => Err(JournalError::Gone(shared.log.first_index())),
     }
 }
 
 /// An applied entry as the journal shows it; `None` when the log no longer has it.
-async fn entry_at(shared: &Arc<Shared>, index: u64) -> Result<Option<Entry>, Unfollowed> {
+async fn entry_at(shared: &Arc<Shared>, index: u64) -> Result<Option<Entry>, JournalError> {
     let entries = read(shared, index, index + 1).await?;
     Ok(entries.into_iter().next())
 }
 
 /// Reads applied entries in `from..to`, as the journal shows them. Returns none if the WAL no longer has the first.
-async fn read(shared: &Arc<Shared>, from: u64, to: u64) -> Result<Vec<Entry>, Unfollowed> {
+async fn read(shared: &Arc<Shared>, from: u64, to: u64) -> Result<Vec<Entry>, JournalError> {
     loop {
         let log = shared.log.clone();
         let read = spawn_blocking(move || {
             let entries = log.read(from, to, PIECE_BYTES)?;
-            Ok(entries.into_iter().map(shown).collect())
+            Ok(entries.into_iter().map(redact_login).collect())
         });
         match read.await {
             Ok(Ok(entries)) => return Ok(entries),
             // A follower can apply entries before it has written them.
             Ok(Err(wal::Error::Unavailable { .. })) => sleep(RETRY_DELAY).await,
             Ok(Err(error)) => {
-                shared.fatal(error);
-                return Err(Unfollowed::Failed(state::Error::Stopped));
+                shared.fail_node(error);
+                return Err(JournalError::Failed(state::Error::Stopped));
             }
-            Err(_) => return Err(Unfollowed::Failed(state::Error::Stopped)),
+            Err(_) => return Err(JournalError::Failed(state::Error::Stopped)),
         }
     }
 }
@@ -189,9 +189,9 @@ async fn read(shared: &Arc<Shared>, from: u64, to: u64) -> Result<Vec<Entry>, Un
 async fn serve(
     shared: &Arc<Shared>,
     after: Position,
-    responses: &mpsc::Sender<Result<FollowResponse, Unfollowed>>,
+    responses: &mpsc::Sender<Result<FollowResponse, JournalError>>,
     _turn: OwnedSemaphorePermit,
-) -> Result<(), Unfollowed> {
+) -> Result<(), JournalError> {
     let settings = &shared.settings;
     let mut opened = Some(Opened {
         after: Some(after),
@@ -218,7 +218,7 @@ async fn serve(
         };
         match entries.last() {
             Some(entry) => last = entry.index.unwrap_or_default(),
-            None if applied > last => return Err(Unfollowed::Gone(shared.log.first_index())),
+            None if applied > last => return Err(JournalError::Gone(shared.log.first_index())),
             None => {}
         }
         let moments = shared.journal.moments(last_moment, last);
@@ -245,7 +245,7 @@ mod tests {
     fn moments_are_spans_and_bounded() {
         let journal = Journal::default();
         for (index, now) in [(5, 10), (5, 11), (8, 12), (8, 11), (9, 13)] {
-            journal.note(index, index as i64, now);
+            journal.record_time(index, index as i64, now);
         }
         let spans = |from, to| {
             let moments = journal.moments(from, to).into_iter();
@@ -258,14 +258,14 @@ mod tests {
         assert_eq!(spans(8, 8), [(8, 12, 12)]);
         assert_eq!(spans(9, 20), [(9, 13, 13)]);
         for now in [90_000, 91_000, 15] {
-            journal.note(9, 9, now);
+            journal.record_time(9, 9, now);
         }
         assert_eq!(
             spans(8, 9)[1..],
             [(9, 13, 13), (9, 90_000, 91_000), (9, 15, 15)]
         );
         for index in 0..2 * MAX_MOMENTS as u64 {
-            journal.note(10 + index, 1, 20);
+            journal.record_time(10 + index, 1, 20);
         }
         assert_eq!(journal.moments(0, u64::MAX).len(), MAX_MOMENTS);
     }

@@ -86,7 +86,7 @@ impl Signer {
     /// # Errors
     /// A file is unreadable or has no key for the method, or the two keys do not match.
     pub fn load(options: &config::Jwt) -> anyhow::Result<Self> {
-        let method = Method::named(&options.method)
+        let method = Method::from_name(&options.method)
             .with_context(|| format!("there is no sign-method {}", options.method))?;
         let files = Files::read(options)?;
         let keys = method.keys(&files)?;
@@ -99,7 +99,7 @@ impl Signer {
     }
 
     /// Reloads the key files when they change. Tokens of a replaced key become invalid, so clients log in again.
-    pub async fn follow(self: Arc<Self>) {
+    pub async fn reload_on_change(self: Arc<Self>) {
         loop {
             tokio::time::sleep(POLL).await;
             let signer = Arc::clone(&self);
@@ -189,10 +189,10 @@ impl Signer {
         );
         let claims = object(claims)?;
         let now = now.as_secs_f64();
-        if let Some(end) = time(&claims, "exp")? {
+        if let Some(end) = time_claim(&claims, "exp")? {
             ensure!(now < end, "it has expired");
         }
-        if let Some(begin) = time(&claims, "nbf")? {
+        if let Some(begin) = time_claim(&claims, "nbf")? {
             ensure!(now >= begin, "it is not valid yet");
         }
         let username = claims.get("username").and_then(Value::as_str);
@@ -205,7 +205,7 @@ impl Signer {
 }
 
 /// A time claim, in whole seconds since the epoch. Zero means unset, as in etcd's library.
-fn time(claims: &Map<String, Value>, name: &str) -> anyhow::Result<Option<f64>> {
+fn time_claim(claims: &Map<String, Value>, name: &str) -> anyhow::Result<Option<f64>> {
     let Some(value) = claims.get(name) else {
         return Ok(None);
     };
@@ -215,7 +215,7 @@ fn time(claims: &Map<String, Value>, name: &str) -> anyhow::Result<Option<f64>> 
 }
 
 impl Method {
-    fn named(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         use signature as s;
         let rsa = |check, sign| Self::Rsa { check, sign };
         Some(match name {
@@ -256,9 +256,12 @@ impl Method {
             Self::Rsa { check, .. } | Self::Ec { check, .. } => check,
             Self::Ed => &ED25519,
         };
-        let sign = files.private.as_deref().map(|file| self.private(file));
+        let sign = files
+            .private
+            .as_deref()
+            .map(|file| self.parse_private_key(file));
         let sign = sign.transpose().context("priv-key")?;
-        let own = sign.as_ref().map(Private::public);
+        let own = sign.as_ref().map(Private::public_key);
         let given = files.public.as_deref().map(public_bytes);
         let given = given.transpose().context("pub-key")?;
         let Some(bytes) = given.or(own) else {
@@ -277,7 +280,7 @@ impl Method {
         Ok(keys)
     }
 
-    fn private(self, file: &[u8]) -> anyhow::Result<Private> {
+    fn parse_private_key(self, file: &[u8]) -> anyhow::Result<Private> {
         let der = pem::parse(file).context("it is not in PEM form")?;
         let der = der.contents();
         let wrong = |_| anyhow::anyhow!("it is no private key for this sign-method");
@@ -318,7 +321,7 @@ fn public_bytes(file: &[u8]) -> anyhow::Result<Vec<u8>> {
 }
 
 impl Private {
-    fn public(&self) -> Vec<u8> {
+    fn public_key(&self) -> Vec<u8> {
         use signature::KeyPair;
         match self {
             Self::Rsa(key, _) => key.public_key().as_ref().to_vec(),

@@ -61,7 +61,7 @@ pub(crate) fn write(
             warn!(?took, "expected-duration" = ?SLOW_SYNC, "slow fdatasync");
         }
     }
-    shared.counters.logged(bytes, write, sync);
+    shared.counters.record_wal_write(bytes, write, sync);
     Ok(())
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn run(
         for (position, append) in gathered.iter_mut().enumerate() {
             append.must_sync = sync && position == last;
             if let Err(error) = write(wal, shared, append) {
-                shared.fatal(error);
+                shared.fail_node(error);
                 return;
             }
         }
@@ -127,7 +127,7 @@ pub(crate) fn serve_fetches(
                     return;
                 }
             }
-            Err(error) => return shared.fatal(error),
+            Err(error) => return shared.fail_node(error),
         }
     }
 }

@@ -22,7 +22,7 @@ use super::{peers, raft::RaftInput, shared::Shared};
 /// A learner can be promoted when it has this percentage of the leader's log.
 const READY_PERCENT: u64 = 90;
 
-type Changed = Result<Arc<Members>, Error>;
+type ChangeResult = Result<Arc<Members>, Error>;
 
 /// Adds a member that is known by its URLs only.
 pub(crate) async fn add(
@@ -125,7 +125,7 @@ async fn is_ready(shared: &Shared, id: u64) -> Result<bool, Error> {
 ///
 /// # Errors
 /// The change would break the quorum.
-pub(crate) fn admit(shared: &Shared, change: &ConfChange) -> Result<(), Error> {
+pub(crate) fn check_strict_reconfig(shared: &Shared, change: &ConfChange) -> Result<(), Error> {
     let Ok(change) = members::decode(change) else {
         return Err(Error::MemberBadUrls);
     };
@@ -182,7 +182,7 @@ fn log_rejected(shared: &Shared, change: &MemberChange, refusal: Error) {
 }
 
 /// Proposes a change and waits until it is applied.
-async fn configure(shared: &Shared, change: ConfChange) -> Changed {
+async fn configure(shared: &Shared, change: ConfChange) -> ChangeResult {
     if change.node_id == Some(0) {
         return Err(Error::MemberNotFound);
     }
@@ -204,7 +204,7 @@ async fn configure(shared: &Shared, change: ConfChange) -> Changed {
     if shared.to_raft.send(input).is_err() {
         return Err(Error::Stopped);
     }
-    match timeout(limit, waiting.reply()).await {
+    match timeout(limit, waiting.wait_for_reply()).await {
         Ok(Ok(Reply::Members(members))) => Ok(members),
         Ok(Ok(_)) => Err(Error::Stopped),
         Ok(Err(refused)) => Err(refused),

@@ -52,19 +52,19 @@ use tokio::{sync::mpsc, task::JoinSet};
 use self::{
     apply::{ApplyInput, ApplyThread},
     raft::{Outbox, Pending, RaftInput, RaftThread},
-    shared::{Parts, Settings, Shared},
+    shared::{Settings, Shared, SharedParts},
 };
 
-use crate::{addresses, memory::Shares, security::Secured};
+use crate::{addresses, memory::Shares, security::MemberTls};
 
 pub(crate) use self::{
     backend::NodeBackend,
-    bootstrap::{Places, has_data, make_private, owner, sync_folder},
+    bootstrap::{DataPaths, has_data, make_private, owner, sync_folder},
     disk::free_bytes,
     forced::Unfit,
     founding::NoAnswer,
-    shared::{Ended, Snapshot},
-    snapshots::{SaveError, Saved, received},
+    shared::{Snapshot, StopReason},
+    snapshots::{SaveError, SavedSnapshot, list_received},
     telemetry::{Text, process_metrics},
 };
 
@@ -81,7 +81,11 @@ impl Node {
     ///
     /// # Errors
     /// The node cannot start. The error says what to do, and nothing is changed.
-    pub async fn start(config: &Config, guarded: bool, secured: &Secured) -> anyhow::Result<Self> {
+    pub async fn start(
+        config: &Config,
+        guarded: bool,
+        secured: &MemberTls,
+    ) -> anyhow::Result<Self> {
         let election = config.heartbeat * u32::try_from(config.election_ticks)?;
         let local = addresses::local_address(config);
         let client = peer::Client::new(secured.peer(), config.raft_write_timeout, local);
@@ -110,7 +114,7 @@ impl Node {
             fast_lease_keep_alive: config.fast_lease_keep_alive,
             priority_request: config.priority_request,
             stop_service_on_defrag: config.stop_service_on_defrag,
-            slow: api::Slow {
+            slow: api::SlowThresholds {
                 unary: config.warning_unary_request,
                 apply: config.warning_apply,
             },
@@ -140,7 +144,7 @@ impl Node {
         let (to_log, appends) = unbounded();
         let (to_fetch, fetches) = unbounded();
         let access = auth::Access::of(config, parts.machine.tokens())?;
-        let shared = Arc::new(Shared::new(Parts {
+        let shared = Arc::new(Shared::new(SharedParts {
             settings,
             engine: parts.engine,
             snapshot_folder: parts.snapshot_folder,
@@ -199,7 +203,7 @@ impl Node {
         ];
         let mut tasks = tasks::spawn(&shared, config.progress_interval, chores_inbox);
         let policy = truncate::Policy {
-            folder: Places::of(config).log,
+            folder: DataPaths::of(config).log,
             segment_bytes: config.wal_segment_bytes,
             catch_up_entries: config.catch_up_entries,
         };
@@ -211,7 +215,7 @@ impl Node {
         corruption::spawn(&mut tasks, &shared, checks);
         tasks.spawn(disk::run(Arc::clone(&shared), disk));
         if config.lease_checkpoint {
-            lessor(&shared).enable_checkpoints();
+            lock_lessor(&shared).enable_checkpoints();
             tasks.spawn(tasks::checkpoint_leases(Arc::clone(&shared)));
         }
         if !config.downgrade_check_time.is_zero() {
@@ -222,7 +226,7 @@ impl Node {
             tasks.spawn(compactor::run(Arc::clone(&shared), policy));
         }
         if let Some(signer) = shared.access.signer() {
-            tasks.spawn(Arc::clone(signer).follow());
+            tasks.spawn(Arc::clone(signer).reload_on_change());
         }
         Ok(Self {
             shared,
@@ -279,19 +283,19 @@ impl Node {
     }
 
     /// Waits until the member is known in the cluster and may serve clients.
-    pub async fn ready(&self) {
+    pub async fn wait_ready(&self) {
         tasks::publish_attributes(&self.shared).await;
     }
 
     /// Waits until the node must stop, and returns the reason.
-    pub async fn ended(&self) -> Ended {
+    pub async fn wait_ended(&self) -> StopReason {
         let mut ended = self.shared.ended.subscribe();
         loop {
             if let Some(why) = ended.borrow_and_update().clone() {
                 return why;
             }
             if ended.changed().await.is_err() {
-                return Ended::Asked;
+                return StopReason::Asked;
             }
         }
     }
@@ -338,13 +342,13 @@ fn spawn(
         .name(name.to_owned())
         .spawn(move || {
             if catch_unwind(AssertUnwindSafe(run)).is_err() {
-                shared.fatal(format!("the {name} thread panicked"));
+                shared.fail_node(format!("the {name} thread panicked"));
             }
         })
         .with_context(|| format!("could not start the {name} thread"))
 }
 
 /// Locks the lessor.
-fn lessor(shared: &Shared) -> MutexGuard<'_, Lessor> {
+fn lock_lessor(shared: &Shared) -> MutexGuard<'_, Lessor> {
     shared.lessor.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,10 +4,10 @@ use proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op::Request,
 };
-use spans::{Part, attribute, part, text};
+use spans::{Part, attribute, start_child, text};
 
 pub(super) fn range(r: &RangeRequest) -> Part {
-    part("range", || {
+    start_child("range", || {
         [
             attribute("range_begin", text(&r.key)),
             attribute("range_end", text(&r.range_end)),
@@ -20,11 +20,11 @@ pub(super) fn range(r: &RangeRequest) -> Part {
 }
 
 pub(super) fn put(r: &PutRequest) -> Part {
-    part("put", || [attribute("key", text(&r.key))])
+    start_child("put", || [attribute("key", text(&r.key))])
 }
 
 pub(super) fn delete_range(r: &DeleteRangeRequest) -> Part {
-    part("delete_range", || {
+    start_child("delete_range", || {
         [
             attribute("range_begin", text(&r.key)),
             attribute("range_end", text(&r.range_end)),
@@ -34,7 +34,7 @@ pub(super) fn delete_range(r: &DeleteRangeRequest) -> Part {
 
 pub(super) fn txn(r: &TxnRequest) -> Part {
     let length = |of: usize| i64::try_from(of).unwrap_or(i64::MAX);
-    part("txn", || {
+    start_child("txn", || {
         let (kind, lease) = (first_kind(&r.success), first_lease(&r.success));
         [
             attribute("compare_first_key", first_compared(&r.compare)),
@@ -50,7 +50,7 @@ pub(super) fn txn(r: &TxnRequest) -> Part {
 }
 
 pub(super) fn compact(r: &CompactionRequest) -> Part {
-    part("compact", || {
+    start_child("compact", || {
         [
             attribute("is_physical", r.physical),
             attribute("rev", r.revision),
@@ -59,17 +59,17 @@ pub(super) fn compact(r: &CompactionRequest) -> Part {
 }
 
 pub(super) fn lease_grant(r: &LeaseGrantRequest) -> Part {
-    part("lease_grant", || {
+    start_child("lease_grant", || {
         [attribute("id", r.id), attribute("ttl", r.ttl)]
     })
 }
 
 pub(super) fn lease_revoke(r: &LeaseRevokeRequest) -> Part {
-    part("lease_revoke", || [attribute("id", r.id)])
+    start_child("lease_revoke", || [attribute("id", r.id)])
 }
 
 pub(super) fn lease_renew(id: i64) -> Part {
-    part("lease_renew", || [attribute("id", id)])
+    start_child("lease_renew", || [attribute("id", id)])
 }
 
 /// Lasts from the watcher's creation until it is cancelled or its stream ends.
@@ -81,7 +81,7 @@ pub(super) fn watch(r: &WatchCreateRequest) -> Part {
     } else {
         &r.range_end
     };
-    part("watch", || {
+    start_child("watch", || {
         [
             attribute("key", text(key)),
             attribute("range_end", text(end)),

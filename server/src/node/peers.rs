@@ -23,7 +23,7 @@ use super::{
     backend::NodeBackend,
     membership,
     raft::RaftInput,
-    shared::{Ended, PROPOSAL_UNIT, STEP_BYTES, Shared},
+    shared::{PROPOSAL_UNIT, STEP_BYTES, Shared, StopReason},
     snapshots,
 };
 
@@ -70,7 +70,7 @@ pub(crate) fn apply_member_change(shared: &Shared, change: &MemberChange) {
             transport.remove_peer(*id);
             shared.counters.removed_peer(*id, traffic);
             // A snapshot to it is aborted without a report to raft, and the WAL would be retained for it.
-            shared.snapshots.forget(*id);
+            shared.snapshots.forget_member(*id);
         }
         MemberChange::Promote(_) => {}
     }
@@ -93,7 +93,7 @@ pub(crate) async fn versions(shared: &Shared) -> Vec<Option<Version>> {
 }
 
 /// Since when a peer is connected.
-fn connected(shared: &Shared, id: u64) -> Option<Instant> {
+fn connected_since(shared: &Shared, id: u64) -> Option<Instant> {
     shared
         .transport()
         .and_then(|transport| transport.active_since(id))
@@ -107,7 +107,7 @@ fn count_connected_voters(
     let published = shared.published.load();
     let own = shared.settings.member_id;
     let heard = |member: &Member| {
-        let since = connected(shared, member.id);
+        let since = connected_since(shared, member.id);
         member.id == own || since.is_some_and(|since| enough(member, since))
     };
     let count = published
@@ -135,10 +135,10 @@ fn settled_voters(shared: &Shared) -> (usize, usize) {
 
 /// Whether this member has been connected to the leader since `began`. On the leader, whether it has been connected to
 /// a quorum.
-pub(crate) fn connected_since(shared: &Shared, began: Instant) -> bool {
+pub(crate) fn was_connected_since(shared: &Shared, began: Instant) -> bool {
     let (leader, before) = (shared.leader(), |since| since < began);
     if leader != shared.settings.member_id {
-        return connected(shared, leader).is_some_and(before);
+        return connected_since(shared, leader).is_some_and(before);
     }
     let (heard, voters) = count_connected_voters(shared, |_, since| before(since));
     heard > voters / 2
@@ -160,7 +160,7 @@ pub(crate) fn removal_keeps_quorum(shared: &Shared, id: u64) -> bool {
         member.is_some_and(|member| !member.is_learner)
     };
     // An unreachable member is not part of the active quorum.
-    if !voter || (id != own && connected(shared, id).is_none()) {
+    if !voter || (id != own && connected_since(shared, id).is_none()) {
         return true;
     }
     let (settled, voters) = settled_voters(shared);
@@ -189,7 +189,7 @@ pub(crate) async fn transfer_leadership(shared: &Shared) {
     let successor = {
         let published = shared.published.load();
         let others = published.members.voters().map(|member| member.id);
-        let heard = others.filter_map(|id| Some((connected(shared, id)?, id)));
+        let heard = others.filter_map(|id| Some((connected_since(shared, id)?, id)));
         heard.min().map(|(_, id)| id)
     };
     let Some(successor) = successor else {
@@ -251,7 +251,7 @@ impl Handler for NodeHandler {
     }
 
     fn report_snapshot(&self, id: u64, ok: bool) {
-        self.shared.snapshots.answered(id, ok);
+        self.shared.snapshots.record_result(id, ok);
         self.shared.counters.snapshots.send_ended(id, ok);
         self.send_to_raft(RaftInput::Snapshot(id, ok));
     }
@@ -274,7 +274,7 @@ impl Handler for NodeHandler {
     }
 
     fn removed(&self) {
-        self.shared.end(Ended::Removed);
+        self.shared.stop_node(StopReason::Removed);
     }
 
     fn is_removed(&self, id: u64) -> bool {

@@ -2,7 +2,7 @@
 //! the peers and the apply thread.
 
 mod rounds;
-mod still;
+mod stall;
 
 use std::{
     collections::VecDeque,
@@ -25,7 +25,7 @@ use wal::{OsVfs, Wal};
 
 use self::{
     rounds::{RETRY_TIMEOUT, Reader, Rounds},
-    still::StallDetector,
+    stall::StallDetector,
 };
 use super::{apply::ApplyInput, log, membership, shared::Shared};
 
@@ -83,7 +83,7 @@ pub(crate) enum RaftInput {
     /// Whether a member has received its snapshot.
     Snapshot(u64, bool),
     /// A received snapshot whose data is durable. The sender is notified when raft has persisted or ignored it.
-    Received(Box<Message>, Taken),
+    Received(Box<Message>, SnapshotAck),
     /// The WAL now begins at this entry.
     Compacted(u64),
     /// A WAL write is durable.
@@ -105,7 +105,7 @@ pub(crate) enum RaftInput {
 }
 
 /// Reports whether raft accepted a snapshot, or why not.
-pub(crate) type Taken = oneshot::Sender<Result<(), String>>;
+pub(crate) type SnapshotAck = oneshot::Sender<Result<(), String>>;
 
 /// Sends messages to other members; never blocks.
 pub(crate) type Outbox = Arc<dyn Fn(Vec<Message>) + Send + Sync>;
@@ -135,7 +135,7 @@ pub(crate) struct Pending {
     still: StallDetector,
     /// The waiter for a received snapshot, and the number of the WAL write that persists it. There is no number until
     /// raft produces that write.
-    received: Option<(Option<u64>, Taken)>,
+    received: Option<(Option<u64>, SnapshotAck)>,
     /// When a stalled leader resumed ticking. Cleared once a quorum confirms its leadership.
     resumed: Option<Instant>,
     stop: bool,
@@ -166,7 +166,7 @@ impl RaftThread {
                 next_tick = last_tick + tick;
                 self.tick(tick);
             }
-            self.decide();
+            self.propose_timed_requests();
             self.propose();
             self.request_read_index();
             self.poll();
@@ -199,7 +199,7 @@ impl RaftThread {
                     }
                 };
             }
-            RaftInput::Compacted(first) => self.driver.compacted(first),
+            RaftInput::Compacted(first) => self.driver.report_compacted(first),
             RaftInput::Persisted(number) => self.persisted(number),
             RaftInput::Applied { index, changes } => {
                 for change in changes.into_iter().flatten() {
@@ -207,10 +207,10 @@ impl RaftThread {
                     self.handle_result("change the members", applied);
                     self.note_reads();
                 }
-                self.driver.applied(index);
+                self.driver.report_applied(index);
             }
             RaftInput::Fetched(request, entries) => {
-                let fetched = self.driver.fetched(request, entries);
+                let fetched = self.driver.report_fetched(request, entries);
                 self.handle_result("take entries from the log", fetched);
             }
             RaftInput::Transfer(to) => self.driver.transfer_leader(to),
@@ -225,7 +225,7 @@ impl RaftThread {
     fn handle_result(&self, action: &str, result: Result<(), consensus::Error>) {
         match result {
             Ok(()) => {}
-            Err(error) if error.is_fatal() => self.shared.fatal(error),
+            Err(error) if error.is_fatal() => self.shared.fail_node(error),
             Err(error) => debug!(%error, "could not {action}"),
         }
     }
@@ -260,7 +260,7 @@ impl RaftThread {
         self.note_ticked();
         self.transfer_if_disk_hangs();
         let leader = self.shared.leader();
-        let (overdue, late) = self.pending.rounds.overdue(leader, Instant::now());
+        let (overdue, late) = self.pending.rounds.take_overdue(leader, Instant::now());
         self.retry_read_index(overdue);
         if late > 0 {
             warn!(reads = late, "retry-timeout" = ?RETRY_TIMEOUT,
@@ -326,14 +326,14 @@ impl RaftThread {
 
     /// Proposes the leader's clock-based requests. They are never queued, or they could reach the next leader, which
     /// may have renewed a lease that this one considered expired.
-    fn decide(&mut self) {
+    fn propose_timed_requests(&mut self) {
         let decisions = std::mem::take(&mut self.pending.decisions);
         for of_term in decisions.chunk_by(|one, next| one.term == next.term) {
             let entries = of_term.iter().map(|one| one.data.clone()).collect();
             if let Err(error) = self.driver.propose_as_leader(of_term[0].term, entries) {
                 debug!(%error, "dropped lease expiries or checkpoints that raft did not accept");
                 let refused = of_term.iter().map(|one| (one.id, Err(Error::NotLeader)));
-                self.shared.answer(refused.collect());
+                self.shared.send_replies(refused.collect());
             }
         }
     }
@@ -357,20 +357,20 @@ impl RaftThread {
                         proposal.taken.store(true, Ordering::Release);
                     }
                 }
-                Err(error) if error.is_fatal() => self.shared.fatal(error),
+                Err(error) if error.is_fatal() => self.shared.fail_node(error),
                 Err(error) => debug!(%error, "proposals wait"),
             }
         }
         while let Some((change, _)) = self.pending.changes.front() {
-            if let Err(refusal) = membership::admit(&self.shared, change) {
+            if let Err(refusal) = membership::check_strict_reconfig(&self.shared, change) {
                 let id = change.id.unwrap_or_default();
-                self.shared.answer(vec![(id, Err(refusal))]);
+                self.shared.send_replies(vec![(id, Err(refusal))]);
                 self.pending.changes.pop_front();
                 continue;
             }
             match self.driver.propose_conf_change(change) {
                 Ok(()) => self.pending.changes.pop_front(),
-                Err(error) if error.is_fatal() => return self.shared.fatal(error),
+                Err(error) if error.is_fatal() => return self.shared.fail_node(error),
                 Err(error) => {
                     debug!(%error, "a membership change waits");
                     break;
@@ -418,7 +418,7 @@ impl RaftThread {
             if led {
                 // Only the leader's clock expires leases. In a new term, the lessor is promoted again once all entries
                 // of earlier terms are applied.
-                super::lessor(&self.shared).demote();
+                super::lock_lessor(&self.shared).demote();
             }
         }
         // Store it before sending messages. A client that saw the commit on a peer and then reads here must wait for
@@ -449,7 +449,7 @@ impl RaftThread {
             self.send_to_apply(ApplyInput::Entries(output.apply));
         }
         for read in output.reads {
-            if let Some((began, readers)) = self.pending.rounds.answered(read.ctx) {
+            if let Some((began, readers)) = self.pending.rounds.take_round(read.ctx) {
                 self.note_confirmed(began);
                 for reader in readers {
                     let _ = reader.send(read.index);
@@ -463,10 +463,10 @@ impl RaftThread {
         }
         for peer in output.needs_snapshot {
             let published = self.shared.published.load_full();
-            if let Some(snapshot) = self.shared.snapshots.offer(peer, published) {
+            if let Some(snapshot) = self.shared.snapshots.offer_snapshot(peer, published) {
                 let offered = self.driver.offer_snapshot(peer, snapshot);
                 if offered.is_err() {
-                    self.shared.snapshots.ended(peer);
+                    self.shared.snapshots.end_transfer(peer);
                 }
                 self.handle_result("offer a snapshot", offered);
             }
@@ -492,7 +492,7 @@ impl RaftThread {
             // This saves two wake-ups, and nothing else could run meanwhile.
             match log::write(&self.wal, &self.shared, &append) {
                 Ok(()) => self.persisted(number),
-                Err(error) => self.shared.fatal(error),
+                Err(error) => self.shared.fail_node(error),
             }
             return;
         }

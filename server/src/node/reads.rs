@@ -58,7 +58,7 @@ pub(super) trait ReadResponse: Send + 'static {
     fn length(&self) -> usize;
 
     /// Holds `kept` until the response is encoded for its connection, if the type supports that.
-    fn keep(self, kept: impl Send + 'static) -> Self;
+    fn with_guard(self, kept: impl Send + 'static) -> Self;
 }
 
 impl Reads for RangeRequest {
@@ -86,8 +86,8 @@ impl ReadResponse for framed::RangeResponse {
         self.kvs.byte_len()
     }
 
-    fn keep(mut self, kept: impl Send + 'static) -> Self {
-        self.kvs = self.kvs.keeping(kept);
+    fn with_guard(mut self, kept: impl Send + 'static) -> Self {
+        self.kvs = self.kvs.with_guard(kept);
         self
     }
 }
@@ -121,7 +121,7 @@ impl ReadResponse for (TxnResponse, u64) {
         self.0.encoded_len()
     }
 
-    fn keep(self, _: impl Send + 'static) -> Self {
+    fn with_guard(self, _: impl Send + 'static) -> Self {
         self
     }
 }
@@ -134,7 +134,7 @@ impl NodeBackend {
         r: R,
     ) -> Result<R::ReadResponse, Error> {
         let may_read = |state: &Published<Snapshot>, by: &AuthInfo| r.may_read(state, by);
-        let state = self.permitted(caller, may_read).await?;
+        let state = self.check_permission(caller, may_read).await?;
         if !r.is_small() {
             return self.read_in_turn(caller, r, state).await;
         }
@@ -151,21 +151,23 @@ impl NodeBackend {
         mut r: R,
         mut state: Arc<Published<Snapshot>>,
     ) -> Result<R::ReadResponse, Error> {
-        let mut turn = Turn::at_once();
+        let mut turn = ReadPermits::at_once();
         loop {
             let answer;
             (r, turn, answer) = read_on_thread(r, turn, state).await?;
             let length = match answer {
-                Ok(answer) if turn.fits_budget(&answer) => return Ok(turn.keep(answer)),
+                Ok(answer) if turn.fits_budget(&answer) => {
+                    return Ok(turn.hold_until_encoded(answer));
+                }
                 Ok(answer) => answer.length(),
                 Err(mvcc::Error::TooLong) => LARGE_RESPONSE_BYTES,
                 Err(error) => return self.map_store_error(Err(error)),
             };
             drop(turn);
-            turn = Turn::wait(length).await?;
+            turn = ReadPermits::wait(length).await?;
             // Load the state again: a read must not hold one while it waits.
             let may_read = |state: &Published<Snapshot>, by: &AuthInfo| r.may_read(state, by);
-            state = self.permitted(caller, may_read).await?;
+            state = self.check_permission(caller, may_read).await?;
         }
     }
 
@@ -205,14 +207,14 @@ impl NodeBackend {
 }
 
 /// The permits that a read holds.
-struct Turn {
+struct ReadPermits {
     /// Allows a response of any size.
     long: Option<SemaphorePermit<'static>>,
     /// Memory reserved for the response.
     held: Option<Reservation>,
 }
 
-impl Turn {
+impl ReadPermits {
     /// A turn without waiting. It takes a permit for a large read if one is free, which avoids a second read if the
     /// response turns out large.
     fn at_once() -> Self {
@@ -241,7 +243,7 @@ impl Turn {
     }
 
     /// Holds the permits until the response is encoded. From then on its connection counts it.
-    fn keep<A: ReadResponse>(mut self, answer: A) -> A {
+    fn hold_until_encoded<A: ReadResponse>(mut self, answer: A) -> A {
         self.long = self
             .long
             .filter(|_| answer.length() >= LARGE_RESPONSE_BYTES);
@@ -250,7 +252,7 @@ impl Turn {
                 long: None,
                 held: None,
             } => answer,
-            turn => answer.keep(turn),
+            turn => answer.with_guard(turn),
         }
     }
 }
@@ -264,9 +266,9 @@ fn fits_budget(answer: &impl ReadResponse) -> bool {
 /// ends.
 async fn read_on_thread<R: Reads>(
     r: R,
-    turn: Turn,
+    turn: ReadPermits,
     state: Arc<Published<Snapshot>>,
-) -> Result<(R, Turn, Result<R::ReadResponse, mvcc::Error>), Error> {
+) -> Result<(R, ReadPermits, Result<R::ReadResponse, mvcc::Error>), Error> {
     let one = READS.acquire().await.map_err(|_| Error::Stopped)?;
     let read = tokio::task::spawn_blocking(move || {
         let _one = one;

@@ -66,7 +66,7 @@ pub(crate) struct Settings {
     pub priority_request: bool,
     pub stop_service_on_defrag: bool,
     /// The thresholds for logging slow requests.
-    pub slow: api::Slow,
+    pub slow: api::SlowThresholds,
     /// For etcd's metric: name, stage, and whether it is enabled.
     pub feature_gates: Vec<(&'static str, &'static str, bool)>,
     /// A peer stream is closed after this time without data.
@@ -133,7 +133,7 @@ pub(crate) struct Shared {
     /// The revision up to which compacted rows are deleted and their hash is stored.
     pub compacted: watch::Sender<i64>,
     /// The reason, once the node must stop.
-    pub ended: watch::Sender<Option<Ended>>,
+    pub ended: watch::Sender<Option<StopReason>>,
     request_ids: Mutex<RequestIds>,
     waiters: Mutex<HashMap<u64, Waiter>>,
     applied_waiters: Mutex<BTreeMap<u64, Vec<oneshot::Sender<()>>>>,
@@ -142,7 +142,7 @@ pub(crate) struct Shared {
 
 /// Why a node stops.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum StopReason {
     /// Shutdown was requested.
     Asked,
     /// It was removed from the cluster.
@@ -152,7 +152,7 @@ pub(crate) enum Ended {
 }
 
 /// The arguments of [`Shared::new`].
-pub(crate) struct Parts {
+pub(crate) struct SharedParts {
     pub settings: Settings,
     pub engine: Arc<RocksEngine>,
     /// The folder for received snapshots.
@@ -173,7 +173,7 @@ pub(crate) struct Parts {
 }
 
 impl Shared {
-    pub fn new(parts: Parts) -> Self {
+    pub fn new(parts: SharedParts) -> Self {
         let origin = Instant::now();
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
         let now_ms = since_epoch.unwrap_or_default().as_millis() as u64;
@@ -280,13 +280,13 @@ impl Shared {
     }
 
     /// Stops the node after an error that makes its responses unreliable.
-    pub fn fatal(&self, why: impl Into<Box<dyn StdError + Send + Sync>>) {
+    pub fn fail_node(&self, why: impl Into<Box<dyn StdError + Send + Sync>>) {
         let why: Box<dyn StdError + Send + Sync> = why.into();
-        self.end(Ended::Fatal(Failure::of(&*why)));
+        self.stop_node(StopReason::Fatal(Failure::of(&*why)));
     }
 
     /// Stops the node. The first reason wins.
-    pub fn end(&self, why: Ended) {
+    pub fn stop_node(&self, why: StopReason) {
         self.ended.send_if_modified(|ended| {
             let first = ended.is_none();
             if first {
@@ -297,10 +297,10 @@ impl Shared {
     }
 
     /// Registers a waiter for the reply of a request.
-    pub fn wait_for(&self, id: u64) -> Waiting<'_> {
+    pub fn wait_for(&self, id: u64) -> ReplyWaiter<'_> {
         let (waiter, reply) = oneshot::channel();
         self.waiters.lock().insert(id, waiter);
-        Waiting {
+        ReplyWaiter {
             shared: self,
             id,
             reply: Some(reply),
@@ -314,12 +314,12 @@ impl Shared {
     }
 
     /// How many requests wait for their reply.
-    pub fn pending(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.waiters.lock().len()
     }
 
     /// Sends replies to their waiters.
-    pub fn answer(&self, replies: Vec<(u64, Result<Reply, Error>)>) {
+    pub fn send_replies(&self, replies: Vec<(u64, Result<Reply, Error>)>) {
         let mut answered = Vec::with_capacity(replies.len());
         {
             let mut waiters = self.waiters.lock();
@@ -425,7 +425,7 @@ impl Shared {
         if began > lost && began < elected {
             return Error::TimeoutDueToLeaderFail;
         }
-        if self.leader() != 0 && !peers::connected_since(self, self.origin + began) {
+        if self.leader() != 0 && !peers::was_connected_since(self, self.origin + began) {
             Error::TimeoutDueToConnectionLost
         } else {
             Error::Timeout
@@ -434,7 +434,7 @@ impl Shared {
 }
 
 /// A waiter for the reply of a request. Dropping it, after a timeout or a disconnect, unregisters it.
-pub(crate) struct Waiting<'a> {
+pub(crate) struct ReplyWaiter<'a> {
     shared: &'a Shared,
     id: u64,
     /// `None` once the reply has arrived.
@@ -443,10 +443,10 @@ pub(crate) struct Waiting<'a> {
     counted: bool,
 }
 
-impl Waiting<'_> {
+impl ReplyWaiter<'_> {
     /// Counts a failed proposal if the waiter is dropped early. etcd does that for requests, but not for membership
     /// changes.
-    pub fn counted(mut self) -> Self {
+    pub fn count_failure_on_drop(mut self) -> Self {
         self.counted = true;
         self
     }
@@ -455,7 +455,7 @@ impl Waiting<'_> {
     ///
     /// # Errors
     /// The request failed. [`Error::Stopped`] if this member stops.
-    pub async fn reply(mut self) -> Result<Reply, Error> {
+    pub async fn wait_for_reply(mut self) -> Result<Reply, Error> {
         let Some(reply) = &mut self.reply else {
             return Err(Error::Stopped);
         };
@@ -465,7 +465,7 @@ impl Waiting<'_> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for ReplyWaiter<'_> {
     fn drop(&mut self) {
         if self.reply.is_some() {
             self.shared.waiters.lock().remove(&self.id);

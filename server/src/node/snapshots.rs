@@ -84,7 +84,7 @@ impl Send {
         (self.is_over || !self.opened) && self.at.elapsed() > KEPT_AFTER
     }
 
-    fn pauses(&self) -> bool {
+    fn is_backing_off(&self) -> bool {
         self.is_over && self.at.elapsed() < self.pause
     }
 }
@@ -144,7 +144,7 @@ impl Snapshots {
     }
 
     /// The free and the needed space, as last recorded.
-    pub fn room(&self) -> Option<SnapshotRoom> {
+    pub fn recorded_space(&self) -> Option<SnapshotRoom> {
         *self.room.lock()
     }
 
@@ -154,13 +154,17 @@ impl Snapshots {
     }
 
     /// The snapshot for a lagging member. `None` if the member has to wait.
-    pub fn offer(&self, to: u64, published: Arc<Published<Snapshot>>) -> Option<raftpb::Snapshot> {
+    pub fn offer_snapshot(
+        &self,
+        to: u64,
+        published: Arc<Published<Snapshot>>,
+    ) -> Option<raftpb::Snapshot> {
         // The snapshot must list the receiver as a member, or the receiver would drop it.
         published.members.get(to)?;
         let mut sends = self.sends.lock();
         sends.retain(|_, send| !send.is_past());
         let before = sends.get(&to);
-        if before.is_some_and(Send::pauses) {
+        if before.is_some_and(Send::is_backing_off) {
             return None;
         }
         let pause = before.map_or(Duration::ZERO, |send| send.pause);
@@ -201,7 +205,7 @@ impl Snapshots {
     }
 
     /// Ends the transfer to `to`, successful or not.
-    pub fn ended(&self, to: u64) {
+    pub fn end_transfer(&self, to: u64) {
         if let Some(send) = self.sends.lock().get_mut(&to) {
             send.at = Instant::now();
             send.state = None;
@@ -210,7 +214,7 @@ impl Snapshots {
     }
 
     /// Records whether `to` accepted the snapshot. Snapshots are expensive, so a refusal increases the backoff.
-    pub fn answered(&self, to: u64, taken: bool) {
+    pub fn record_result(&self, to: u64, taken: bool) {
         if let Some(send) = self.sends.lock().get_mut(&to) {
             send.pause = if taken {
                 Duration::ZERO
@@ -218,18 +222,18 @@ impl Snapshots {
                 (2 * send.pause).clamp(MIN_BACKOFF, MAX_BACKOFF)
             };
         }
-        self.ended(to);
+        self.end_transfer(to);
     }
 
     /// Forgets the removed member `to`.
-    pub fn forget(&self, to: u64) {
+    pub fn forget_member(&self, to: u64) {
         self.without_files.lock().remove(&to);
         self.sends.lock().remove(&to);
     }
 
     /// Drops the transfers that the WAL no longer continues, now that it begins at `first`. Their receivers need
     /// another snapshot anyway.
-    pub fn outlived(&self, first: u64) {
+    pub fn drop_stale_transfers(&self, first: u64) {
         self.sends.lock().retain(|to, send| {
             let needed = send.index + 1 >= first;
             if !needed {
@@ -248,7 +252,7 @@ impl Snapshots {
     }
 
     /// The path of the received snapshot at `index`.
-    pub fn received(&self, index: u64) -> PathBuf {
+    pub fn received_path(&self, index: u64) -> PathBuf {
         let files = received_path(&self.folder, index, SnapshotForm::EngineFiles);
         if files.exists() {
             files
@@ -258,15 +262,15 @@ impl Snapshots {
     }
 
     /// Deletes received snapshots up to the index `applied`.
-    pub fn sweep(&self, applied: u64) -> io::Result<()> {
-        sweep(&self.folder, applied)
+    pub fn delete_received(&self, applied: u64) -> io::Result<()> {
+        delete_received_in(&self.folder, applied)
     }
 
     /// Disk usage of snapshots that are being received or are newer than `applied`. Installing them frees that space.
     pub fn pending_bytes(&self, applied: u64) -> io::Result<u64> {
-        let came = received(&self.folder)?.into_iter();
+        let came = list_received(&self.folder)?.into_iter();
         let came = came.filter(|(index, _)| *index > applied);
-        let all = parts(&self.folder)?.into_iter();
+        let all = list_partial(&self.folder)?.into_iter();
         let all = all.chain(came.map(|(_, path)| path));
         Ok(all.map(|path| bytes_of(&path)).sum())
     }
@@ -294,8 +298,8 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Deletes the received snapshots in `folder` up to the index `applied`.
-pub(crate) fn sweep(folder: &Path, applied: u64) -> io::Result<()> {
-    for (index, path) in received(folder)? {
+pub(crate) fn delete_received_in(folder: &Path, applied: u64) -> io::Result<()> {
+    for (index, path) in list_received(folder)? {
         if index <= applied {
             failpoint::SNAP_BEFORE_SWEEP.hit();
             remove(&path)?;
@@ -313,9 +317,9 @@ fn received_path(folder: &Path, index: u64, form: SnapshotForm) -> PathBuf {
 }
 
 /// Lists received snapshots with their index: databases, and folders with engine files.
-pub(crate) fn received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+pub(crate) fn list_received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
-    for path in paths(folder)? {
+    for path in list_folder(folder)? {
         let name = path.file_name().and_then(|name| name.to_str());
         let index = name.and_then(|name| {
             let database = name.strip_suffix(RECEIVED);
@@ -330,11 +334,13 @@ pub(crate) fn received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 
 /// Deletes the partial snapshots that an earlier process left.
 pub(crate) fn remove_parts(folder: &Path) -> io::Result<()> {
-    parts(folder)?.iter().try_for_each(|part| remove(part))
+    list_partial(folder)?
+        .iter()
+        .try_for_each(|part| remove(part))
 }
 
 /// Lists partial snapshots.
-fn parts(folder: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_partial(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let is_part = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();
         let is_etcds = UNFINISHED
@@ -342,13 +348,13 @@ fn parts(folder: &Path) -> io::Result<Vec<PathBuf>> {
             .any(|begin| name.starts_with(begin.as_bytes()));
         is_etcds || path.extension().is_some_and(|end| end == PART)
     };
-    let mut found = paths(folder)?;
+    let mut found = list_folder(folder)?;
     found.retain(is_part);
     Ok(found)
 }
 
 /// Lists a folder. A missing folder is empty.
-fn paths(folder: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(folder) {
         Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -357,18 +363,18 @@ fn paths(folder: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// A database file that is being streamed from a state.
-pub(crate) struct Made {
+pub(crate) struct DatabaseStream {
     pub bytes: u64,
     pub pieces: mpsc::Receiver<io::Result<Bytes>>,
 }
 
 /// Streams the database file of a state from a blocking thread. Its length is known when this returns. The thread holds
 /// the state and the permit `turn` until the last chunk is read, the receiver is dropped, or the receiver stalls.
-pub(crate) async fn make(
+pub(crate) async fn stream_database(
     shared: &Arc<Shared>,
     published: Arc<Published<Snapshot>>,
     turn: Option<OwnedSemaphorePermit>,
-) -> io::Result<Made> {
+) -> io::Result<DatabaseStream> {
     let shared = Arc::clone(shared);
     let (pieces, receiver) = mpsc::channel(WAITING_PIECES);
     let (planned, plan) = oneshot::channel();
@@ -391,7 +397,7 @@ pub(crate) async fn make(
         finish(&shared, &pieces, began, written);
     });
     let bytes = plan.await.map_err(io::Error::other)??;
-    Ok(Made {
+    Ok(DatabaseStream {
         bytes,
         pieces: receiver,
     })
@@ -407,7 +413,7 @@ fn finish(
     match written {
         Ok(()) => {
             let took = began.elapsed();
-            shared.counters.snapshots.made(took);
+            shared.counters.snapshots.record_created(took);
             info!(?took, "made a snapshot");
         }
         // The reader gets the error, unless it is gone. A stalled reader notices that the end is missing.
@@ -480,7 +486,7 @@ pub(crate) async fn open(
             ),
         }
     }
-    let made = make(shared, state, None).await;
+    let made = stream_database(shared, state, None).await;
     let made = made.map_err(|error| error.to_string())?;
     Ok(OutgoingSnapshot {
         message,
@@ -501,7 +507,7 @@ async fn open_files(shared: &Arc<Shared>, message: &Message) -> anyhow::Result<O
         let began = Instant::now();
         let open = || -> anyhow::Result<_> {
             let checkpoint = shared.engine.load_full().checkpoint()?;
-            let state = engine_files::published(&checkpoint)?;
+            let state = engine_files::read_checkpoint(&checkpoint)?;
             let applied = state.applied;
             ensure!(applied.index >= index, "the engine lacks entries");
             // The receiver would get entries of a term that it does not know.
@@ -556,14 +562,14 @@ pub(crate) async fn receive(
     }
     let began = Instant::now();
     let saved = save(&snapshots.folder, index, form, body).await;
-    let Saved { bytes, sync } = saved.map_err(|error| {
+    let SavedSnapshot { bytes, sync } = saved.map_err(|error| {
         if let SaveError::NotSynced(_) = error {
-            shared.fatal(error.to_string());
+            shared.fail_node(error.to_string());
         }
         error.to_string()
     })?;
     let took = began.elapsed();
-    counters.saved(took, sync);
+    counters.record_saved(took, sync);
     info!(index, bytes, ?form, ?took, "saved a received snapshot");
     let (done, taken) = oneshot::channel();
     let input = RaftInput::Received(Box::new(message), done);
@@ -575,7 +581,7 @@ pub(crate) async fn receive(
 }
 
 /// A received snapshot that is durable.
-pub(crate) struct Saved {
+pub(crate) struct SavedSnapshot {
     pub bytes: u64,
     /// How long its sync took.
     pub sync: Duration,
@@ -619,14 +625,14 @@ async fn save(
     index: u64,
     form: SnapshotForm,
     mut body: SnapshotBody,
-) -> Result<Saved, SaveError> {
+) -> Result<SavedSnapshot, SaveError> {
     let (pieces, receiver) = mpsc::channel::<Bytes>(WAITING_PIECES);
     let folder = folder.to_owned();
     let saved = tokio::task::spawn_blocking(move || {
         let path = received_path(&folder, index, form);
         let part = part_of(&path);
         let mut source = Incoming::new(receiver);
-        let mut save = || -> Result<Saved, SaveError> {
+        let mut save = || -> Result<SavedSnapshot, SaveError> {
             OsVfs::new()
                 .create_dir(&folder)
                 .map_err(SaveError::of_sync)?;
@@ -707,7 +713,7 @@ fn save_database(
     part: &Path,
     index: u64,
     source: &mut Incoming,
-) -> Result<Saved, SaveError> {
+) -> Result<SavedSnapshot, SaveError> {
     let mut file = File::create(part)?;
     let (mut bytes, mut checked_at) = (0, 0);
     let mut sum = digest::Context::new(&digest::SHA256);
@@ -733,7 +739,7 @@ fn save_database(
     let sync = began.elapsed();
     check_space(folder, bytes)?;
     database::check_sent(part, index)?;
-    Ok(Saved { bytes, sync })
+    Ok(SavedSnapshot { bytes, sync })
 }
 
 /// Writes a peer's engine files to the folder `part`, and checks that they end with entry `index`.
@@ -742,7 +748,7 @@ fn save_files(
     part: &Path,
     index: u64,
     source: &mut Incoming,
-) -> Result<Saved, SaveError> {
+) -> Result<SavedSnapshot, SaveError> {
     if part.exists() {
         remove(part)?;
     }
@@ -823,7 +829,7 @@ mod tests {
         remove_parts(&folder.path().join("none")).unwrap();
         assert!(!part.exists() && !files_part.exists());
         assert!(!of_etcd.iter().any(|file| file.exists()));
-        let mut found = received(folder.path()).unwrap();
+        let mut found = list_received(folder.path()).unwrap();
         found.sort();
         assert_eq!(found, [(0x1f, whole), (0x21, files)]);
         assert_eq!(
@@ -832,7 +838,7 @@ mod tests {
                 .unwrap(),
             4
         );
-        sweep(folder.path(), 0x21).unwrap();
-        assert_eq!(received(folder.path()).unwrap(), []);
+        delete_received_in(folder.path(), 0x21).unwrap();
+        assert_eq!(list_received(folder.path()).unwrap(), []);
     }
 }

@@ -26,7 +26,7 @@ use super::{
     backend::NodeBackend,
     journal, peers, probes,
     raft::{Decision, RaftInput},
-    shared::{Ended, Shared},
+    shared::{Shared, StopReason},
 };
 use crate::room::RESPONSES;
 
@@ -61,7 +61,7 @@ pub(crate) fn spawn(
     tasks.spawn(do_chores(Arc::clone(shared), chores));
     tasks.spawn(catch_up(Arc::clone(shared)));
     tasks.spawn(disconnect_slow_watchers(Arc::clone(shared)));
-    tasks.spawn(journal::note(Arc::clone(shared)));
+    tasks.spawn(journal::record_times(Arc::clone(shared)));
     tasks
 }
 
@@ -75,7 +75,7 @@ async fn expire_leases(shared: Arc<Shared>) {
         let pause = last.elapsed();
         last = Instant::now();
         let (term, ended) = {
-            let mut lessor = super::lessor(&shared);
+            let mut lessor = super::lock_lessor(&shared);
             if !lessor.is_primary() {
                 continue;
             }
@@ -89,7 +89,7 @@ async fn expire_leases(shared: Arc<Shared>) {
             }
             (
                 term_of_leases(&shared),
-                lessor.expired(shared.now(), REVOKES_PER_SCAN),
+                lessor.take_expired(shared.now(), REVOKES_PER_SCAN),
             )
         };
         if !ended.is_empty() {
@@ -119,7 +119,7 @@ async fn revoke(shared: Arc<Shared>, term: u64, mut ended: Vec<i64>) {
         return;
     }
     {
-        let lessor = super::lessor(&shared);
+        let lessor = super::lock_lessor(&shared);
         ended.retain(|id| lessor.has_ended(*id));
     }
     for id in ended {
@@ -129,7 +129,7 @@ async fn revoke(shared: Arc<Shared>, term: u64, mut ended: Vec<i64>) {
                 lease_revoke: Some(LeaseRevokeRequest { id }),
                 ..InternalRaftRequest::default()
             };
-            match decide(&shared, term, request).await {
+            match propose_as_leader(&shared, term, request).await {
                 Ok(_) => {
                     let expired = &shared.counters.leases_expired;
                     expired.fetch_add(1, Ordering::Relaxed);
@@ -149,7 +149,7 @@ async fn revoke(shared: Arc<Shared>, term: u64, mut ended: Vec<i64>) {
 ///
 /// # Errors
 /// The request failed. `NotLeader` if raft did not accept it in that term.
-async fn decide(
+async fn propose_as_leader(
     shared: &Arc<Shared>,
     term: u64,
     mut request: InternalRaftRequest,
@@ -163,10 +163,10 @@ async fn decide(
     let data = request.encode_to_vec().into();
     let input = RaftInput::Decide(Decision { id, term, data });
     shared.to_raft.send(input).map_err(|_| Error::Stopped)?;
-    let reply = timeout(shared.settings.request_timeout(), waiting.reply()).await;
+    let reply = timeout(shared.settings.request_timeout(), waiting.wait_for_reply()).await;
     let took = shared.now().saturating_sub(began);
     let through = !matches!(reply, Err(_) | Ok(Err(Error::Stopped | Error::NotLeader)));
-    shared.counters.requested(asked, took, through);
+    shared.counters.record_request(asked, took, through);
     reply.unwrap_or(Err(Error::Timeout))
 }
 
@@ -177,14 +177,14 @@ pub(crate) async fn checkpoint_leases(shared: Arc<Shared>) {
     loop {
         ticks.tick().await;
         let (term, due) = {
-            let mut lessor = super::lessor(&shared);
+            let mut lessor = super::lock_lessor(&shared);
             let due = lessor.due_checkpoints(shared.now(), CHECKPOINTS_PER_ENTRY);
             (term_of_leases(&shared), due)
         };
         if due.is_empty() || !shared.is_leader() {
             continue;
         }
-        if let Err(error) = decide(&shared, term, to_checkpoint(due)).await {
+        if let Err(error) = propose_as_leader(&shared, term, to_checkpoint(due)).await {
             warn!(%error, "could not checkpoint leases");
         }
     }
@@ -223,7 +223,7 @@ async fn decide_versions(shared: Arc<Shared>) {
             let current = published.cluster_version;
             (
                 current,
-                version::decide(current, members, &published.downgrade),
+                version::next_cluster_version(current, members, &published.downgrade),
             )
         };
         let Some(decided) = decided else {
@@ -241,7 +241,9 @@ async fn decide_versions(shared: Arc<Shared>) {
         };
         let backend = NodeBackend::new(Arc::clone(&shared));
         match backend.propose(request).await {
-            Ok(_) => info!("cluster-version" = %decided.short(), "cluster version is updated"),
+            Ok(_) => {
+                info!("cluster-version" = %decided.major_minor(), "cluster version is updated")
+            }
             Err(error) => warn!(%error, "could not update the cluster version"),
         }
     }
@@ -259,7 +261,7 @@ async fn do_chores(shared: Arc<Shared>, mut chores: mpsc::UnboundedReceiver<Chor
                 tokio::spawn(async move {
                     // Give the peers time to learn that the removal is committed.
                     tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
-                    shared.end(Ended::Removed);
+                    shared.stop_node(StopReason::Removed);
                 });
             }
             Chore::Compacted(revision) => {
@@ -275,7 +277,7 @@ async fn do_chores(shared: Arc<Shared>, mut chores: mpsc::UnboundedReceiver<Chor
                         revision = hash.revision,
                         "storing new hash"
                     ),
-                    Err(error) => shared.fatal(error),
+                    Err(error) => shared.fail_node(error),
                 });
                 let _ = computed.await;
             }
@@ -298,7 +300,7 @@ pub(crate) async fn raise_no_space(shared: &Arc<Shared>, callers: Vec<u64>) {
         warn!(%error, "could not raise the NOSPACE alarm");
     }
     let replies = callers.into_iter().map(|id| (id, Err(Error::NoSpace)));
-    shared.answer(replies.collect());
+    shared.send_replies(replies.collect());
 }
 
 /// Reads history for watchers that are behind.
@@ -310,7 +312,7 @@ async fn catch_up(shared: Arc<Shared>) {
             let view =
                 || -> Box<dyn watch::History> { Box::new(reader.published.load().view.clone()) };
             if let Err(error) = reader.watches.catch_up(view) {
-                reader.fatal(error);
+                reader.fail_node(error);
             }
         });
         let _ = read.await;

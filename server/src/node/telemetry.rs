@@ -174,7 +174,7 @@ impl Counters {
     }
 
     /// Records a WAL write: its size, its duration, and the duration of its sync.
-    pub fn logged(&self, bytes: u64, write: Duration, sync: Option<Duration>) {
+    pub fn record_wal_write(&self, bytes: u64, write: Duration, sync: Option<Duration>) {
         self.log_bytes.fetch_add(bytes, Relaxed);
         self.log_write.observe_seconds(write);
         if let Some(sync) = sync {
@@ -183,18 +183,18 @@ impl Counters {
     }
 
     /// Records an engine write, the closest equivalent of etcd's backend commit.
-    pub fn committed(&self, time: Duration) {
+    pub fn record_commit(&self, time: Duration) {
         self.commit.observe_seconds(time);
     }
 
     /// Records a synchronous engine flush. It counts as a backend commit, and as the disk part of one.
-    pub fn flushed(&self, time: Duration) {
+    pub fn record_flush(&self, time: Duration) {
         self.commit.observe_seconds(time);
         self.flush.observe_seconds(time);
     }
 
     /// Records a finished defragmentation.
-    pub fn defragmented(&self, time: Duration) {
+    pub fn record_defragmentation(&self, time: Duration) {
         self.defragment.observe_seconds(time);
     }
 
@@ -204,12 +204,12 @@ impl Counters {
     }
 
     /// Records a HashKV.
-    pub fn hashed(&self, time: Duration) {
+    pub fn record_hash(&self, time: Duration) {
         self.hash.observe_seconds(time);
     }
 
     /// Records a request by its type. `success` means that it was executed, whatever its response was.
-    pub fn requested(&self, asked: &str, time: Duration, success: bool) {
+    pub fn record_request(&self, asked: &str, time: Duration, success: bool) {
         let mut known = REQUESTS.iter().zip(&self.requests);
         if let Some((_, of)) = known.find(|(known, _)| **known == asked) {
             if success { &of.succeeded } else { &of.failed }.observe_seconds(time);
@@ -217,7 +217,7 @@ impl Counters {
     }
 
     /// Records a range read.
-    pub fn ranged(&self, time: Duration, success: bool) {
+    pub fn record_range(&self, time: Duration, success: bool) {
         self.ranges.fetch_add(1, Relaxed);
         let of = &self.range;
         if success { &of.succeeded } else { &of.failed }.observe_seconds(time);
@@ -234,7 +234,7 @@ impl Counters {
     }
 
     /// Records an applied batch. The batch is one write, so each of its requests gets the batch's duration.
-    pub fn applied(&self, counts: &state::Counts, took: Duration, slow: bool) {
+    pub fn record_batch(&self, counts: &state::Counts, took: Duration, slow: bool) {
         if !counts.requests.is_empty() {
             let mut applies = self.applies.lock();
             for requests in &counts.requests {
@@ -273,7 +273,7 @@ impl Counters {
     }
 
     /// Records a compaction step. The last step has the `total` duration.
-    pub fn compacted(&self, pause: Duration, total: Option<Duration>) {
+    pub fn record_compaction_step(&self, pause: Duration, total: Option<Duration>) {
         self.compaction_pause.observe_millis(pause);
         if let Some(total) = total {
             self.compaction_total.observe_millis(total);
@@ -290,13 +290,13 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     let mut text = Text::default();
     server(shared, &published, &mut text);
     store(shared, &published, &mut text);
-    leases(shared, &mut text);
-    disk(shared, &mut text);
-    times(&shared.counters, &mut text);
+    write_lease_metrics(shared, &mut text);
+    write_disk_metrics(shared, &mut text);
+    write_duration_metrics(&shared.counters, &mut text);
     names(shared, &published, &mut text);
-    network(shared, &published, &mut text);
+    write_network_metrics(shared, &published, &mut text);
     snapshots::write(&shared.counters.snapshots, &mut text);
-    own(shared, &mut text);
+    write_cairn_metrics(shared, &mut text);
     tls::write(&shared.tls, &mut text);
     process::write(&mut text);
     shared.meter.write(&mut text.0);
@@ -347,7 +347,7 @@ fn server(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
     text.gauge(
         "etcd_server_proposals_pending",
         "The current number of pending proposals to commit.",
-        shared.pending() as f64,
+        shared.pending_count() as f64,
     );
     text.gauge(
         "etcd_server_quota_backend_bytes",
@@ -529,7 +529,7 @@ fn store(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
     );
 }
 
-fn leases(shared: &Shared, text: &mut Text) {
+fn write_lease_metrics(shared: &Shared, text: &mut Text) {
     let counters = &shared.counters;
     for (name, help, of) in [
         (
@@ -562,7 +562,7 @@ fn leases(shared: &Shared, text: &mut Text) {
     );
 }
 
-fn disk(shared: &Shared, text: &mut Text) {
+fn write_disk_metrics(shared: &Shared, text: &mut Text) {
     let counters = &shared.counters;
     text.histogram(
         "etcd_disk_wal_fsync_duration_seconds",
@@ -608,7 +608,7 @@ fn disk(shared: &Shared, text: &mut Text) {
     );
 }
 
-fn times(counters: &Counters, text: &mut Text) {
+fn write_duration_metrics(counters: &Counters, text: &mut Text) {
     let by = |outcomes: &Outcomes<14>| [outcomes.succeeded.count(), outcomes.failed.count()];
     let name = "etcd_server_request_duration_seconds";
     let help = "Response latency distribution in seconds for each type.";
@@ -676,7 +676,7 @@ fn names(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
         name(
             "etcd_cluster_version",
             "Which version is running. 1 for 'cluster_version' label with current cluster version",
-            format!("cluster_version=\"{}\"", version.short()),
+            format!("cluster_version=\"{}\"", version.major_minor()),
         );
     }
     let name = "etcd_server_feature_enabled";
@@ -700,7 +700,7 @@ fn names(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
     }
 }
 
-fn network(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
+fn write_network_metrics(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
     let own = shared.settings.member_id;
     let known = published.members.iter().map(|member| (member.id, 1.0));
     let removed = published.members.removed().map(|id| (id, 0.0));
@@ -768,8 +768,8 @@ fn network(shared: &Shared, published: &Published<Snapshot>, text: &mut Text) {
 }
 
 /// Metrics that etcd does not have.
-fn own(shared: &Shared, text: &mut Text) {
-    let leases = super::lessor(shared).len() as f64;
+fn write_cairn_metrics(shared: &Shared, text: &mut Text) {
+    let leases = super::lock_lessor(shared).len() as f64;
     text.gauge("cairn_leases", "Leases that are granted.", leases);
     text.gauge(
         "cairn_engine_disk_bytes",
@@ -781,7 +781,7 @@ fn own(shared: &Shared, text: &mut Text) {
         "Bytes of the engine in memory that no flush has made durable.",
         shared.engine.load().unflushed_bytes() as f64,
     );
-    if let Some(room) = shared.snapshots.room() {
+    if let Some(room) = shared.snapshots.recorded_space() {
         text.gauge(
             "cairn_disk_free_bytes",
             "Free space on the disk of the data directory, in bytes.",

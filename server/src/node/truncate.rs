@@ -11,7 +11,7 @@ use wal::{OsVfs, SnapshotMark, Wal};
 use super::{
     disk::free_bytes,
     raft::RaftInput,
-    shared::{Ended, Shared},
+    shared::{Shared, StopReason},
 };
 use crate::failure::Failure;
 
@@ -44,8 +44,8 @@ pub(crate) async fn run(shared: Arc<Shared>, wal: Arc<Mutex<Wal<OsVfs>>>, policy
         let result = tokio::task::spawn_blocking(move || truncate(&node, &wal, &policy));
         match result.await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => shared.end(Ended::Fatal(Failure::from(&error))),
-            Err(_) => shared.fatal("the log truncation task panicked"),
+            Ok(Err(error)) => shared.stop_node(StopReason::Fatal(Failure::from(&error))),
+            Err(_) => shared.fail_node("the log truncation task panicked"),
         }
     }
 }
@@ -108,7 +108,7 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     let released = wal.release(keep).context("could not shorten the log")?;
     let first = wal.first_index();
     drop(wal);
-    shared.snapshots.outlived(first);
+    shared.snapshots.drop_stale_transfers(first);
     failpoint::RAFT_AFTER_WAL_RELEASE.hit();
     info!(
         segments = released.segments,
@@ -121,7 +121,7 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     let _ = shared.to_raft.send(RaftInput::Compacted(first));
     shared
         .snapshots
-        .sweep(applied.index)
+        .delete_received(applied.index)
         .context("could not remove old snapshots")
 }
 

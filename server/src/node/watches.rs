@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use api::backend::{PERMISSION_DENIED, Watching};
+use api::backend::{PERMISSION_DENIED, WatchPermit};
 use bytes::Bytes;
 use mvcc::RevisionEvents;
 use parking_lot::Mutex;
@@ -37,19 +37,19 @@ const PROGRESS_SPREAD: u32 = 10;
 
 /// The hub, and the wakers of its streams.
 pub(crate) struct Watches {
-    hub: Mutex<Locked>,
+    hub: Mutex<HubState>,
     /// Wakes the task that reads history for watchers that are behind.
     behind: Notify,
 }
 
-struct Locked {
+struct HubState {
     hub: Hub,
     streams: HashMap<StreamId, Arc<Notify>>,
     /// The interval of progress notifications.
     progress: Duration,
 }
 
-impl Locked {
+impl HubState {
     fn wake(&self, streams: Vec<StreamId>) {
         for stream in streams {
             if let Some(notify) = self.streams.get(&stream) {
@@ -66,7 +66,7 @@ impl Watches {
         hub.limit_total(bytes);
         hub.hold_ids();
         Self {
-            hub: Mutex::new(Locked {
+            hub: Mutex::new(HubState {
                 hub,
                 streams: HashMap::new(),
                 progress: DEFAULT_PROGRESS_INTERVAL,
@@ -95,9 +95,9 @@ impl Watches {
     }
 
     /// Makes watchers read the events that they missed, after a snapshot replaced the state.
-    pub fn replaced(&self, revision: i64) {
+    pub fn resync_after_snapshot(&self, revision: i64) {
         let mut locked = self.hub.lock();
-        locked.hub.replaced(revision);
+        locked.hub.resync_after_snapshot(revision);
         self.kick_if_behind(&locked);
     }
 
@@ -133,7 +133,7 @@ impl Watches {
         self.hub.lock().hub.gauges()
     }
 
-    fn kick_if_behind(&self, locked: &Locked) {
+    fn kick_if_behind(&self, locked: &HubState) {
         if locked.hub.is_behind() {
             self.behind.notify_one();
         }
@@ -270,11 +270,11 @@ impl Handle {
 }
 
 impl api::backend::WatchHandle for Handle {
-    fn create(&mut self, r: WatchCreateRequest, by: Watching) {
+    fn create(&mut self, r: WatchCreateRequest, by: WatchPermit) {
         let created = self.with_hub(|hub| hub.create(self.stream, &r));
         // As in etcd, a refused watcher has no span.
         let Some(id) = created else { return };
-        if let Watching(Some(user)) = by {
+        if let WatchPermit(Some(user)) = by {
             let right = Right {
                 user,
                 key: r.key.clone(),
@@ -290,8 +290,8 @@ impl api::backend::WatchHandle for Handle {
         }
     }
 
-    fn refuse(&mut self, reason: &str) {
-        self.with_hub(|hub| hub.refuse(self.stream, reason));
+    fn reject_create(&mut self, reason: &str) {
+        self.with_hub(|hub| hub.reject_create(self.stream, reason));
     }
 
     fn cancel(&mut self, watch_id: i64) {
@@ -315,7 +315,7 @@ impl api::backend::WatchHandle for Handle {
             let mut taken = self.take()?;
             self.revoke(&mut taken);
             if let (Some(held), Some(last)) = (reservation, taken.last_mut()) {
-                last.events = std::mem::take(&mut last.events).keeping(held);
+                last.events = std::mem::take(&mut last.events).with_guard(held);
             }
             if !taken.is_empty() {
                 return Some(taken);

@@ -110,16 +110,20 @@ fn is_due(bytes: usize) -> bool {
         return false;
     }
     let left = match LEFT.get() {
-        0 => distance(),
+        0 => draw_distance(),
         left => left,
     };
     let is_due = bytes >= left;
-    LEFT.set(if is_due { distance() } else { left - bytes });
+    LEFT.set(if is_due {
+        draw_distance()
+    } else {
+        left - bytes
+    });
     is_due
 }
 
 /// Draws the bytes until the next sample, at least one. Every byte is equally likely to be sampled.
-fn distance() -> usize {
+fn draw_distance() -> usize {
     static DRAWN: AtomicU64 = AtomicU64::new(0);
     let mut random = StdRng::seed_from_u64(DRAWN.fetch_add(1, Relaxed));
     let part: f64 = random.random();
@@ -138,7 +142,7 @@ fn sample(layout: Layout, allocate: impl FnOnce(Layout) -> *mut u8) -> *mut u8 {
     let block = allocate(at_page(layout));
     if !block.is_null() {
         // Not while the samples are locked: unwinding may wait for the loader's lock, whose holder may allocate.
-        let stack = without_sampling(stack);
+        let stack = without_sampling(capture_stack);
         with_samples(|samples| samples.add(stack, block.addr(), layout.size()));
     }
     block
@@ -166,7 +170,7 @@ impl Samples {
 
 /// Captures the current stack.
 #[allow(unsafe_code)]
-fn stack() -> Stack {
+fn capture_stack() -> Stack {
     let mut addresses = Vec::with_capacity(MAX_DEPTH);
     // SAFETY: the synchronization is only needed for a library on Windows.
     unsafe {

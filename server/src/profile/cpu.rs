@@ -43,17 +43,19 @@ fn sample(length: Duration, gone: &mpsc::Receiver<()>) -> anyhow::Result<Vec<u8>
     if gone.recv_timeout(length) == Err(RecvTimeoutError::Disconnected) {
         anyhow::bail!("the client is gone");
     }
-    profile(&guard.report().build()?, began, length)
+    encode_profile(&guard.report().build()?, began, length)
 }
 
-fn profile(report: &Report, began: SystemTime, length: Duration) -> anyhow::Result<Vec<u8>> {
+fn encode_profile(report: &Report, began: SystemTime, length: Duration) -> anyhow::Result<Vec<u8>> {
     const CPU: Unit = ("cpu", "nanoseconds");
     let period = 1_000_000_000 / i64::from(FREQUENCY);
     let mut builder = Builder::new(&[("samples", "count"), CPU], CPU, period, began);
     builder.set_duration(length);
     for (frames, count) in &report.data {
         let symbols = frames.frames.iter().flatten();
-        let stack = symbols.map(|symbol| builder.location(&[symbol])).collect();
+        let stack = symbols
+            .map(|symbol| builder.add_location(&[symbol]))
+            .collect();
         let count = *count as i64;
         let thread = ("thread", frames.thread_name.as_str());
         builder.sample(stack, vec![count, count * period], Some(thread));

@@ -155,8 +155,8 @@ impl Builder {
     }
 
     /// Adds a location: its function, followed by the functions that it was inlined into.
-    pub fn location(&mut self, symbols: &[&Symbol]) -> u64 {
-        let line = |symbol: &&Symbol| (self.function(symbol), symbol.lineno());
+    pub fn add_location(&mut self, symbols: &[&Symbol]) -> u64 {
+        let line = |symbol: &&Symbol| (self.add_function(symbol), symbol.lineno());
         let place: Vec<(u64, u32)> = symbols.iter().map(line).collect();
         if let Some(&id) = self.locations.get(&place) {
             return id;
@@ -201,7 +201,7 @@ impl Builder {
         at
     }
 
-    fn function(&mut self, symbol: &Symbol) -> u64 {
+    fn add_function(&mut self, symbol: &Symbol) -> u64 {
         let name = symbol.name();
         if let Some(&id) = self.functions.get(&name) {
             return id;

@@ -43,10 +43,10 @@ impl Kind {
 /// # Errors
 /// None in practice.
 pub(super) async fn take(kind: Kind) -> anyhow::Result<Vec<u8>> {
-    tokio::task::spawn_blocking(move || profile(kind)).await?
+    tokio::task::spawn_blocking(move || encode_profile(kind)).await?
 }
 
-fn profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
+fn encode_profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
     const TYPES: [Unit; 4] = [
         ("alloc_objects", "count"),
         ("alloc_space", "bytes"),
@@ -61,8 +61,8 @@ fn profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
     for (stack, sums) in samples() {
         let locations = stack.iter().map(|&address| {
             *known.entry(address).or_insert_with(|| {
-                let symbols = symbols(address);
-                builder.location(&symbols.iter().collect::<Vec<_>>())
+                let symbols = resolve_symbols(address);
+                builder.add_location(&symbols.iter().collect::<Vec<_>>())
             })
         });
         let locations = locations.collect();
@@ -70,14 +70,14 @@ fn profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
             count: sums.allocated.count - sums.freed.count,
             bytes: sums.allocated.bytes - sums.freed.bytes,
         };
-        let values = [scaled(sums.allocated), scaled(in_use)].concat();
+        let values = [estimate_totals(sums.allocated), estimate_totals(in_use)].concat();
         builder.sample(locations, values, None);
     }
     builder.finish()
 }
 
 /// Estimates the count and the bytes of all blocks from their samples.
-fn scaled(of: Sum) -> [i64; 2] {
+fn estimate_totals(of: Sum) -> [i64; 2] {
     if of.count == 0 {
         return [0, 0];
     }
@@ -88,7 +88,7 @@ fn scaled(of: Sum) -> [i64; 2] {
 }
 
 /// The functions at an address, the innermost inlined one first.
-fn symbols(address: usize) -> Vec<Symbol> {
+fn resolve_symbols(address: usize) -> Vec<Symbol> {
     let mut symbols = Vec::new();
     // A return address points after its call, and may belong to another function.
     let call = ptr::without_provenance_mut(address.saturating_sub(1));
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_sample_stands_for_what_was_not_sampled() {
-        let scaled = |count, bytes| scaled(Sum { count, bytes });
+        let scaled = |count, bytes| estimate_totals(Sum { count, bytes });
         assert_eq!(scaled(0, 0), [0, 0]);
         // One of 100 bytes stands for about the rate, one of 100 MB for itself.
         let [count, bytes] = scaled(1, 100);

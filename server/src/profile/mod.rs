@@ -6,7 +6,7 @@ mod cpu;
 mod format;
 mod heap;
 
-use api::failed;
+use api::error_response;
 use axum::{
     Router,
     extract::RawQuery,
@@ -30,7 +30,7 @@ pub(crate) fn router() -> Router {
         .route("/debug/pprof/profile", any(cpu_profile))
         .route("/debug/pprof/heap", of_heap(heap::Kind::InUse))
         .route("/debug/pprof/allocs", of_heap(heap::Kind::Allocated))
-        .route("/debug/pprof/{name}", any(unknown))
+        .route("/debug/pprof/{name}", any(unknown_profile))
 }
 
 async fn index() -> Html<&'static str> {
@@ -56,8 +56,8 @@ async fn cmdline() -> Response {
     (headers, arguments.join("\0")).into_response()
 }
 
-async fn unknown() -> Response {
-    refused(StatusCode::NOT_FOUND, "Unknown profile".to_owned())
+async fn unknown_profile() -> Response {
+    pprof_error(StatusCode::NOT_FOUND, "Unknown profile".to_owned())
 }
 
 async fn cpu_profile(query: RawQuery) -> Response {
@@ -69,7 +69,7 @@ async fn cpu_profile(query: RawQuery) -> Response {
                 "Could not enable CPU profiling: {}",
                 failure::describe(&error)
             );
-            failed(StatusCode::INTERNAL_SERVER_ERROR, text)
+            error_response(StatusCode::INTERNAL_SERVER_ERROR, text)
         }
     }
 }
@@ -80,7 +80,7 @@ async fn heap_profile(kind: heap::Kind, query: RawQuery) -> Response {
     if is_asked("seconds") || is_asked("debug") {
         let text = "this server has no profile of a time span and none as text: leave out \
                     ?seconds= and ?debug=, and let `go tool pprof -base` compare two profiles";
-        return refused(StatusCode::BAD_REQUEST, text.to_owned());
+        return pprof_error(StatusCode::BAD_REQUEST, text.to_owned());
     }
     match heap::take(kind).await {
         Ok(profile) => file(kind.name(), profile),
@@ -89,7 +89,7 @@ async fn heap_profile(kind: heap::Kind, query: RawQuery) -> Response {
                 "Could not take a heap profile: {}",
                 failure::describe(&error)
             );
-            failed(StatusCode::INTERNAL_SERVER_ERROR, text)
+            error_response(StatusCode::INTERNAL_SERVER_ERROR, text)
         }
     }
 }
@@ -100,8 +100,8 @@ fn parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     pairs.find(|(of, _)| *of == name).map(|(_, value)| value)
 }
 
-fn refused(status: StatusCode, text: String) -> Response {
-    let mut response = failed(status, text);
+fn pprof_error(status: StatusCode, text: String) -> Response {
+    let mut response = error_response(status, text);
     let name = HeaderName::from_static("x-go-pprof");
     response.headers_mut().insert(name, 1.into());
     response

@@ -25,12 +25,12 @@ const SIGNALED: u8 = 130;
 
 /// Why a command failed, with its exit code.
 #[derive(Debug)]
-struct Refused {
+struct CommandError {
     code: u8,
     why: anyhow::Error,
 }
 
-impl Refused {
+impl CommandError {
     fn new(code: u8, why: impl fmt::Display + fmt::Debug + Send + Sync + 'static) -> Self {
         Self {
             code,
@@ -39,7 +39,7 @@ impl Refused {
     }
 }
 
-impl<E: Into<anyhow::Error>> From<E> for Refused {
+impl<E: Into<anyhow::Error>> From<E> for CommandError {
     fn from(error: E) -> Self {
         Self {
             code: FAILED,
@@ -54,7 +54,7 @@ pub(crate) fn start(snapshot: Snapshot) -> ExitCode {
         .enable_all()
         .build()
         .context("could not start the runtime");
-    let done = runtime.map_err(Refused::from).and_then(|runtime| {
+    let done = runtime.map_err(CommandError::from).and_then(|runtime| {
         let done = runtime.block_on(run(snapshot));
         // A thread may hang in a cancelled call.
         runtime.shutdown_background();
@@ -62,14 +62,14 @@ pub(crate) fn start(snapshot: Snapshot) -> ExitCode {
     });
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Refused { code, why }) => {
+        Err(CommandError { code, why }) => {
             eprintln!("Error: {}", failure::describe(&why));
             ExitCode::from(code)
         }
     }
 }
 
-async fn run(Snapshot { files, task }: Snapshot) -> Result<(), Refused> {
+async fn run(Snapshot { files, task }: Snapshot) -> Result<(), CommandError> {
     let [file] = &files[..] else {
         let problem = match task {
             SnapshotTask::Save { .. } => "snapshot save expects one argument <filename>",
@@ -77,7 +77,7 @@ async fn run(Snapshot { files, task }: Snapshot) -> Result<(), Refused> {
             SnapshotTask::Verify => "snapshot verify requires exactly one argument",
             SnapshotTask::Restore(_) => "snapshot restore requires exactly one argument",
         };
-        return Err(Refused::new(BAD_ARGUMENTS, problem));
+        return Err(CommandError::new(BAD_ARGUMENTS, problem));
     };
     let file = Path::new(file);
     match task {
@@ -89,7 +89,7 @@ async fn run(Snapshot { files, task }: Snapshot) -> Result<(), Refused> {
 }
 
 /// Checks everything in a file that can be checked.
-fn verify(file: &Path) -> Result<(), Refused> {
+fn verify(file: &Path) -> Result<(), CommandError> {
     let snapshot = ::restore::Snapshot::open(file)?;
     snapshot.verify()?;
     // A checksum only says that the file is as it was written.
@@ -106,7 +106,7 @@ fn verify(file: &Path) -> Result<(), Refused> {
 }
 
 /// Waits for SIGINT or SIGTERM.
-pub(crate) async fn interrupted() -> anyhow::Result<()> {
+pub(crate) async fn wait_for_signal() -> anyhow::Result<()> {
     let watch = |kind| signal(kind).context("could not watch for signals");
     let mut interrupt = watch(SignalKind::interrupt())?;
     let mut terminate = watch(SignalKind::terminate())?;

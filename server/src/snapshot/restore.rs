@@ -14,11 +14,11 @@ use restore::{Founding, FoundingMember, Revisions, Rows, Snapshot, Target};
 use state::{BucketSink, CopyError};
 use tokio::{select, task::spawn_blocking};
 
-use super::{BAD_ARGUMENTS, Refused, SIGNALED, interrupted};
+use super::{BAD_ARGUMENTS, CommandError, SIGNALED, wait_for_signal};
 use crate::discover;
 
 /// Creates the data directory of a member from `file`.
-pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), Refused> {
+pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), CommandError> {
     let SnapshotRestore {
         member,
         skip_hash_check,
@@ -28,9 +28,9 @@ pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), 
     if (bump > 0) != mark_compacted {
         let problem = "--mark-compacted required if --revision-bump > 0: give --bump-revision and \
                        --mark-compacted together or neither";
-        return Err(Refused::new(BAD_ARGUMENTS, problem));
+        return Err(CommandError::new(BAD_ARGUMENTS, problem));
     }
-    let founding = founding(&member).await?;
+    let founding = initial_members(&member).await?;
     let target = Target {
         data_dir: member.data_dir.clone(),
         wal_dir: member.wal_dir.clone(),
@@ -56,13 +56,13 @@ pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), 
     });
     let made = select! {
         made = &mut made => made??,
-        interrupt = interrupted() => {
+        interrupt = wait_for_signal() => {
             interrupt?;
             // The restore thread removes its partial output.
             stop.store(true, Ordering::Relaxed);
             return match made.await? {
                 Ok(_) => Ok(()),
-                Err(_) => Err(Refused::new(SIGNALED, "interrupted; nothing was restored")),
+                Err(_) => Err(CommandError::new(SIGNALED, "interrupted; nothing was restored")),
             };
         }
     };
@@ -77,7 +77,7 @@ pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), 
 }
 
 /// The members of the new cluster, validated as in a server's bootstrap.
-async fn founding(member: &Config) -> anyhow::Result<Founding> {
+async fn initial_members(member: &Config) -> anyhow::Result<Founding> {
     const ADVICE: &str =
         "give --name and --initial-advertise-peer-urls as --initial-cluster has them";
     let with_advice = |error: config::Error| anyhow!("{error}: {ADVICE}");
@@ -125,7 +125,7 @@ struct Stoppable {
 
 impl Rows for Stoppable {
     fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>> {
-        let mut sink = Stopping {
+        let mut sink = InterruptibleSink {
             sink,
             stop: &self.stop,
         };
@@ -134,12 +134,12 @@ impl Rows for Stoppable {
     }
 }
 
-struct Stopping<'a, K> {
+struct InterruptibleSink<'a, K> {
     sink: &'a mut K,
     stop: &'a AtomicBool,
 }
 
-impl<K: BucketSink> BucketSink for Stopping<'_, K> {
+impl<K: BucketSink> BucketSink for InterruptibleSink<'_, K> {
     type Error = CopyError<K::Error>;
 
     fn bucket(&mut self, name: &str) -> Result<(), Self::Error> {

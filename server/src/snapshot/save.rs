@@ -13,7 +13,7 @@ use anyhow::{Context, bail, ensure};
 use config::Client;
 use tokio::{select, time::timeout};
 
-use super::{INTERRUPTED, Refused, SIGNALED, interrupted};
+use super::{CommandError, INTERRUPTED, SIGNALED, wait_for_signal};
 use crate::{
     backup::{Members, receive},
     export::folder_of,
@@ -30,9 +30,9 @@ pub(super) async fn save(
     client: &Client,
     limit: Option<Duration>,
     file: &Path,
-) -> Result<(), Refused> {
+) -> Result<(), CommandError> {
     if client.endpoints.len() != 1 {
-        return Err(Refused::new(
+        return Err(CommandError::new(
             INTERRUPTED,
             format!(
                 "snapshot must be requested to one selected node, not multiple [{}]: name one with --endpoints",
@@ -51,10 +51,10 @@ pub(super) async fn save(
         }
     };
     let version = select! {
-        fetched = fetched => fetched.map_err(|why| Refused { code: INTERRUPTED, why })?,
-        interrupt = interrupted() => {
+        fetched = fetched => fetched.map_err(|why| CommandError { code: INTERRUPTED, why })?,
+        interrupt = wait_for_signal() => {
             interrupt?;
-            return Err(Refused::new(SIGNALED, "interrupted; nothing was saved"));
+            return Err(CommandError::new(SIGNALED, "interrupted; nothing was saved"));
         }
     };
     println!("Snapshot saved at {}", file.display());

@@ -5,22 +5,22 @@ use std::path::Path;
 use restore::{Snapshot, Status};
 use serde_json::json;
 
-use super::{BAD_FEATURE, Refused};
+use super::{BAD_FEATURE, CommandError};
 
 /// Prints what is in `file`.
-pub(super) fn print(file: &Path, write_out: &str) -> Result<(), Refused> {
+pub(super) fn print(file: &Path, write_out: &str) -> Result<(), CommandError> {
     let show: fn(&Status) -> String = match write_out {
         "simple" => |status| row(status).join(", ") + "\n",
-        "table" => table,
+        "table" => format_table,
         "json" => to_json,
-        "fields" => fields,
+        "fields" => format_fields,
         "protobuf" => {
-            return Err(Refused::new(
+            return Err(CommandError::new(
                 BAD_FEATURE,
                 "protobuf not supported as output format",
             ));
         }
-        _ => return Err(Refused::new(BAD_FEATURE, "unsupported output format")),
+        _ => return Err(CommandError::new(BAD_FEATURE, "unsupported output format")),
     };
     let snapshot = Snapshot::open(file)?;
     snapshot.check_pages()?;
@@ -35,12 +35,12 @@ fn row(status: &Status) -> [String; 5] {
         format!("{:x}", status.hash),
         status.revision.to_string(),
         status.keys.to_string(),
-        human(status.bytes),
+        format_size(status.bytes),
         status.version.clone().unwrap_or_default(),
     ]
 }
 
-fn table(status: &Status) -> String {
+fn format_table(status: &Status) -> String {
     let row = row(status);
     let widths: Vec<usize> = HEADER
         .iter()
@@ -81,7 +81,7 @@ fn to_json(status: &Status) -> String {
     )
 }
 
-fn fields(status: &Status) -> String {
+fn format_fields(status: &Status) -> String {
     format!(
         "\"Hash\" : {}\n\"Revision\" : {}\n\"Keys\" : {}\n\"Size\" : {}\n\"Version\" : {}\n",
         status.hash,
@@ -93,7 +93,7 @@ fn fields(status: &Status) -> String {
 }
 
 /// A size as etcd's tools print it: powers of 1000, and one decimal below 10.
-pub(super) fn human(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
         return format!("{bytes} B");
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn sizes_are_those_of_etcds_tools() {
-        let check = |bytes, expected: &str| assert_eq!(human(bytes), expected);
+        let check = |bytes, expected: &str| assert_eq!(format_size(bytes), expected);
         check(0, "0 B");
         check(9, "9 B");
         check(10, "10 B");

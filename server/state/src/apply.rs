@@ -72,13 +72,13 @@ impl<E: Engine> Batch<'_, E> {
             id => id,
         };
         let beyond_quota = self.is_beyond_quota(&request);
-        let op = counts::operation(&request);
-        let answer = match self.refusal(header, &request)? {
+        let op = counts::operation_name(&request);
+        let answer = match self.find_rejection(header, &request)? {
             Some(refusal) => Err(refusal),
             None => self.dispatch(request, id, index)?,
         };
         let well = matches!(answer, Ok(_) | Err(Error::Compacted));
-        self.counts.applied(op, well && !beyond_quota);
+        self.counts.count_request(op, well && !beyond_quota);
         if answer.is_ok() && beyond_quota {
             // As in etcd, the request is applied, but its caller gets `NoSpace`.
             let known = self.next.alarms.is_raised(AlarmType::Nospace);
@@ -94,7 +94,7 @@ impl<E: Engine> Batch<'_, E> {
     }
 
     /// Why alarms or permissions reject a request, if they do.
-    fn refusal(
+    fn find_rejection(
         &self,
         header: RequestHeader,
         r: &InternalRaftRequest,
@@ -177,32 +177,32 @@ impl<E: Engine> Batch<'_, E> {
                 return Ok(Ok(Reply::Done));
             }
             self.counts.ranges += 1;
-            return answer(self.writer.range(&r).map(Reply::Range));
+            return split_fatal(self.writer.range(&r).map(Reply::Range));
         }
         if let Some(r) = r.put {
             let response = self.writer.put(&r);
             if response.is_ok() {
                 self.counts.put(&r);
             }
-            return answer(response.map(Reply::Put));
+            return split_fatal(response.map(Reply::Put));
         }
         if let Some(r) = r.delete_range {
             self.counts.deletes += 1;
-            return answer(self.writer.delete_range(&r).map(Reply::DeleteRange));
+            return split_fatal(self.writer.delete_range(&r).map(Reply::DeleteRange));
         }
         if let Some(r) = r.txn {
             let response = self.writer.txn(&r);
             if let Ok(response) = &response {
                 self.counts.txn(&r, response);
             }
-            return answer(response.map(Reply::Txn));
+            return split_fatal(response.map(Reply::Txn));
         }
         if let Some(r) = r.compaction {
             let compacted = self.writer.compact(r.revision);
             let response = CompactionResponse {
                 header: header(self.writer.revision()),
             };
-            return answer(compacted.map(|()| Reply::Compaction(response)));
+            return split_fatal(compacted.map(|()| Reply::Compaction(response)));
         }
         if let Some(r) = r.lease_grant {
             return self.grant(r);
@@ -452,7 +452,7 @@ impl<E: Engine> Batch<'_, E> {
 }
 
 /// Separates a client's error from a fatal one.
-fn answer(result: Result<Reply, mvcc::Error>) -> ApplyResult {
+fn split_fatal(result: Result<Reply, mvcc::Error>) -> ApplyResult {
     match result {
         Ok(reply) => Ok(Ok(reply)),
         Err(error) => match Error::of_store(&error) {

@@ -210,7 +210,7 @@ fn export_chunk<S: Read, K: BucketSink>(
     let scan = snapshot.scan(family, from, None, Direction::Ascending);
     let mut cursor = scan.map_err(mvcc::Error::from)?;
     let mut bytes = 0;
-    while cursor.valid() {
+    while cursor.is_valid() {
         let (key, value) = (cursor.key(), cursor.value());
         if bytes >= limit {
             return Ok(Some(key.to_vec()));
@@ -308,7 +308,11 @@ fn meta_of<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyError
         meta.push((key, value));
         if meta.len() > MAX_META_ROWS {
             let (key, _) = meta.swap_remove(0);
-            return Err(foreign(Family::Meta, &key, "its bucket has too many rows"));
+            return Err(foreign_row_error(
+                Family::Meta,
+                &key,
+                "its bucket has too many rows",
+            ));
         }
     }
     Ok(meta)
@@ -316,7 +320,7 @@ fn meta_of<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyError
 
 /// Checks that the server could read a row of a small bucket at startup.
 fn check<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), CopyError<E>> {
-    let wrong = |reason: &str| Err(foreign(family, key, reason));
+    let wrong = |reason: &str| Err(foreign_row_error(family, key, reason));
     match family {
         Family::Meta if [CONSISTENT_INDEX, TERM].contains(&&key[..]) => match value.len() {
             8 => Ok(()),
@@ -383,11 +387,11 @@ fn check_version<E>(
     match text.parse::<Version>() {
         Ok(version) if version > newest => Err(CopyError::Newer { row, version }),
         Ok(_) => Ok(()),
-        Err(reason) => Err(foreign(family, key, &reason)),
+        Err(reason) => Err(foreign_row_error(family, key, &reason)),
     }
 }
 
-fn foreign<E>(family: Family, key: &[u8], reason: &str) -> CopyError<E> {
+fn foreign_row_error<E>(family: Family, key: &[u8], reason: &str) -> CopyError<E> {
     CopyError::Store(mvcc::Error::Foreign {
         bucket: family.name(),
         key: Bytes::copy_from_slice(key),

@@ -41,7 +41,7 @@ pub struct Applied {
 pub const RANGE: &str = "Range";
 
 /// etcd's name for a request's operation.
-pub fn operation(r: &InternalRaftRequest) -> &'static str {
+pub fn operation_name(r: &InternalRaftRequest) -> &'static str {
     match r {
         _ if r.put.is_some() => "Put",
         _ if r.txn.is_some() => "Txn",
@@ -77,18 +77,18 @@ pub fn operation(r: &InternalRaftRequest) -> &'static str {
 }
 
 /// etcd's name for a request in the metric of the time from proposal to response. It differs in one case from
-/// [`operation`], the name of the same request when it is applied.
+/// [`operation_name`], the name of the same request when it is applied.
 pub fn request_type(r: &InternalRaftRequest) -> &'static str {
     if r.auth_status.is_some() {
         "AuthStatus"
     } else {
-        operation(r)
+        operation_name(r)
     }
 }
 
 impl Counts {
     /// A request that was applied.
-    pub(crate) fn applied(&mut self, op: &'static str, well: bool) {
+    pub(crate) fn count_request(&mut self, op: &'static str, well: bool) {
         let mut known = self.requests.iter_mut();
         match known.find(|known| (known.op, known.well) == (op, well)) {
             Some(known) => known.count += 1,
@@ -104,7 +104,7 @@ impl Counts {
     /// The branch that was taken.
     pub(crate) fn txn(&mut self, r: &TxnRequest, response: &TxnResponse) {
         let before = self.operations();
-        self.branch(r, response);
+        self.count_branch(r, response);
         if self.operations() - before > 1 {
             self.txns += 1;
         }
@@ -114,24 +114,24 @@ impl Counts {
         self.puts + self.deletes + self.ranges
     }
 
-    fn branch(&mut self, r: &TxnRequest, response: &TxnResponse) {
+    fn count_branch(&mut self, r: &TxnRequest, response: &TxnResponse) {
         let branch: &[RequestOp] = if response.succeeded {
             &r.success
         } else {
             &r.failure
         };
         for (asked, answered) in branch.iter().zip(&response.responses) {
-            self.operation(asked, answered);
+            self.count_operation(asked, answered);
         }
     }
 
-    fn operation(&mut self, asked: &RequestOp, answered: &ResponseOp) {
+    fn count_operation(&mut self, asked: &RequestOp, answered: &ResponseOp) {
         match (&asked.request, &answered.response) {
             (Some(Request::RequestPut(r)), _) => self.put(r),
             (Some(Request::RequestDeleteRange(_)), _) => self.deletes += 1,
             (Some(Request::RequestRange(_)), _) => self.ranges += 1,
             (Some(Request::RequestTxn(r)), Some(Response::ResponseTxn(response))) => {
-                self.branch(r, response);
+                self.count_branch(r, response);
             }
             _ => {}
         }
@@ -141,7 +141,7 @@ impl Counts {
 /// How many ranges a transaction that only reads has read.
 pub fn ranges_of(r: &TxnRequest, response: &TxnResponse) -> u64 {
     let mut counts = Counts::default();
-    counts.branch(r, response);
+    counts.count_branch(r, response);
     counts.ranges
 }
 

@@ -20,7 +20,7 @@ struct Login {
 
 /// The entry as the journal streams it: a login keeps only its header and the user name. Applying it changes the state
 /// in the same way.
-pub fn shown(entry: Entry) -> Entry {
+pub fn redact_login(entry: Entry) -> Entry {
     let data = entry.data.clone().unwrap_or_default();
     // Data that does not decode is not a request, and is rejected when it is applied.
     let login = if is_normal(&entry) {
@@ -47,7 +47,7 @@ pub fn shown(entry: Entry) -> Entry {
     }
 }
 
-/// Identifies an entry, in its [`shown`] form, and distinguishes it from the entry at the same index in another
+/// Identifies an entry, in its [`redact_login`] form, and distinguishes it from the entry at the same index in another
 /// history.
 pub fn position(entry: &Entry) -> Position {
     let data = entry.data.as_deref().unwrap_or_default();
@@ -119,7 +119,7 @@ mod tests {
             }),
             ..InternalRaftRequest::default()
         });
-        let shown = shown(login.clone());
+        let shown = redact_login(login.clone());
         let data = shown.data.clone().unwrap();
         let found = InternalRaftRequest::decode(data.clone()).unwrap();
         assert_eq!(found.header, header());
@@ -138,13 +138,13 @@ mod tests {
             put: Some(PutRequest::default()),
             ..InternalRaftRequest::default()
         });
-        assert_eq!(shown(put.clone()), put);
+        assert_eq!(redact_login(put.clone()), put);
         assert_eq!(without_members(put.clone()), put);
         let empty = Entry {
             data: None,
             ..put.clone()
         };
-        assert_eq!(shown(empty.clone()), empty);
+        assert_eq!(redact_login(empty.clone()), empty);
         assert_eq!(without_members(empty.clone()), empty);
     }
 

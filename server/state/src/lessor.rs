@@ -57,7 +57,7 @@ impl Lease {
     }
 
     /// The time until expiry that a leader starts from.
-    fn lives(&self) -> Duration {
+    fn initial_ttl(&self) -> Duration {
         let ttl = match self.remaining_ttl {
             0 => self.ttl,
             remaining => remaining,
@@ -225,7 +225,7 @@ impl Lessor {
             return;
         };
         let at = now + CHECKPOINT_INTERVAL;
-        let long = lease.lives() > CHECKPOINT_INTERVAL;
+        let long = lease.initial_ttl() > CHECKPOINT_INTERVAL;
         let before = std::mem::replace(&mut lease.checkpoint, long.then_some(at));
         if let Some(before) = before {
             self.checkpoints.remove(&(before, id));
@@ -308,7 +308,7 @@ impl Lessor {
     }
 
     /// Expired leases, at most `limit`. Each is returned again if it has not been revoked after a while.
-    pub fn expired(&mut self, now: Duration, limit: usize) -> Vec<i64> {
+    pub fn take_expired(&mut self, now: Duration, limit: usize) -> Vec<i64> {
         let mut ended = Vec::new();
         while ended.len() < limit {
             match self.queue.first() {
@@ -341,7 +341,7 @@ impl Lessor {
             self.plan_checkpoint(id, now);
         }
         if self.leases.len() >= SPREAD_FROM {
-            self.spread(now, extend);
+            self.spread_expiries(now, extend);
         }
     }
 
@@ -373,7 +373,7 @@ impl Lessor {
 
     fn refresh(&mut self, id: i64, now: Duration, extend: Duration) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            let expiry = now + extend + lease.lives();
+            let expiry = now + extend + lease.initial_ttl();
             lease.expiry = Some(expiry);
             self.enqueue(id, expiry);
         }
@@ -389,7 +389,7 @@ impl Lessor {
     }
 
     /// Lets at most [`EXPIRIES_PER_SECOND`] leases expire within a second.
-    fn spread(&mut self, now: Duration, extend: Duration) {
+    fn spread_expiries(&mut self, now: Duration, extend: Duration) {
         let remaining = |lessor: &Self, id: i64| {
             let lease = lessor.leases.get(&id);
             let expiry = lease.and_then(|lease| lease.expiry).unwrap_or(now);
@@ -455,20 +455,20 @@ mod tests {
         let mut lessor = leader();
         lessor.grant(1, 5, at(0)).unwrap();
         lessor.grant(2, 10, at(0)).unwrap();
-        assert!(lessor.expired(at(4), 9).is_empty());
+        assert!(lessor.take_expired(at(4), 9).is_empty());
         assert_eq!(lessor.renew(2, at(4)), Ok(Some(10)));
         assert!(!lessor.has_ended(1));
-        assert_eq!(lessor.expired(at(5), 9), [1]);
+        assert_eq!(lessor.take_expired(at(5), 9), [1]);
         assert!(lessor.has_ended(1) && !lessor.has_ended(2));
         assert_eq!(lessor.renew(1, at(5)), Ok(None));
-        assert!(lessor.expired(at(6), 9).is_empty());
-        assert_eq!(lessor.expired(at(8), 9), [1]);
+        assert!(lessor.take_expired(at(6), 9).is_empty());
+        assert_eq!(lessor.take_expired(at(8), 9), [1]);
         lessor.revoke(1).unwrap();
         assert_eq!(lessor.renew(1, at(8)), Err(Error::LeaseNotFound));
         lessor.grant(1, 50, at(8)).unwrap();
         assert!(!lessor.has_ended(1));
-        assert!(lessor.expired(at(13), 9).is_empty());
-        assert_eq!(lessor.expired(at(14), 9), [2]);
+        assert!(lessor.take_expired(at(13), 9).is_empty());
+        assert_eq!(lessor.take_expired(at(14), 9), [2]);
     }
 
     #[test]
@@ -476,14 +476,14 @@ mod tests {
         let mut lessor = leader();
         lessor.grant(1, 5, at(0)).unwrap();
         lessor.demote();
-        assert!(lessor.expired(at(100), 9).is_empty());
+        assert!(lessor.take_expired(at(100), 9).is_empty());
         assert_eq!(lessor.time_to_live(1, at(100)).unwrap().remaining, 5);
         lessor.promote(at(100), at(1));
         assert_eq!(lessor.time_to_live(1, at(100)).unwrap().remaining, 6);
         assert!(lessor.checkpoint(1, 3, at(100)));
         lessor.promote(at(100), at(1));
-        assert!(lessor.expired(at(103), 9).is_empty());
-        assert_eq!(lessor.expired(at(104), 9), [1]);
+        assert!(lessor.take_expired(at(103), 9).is_empty());
+        assert_eq!(lessor.take_expired(at(104), 9), [1]);
         assert_eq!(lessor.time_to_live(2, at(0)), None);
     }
 
@@ -492,10 +492,10 @@ mod tests {
         let mut lessor = leader();
         lessor.grant(1, 5, at(0)).unwrap();
         lessor.extend_by_pause(at(60));
-        assert!(lessor.expired(at(64), 9).is_empty());
+        assert!(lessor.take_expired(at(64), 9).is_empty());
         assert_eq!(lessor.renew(1, at(64)), Ok(Some(5)));
         // Its revocation may be committed already.
-        assert_eq!(lessor.expired(at(69), 9), [1]);
+        assert_eq!(lessor.take_expired(at(69), 9), [1]);
         lessor.extend_by_pause(at(60));
         assert_eq!(lessor.renew(1, at(70)), Ok(None));
     }
@@ -507,9 +507,9 @@ mod tests {
             lessor.grant(id, 10, at(0)).unwrap();
         }
         lessor.promote(at(0), at(0));
-        let soon = lessor.expired(at(11), usize::MAX).len();
+        let soon = lessor.take_expired(at(11), usize::MAX).len();
         assert!(soon < 2500, "{soon}");
-        assert_eq!(lessor.expired(at(60), usize::MAX).len(), 5000);
+        assert_eq!(lessor.take_expired(at(60), usize::MAX).len(), 5000);
     }
 
     #[test]
@@ -529,13 +529,13 @@ mod tests {
         assert!(lessor.contains(1));
         lessor.replace(&rows, at(100)).unwrap();
         assert_eq!(lessor.ids(), [3, 2]);
-        assert!(lessor.expired(at(106), 9).is_empty());
-        assert_eq!(lessor.expired(at(107), 9), [3]);
+        assert!(lessor.take_expired(at(106), 9).is_empty());
+        assert_eq!(lessor.take_expired(at(107), 9), [3]);
         let mut follower = Lessor::new(2);
         follower.grant(1, 5, at(0)).unwrap();
         follower.replace(&rows, at(100)).unwrap();
         assert!(!follower.contains(1) && !follower.is_primary());
-        assert!(follower.expired(at(1000), 9).is_empty());
+        assert!(follower.take_expired(at(1000), 9).is_empty());
         assert_eq!(follower.row(3), Some(rows[1].clone()));
     }
 

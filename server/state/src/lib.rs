@@ -24,8 +24,8 @@ pub mod journal;
 mod lessor;
 mod machine;
 pub mod members;
+mod new_cluster;
 mod persisted;
-mod refound;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -48,7 +48,7 @@ pub use machine::{
 };
 pub use members::{Member, MemberChange, Members};
 pub use mvcc::is_read_only;
+pub use new_cluster::{NewCluster, RestorePass};
 pub use persisted::{Persisted, applied_of, persisted};
-pub use refound::{Refound, Refounding};
 pub use v2store::{founding_snapshot, raft_snapshot, v2_store};
 pub use version::Version;

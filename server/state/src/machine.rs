@@ -362,8 +362,8 @@ impl<E: Engine> Machine<E> {
     ///
     /// # Errors
     /// An engine error.
-    pub fn defragmented(&mut self) -> Result<(), Fatal> {
-        self.store.defragmented().map_err(store_error)?;
+    pub fn record_defragmentation(&mut self) -> Result<(), Fatal> {
+        self.store.record_defragmentation().map_err(store_error)?;
         self.republish();
         Ok(())
     }
@@ -470,7 +470,7 @@ pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
 fn all_rows<R: Read>(rows: &R, family: Family) -> Result<Vec<(Bytes, Bytes)>, Fatal> {
     let mut found = Vec::new();
     let mut cursor = rows.scan(family, b"", None, mvcc::Direction::Ascending)?;
-    while cursor.valid() {
+    while cursor.is_valid() {
         found.push((
             Bytes::copy_from_slice(cursor.key()),
             Bytes::copy_from_slice(cursor.value()),
@@ -484,11 +484,11 @@ fn number_row<R: Read>(rows: &R, key: &[u8]) -> Result<u64, Fatal> {
     let Some(row) = rows.get(Family::Meta, key)? else {
         return Ok(0);
     };
-    number(key, &row)
+    parse_meta_number(key, &row)
 }
 
 /// The number in a row of family `meta`.
-pub(crate) fn number(key: &[u8], row: &[u8]) -> Result<u64, Fatal> {
+pub(crate) fn parse_meta_number(key: &[u8], row: &[u8]) -> Result<u64, Fatal> {
     let bytes: [u8; 8] = row.try_into().map_err(|_| {
         let key = String::from_utf8_lossy(key);
         Fatal::Store(format!("the row {key} of family meta: {row:02x?}"))

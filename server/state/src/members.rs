@@ -149,7 +149,7 @@ pub fn update(id: u64, member: &Member) -> ConfChange {
 }
 
 /// The conf changes that bootstrap a cluster, in ID order, as at the start of etcd's log.
-pub fn found(members: &[Member]) -> Vec<ConfChange> {
+pub fn bootstrap_changes(members: &[Member]) -> Vec<ConfChange> {
     let mut members = members.to_vec();
     members.sort_by_key(|member| member.id);
     let changes = members.iter().map(|member| ConfChange {
@@ -598,7 +598,7 @@ mod tests {
         check(remove(1, 4), MemberChange::Remove(4));
         check(update(1, &learner), MemberChange::Update(learner.clone()));
         check(
-            found(std::slice::from_ref(&learner)).remove(0),
+            bootstrap_changes(std::slice::from_ref(&learner)).remove(0),
             MemberChange::Add(learner.clone()),
         );
         let mut other = add(1, &learner);

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::{
     fatal::Fatal,
-    machine::{Applied, CONF_STATE, CONSISTENT_INDEX, TERM, number},
+    machine::{Applied, CONF_STATE, CONSISTENT_INDEX, TERM, parse_meta_number},
 };
 
 /// The durable state's place in the log.
@@ -39,8 +39,8 @@ pub fn persisted<E: Engine>(engine: &E) -> Result<Option<Persisted>, Fatal> {
             None => ConfState::default(),
         };
         let applied = Applied {
-            index: number(CONSISTENT_INDEX, &index)?,
-            term: number(TERM, &term.unwrap_or_default())?,
+            index: parse_meta_number(CONSISTENT_INDEX, &index)?,
+            term: parse_meta_number(TERM, &term.unwrap_or_default())?,
         };
         return Ok(Some(Persisted {
             applied,

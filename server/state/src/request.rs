@@ -31,7 +31,7 @@ pub fn decode(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
 }
 
 fn deep_request(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
-    let (rest, parts) = part(data, &[REQUEST_TXN])?;
+    let (rest, parts) = split_fields(data, &[REQUEST_TXN])?;
     let mut request = InternalRaftRequest::decode(rest)?;
     for (_, txn) in parts {
         request.txn = Some(deep_txn(txn, 1)?);
@@ -44,10 +44,10 @@ fn deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
         // The library decodes a few more levels, or returns an error.
         return TxnRequest::decode(data);
     }
-    let (rest, parts) = part(data, &[SUCCESS, FAILURE])?;
+    let (rest, parts) = split_fields(data, &[SUCCESS, FAILURE])?;
     let mut txn = TxnRequest::decode(rest)?;
     for (branch, op) in parts {
-        let (rest, nested) = part(op, &[OP_TXN])?;
+        let (rest, nested) = split_fields(op, &[OP_TXN])?;
         let mut op = RequestOp::decode(rest)?;
         for (_, nested) in nested {
             op.request = Some(Request::RequestTxn(deep_txn(nested, depth + 1)?));
@@ -61,7 +61,10 @@ fn deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
 }
 
 /// Splits a message into the rest and its `wanted` fields, which are messages, in order.
-fn part(mut data: Bytes, wanted: &[u32]) -> Result<(BytesMut, Vec<(u32, Bytes)>), DecodeError> {
+fn split_fields(
+    mut data: Bytes,
+    wanted: &[u32],
+) -> Result<(BytesMut, Vec<(u32, Bytes)>), DecodeError> {
     let (mut rest, mut parts) = (BytesMut::new(), Vec::new());
     while !data.is_empty() {
         let mut field = data.clone();

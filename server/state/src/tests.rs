@@ -144,7 +144,7 @@ fn all_rows(engine: &MemEngine) -> Vec<(Family, Bytes, Bytes)> {
         let mut cursor = engine
             .scan(family, b"", None, Direction::Ascending)
             .unwrap();
-        while cursor.valid() {
+        while cursor.is_valid() {
             let key = Bytes::copy_from_slice(cursor.key());
             let mut value = Bytes::copy_from_slice(cursor.value());
             if &key[..] == b"cairn_store" {
@@ -160,7 +160,7 @@ fn all_rows(engine: &MemEngine) -> Vec<(Family, Bytes, Bytes)> {
 /// A log that touches everything.
 fn whole_log() -> Log {
     let mut log = Log::default();
-    for change in members::found(&[member(2), member(1)]) {
+    for change in members::bootstrap_changes(&[member(2), member(1)]) {
         log.change(change);
     }
     log.add(EntryType::EntryNormal, Vec::new());
@@ -392,7 +392,7 @@ fn old_request(id: u8, method: &str, path: &str, value: &str) -> Vec<u8> {
 fn members_and_version_of_an_old_log_are_applied_as_by_etcd_3_6() {
     let attributes = r#"{"name":"one","clientURLs":["http://c"]}"#;
     let mut log = Log::default();
-    for change in members::found(&[member(1), member(0x1a)]) {
+    for change in members::bootstrap_changes(&[member(1), member(0x1a)]) {
         log.change(change);
     }
     for (id, path) in [

@@ -29,7 +29,7 @@ struct Request {
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct MemberAttributes {
     #[serde(default)]
     name: String,
     #[serde(rename = "clientURLs", default)]
@@ -54,7 +54,7 @@ pub fn translate(data: Bytes) -> Option<InternalRaftRequest> {
         return Some(request);
     }
     let id = old.path.strip_prefix(MEMBER.0)?.strip_suffix(MEMBER.1)?;
-    let named: Named = serde_json::from_str(&old.value).ok()?;
+    let named: MemberAttributes = serde_json::from_str(&old.value).ok()?;
     request.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest {
         member_id: u64::from_str_radix(id, 16).ok()?,
         member_attributes: Some(Attributes {

@@ -25,10 +25,10 @@ pub const MAX_TXN_DEPTH: usize = 48;
 ///
 /// # Panics
 /// In debug builds, when the message holds no request or several: no caller builds such a message.
-pub fn admit(request: &InternalRaftRequest) -> Result<(), Error> {
+pub fn check_request(request: &InternalRaftRequest) -> Result<(), Error> {
     debug_assert!(request.header.as_ref().is_some_and(|header| header.id != 0));
     match &request.txn {
-        Some(txn) if depth(txn) > MAX_TXN_DEPTH => Err(Error::TooManyOps),
+        Some(txn) if nesting_depth(txn) > MAX_TXN_DEPTH => Err(Error::TooManyOps),
         _ => Ok(()),
     }
 }
@@ -112,9 +112,9 @@ pub fn admit_conf_change(change: &ConfChange) -> Result<(), String> {
     }
 }
 
-fn depth(txn: &TxnRequest) -> usize {
+fn nesting_depth(txn: &TxnRequest) -> usize {
     let nested = |op: &RequestOp| match &op.request {
-        Some(Request::RequestTxn(txn)) => depth(txn),
+        Some(Request::RequestTxn(txn)) => nesting_depth(txn),
         _ => 0,
     };
     let ops = txn.success.iter().chain(&txn.failure);
@@ -146,8 +146,11 @@ mod tests {
                 ..InternalRaftRequest::default()
             }
         };
-        assert_eq!(admit(&nested(MAX_TXN_DEPTH)), Ok(()));
-        assert_eq!(admit(&nested(MAX_TXN_DEPTH + 1)), Err(Error::TooManyOps));
+        assert_eq!(check_request(&nested(MAX_TXN_DEPTH)), Ok(()));
+        assert_eq!(
+            check_request(&nested(MAX_TXN_DEPTH + 1)),
+            Err(Error::TooManyOps)
+        );
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl Version {
     }
 
     /// The previous minor release, to which a cluster may be downgraded.
-    pub fn before(self) -> Option<Self> {
+    pub fn previous_minor(self) -> Option<Self> {
         let minor = self.minor.checked_sub(1)?;
         Some(Self::new(self.major, minor, 0))
     }
@@ -50,7 +50,7 @@ impl Version {
     }
 
     /// "3.7", as `/version` and metrics show a cluster's.
-    pub fn short(self) -> String {
+    pub fn major_minor(self) -> String {
         format!("{}.{}", self.major, self.minor)
     }
 }
@@ -81,7 +81,7 @@ impl FromStr for Version {
 /// The cluster's next version, if it should change. Normally that is the release of its oldest member, if that is
 /// higher. During a downgrade it is the target, if that is one release below both the cluster's and the oldest
 /// member's. `None` also while a member's version is unknown.
-pub fn decide(
+pub fn next_cluster_version(
     current: Option<Version>,
     members: impl IntoIterator<Item = Option<Version>>,
     downgrade: &Downgrade,
@@ -93,7 +93,9 @@ pub fn decide(
     };
     if downgrade.enabled {
         let target = downgrade.target();
-        let may = target.is_some() && current.before() == target && oldest.before() == target;
+        let may = target.is_some()
+            && current.previous_minor() == target
+            && oldest.previous_minor() == target;
         return if may { target } else { None };
     }
     let higher = current.major == oldest.major && current < oldest;
@@ -143,7 +145,7 @@ mod tests {
             check(bad, None);
         }
         assert_eq!(SERVER.to_string(), "3.7.3");
-        assert_eq!(SERVER.release().short(), "3.7");
+        assert_eq!(SERVER.release().major_minor(), "3.7");
     }
 
     #[test]
@@ -152,7 +154,7 @@ mod tests {
         let none = Downgrade::default();
         let release = |minor| Some(Version::new(3, minor, 0));
         let check = |current, members: &[Option<Version>], expected| {
-            let decided = decide(current, members.iter().copied(), &none);
+            let decided = next_cluster_version(current, members.iter().copied(), &none);
             assert_eq!(decided, expected, "{current:?} {members:?}");
         };
         check(None, &[Some(new), Some(old)], release(6));
@@ -173,12 +175,24 @@ mod tests {
         };
         let release = |minor| Some(Version::new(3, minor, 0));
         let (new, old) = (Some(Version::new(3, 7, 3)), Some(Version::new(3, 6, 9)));
-        assert_eq!(decide(release(7), [new, new], &to("3.6.0")), release(6));
-        assert_eq!(decide(release(6), [new, old], &to("3.6.0")), None);
-        assert_eq!(decide(release(7), [new], &to("3.5.0")), None);
-        assert_eq!(decide(release(6), [new], &to("3.5.0")), None);
-        assert_eq!(decide(release(7), [new, None], &to("3.6.0")), None);
-        assert_eq!(decide(release(7), [new], &to("nothing")), None);
+        assert_eq!(
+            next_cluster_version(release(7), [new, new], &to("3.6.0")),
+            release(6)
+        );
+        assert_eq!(
+            next_cluster_version(release(6), [new, old], &to("3.6.0")),
+            None
+        );
+        assert_eq!(next_cluster_version(release(7), [new], &to("3.5.0")), None);
+        assert_eq!(next_cluster_version(release(6), [new], &to("3.5.0")), None);
+        assert_eq!(
+            next_cluster_version(release(7), [new, None], &to("3.6.0")),
+            None
+        );
+        assert_eq!(
+            next_cluster_version(release(7), [new], &to("nothing")),
+            None
+        );
         assert!(!to("3.6.0").is_done([new, old]));
         assert!(!to("3.6.0").is_done([old, None]));
         assert!(to("3.6.0").is_done([old, old]));
@@ -186,6 +200,6 @@ mod tests {
         assert_eq!(Version::of_release("3.6"), release(6));
         assert_eq!(Version::of_release("3.6.5"), release(6));
         assert_eq!(Version::of_release("3"), None);
-        assert_eq!(Version::new(4, 0, 0).before(), None);
+        assert_eq!(Version::new(4, 0, 0).previous_minor(), None);
     }
 }

@@ -28,7 +28,7 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> R
         return Ok(());
     }
     if hosts.is_empty() {
-        return Err(names.mismatch(&address, None));
+        return Err(names.mismatch_error(&address, None));
     }
     let (wildcards, plain): (Vec<&String>, Vec<&String>) =
         hosts.iter().partition(|host| host.starts_with("*."));

@@ -249,10 +249,10 @@ impl<'a> Verification<'a> {
         }
         let (not_before, not_after) = certificate.validity();
         let is_off = |than: &str, limit: Duration| {
-            let now = date(self.now);
+            let now = format_date(self.now);
             Err(Invalid::Time(format!(
                 "current time {now} is {than} {}",
-                date(limit)
+                format_date(limit)
             )))
         };
         match self.now {
@@ -287,8 +287,8 @@ impl<'a> Verification<'a> {
             let (own, key) = (algorithm.signature_alg_id(), algorithm.public_key_alg_id());
             // Some CAs write parameters for algorithms that have none.
             let is_named = own.as_ref() == asked || {
-                let id = identifier(asked);
-                id != Some(&RSA_PSS) && id.is_some() && identifier(&own) == id
+                let id = algorithm_identifier(asked);
+                id != Some(&RSA_PSS) && id.is_some() && algorithm_identifier(&own) == id
             };
             is_named && key.as_ref() == issuer.key.algorithm
         };
@@ -309,7 +309,7 @@ impl<'a> Verification<'a> {
         let verified =
             algorithm.verify_signature(&issuer.key.bits, &child.signed, &child.signature);
         verified.or_else(|_| {
-            let kind = identifier(&issuer.key.algorithm).unwrap_or_default();
+            let kind = algorithm_identifier(&issuer.key.algorithm).unwrap_or_default();
             let words = WRONG.iter().find(|(id, _)| *id == kind);
             failed(words.map_or("x509: verification failure", |(_, words)| words))
         })
@@ -349,11 +349,11 @@ fn is_same(one: &X509, other: &X509) -> bool {
 }
 
 /// The object identifier that an algorithm begins with, with its tag and length.
-fn identifier(algorithm: &[u8]) -> Option<&[u8]> {
+fn algorithm_identifier(algorithm: &[u8]) -> Option<&[u8]> {
     SliceReader::new(algorithm).ok()?.tlv_bytes().ok()
 }
 
-fn date(since: Duration) -> String {
+fn format_date(since: Duration) -> String {
     let date = DateTime::from_unix_duration(Duration::from_secs(since.as_secs()));
     date.map_or_else(
         |_| format!("{} s", since.as_secs()),

@@ -56,7 +56,7 @@ impl Source {
         Ok(bytes)
     }
 
-    fn unusable(&self, problem: impl Into<String>) -> Error {
+    fn unusable_error(&self, problem: impl Into<String>) -> Error {
         Error::Unusable {
             what: self.what,
             path: self.path.clone(),
@@ -67,14 +67,14 @@ impl Source {
     /// All certificates of a PEM file, at least one.
     fn certificates(&self, bytes: &[u8]) -> Result<Vec<(CertificateDer<'static>, X509)>, Error> {
         let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(bytes).collect();
-        let found =
-            found.map_err(|error| self.unusable(format!("it is not a PEM file: {error:?}")))?;
+        let found = found
+            .map_err(|error| self.unusable_error(format!("it is not a PEM file: {error:?}")))?;
         if found.is_empty() {
-            return Err(self.unusable("it holds no certificate in PEM form"));
+            return Err(self.unusable_error("it holds no certificate in PEM form"));
         }
         let read = found.into_iter().map(|certificate| {
             let read = X509::read(&certificate).map_err(|error| {
-                self.unusable(format!("a certificate in it cannot be read: {error}"))
+                self.unusable_error(format!("a certificate in it cannot be read: {error}"))
             })?;
             Ok((certificate, read))
         });
@@ -89,7 +89,7 @@ impl Source {
 }
 
 /// The sources of a certificate and its key.
-pub(crate) fn pair(pair: &Pair) -> Vec<Source> {
+pub(crate) fn pair_sources(pair: &Pair) -> Vec<Source> {
     vec![
         Source {
             what: "the certificate",
@@ -152,7 +152,7 @@ pub(crate) fn identity(
 }
 
 /// Rejects a certificate with a common name.
-pub(crate) fn nameless(sources: &[Source], contents: &[Vec<u8>]) -> Result<(), Error> {
+pub(crate) fn reject_common_name(sources: &[Source], contents: &[Vec<u8>]) -> Result<(), Error> {
     let (Some(certificate), Some(chain)) = (sources.first(), contents.first()) else {
         return Ok(());
     };
@@ -177,17 +177,17 @@ fn secret_key(
     let key = PrivateKeyDer::from_pem_slice(bytes).map_err(|error| match error {
         pem::Error::NoItemsFound => {
             let encrypted = bytes.windows(9).any(|word| word == b"ENCRYPTED");
-            source.unusable(if encrypted {
+            source.unusable_error(if encrypted {
                 "it is encrypted; decrypt it, as with 'openssl pkey'"
             } else {
                 "it holds no private key in PEM form"
             })
         }
-        error => source.unusable(format!("it is not a PEM file: {error:?}")),
+        error => source.unusable_error(format!("it is not a PEM file: {error:?}")),
     })?;
     let key = provider.load_private_key(key);
     key.map_err(|error| {
-        source.unusable(format!(
+        source.unusable_error(format!(
             "its key is neither RSA of {MIN_RSA_BITS} bits or more, nor ECDSA on the curve P-256, P-384 or P-521, \
              nor Ed25519: {error}"
         ))
@@ -222,7 +222,7 @@ impl Anchors {
 }
 
 /// Parses a CA bundle.
-pub(crate) fn anchors(sources: &[Source], contents: &[Vec<u8>]) -> Result<Anchors, Error> {
+pub(crate) fn parse_ca_bundle(sources: &[Source], contents: &[Vec<u8>]) -> Result<Anchors, Error> {
     let (Some(source), Some(bytes)) = (sources.first(), contents.first()) else {
         return Err(Error::Settings("a CA file".to_owned()));
     };
@@ -275,7 +275,7 @@ impl Revoked {
 }
 
 /// Parses a CRL file: DER as etcd requires, or PEM with one or more lists.
-pub(crate) fn revoked(sources: &[Source], contents: &[Vec<u8>]) -> Result<Revoked, Error> {
+pub(crate) fn parse_crl(sources: &[Source], contents: &[Vec<u8>]) -> Result<Revoked, Error> {
     let (Some(source), Some(bytes)) = (sources.first(), contents.first()) else {
         return Err(Error::Settings("a revocation list".to_owned()));
     };
@@ -284,16 +284,17 @@ pub(crate) fn revoked(sources: &[Source], contents: &[Vec<u8>]) -> Result<Revoke
     let lists: Vec<Vec<u8>> = if is_pem {
         let lists: Result<Vec<_>, pem::Error> =
             CertificateRevocationListDer::pem_slice_iter(bytes).collect();
-        let lists = lists.map_err(|error| source.unusable(format!("{error:?}")))?;
+        let lists = lists.map_err(|error| source.unusable_error(format!("{error:?}")))?;
         lists.iter().map(|list| list.to_vec()).collect()
     } else {
         vec![bytes.clone()]
     };
     if lists.is_empty() {
-        return Err(source.unusable("it holds no revocation list"));
+        return Err(source.unusable_error("it holds no revocation list"));
     }
     let read = lists.iter().map(|list| RevocationList::read(list));
     let read: Result<Vec<RevocationList>, _> = read.collect();
-    let read = read.map_err(|error| source.unusable(format!("it is no revocation list: {error}")));
+    let read =
+        read.map_err(|error| source.unusable_error(format!("it is no revocation list: {error}")));
     Ok(Revoked(read?))
 }

@@ -12,7 +12,7 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use crate::{
     Tls, addresses,
-    words::{Failed, is_end, noted},
+    go_errors::{BoxError, is_end, with_rejected_certificate},
     x509::X509,
 };
 
@@ -58,7 +58,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    fn of(error: &Failed) -> Self {
+    fn of(error: &BoxError) -> Self {
         if is_end(error.as_ref()) {
             Self::Left
         } else {
@@ -73,19 +73,19 @@ pub struct Acceptor {
     tls: Arc<Tls>,
     check_addresses: bool,
     names_users: bool,
-    begun: Arc<Mutex<Begun>>,
+    begun: Arc<Mutex<PendingHandshakes>>,
     limit: Duration,
 }
 
 /// Handshakes in progress, oldest first.
 #[derive(Debug, Default)]
-struct Begun {
+struct PendingHandshakes {
     last: u64,
     /// Dropping a sender aborts its handshake.
     places: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
-impl Begun {
+impl PendingHandshakes {
     /// Registers a new handshake, and evicts the oldest if the limit is reached.
     fn take(&mut self) -> (u64, oneshot::Receiver<()>) {
         if self.places.len() >= MAX_HANDSHAKES {
@@ -99,9 +99,9 @@ impl Begun {
 }
 
 /// Keeps a handshake registered until it is dropped.
-struct Place<'a>(&'a Mutex<Begun>, u64);
+struct HandshakeGuard<'a>(&'a Mutex<PendingHandshakes>, u64);
 
-impl Drop for Place<'_> {
+impl Drop for HandshakeGuard<'_> {
     fn drop(&mut self) {
         self.0.lock().places.remove(&self.1);
     }
@@ -141,7 +141,7 @@ impl Acceptor {
 
     /// Sets another handshake timeout.
     #[cfg(test)]
-    pub(crate) fn within(self, limit: Duration) -> Self {
+    pub(crate) fn with_timeout(self, limit: Duration) -> Self {
         Self { limit, ..self }
     }
 
@@ -155,11 +155,11 @@ impl Acceptor {
         remote: Option<IpAddr>,
     ) -> Result<TlsStream<S>, Rejected> {
         let (number, lost) = self.begun.lock().take();
-        let _place = Place(&self.begun, number);
+        let _place = HandshakeGuard(&self.begun, number);
         let (mut server_name, mut refused) = (String::new(), None);
         // Boxed, or the connection's task would keep this future's memory for its whole life.
         let accepted = Box::pin(async {
-            let mut failed = |(error, certificate): (Failed, Option<X509>)| {
+            let mut failed = |(error, certificate): (BoxError, Option<X509>)| {
                 refused = certificate;
                 Reason::of(&error)
             };
@@ -167,11 +167,13 @@ impl Acceptor {
                 let config = self.tls.server_config().ok_or(Reason::Bare)?;
                 // Boxed, or each wrapping future would hold a full copy. Many clients may connect and stay silent.
                 let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
-                let hello = noted(Box::new(hello)).await.map_err(&mut failed)?;
+                let hello = with_rejected_certificate(Box::new(hello))
+                    .await
+                    .map_err(&mut failed)?;
                 let name = hello.client_hello().server_name().map(str::to_owned);
                 server_name = name.unwrap_or_default();
                 let rest = Box::new(hello.into_stream(config));
-                noted(rest).await.map_err(&mut failed)
+                with_rejected_certificate(rest).await.map_err(&mut failed)
             };
             let made = timeout(self.limit, handshake).await;
             let stream = made.unwrap_or(Err(Reason::Late))?;

@@ -20,31 +20,31 @@ mod addresses;
 mod chain;
 mod error;
 mod files;
+mod go_errors;
 mod handshake;
 mod memory;
 mod names;
 mod reload;
-mod self_made;
+mod self_signed;
 mod suites;
 #[cfg(test)]
 mod tests;
 mod trust;
-mod words;
 mod x509;
 
 use std::path::PathBuf;
 
 pub use error::Error;
+pub use go_errors::with_go_errors;
 pub use handshake::{Acceptor, Reason, Rejected};
 pub use memory::{check, check_client, client_config};
-pub use reload::{Standing, Tls};
+pub use reload::{Tls, TlsState};
 pub use rustls::ClientConfig;
 pub use rustls_pki_types::ServerName;
-pub use self_made::self_made;
+pub use self_signed::self_signed_pair;
 pub use suites::Version;
 pub use tokio_rustls::server::TlsStream;
-pub use trust::{Allowed, Called};
-pub use words::explained;
+pub use trust::{Allowed, ExpectedName};
 pub use x509::{Malformed, X509};
 
 /// A certificate, followed by its intermediates, and its key, both as PEM files.
@@ -75,9 +75,9 @@ pub struct Options {
     /// Which trusted certificates are allowed.
     pub allowed: Allowed,
     /// Whether outgoing connections trust any certificate, because members use self-signed ones.
-    pub self_made: bool,
+    pub self_signed_pair: bool,
     /// The name that a server's certificate must be valid for.
-    pub called: Called,
+    pub called: ExpectedName,
     /// The minimum TLS version.
     pub min_version: Version,
     /// The maximum TLS version; no limit when `None`.

@@ -9,7 +9,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::{
-    Called, Error, Options,
+    Error, ExpectedName, Options,
     files::{self, Anchors, Identity, Source},
     reload, suites,
     trust::{Allowed, Clients, Servers},
@@ -29,7 +29,7 @@ fn read(
     key: &str,
     provider: &CryptoProvider,
 ) -> Result<(Arc<Anchors>, Identity), Error> {
-    let anchors = files::anchors(&[source("the trusted CAs")], &[trusted.into()])?;
+    let anchors = files::parse_ca_bundle(&[source("the trusted CAs")], &[trusted.into()])?;
     let identity = files::identity(
         &[source("the certificate"), source("the key")],
         &[certificate.into(), key.into()],
@@ -50,7 +50,7 @@ pub fn client_config(
     let options = Options::default();
     let provider = suites::provider(&options)?;
     let (anchors, identity) = read(trusted, certificate, key, &provider)?;
-    reload::calls(&options, &provider, Some(anchors), None, Some(&identity))
+    reload::build_client_config(&options, &provider, Some(anchors), None, Some(&identity))
 }
 
 /// Checks that a client that trusts the CAs in `trusted` would now accept `certificate` and its `key` from the server
@@ -62,7 +62,7 @@ pub fn check(trusted: &str, certificate: &str, key: &str, host: &str) -> Result<
     check_with(trusted, certificate, key, |anchors, sent, algorithms| {
         let servers = Servers {
             anchors: Some(anchors),
-            called: Called::Host,
+            called: ExpectedName::Host,
             revoked: None,
             allowed: Allowed::All,
             algorithms,

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use x509_cert::der::{AnyRef, Decode, Reader, SliceReader, Tag, Tagged};
 
-use crate::x509::{Malformed, context, optional, reader, sequence};
+use crate::x509::{Malformed, context_tag, read_optional, read_sequence, reader};
 
 /// Kinds of names in DER, by the numbers of their tags.
 const EMAIL: u32 = 1;
@@ -30,21 +30,23 @@ pub(crate) struct AltNames {
 impl AltNames {
     pub fn read(extension: &mut SliceReader<'_>) -> Result<Self, Malformed> {
         let mut found = Self::default();
-        let mut all = sequence(extension, "invalid subject alternative names")?;
+        let mut all = read_sequence(extension, "invalid subject alternative names")?;
         while !all.is_finished() {
             let name = AnyRef::decode(&mut all);
             let name = name.map_err(|_| Malformed("invalid subject alternative name"))?;
-            match (kind(name.tag()), name.value()) {
+            match (tag_number(name.tag()), name.value()) {
                 (Some(EMAIL), text) => found
                     .emails
-                    .push(ascii(text, "SAN rfc822Name is malformed")?),
-                (Some(HOST), text) => found.hosts.push(ascii(text, "SAN dNSName is malformed")?),
+                    .push(parse_ascii(text, "SAN rfc822Name is malformed")?),
+                (Some(HOST), text) => found
+                    .hosts
+                    .push(parse_ascii(text, "SAN dNSName is malformed")?),
                 (Some(URI), text) => {
                     let what = "SAN uniformResourceIdentifier is malformed";
                     if text.iter().any(u8::is_ascii_control) {
                         return Err(Malformed(what));
                     }
-                    found.uris.push(ascii(text, what)?);
+                    found.uris.push(parse_ascii(text, what)?);
                 }
                 (Some(ADDRESS), bytes) => {
                     let address = address(bytes).ok_or(Malformed("cannot parse IP address"))?;
@@ -83,7 +85,7 @@ impl AltNames {
     }
 
     /// Go's error text for a certificate with these names and this common name that is not valid for a host.
-    pub fn mismatch(&self, host: &str, common_name: Option<&str>) -> String {
+    pub fn mismatch_error(&self, host: &str, common_name: Option<&str>) -> String {
         if self.is_empty() && common_name.is_some_and(|name| matches(name, host)) {
             return "x509: certificate relies on legacy Common Name field, use SANs instead"
                 .to_owned();
@@ -160,9 +162,9 @@ impl NameConstraints {
     /// Parses the extension. Also returns whether all its name types are known.
     pub fn read(extension: &mut SliceReader<'_>) -> Result<(Self, bool), Malformed> {
         let what = "invalid NameConstraints extension";
-        let mut parts = sequence(extension, what)?;
-        let permitted = optional(&mut parts, context(0, true), what)?.unwrap_or_default();
-        let excluded = optional(&mut parts, context(1, true), what)?.unwrap_or_default();
+        let mut parts = read_sequence(extension, what)?;
+        let permitted = read_optional(&mut parts, context_tag(0, true), what)?.unwrap_or_default();
+        let excluded = read_optional(&mut parts, context_tag(1, true), what)?.unwrap_or_default();
         if !parts.is_finished() || !extension.is_finished() {
             return Err(Malformed(what));
         }
@@ -211,10 +213,10 @@ impl NameConstraints {
             check_domain(lists, "URI", uri, host)?;
         }
         for email in &names.emails {
-            let parts = mailbox(email);
+            let parts = split_mailbox(email);
             let (own, domain) =
                 parts.ok_or_else(|| format!("cannot parse rfc822Name {email:?}"))?;
-            let fits = |constraint: &str, is_excluded: bool| match mailbox(constraint) {
+            let fits = |constraint: &str, is_excluded: bool| match split_mailbox(constraint) {
                 Some((user, at)) => user == own && at.eq_ignore_ascii_case(domain),
                 None => is_below(constraint, domain, is_excluded),
             };
@@ -234,21 +236,23 @@ impl Subtrees {
         let mut knows_all = true;
         let mut all = reader(list, what)?;
         while !all.is_finished() {
-            let mut subtree = sequence(&mut all, what)?;
+            let mut subtree = read_sequence(&mut all, what)?;
             let base = AnyRef::decode(&mut subtree).map_err(|_| Malformed(what))?;
-            let text = || ascii(base.value(), "invalid constraint value");
-            match kind(base.tag()) {
-                Some(HOST) => found.hosts.push(constraint(text()?)?),
-                Some(URI) => found.uris.push(constraint(text()?)?),
+            let text = || parse_ascii(base.value(), "invalid constraint value");
+            match tag_number(base.tag()) {
+                Some(HOST) => found.hosts.push(parse_constraint(text()?)?),
+                Some(URI) => found.uris.push(parse_constraint(text()?)?),
                 Some(EMAIL) => {
                     let text = text()?;
                     let is_mailbox = text.contains('@');
-                    if is_mailbox && mailbox(&text).is_none() {
+                    if is_mailbox && split_mailbox(&text).is_none() {
                         return Err(Malformed("failed to parse rfc822Name constraint"));
                     }
-                    found
-                        .emails
-                        .push(if is_mailbox { text } else { constraint(text)? });
+                    found.emails.push(if is_mailbox {
+                        text
+                    } else {
+                        parse_constraint(text)?
+                    });
                 }
                 Some(ADDRESS) => {
                     let bytes = base.value();
@@ -316,7 +320,7 @@ fn is_below(constraint: &str, domain: &str, is_excluded: bool) -> bool {
     }
 }
 
-fn constraint(domain: String) -> Result<String, Malformed> {
+fn parse_constraint(domain: String) -> Result<String, Malformed> {
     if domain != "." && is_domain(domain.strip_prefix('.').unwrap_or(&domain)) {
         Ok(domain)
     } else {
@@ -326,7 +330,7 @@ fn constraint(domain: String) -> Result<String, Malformed> {
 
 /// The local part and domain of an email address. Go also parses quoted local parts. Here they are invalid, which only
 /// rejects more.
-fn mailbox(email: &str) -> Option<(&str, &str)> {
+fn split_mailbox(email: &str) -> Option<(&str, &str)> {
     let (user, domain) = email.split_once('@')?;
     let is_allowed =
         |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&byte);
@@ -362,7 +366,7 @@ fn is_mask(mask: &[u8]) -> bool {
 }
 
 /// The number of a context-specific tag.
-fn kind(tag: Tag) -> Option<u32> {
+fn tag_number(tag: Tag) -> Option<u32> {
     match tag {
         Tag::ContextSpecific {
             constructed: false,
@@ -372,7 +376,7 @@ fn kind(tag: Tag) -> Option<u32> {
     }
 }
 
-fn ascii(bytes: &[u8], what: &'static str) -> Result<String, Malformed> {
+fn parse_ascii(bytes: &[u8], what: &'static str) -> Result<String, Malformed> {
     match std::str::from_utf8(bytes) {
         Ok(text) if text.is_ascii() => Ok(text.to_owned()),
         _ => Err(Malformed(what)),

@@ -33,10 +33,10 @@ pub struct Tls {
     name: &'static str,
     options: Options,
     provider: Arc<CryptoProvider>,
-    parts: Mutex<Parts>,
+    parts: Mutex<LoadedFiles>,
     current: ArcSwap<Current>,
     /// Separate from `parts`, which stay locked while files are read.
-    standing: ArcSwap<Standing>,
+    standing: ArcSwap<TlsState>,
 }
 
 /// The configurations that handshakes use.
@@ -49,7 +49,7 @@ struct Current {
 
 /// The parsed files.
 #[derive(Debug)]
-struct Parts {
+struct LoadedFiles {
     identity: Option<Part<Identity>>,
     client_identity: Option<Part<Identity>>,
     anchors: Option<Part<Anchors>>,
@@ -62,7 +62,7 @@ struct Parts {
 
 /// The TLS state, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct TlsState {
     /// The name given to [`Tls::load`].
     pub name: &'static str,
     /// SHA-256 of the CA file in use, in hexadecimal digits; `None` without one.
@@ -92,9 +92,9 @@ impl Tls {
                     return Ok(None);
                 };
                 let provider = Arc::clone(&provider);
-                let part = Part::load(files::pair(pair), move |sources, contents| {
+                let part = Part::load(files::pair_sources(pair), move |sources, contents| {
                     if nameless {
-                        files::nameless(sources, contents)?;
+                        files::reject_common_name(sources, contents)?;
                     }
                     files::identity(sources, contents, &provider)
                 })?;
@@ -110,21 +110,21 @@ impl Tls {
         };
         let anchors = source("the trusted CA file", options.trusted_ca.as_ref());
         let revoked = source("the revocation list", options.revoked.as_ref());
-        let parts = Parts {
+        let parts = LoadedFiles {
             identity: identity(options.certificate.as_ref(), false)?,
             client_identity: identity(options.client_certificate.as_ref(), options.nameless_calls)?,
             anchors: anchors
-                .map(|sources| Part::load(sources, files::anchors))
+                .map(|sources| Part::load(sources, files::parse_ca_bundle))
                 .transpose()?,
             revoked: revoked
-                .map(|sources| Part::load(sources, files::revoked))
+                .map(|sources| Part::load(sources, files::parse_crl))
                 .transpose()?,
             system: false,
             reloads: 0,
             failures: 0,
         };
         let current = parts.build(&options, &provider)?;
-        let standing = parts.standing(name);
+        let standing = parts.status(name);
         Ok(Arc::new(Self {
             name,
             options,
@@ -157,7 +157,7 @@ impl Tls {
     }
 
     /// Polls the files forever. Returns at once if there are none.
-    pub async fn follow(self: Arc<Self>) {
+    pub async fn reload_on_change(self: Arc<Self>) {
         while self.parts.lock().has_files() {
             tokio::time::sleep(POLL).await;
             let tls = Arc::clone(&self);
@@ -174,22 +174,22 @@ impl Tls {
             match seen {
                 PollOutcome::Same => {}
                 PollOutcome::New => is_new = true,
-                PollOutcome::Unusable(error) => self.failed(&mut parts, &error),
+                PollOutcome::Unusable(error) => self.record_failure(&mut parts, &error),
             }
         }
         if is_new {
             match parts.build(&self.options, &self.provider) {
-                Ok(current) => self.renewed(&mut parts, current),
-                Err(error) => self.failed(&mut parts, &error),
+                Ok(current) => self.record_reload(&mut parts, current),
+                Err(error) => self.record_failure(&mut parts, &error),
             }
         }
-        self.standing.store(Arc::new(parts.standing(self.name)));
+        self.standing.store(Arc::new(parts.status(self.name)));
     }
 
-    fn renewed(&self, parts: &mut Parts, current: Current) {
+    fn record_reload(&self, parts: &mut LoadedFiles, current: Current) {
         self.current.store(Arc::new(current));
         parts.reloads += 1;
-        let standing = parts.standing(self.name);
+        let standing = parts.status(self.name);
         info!(
             listener = self.name,
             not_after = standing.not_after,
@@ -202,7 +202,7 @@ impl Tls {
         }
     }
 
-    fn failed(&self, parts: &mut Parts, error: &Error) {
+    fn record_failure(&self, parts: &mut LoadedFiles, error: &Error) {
         parts.failures += 1;
         warn!(
             listener = self.name,
@@ -212,7 +212,7 @@ impl Tls {
     }
 
     /// The TLS state, for metrics.
-    pub fn standing(&self) -> Arc<Standing> {
+    pub fn status(&self) -> Arc<TlsState> {
         self.standing.load_full()
     }
 }
@@ -236,7 +236,7 @@ fn warn_of_time(name: &'static str, identity: &Identity) {
     }
 }
 
-impl Parts {
+impl LoadedFiles {
     fn has_files(&self) -> bool {
         let pairs = self.identity.is_some() || self.client_identity.is_some();
         pairs || self.anchors.is_some() || self.revoked.is_some()
@@ -252,7 +252,7 @@ impl Parts {
         seen.into_iter().flatten().collect()
     }
 
-    fn failing(&self) -> bool {
+    fn is_failing(&self) -> bool {
         let failing = [
             self.identity.as_ref().is_some_and(Part::is_failing),
             self.client_identity.as_ref().is_some_and(Part::is_failing),
@@ -262,17 +262,17 @@ impl Parts {
         failing.contains(&true)
     }
 
-    fn standing(&self, name: &'static str) -> Standing {
+    fn status(&self, name: &'static str) -> TlsState {
         let bundle = self.anchors.as_ref();
         let until = |part: &Part<Identity>| part.value.not_after;
-        Standing {
+        TlsState {
             name,
             bundle_sha256: bundle.map(|part| hex::encode(part.value.sha256)),
             not_after: self.identity.as_ref().map(until),
             client_not_after: self.client_identity.as_ref().map(until),
             reloads: self.reloads,
             failures: self.failures,
-            failing: self.failing(),
+            failing: self.is_failing(),
         }
     }
 
@@ -289,7 +289,7 @@ impl Parts {
             Some(identity) => Some(self.server(options, provider, &identity.value)?),
             None => None,
         };
-        let anchors = match (options.self_made, self.anchors()) {
+        let anchors = match (options.self_signed_pair, self.anchors()) {
             (true, _) => Some(None),
             (false, Some(anchors)) => Some(Some(anchors)),
             (false, None) if self.system => Some(Some(SYSTEM.clone()?)),
@@ -299,7 +299,13 @@ impl Parts {
             Some(anchors) => {
                 let identity = self.client_identity.as_ref().or(self.identity.as_ref());
                 let identity = identity.map(|part| part.value.as_ref());
-                Some(calls(options, provider, anchors, self.revoked(), identity)?)
+                Some(build_client_config(
+                    options,
+                    provider,
+                    anchors,
+                    self.revoked(),
+                    identity,
+                )?)
             }
             None => None,
         };
@@ -342,7 +348,7 @@ impl Parts {
 
 /// A client configuration that presents this identity and trusts these anchors, except for revoked certificates.
 /// Without anchors it trusts any certificate.
-pub(crate) fn calls(
+pub(crate) fn build_client_config(
     options: &Options,
     provider: &Arc<CryptoProvider>,
     anchors: Option<Arc<Anchors>>,
@@ -382,12 +388,12 @@ struct Part<T> {
     value: Arc<T>,
     /// The digest of the contents that `value` was parsed from.
     digest: Digest256,
-    refused: Option<Refused>,
+    refused: Option<RejectedContents>,
 }
 
 /// Contents that cannot be used.
 #[derive(Debug)]
-struct Refused {
+struct RejectedContents {
     digest: Digest256,
     /// The error, until it is reported.
     error: Option<Error>,
@@ -458,7 +464,7 @@ impl<T> Part<T> {
             }
             Err(error) => {
                 let error = Some(error);
-                self.refused = Some(Refused { digest, error });
+                self.refused = Some(RejectedContents { digest, error });
                 PollOutcome::Same
             }
         }

@@ -42,7 +42,7 @@ const UNSUPPORTED: &[&str] = &[
 pub(crate) fn provider(options: &Options) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     if !options.cipher_suites.is_empty() {
-        provider.cipher_suites = chosen(&options.cipher_suites, &provider.cipher_suites)?;
+        provider.cipher_suites = choose_suites(&options.cipher_suites, &provider.cipher_suites)?;
         let left = |suite: &SupportedCipherSuite| versions(options).contains(&suite.version());
         if !provider.cipher_suites.iter().any(left) {
             return Err(Error::NoSuite(options.cipher_suites.clone()));
@@ -65,7 +65,7 @@ pub(crate) fn versions(options: &Options) -> Vec<&'static SupportedProtocolVersi
 }
 
 /// The suites of TLS 1.3, and those of TLS 1.2 that are named.
-fn chosen(
+fn choose_suites(
     names: &[String],
     spoken: &[SupportedCipherSuite],
 ) -> Result<Vec<SupportedCipherSuite>, Error> {

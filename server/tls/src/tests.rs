@@ -19,8 +19,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio_rustls::TlsConnector;
 
 use crate::{
-    Acceptor, Allowed, Called, Error, Options, Pair, Reason, Tls, Version, explained,
-    handshake::MAX_HANDSHAKES, self_made,
+    Acceptor, Allowed, Error, ExpectedName, Options, Pair, Reason, Tls, Version,
+    handshake::MAX_HANDSHAKES, self_signed_pair, with_go_errors,
 };
 
 mod forge;
@@ -181,7 +181,7 @@ async fn call(client: &Arc<Tls>, stream: DuplexStream) -> Result<(), String> {
     let name = ServerName::try_from("localhost").unwrap();
     let talk = async {
         let connecting = TlsConnector::from(config).connect(name, stream);
-        let connected = explained(connecting).await;
+        let connected = with_go_errors(connecting).await;
         let mut stream = connected.map_err(std::io::Error::other)?;
         stream.write_all(b"word").await?;
         let mut word = [0; 4];
@@ -406,7 +406,7 @@ async fn a_certificate_in_the_ca_file_is_believed_and_signs_nothing() {
     refused(&server, &signed, "signed by unknown authority").await;
     // A leaf that is also a CA, like etcd's self-signed certificates.
     let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
-    let made = self_made(&folder.path().join("made"), &hosts, 1).unwrap();
+    let made = self_signed_pair(&folder.path().join("made"), &hosts, 1).unwrap();
     let options = Options {
         certificate: Some(made.clone()),
         ..Options::default()
@@ -446,7 +446,7 @@ async fn certificates_that_are_not_good_now_or_not_for_this_are_refused() {
         ..options.clone()
     };
     let server = load(&expired);
-    assert_eq!(server.standing().not_after, Some(1_609_459_200));
+    assert_eq!(server.status().not_after, Some(1_609_459_200));
     let (_, failed) = meet(&server, &load(&caller(&options, None))).await;
     assert!(failed.unwrap_err().contains("expired"));
 }
@@ -467,7 +467,7 @@ async fn a_server_can_be_verified_against_another_name() {
             ..Options::default()
         })
     };
-    let calling = |called: Called| {
+    let calling = |called: ExpectedName| {
         load(&Options {
             trusted_ca: Some(trusted.clone()),
             called,
@@ -478,13 +478,13 @@ async fn a_server_can_be_verified_against_another_name() {
     let (host, domains) = (serving(&["localhost"]), serving(&["example.com"]));
     let other = serving(&["other.example"]);
     for (called, server, good) in [
-        (Called::Host, &host, true),
-        (Called::Host, &domains, false),
-        (Called::Only(domain.clone()), &host, false),
-        (Called::Only(domain.clone()), &domains, true),
-        (Called::Either(domain.clone()), &host, true),
-        (Called::Either(domain.clone()), &domains, true),
-        (Called::Either(domain), &other, false),
+        (ExpectedName::Host, &host, true),
+        (ExpectedName::Host, &domains, false),
+        (ExpectedName::Only(domain.clone()), &host, false),
+        (ExpectedName::Only(domain.clone()), &domains, true),
+        (ExpectedName::Either(domain.clone()), &host, true),
+        (ExpectedName::Either(domain.clone()), &domains, true),
+        (ExpectedName::Either(domain), &other, false),
     ] {
         let client = calling(called.clone());
         let (_, met) = meet(server, &client).await;
@@ -519,7 +519,7 @@ async fn a_silent_client_times_out_and_blocks_no_other() {
         &options,
         Some(ca.sign(folder.path(), "client", &Leaf::default())),
     ));
-    let acceptor = Acceptor::new(Arc::clone(&server), false).within(Duration::from_secs(2));
+    let acceptor = Acceptor::new(Arc::clone(&server), false).with_timeout(Duration::from_secs(2));
     let (_silent, far) = duplex(64);
     let (silent, others) = tokio::join!(acceptor.accept(far, None), async {
         for _ in 0..20 {
@@ -572,18 +572,18 @@ async fn the_oldest_silent_handshake_is_evicted() {
 async fn without_a_ca_all_members_believe_each_other() {
     let folder = tempfile::tempdir().unwrap();
     let hosts = ["::1".to_owned(), "elsewhere".to_owned()];
-    let pair = self_made(&folder.path().join("fixtures/peer"), &hosts, 1).unwrap();
-    let again = self_made(&folder.path().join("fixtures/peer"), &hosts, 1).unwrap();
+    let pair = self_signed_pair(&folder.path().join("fixtures/peer"), &hosts, 1).unwrap();
+    let again = self_signed_pair(&folder.path().join("fixtures/peer"), &hosts, 1).unwrap();
     assert_eq!(pair, again);
     let options = Options {
         certificate: Some(pair),
-        self_made: true,
+        self_signed_pair: true,
         ..Options::default()
     };
     let member = load(&options);
     let year = SystemTime::now() + Duration::from_secs(365 * 24 * 3600);
     let year = year.duration_since(SystemTime::UNIX_EPOCH).unwrap();
-    let until = member.standing().not_after.unwrap();
+    let until = member.status().not_after.unwrap();
     assert!((until - year.as_secs() as i64).abs() < 3600, "{until}");
     accepted(&member, &member).await;
 }
@@ -695,7 +695,7 @@ async fn new_files_come_into_use_part_by_part() {
     let pair = options.certificate.clone().unwrap();
     let bundle = options.trusted_ca.clone().unwrap();
     let server = load(&options);
-    let first = server.standing();
+    let first = server.status();
     assert_eq!(
         (first.reloads, first.failures, first.failing),
         (0, 0, false)
@@ -713,7 +713,7 @@ async fn new_files_come_into_use_part_by_part() {
     fs::copy(&next.certificate, &pair.certificate).unwrap();
     for (looks, failures) in [(1, 0), (2, 1), (3, 1)] {
         server.refresh();
-        let standing = server.standing();
+        let standing = server.status();
         assert_eq!(standing.failures, failures, "look {looks}");
         assert_eq!(standing.failing, failures > 0);
         assert_eq!(standing.not_after, first.not_after);
@@ -725,7 +725,7 @@ async fn new_files_come_into_use_part_by_part() {
     let both = format!("{}{}", ca.0.pem(), new_ca.0.pem());
     fs::write(&bundle, both).unwrap();
     server.refresh();
-    let standing = server.standing();
+    let standing = server.status();
     assert_ne!(standing.bundle_sha256, first.bundle_sha256);
     assert_eq!((standing.reloads, standing.failing), (1, true));
     let shown = new_ca.sign(folder.path(), "new-client", &Leaf::default());
@@ -739,7 +739,7 @@ async fn new_files_come_into_use_part_by_part() {
     // The key follows.
     fs::copy(&next.key, &pair.key).unwrap();
     server.refresh();
-    let standing = server.standing();
+    let standing = server.status();
     assert_eq!((standing.reloads, standing.failing), (2, false));
     assert_eq!(standing.not_after, Some(4_133_980_800));
 
@@ -750,12 +750,12 @@ async fn new_files_come_into_use_part_by_part() {
     refused(&server, &old_client, "signed by unknown authority").await;
 
     // Files that are gone or empty change nothing.
-    let before = server.standing();
+    let before = server.status();
     fs::remove_file(&bundle).unwrap();
     fs::write(&pair.key, "").unwrap();
     server.refresh();
     server.refresh();
-    let standing = server.standing();
+    let standing = server.status();
     assert_eq!(standing.bundle_sha256, before.bundle_sha256);
     assert_eq!((standing.failures, standing.failing), (3, true));
     accepted(&server, &new_client).await;
@@ -765,14 +765,14 @@ async fn new_files_come_into_use_part_by_part() {
 async fn files_are_followed() {
     let (folder, ca, options) = mutual();
     let server = load(&options);
-    let following = tokio::spawn(Arc::clone(&server).follow());
+    let following = tokio::spawn(Arc::clone(&server).reload_on_change());
     let later = Leaf {
         until: 2102,
         ..Leaf::default()
     };
     ca.sign(folder.path(), "server", &later);
     let seen = async {
-        while server.standing().not_after != Some(4_165_516_800) {
+        while server.status().not_after != Some(4_165_516_800) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };

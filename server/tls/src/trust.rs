@@ -17,7 +17,7 @@ use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, Unix
 use crate::{
     chain::{Invalid, Pool, Verification},
     files::{Anchors, Revoked},
-    words::note,
+    go_errors::record_rejection,
     x509::{MIN_RSA_BITS, Malformed, PublicKey, Usage, X509},
 };
 
@@ -35,7 +35,7 @@ pub enum Allowed {
 
 /// The name that a server's certificate must be valid for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Called {
+pub enum ExpectedName {
     /// The host that was dialed.
     #[default]
     Host,
@@ -45,7 +45,7 @@ pub enum Called {
     Either(ServerName<'static>),
 }
 
-impl Called {
+impl ExpectedName {
     fn check(&self, certificate: &X509, host: &ServerName<'_>) -> Result<(), Invalid> {
         match self {
             Self::Host => check_host(certificate, host),
@@ -63,12 +63,14 @@ fn check_host(certificate: &X509, host: &ServerName<'_>) -> Result<(), Invalid> 
         Ok(())
     } else {
         let common_name = certificate.common_name();
-        Err(Invalid::Host(names.mismatch(&host, common_name.as_deref())))
+        Err(Invalid::Host(
+            names.mismatch_error(&host, common_name.as_deref()),
+        ))
     }
 }
 
 impl Allowed {
-    fn has(&self, certificate: &X509) -> bool {
+    fn allows(&self, certificate: &X509) -> bool {
         match self {
             Self::All => true,
             Self::CommonNames(names) => {
@@ -85,7 +87,7 @@ impl Allowed {
 
 /// Why a certificate is refused.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refused {
+pub(crate) enum Rejection {
     /// It cannot be parsed.
     #[error("tls: failed to parse certificate: {0}")]
     Malformed(#[from] Malformed),
@@ -103,10 +105,10 @@ pub(crate) enum Refused {
     Revoked(String),
 }
 
-impl Refused {
+impl Rejection {
     /// Records the reason for the log. The peer gets the alert that Go sends, or a more specific one.
     fn into_alert(self, certificate: &CertificateDer<'_>) -> Error {
-        note(self.to_string(), X509::read(certificate).ok());
+        record_rejection(self.to_string(), X509::read(certificate).ok());
         Error::InvalidCertificate(match self {
             Self::Invalid(Invalid::Time(_)) => CertificateError::Expired,
             Self::Invalid(Invalid::Authority(_)) => CertificateError::UnknownIssuer,
@@ -119,13 +121,13 @@ impl Refused {
 }
 
 /// A peer's certificate with its intermediates.
-struct Sent {
+struct PeerChain {
     leaf: X509,
     others: Pool,
 }
 
-impl Sent {
-    fn read(leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<Self, Refused> {
+impl PeerChain {
+    fn read(leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<Self, Rejection> {
         let leaf = X509::read(leaf)?;
         let others: Result<Vec<X509>, Malformed> = others.iter().map(X509::read).collect();
         Ok(Self {
@@ -151,16 +153,16 @@ impl Sent {
     }
 }
 
-fn check_allowed(allowed: &Allowed, certificate: &X509) -> Result<(), Refused> {
-    if allowed.has(certificate) {
+fn check_allowed(allowed: &Allowed, certificate: &X509) -> Result<(), Rejection> {
+    if allowed.allows(certificate) {
         Ok(())
     } else {
-        Err(Refused::NotAllowed)
+        Err(Rejection::NotAllowed)
     }
 }
 
-fn revoked(certificate: &X509) -> Refused {
-    Refused::Revoked(hex::encode(certificate.serial()))
+fn revoked_error(certificate: &X509) -> Rejection {
+    Rejection::Revoked(hex::encode(certificate.serial()))
 }
 
 /// Verifies client certificates.
@@ -182,8 +184,8 @@ impl Clients {
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<(), Refused> {
-        let sent = Sent::read(leaf, others)?;
+    ) -> Result<(), Rejection> {
+        let sent = PeerChain::read(leaf, others)?;
         let by = sent.verification(&self.anchors, Usage::Client, now, &self.algorithms);
         by.check_leaf(&sent.leaf)?;
         by.chain(&sent.leaf)?;
@@ -192,7 +194,7 @@ impl Clients {
         let mut all = std::iter::once(&sent.leaf).chain(sent.others.all());
         match &self.revoked {
             Some(list) => match all.find(|one| list.has_serial(one)) {
-                Some(found) => Err(revoked(found)),
+                Some(found) => Err(revoked_error(found)),
                 None => Ok(()),
             },
             None => Ok(()),
@@ -244,7 +246,7 @@ impl ClientCertVerifier for Clients {
 #[derive(Debug)]
 pub(crate) struct Servers {
     pub anchors: Option<Arc<Anchors>>,
-    pub called: Called,
+    pub called: ExpectedName,
     pub revoked: Option<Arc<Revoked>>,
     pub allowed: Allowed,
     pub algorithms: WebPkiSupportedAlgorithms,
@@ -261,18 +263,18 @@ impl Servers {
         others: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         now: UnixTime,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), Rejection> {
         let Some(anchors) = &self.anchors else {
             return Ok(());
         };
-        let sent = Sent::read(leaf, others)?;
+        let sent = PeerChain::read(leaf, others)?;
         let by = sent.verification(anchors, Usage::Server, now, &self.algorithms);
         by.check_leaf(&sent.leaf)?;
         self.called.check(&sent.leaf, host)?;
         let chain = by.chain(&sent.leaf)?;
         check_allowed(&self.allowed, &sent.leaf)?;
         match self.revoked.as_ref().and_then(|list| list.find(&chain)) {
-            Some(found) => Err(revoked(found)),
+            Some(found) => Err(revoked_error(found)),
             None => Ok(()),
         }
     }
@@ -316,9 +318,9 @@ impl ServerCertVerifier for Servers {
 }
 
 fn key_of(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
-    let key = X509::read(certificate).map_err(Refused::from);
+    let key = X509::read(certificate).map_err(Rejection::from);
     let key = key.and_then(|read| match read.key.short_rsa() {
-        Some(bits) => Err(Refused::ShortKey(bits)),
+        Some(bits) => Err(Rejection::ShortKey(bits)),
         None => Ok(read.key),
     });
     key.map_err(|refused| refused.into_alert(certificate))

@@ -102,8 +102,8 @@ impl PublicKey {
             return None;
         }
         let mut parts = reader(&self.bits, "").ok()?;
-        let mut parts = sequence(&mut parts, "").ok()?;
-        let modulus = plain(integer(&mut parts, "").ok()?);
+        let mut parts = read_sequence(&mut parts, "").ok()?;
+        let modulus = strip_leading_zeros(read_integer(&mut parts, "").ok()?);
         let zeros = usize::try_from(modulus.first()?.leading_zeros()).ok()?;
         Some(modulus.len() * 8 - zeros).filter(|bits| *bits < MIN_RSA_BITS)
     }
@@ -141,19 +141,19 @@ impl X509 {
     /// # Errors
     /// The certificate is malformed by Go's rules.
     pub fn read(certificate: &CertificateDer<'_>) -> Result<Self, Malformed> {
-        let (mut outer, signed) = signed(certificate, "malformed certificate")?;
+        let (mut outer, signed) = split_signed(certificate, "malformed certificate")?;
         let what = "malformed tbs certificate";
         let mut tbs = reader(signed, what)?;
-        let mut tbs = sequence(&mut tbs, what)?;
+        let mut tbs = read_sequence(&mut tbs, what)?;
         let version = version(&mut tbs)?;
-        let serial = integer(&mut tbs, "malformed serial number")?;
+        let serial = read_integer(&mut tbs, "malformed serial number")?;
         if is_negative(serial) {
             return Err(Malformed("negative serial number"));
         }
-        let algorithm = algorithm(&mut tbs, &mut outer)?;
+        let algorithm = read_algorithm(&mut tbs, &mut outer)?;
         let (issuer, issuer_name) = name(&mut tbs, "malformed issuer")?;
-        let mut validity = sequence(&mut tbs, "malformed validity")?;
-        let (not_before, not_after) = (time(&mut validity)?, time(&mut validity)?);
+        let mut validity = read_sequence(&mut tbs, "malformed validity")?;
+        let (not_before, not_after) = (read_time(&mut validity)?, read_time(&mut validity)?);
         let (subject, common_name) = name(&mut tbs, "malformed subject")?;
         let key = public_key(&mut tbs)?;
         let extensions = match version {
@@ -161,7 +161,7 @@ impl X509 {
             _ => {
                 for number in [1, 2] {
                     // Unique identifiers of issuer and subject: nothing uses them.
-                    optional(&mut tbs, context(number, false), "malformed uniqueID")?;
+                    read_optional(&mut tbs, context_tag(number, false), "malformed uniqueID")?;
                 }
                 match version {
                     3 => Extensions::read(&mut tbs)?,
@@ -172,10 +172,10 @@ impl X509 {
         Ok(Self {
             raw: certificate.to_vec(),
             version,
-            serial: plain(serial).to_vec(),
+            serial: strip_leading_zeros(serial).to_vec(),
             signed: signed.to_vec(),
             algorithm: algorithm.to_vec(),
-            signature: bits(&mut outer, "malformed signature")?.to_vec(),
+            signature: read_bits(&mut outer, "malformed signature")?.to_vec(),
             issuer: issuer.to_vec(),
             subject: subject.to_vec(),
             issuer_name,
@@ -251,16 +251,16 @@ impl Extensions {
     fn read(tbs: &mut SliceReader<'_>) -> Result<Self, Malformed> {
         let what = "malformed extensions";
         let mut found = Self::default();
-        let Some(list) = optional(tbs, context(3, true), what)? else {
+        let Some(list) = read_optional(tbs, context_tag(3, true), what)? else {
             return Ok(found);
         };
         let mut list = reader(list, what)?;
-        let mut list = sequence(&mut list, what)?;
+        let mut list = read_sequence(&mut list, what)?;
         let mut seen = HashSet::new();
         while !list.is_finished() {
-            let mut extension = sequence(&mut list, "malformed extension")?;
-            let id = identifier(&mut extension, "malformed extension OID field")?;
-            let is_critical = boolean(&mut extension, "malformed extension critical field")?;
+            let mut extension = read_sequence(&mut list, "malformed extension")?;
+            let id = read_identifier(&mut extension, "malformed extension OID field")?;
+            let is_critical = read_boolean(&mut extension, "malformed extension critical field")?;
             let content = value(
                 &mut extension,
                 Tag::OctetString,
@@ -303,8 +303,8 @@ impl Extensions {
             AUTHORITY_KEY_ID => {
                 never_critical("authority key identifier incorrectly marked critical")?;
                 let what = "invalid authority key identifier";
-                let mut parts = sequence(content, what)?;
-                let key = optional(&mut parts, context(0, false), what)?;
+                let mut parts = read_sequence(content, what)?;
+                let key = read_optional(&mut parts, context_tag(0, false), what)?;
                 self.authority_key = key.unwrap_or_default().to_vec();
             }
             KEY_USAGE => {
@@ -320,10 +320,10 @@ impl Extensions {
             }
             BASIC_CONSTRAINTS => {
                 let what = "invalid basic constraints";
-                let mut parts = sequence(content, what)?;
-                let is_ca = boolean(&mut parts, what)?;
+                let mut parts = read_sequence(content, what)?;
+                let is_ca = read_boolean(&mut parts, what)?;
                 let length = if is_next(&parts, Tag::Integer) {
-                    Some(length(integer(&mut parts, what)?).ok_or(Malformed(what))?)
+                    Some(length(read_integer(&mut parts, what)?).ok_or(Malformed(what))?)
                 } else {
                     None
                 };
@@ -331,9 +331,9 @@ impl Extensions {
             }
             EXTENDED_KEY_USAGE => {
                 let what = "invalid extended key usages";
-                let mut all = sequence(content, what)?;
+                let mut all = read_sequence(content, what)?;
                 while !all.is_finished() {
-                    let usage = identifier(&mut all, what)?;
+                    let usage = read_identifier(&mut all, what)?;
                     let is_any = usage == ANY_USAGE;
                     self.usages.is_limited = true;
                     self.usages.client |= is_any || usage == CLIENT_AUTH;
@@ -351,15 +351,15 @@ impl Extensions {
             }
             POLICY_CONSTRAINTS => {
                 let what = "invalid policy constraints extension";
-                let mut parts = sequence(content, what)?;
-                let demanded = optional(&mut parts, context(0, false), what)?;
+                let mut parts = read_sequence(content, what)?;
+                let demanded = read_optional(&mut parts, context_tag(0, false), what)?;
                 self.has_policy_demands |= demanded.is_some();
             }
             POLICY_MAPPINGS => {
                 let what = "invalid policy mappings extension";
-                let mut all = sequence(content, what)?;
+                let mut all = read_sequence(content, what)?;
                 while !all.is_finished() {
-                    let mut pair = sequence(&mut all, what)?;
+                    let mut pair = read_sequence(&mut all, what)?;
                     for _ in 0..2 {
                         // Mapping to or from anyPolicy is not allowed.
                         let policy = value(&mut pair, Tag::ObjectIdentifier, what)?;
@@ -370,22 +370,22 @@ impl Extensions {
             // These have no effect unless a policy is required.
             POLICIES => {
                 let what = "invalid certificate policies";
-                let (mut all, mut seen) = (sequence(content, what)?, HashSet::new());
+                let (mut all, mut seen) = (read_sequence(content, what)?, HashSet::new());
                 while !all.is_finished() {
-                    let mut policy = sequence(&mut all, what)?;
+                    let mut policy = read_sequence(&mut all, what)?;
                     if !seen.insert(value(&mut policy, Tag::ObjectIdentifier, what)?) {
                         return Err(Malformed(what));
                     }
                 }
             }
             INHIBIT_ANY_POLICY => {
-                integer(content, "invalid inhibit any policy extension")?;
+                read_integer(content, "invalid inhibit any policy extension")?;
             }
             DISTRIBUTION_POINTS => {
                 let what = "invalid CRL distribution points";
-                let mut all = sequence(content, what)?;
+                let mut all = read_sequence(content, what)?;
                 while !all.is_finished() {
-                    sequence(&mut all, what)?;
+                    read_sequence(&mut all, what)?;
                 }
             }
             _ => return Ok(false),
@@ -408,25 +408,25 @@ impl RevocationList {
     /// it.
     pub fn read(list: &[u8]) -> Result<Self, Malformed> {
         let what = "malformed crl";
-        let (mut outer, signed) = signed(list, what)?;
+        let (mut outer, signed) = split_signed(list, what)?;
         let mut tbs = reader(signed, what)?;
-        let mut tbs = sequence(&mut tbs, what)?;
-        if !is_next(&tbs, Tag::Integer) || integer(&mut tbs, what)? != [1] {
+        let mut tbs = read_sequence(&mut tbs, what)?;
+        if !is_next(&tbs, Tag::Integer) || read_integer(&mut tbs, what)? != [1] {
             return Err(Malformed("unsupported crl version"));
         }
-        algorithm(&mut tbs, &mut outer)?;
+        read_algorithm(&mut tbs, &mut outer)?;
         let (issuer, _) = name(&mut tbs, "malformed issuer")?;
-        time(&mut tbs)?;
+        read_time(&mut tbs)?;
         if is_next(&tbs, Tag::UtcTime) || is_next(&tbs, Tag::GeneralizedTime) {
-            time(&mut tbs)?;
+            read_time(&mut tbs)?;
         }
         let mut serials = HashSet::new();
         if is_next(&tbs, Tag::Sequence) {
-            let mut rows = sequence(&mut tbs, what)?;
+            let mut rows = read_sequence(&mut tbs, what)?;
             while !rows.is_finished() {
-                let mut row = sequence(&mut rows, what)?;
-                let serial = integer(&mut row, "malformed serial number")?;
-                serials.insert(plain(serial).to_vec());
+                let mut row = read_sequence(&mut rows, what)?;
+                let serial = read_integer(&mut row, "malformed serial number")?;
+                serials.insert(strip_leading_zeros(serial).to_vec());
             }
         }
         Ok(Self {
@@ -437,9 +437,12 @@ impl RevocationList {
 }
 
 /// Splits a signed structure. Returns a reader for what follows the signed part, and that part with its header.
-fn signed<'a>(all: &'a [u8], what: &'static str) -> Result<(SliceReader<'a>, &'a [u8]), Malformed> {
+fn split_signed<'a>(
+    all: &'a [u8],
+    what: &'static str,
+) -> Result<(SliceReader<'a>, &'a [u8]), Malformed> {
     let mut input = reader(all, what)?;
-    let mut outer = sequence(&mut input, what)?;
+    let mut outer = read_sequence(&mut input, what)?;
     if !input.is_finished() {
         return Err(Malformed("trailing data"));
     }
@@ -448,7 +451,7 @@ fn signed<'a>(all: &'a [u8], what: &'static str) -> Result<(SliceReader<'a>, &'a
 }
 
 /// The signature algorithm, which must be the same inside and outside the signed part.
-fn algorithm<'a>(
+fn read_algorithm<'a>(
     inside: &mut SliceReader<'a>,
     outside: &mut SliceReader<'a>,
 ) -> Result<&'a [u8], Malformed> {
@@ -469,10 +472,10 @@ fn algorithm<'a>(
 
 fn version(tbs: &mut SliceReader<'_>) -> Result<u8, Malformed> {
     let what = "malformed version";
-    let Some(version) = optional(tbs, context(0, true), what)? else {
+    let Some(version) = read_optional(tbs, context_tag(0, true), what)? else {
         return Ok(1);
     };
-    match integer(&mut reader(version, what)?, what)? {
+    match read_integer(&mut reader(version, what)?, what)? {
         [version @ 0..=2] => Ok(version + 1),
         _ => Err(Malformed("invalid version")),
     }
@@ -482,7 +485,7 @@ fn public_key(tbs: &mut SliceReader<'_>) -> Result<PublicKey, Malformed> {
     let what = "malformed spki";
     let info = tbs.tlv_bytes().map_err(|_| Malformed(what))?;
     let mut parts = reader(info, what)?;
-    let mut parts = sequence(&mut parts, what)?;
+    let mut parts = read_sequence(&mut parts, what)?;
     let algorithm = value(
         &mut parts,
         Tag::Sequence,
@@ -491,7 +494,7 @@ fn public_key(tbs: &mut SliceReader<'_>) -> Result<PublicKey, Malformed> {
     Ok(PublicKey {
         info: info.to_vec(),
         algorithm: algorithm.to_vec(),
-        bits: bits(&mut parts, "malformed subjectPublicKey")?.to_vec(),
+        bits: read_bits(&mut parts, "malformed subjectPublicKey")?.to_vec(),
     })
 }
 
@@ -504,13 +507,13 @@ fn name<'a>(
     let invalid = "invalid RDNSequence";
     let mut common_name = None;
     let mut parts = reader(all, invalid)?;
-    let mut parts = sequence(&mut parts, invalid)?;
+    let mut parts = read_sequence(&mut parts, invalid)?;
     while !parts.is_finished() {
         let mut set = reader(value(&mut parts, Tag::Set, invalid)?, invalid)?;
         while !set.is_finished() {
-            let mut attribute = sequence(&mut set, "invalid RDNSequence: invalid attribute")?;
+            let mut attribute = read_sequence(&mut set, "invalid RDNSequence: invalid attribute")?;
             let what = "invalid RDNSequence: invalid attribute type";
-            let kind = identifier(&mut attribute, what)?;
+            let kind = read_identifier(&mut attribute, what)?;
             let text = AnyRef::decode(&mut attribute).ok().and_then(text);
             let text = text.ok_or(Malformed("invalid RDNSequence: invalid attribute value"))?;
             if kind == COMMON_NAME {
@@ -554,21 +557,23 @@ fn text(any: AnyRef<'_>) -> Option<String> {
 }
 
 /// Parses a UTCTime or GeneralizedTime as time since the Unix epoch. Earlier times count as 1970.
-fn time(from: &mut SliceReader<'_>) -> Result<Duration, Malformed> {
+fn read_time(from: &mut SliceReader<'_>) -> Result<Duration, Malformed> {
     let any = AnyRef::decode(from).map_err(|_| Malformed("unsupported time format"))?;
     let text = std::str::from_utf8(any.value()).unwrap_or_default();
     match any.tag() {
         Tag::UtcTime => {
-            let time = moment(text, 2, 10).or_else(|| moment(text, 2, 8));
+            let time = parse_time(text, 2, 10).or_else(|| parse_time(text, 2, 8));
             time.ok_or(Malformed("malformed UTCTime"))
         }
-        Tag::GeneralizedTime => moment(text, 4, 10).ok_or(Malformed("malformed GeneralizedTime")),
+        Tag::GeneralizedTime => {
+            parse_time(text, 4, 10).ok_or(Malformed("malformed GeneralizedTime"))
+        }
         _ => Err(Malformed("unsupported time format")),
     }
 }
 
 /// Parses `year` digits for the year, `rest` digits for the other fields, and a zone. Month to minute are required.
-fn moment(text: &str, year: usize, rest: usize) -> Option<Duration> {
+fn parse_time(text: &str, year: usize, rest: usize) -> Option<Duration> {
     let (digits, zone) = text.split_at_checked(year + rest)?;
     let number = |digits: &str| {
         if digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -610,7 +615,7 @@ fn moment(text: &str, year: usize, rest: usize) -> Option<Duration> {
 }
 
 /// A context-specific tag.
-pub(crate) fn context(number: u32, constructed: bool) -> Tag {
+pub(crate) fn context_tag(number: u32, constructed: bool) -> Tag {
     Tag::ContextSpecific {
         constructed,
         number: TagNumber(number),
@@ -636,7 +641,7 @@ pub(crate) fn value<'a>(
     }
 }
 
-pub(crate) fn sequence<'a>(
+pub(crate) fn read_sequence<'a>(
     from: &mut SliceReader<'a>,
     what: &'static str,
 ) -> Result<SliceReader<'a>, Malformed> {
@@ -648,7 +653,7 @@ fn is_next(reader: &SliceReader<'_>, tag: Tag) -> bool {
 }
 
 /// The content of the next value if it has this tag.
-pub(crate) fn optional<'a>(
+pub(crate) fn read_optional<'a>(
     from: &mut SliceReader<'a>,
     tag: Tag,
     what: &'static str,
@@ -661,8 +666,8 @@ pub(crate) fn optional<'a>(
 }
 
 /// An optional boolean; false if it is absent.
-fn boolean(from: &mut SliceReader<'_>, what: &'static str) -> Result<bool, Malformed> {
-    match optional(from, Tag::Boolean, what)? {
+fn read_boolean(from: &mut SliceReader<'_>, what: &'static str) -> Result<bool, Malformed> {
+    match read_optional(from, Tag::Boolean, what)? {
         None | Some([0]) => Ok(false),
         Some([0xff]) => Ok(true),
         Some(_) => Err(Malformed(what)),
@@ -670,7 +675,10 @@ fn boolean(from: &mut SliceReader<'_>, what: &'static str) -> Result<bool, Malfo
 }
 
 /// An object identifier. Each arc must be minimally encoded and have at most 31 bits.
-fn identifier<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
+fn read_identifier<'a>(
+    from: &mut SliceReader<'a>,
+    what: &'static str,
+) -> Result<&'a [u8], Malformed> {
     let id = value(from, Tag::ObjectIdentifier, what)?;
     let is_good = |number: &[u8]| {
         let add = |sum: u64, byte: &u8| (sum << 7) | u64::from(byte & 0x7f);
@@ -685,7 +693,7 @@ fn identifier<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a 
 }
 
 /// The bytes of an integer, which must be minimally encoded.
-fn integer<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
+fn read_integer<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
     match value(from, Tag::Integer, what)? {
         [] | [0, ..0x80, ..] | [0xff, 0x80..=0xff, ..] => Err(Malformed(what)),
         number => Ok(number),
@@ -698,7 +706,7 @@ fn is_negative(number: &[u8]) -> bool {
 
 /// Converts an integer to a count.
 fn length(number: &[u8]) -> Option<usize> {
-    if is_negative(number) || plain(number).len() >= size_of::<usize>() {
+    if is_negative(number) || strip_leading_zeros(number).len() >= size_of::<usize>() {
         return None;
     }
     let add = |sum: usize, byte: &u8| (sum << 8) | usize::from(*byte);
@@ -706,7 +714,7 @@ fn length(number: &[u8]) -> Option<usize> {
 }
 
 /// The bytes of a bit string of whole bytes.
-fn bits<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
+fn read_bits<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
     match value(from, Tag::BitString, what)? {
         [0, bytes @ ..] => Ok(bytes),
         _ => Err(Malformed(what)),
@@ -714,7 +722,7 @@ fn bits<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], 
 }
 
 /// An integer without the leading zeros that DER may add.
-fn plain(number: &[u8]) -> &[u8] {
+fn strip_leading_zeros(number: &[u8]) -> &[u8] {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     &number[zeros..]
 }

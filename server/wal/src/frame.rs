@@ -139,7 +139,7 @@ impl<'a, F: VfsFile> FrameReader<'a, F> {
     }
 
     /// Bytes of the file from the offset on.
-    pub(crate) fn left(&self) -> u64 {
+    pub(crate) fn remaining_bytes(&self) -> u64 {
         self.file_len.saturating_sub(self.offset)
     }
 
@@ -148,7 +148,7 @@ impl<'a, F: VfsFile> FrameReader<'a, F> {
         if self.buffer.len() >= want {
             return Ok(());
         }
-        let size = (want.max(READ_CHUNK) as u64).min(self.left()) as usize;
+        let size = (want.max(READ_CHUNK) as u64).min(self.remaining_bytes()) as usize;
         let mut chunk = BytesMut::zeroed(size);
         let n = self.file.read_at(&mut chunk, self.offset)?;
         chunk.truncate(n);

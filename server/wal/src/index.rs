@@ -45,7 +45,7 @@ pub(crate) struct Index<F> {
 
 impl<F> Index<F> {
     /// An empty log after the entry (`index`, `term`).
-    pub(crate) fn after(index: u64, term: u64) -> Self {
+    pub(crate) fn starting_after(index: u64, term: u64) -> Self {
         Self {
             first: index + 1,
             last: index,
@@ -80,7 +80,7 @@ impl<F> Index<F> {
     }
 
     /// Term and index of the newest entry that is known to be durable.
-    pub(crate) fn synced(&self) -> Option<(u64, u64)> {
+    pub(crate) fn last_synced(&self) -> Option<(u64, u64)> {
         Some((self.term(self.synced)?, self.synced))
     }
 
@@ -173,7 +173,7 @@ impl<F> Index<F> {
 
     /// The lowest index from which all entries are within the last `bytes` of a log that ends at `end`, rounded up to a
     /// checkpoint.
-    pub(crate) fn within(&self, end: u64, bytes: u64) -> u64 {
+    pub(crate) fn first_within_bytes(&self, end: u64, bytes: u64) -> u64 {
         let fits = |c: &Checkpoint<F>| end - (c.segment.begin + c.offset) <= bytes;
         let at = self.checkpoints.partition_point(|c| !fits(c));
         self.checkpoints
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn terms_and_places_follow_replacement() {
         let (a, b) = (segment(0), segment(1));
-        let mut index = Index::after(10, 3);
+        let mut index = Index::starting_after(10, 3);
         assert_eq!((index.first(), index.last()), (11, 10));
         assert_eq!(index.term(10), Some(3));
         assert_eq!(index.term(9), None);
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn entries_are_forgotten_from_the_front() {
         let (a, b) = (segment(0), segment(1));
-        let mut index = Index::after(10, 3);
+        let mut index = Index::starting_after(10, 3);
         for i in 11..=300 {
             let (segment, offset) = if i < 200 { (&a, i) } else { (&b, i - 200) };
             index.push(3 + i / 250, place(i, segment, offset));
@@ -267,10 +267,10 @@ mod tests {
         assert!(index.locate(209).is_none());
         // Checkpoints: 200 and 264 in the second segment, the first of which still serves 210.
         assert_eq!(index.locate(210).unwrap().0.index, 200);
-        assert_eq!(index.within(1_000_101, u64::MAX), 210);
-        assert_eq!(index.within(1_000_101, 101), 210);
-        assert_eq!(index.within(1_000_101, 100), 264);
-        assert_eq!(index.within(1_000_101, 36), 301);
+        assert_eq!(index.first_within_bytes(1_000_101, u64::MAX), 210);
+        assert_eq!(index.first_within_bytes(1_000_101, 101), 210);
+        assert_eq!(index.first_within_bytes(1_000_101, 100), 264);
+        assert_eq!(index.first_within_bytes(1_000_101, 36), 301);
         index.drop_before(301);
         assert_eq!(
             (index.first(), index.last(), index.term(300)),
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn many_small_entries_take_few_checkpoints() {
         let a = segment(0);
-        let mut index = Index::after(0, 0);
+        let mut index = Index::starting_after(0, 0);
         for i in 1..=64_000 {
             index.push(1, place(i, &a, i * 8));
         }

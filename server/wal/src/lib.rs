@@ -25,9 +25,9 @@ mod tests;
 
 pub use error::Error;
 pub use log::{
-    Metadata, Options, RELEASE_AT_ONCE, Released, SEGMENT_BYTES, SnapshotMark, Start, Wal,
+    Metadata, Options, RELEASE_AT_ONCE, ReleasedSegments, SEGMENT_BYTES, SnapshotMark, Start, Wal,
 };
 pub use mem::{MemFile, MemVfs};
 pub use reader::Reader;
-pub use recover::{Recovered, Repair, TAIL_BYTES, Verified};
+pub use recover::{LogSummary, Recovered, Repair, TAIL_BYTES};
 pub use vfs::{OsFile, OsVfs, Vfs, VfsFile};

@@ -95,7 +95,7 @@ pub struct Start {
 
 /// What [`Wal::release`] dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Released {
+pub struct ReleasedSegments {
     /// Segments.
     pub segments: usize,
     /// Bytes that their records took.
@@ -204,7 +204,7 @@ impl<V: Vfs> Wal<V> {
             length: options.segment_bytes,
             is_filled: false,
             chain,
-            index: Arc::new(RwLock::new(Index::after(0, 0))),
+            index: Arc::new(RwLock::new(Index::starting_after(0, 0))),
             poisoned: false,
             appended: 0,
         })
@@ -228,16 +228,18 @@ impl<V: Vfs> Wal<V> {
     /// Bytes of the log on the disk: all segments, the newest one up to its last record.
     pub fn retained_bytes(&self) -> u64 {
         let oldest = self.closed.front().unwrap_or(&self.segment);
-        self.end() - oldest.begin
+        self.end_offset() - oldest.begin
     }
 
     /// The lowest index from which all entries are within the newest `bytes` of the log, give or take 64 KiB. One past
     /// [`Self::last_index`] when none fits. Use it to limit how much is retained.
     pub fn index_within(&self, bytes: u64) -> u64 {
-        self.index.read().within(self.end(), bytes)
+        self.index
+            .read()
+            .first_within_bytes(self.end_offset(), bytes)
     }
 
-    fn end(&self) -> u64 {
+    fn end_offset(&self) -> u64 {
         self.segment.begin + self.offset
     }
 
@@ -280,7 +282,7 @@ impl<V: Vfs> Wal<V> {
                 Some(&entry.encode_to_vec()),
             );
         }
-        let hard_state = hard_state.map(|state| committed(*state, self.commit()));
+        let hard_state = hard_state.map(|state| with_commit_at_least(*state, self.commit()));
         if let Some(state) = &hard_state {
             chain = encode(
                 &mut frames,
@@ -345,7 +347,7 @@ impl<V: Vfs> Wal<V> {
         }
         let mut frames = Vec::new();
         let mut chain = self.chain;
-        let state = committed(self.hard_state, mark.index);
+        let state = with_commit_at_least(self.hard_state, mark.index);
         if state != self.hard_state {
             let data = state.encode_to_vec();
             chain = encode(&mut frames, chain, frame::STATE, Some(&data));
@@ -366,14 +368,14 @@ impl<V: Vfs> Wal<V> {
     ///
     /// # Errors
     /// Any error is fatal.
-    pub fn release(&mut self, index: u64) -> Result<Released, Error> {
+    pub fn release(&mut self, index: u64) -> Result<ReleasedSegments, Error> {
         if self.poisoned {
             return Err(Error::Poisoned);
         }
-        let droppable = self.droppable(index, self.anchor);
+        let droppable = self.count_droppable(index, self.anchor);
         let count = droppable.min(RELEASE_AT_ONCE);
         if count == 0 {
-            return Ok(Released::default());
+            return Ok(ReleasedSegments::default());
         }
         let oldest = self.closed.get(count).unwrap_or(&self.segment);
         let (first, begin) = (oldest.name.index, oldest.begin);
@@ -391,7 +393,7 @@ impl<V: Vfs> Wal<V> {
             synced.map_err(Error::io("remove", &segment.path))?;
         }
         self.poisoned = false;
-        Ok(Released {
+        Ok(ReleasedSegments {
             segments: count,
             bytes: begin - before,
             more: count < droppable,
@@ -402,12 +404,12 @@ impl<V: Vfs> Wal<V> {
     /// saved.
     pub fn is_releasable(&self, index: u64) -> bool {
         let seq = self.segment.name.seq;
-        self.droppable(index, Anchor { index, seq }) > 0
+        self.count_droppable(index, Anchor { index, seq }) > 0
     }
 
     /// How many of the oldest segments hold nothing but entries below `index` and are not needed to
     /// begin at `anchor`.
-    fn droppable(&self, index: u64, anchor: Anchor) -> usize {
+    fn count_droppable(&self, index: u64, anchor: Anchor) -> usize {
         // A segment's name holds the log's next index at the time it was begun, so live entries in earlier segments are
         // lower. etcd finds a record's segment by name, so the index in the oldest name must not be above the record's.
         let limit = index.min(anchor.index);
@@ -451,7 +453,7 @@ impl<V: Vfs> Wal<V> {
         failpoint::RAFT_BEFORE_WAL_SAVE_SNAPSHOT.hit();
         let record = mark_record(mark, Some(conf_state));
         self.begin_segment(mark.index, Some(&record))?;
-        *self.index.write() = Index::after(mark.index, mark.term);
+        *self.index.write() = Index::starting_after(mark.index, mark.term);
         self.anchor_at(mark.index);
         Ok(())
     }
@@ -511,7 +513,7 @@ impl<V: Vfs> Wal<V> {
         }
         self.offset = end;
         self.appended += frames.len() as u64;
-        self.source.appended(frames.len() as u64);
+        self.source.count_appended(frames.len() as u64);
         self.chain = chain;
         self.poisoned = false;
         Ok(())
@@ -554,7 +556,7 @@ impl<V: Vfs> Wal<V> {
         if let Some(mark) = mark {
             chain = encode(&mut head, chain, frame::SNAPSHOT, Some(mark));
         }
-        let begin = self.end();
+        let begin = self.end_offset();
         let next = Arc::new(next.begin(&*self.vfs, &self.dir, name, begin, &head)?);
         failpoint::WAL_AFTER_CUT.hit();
         self.closed
@@ -569,7 +571,7 @@ impl<V: Vfs> Wal<V> {
 }
 
 /// The same with a commit index of at least `index`.
-fn committed(state: HardState, index: u64) -> HardState {
+fn with_commit_at_least(state: HardState, index: u64) -> HardState {
     let commit = state.commit.unwrap_or_default();
     if commit < index {
         HardState {
@@ -587,7 +589,7 @@ pub(crate) fn source<V: Vfs>(
     options: Options,
 ) -> Result<Source<V>, Error> {
     if options.prepare_ahead {
-        Source::ahead(vfs, dir, options.segment_bytes)
+        Source::in_background(vfs, dir, options.segment_bytes)
     } else {
         Ok(Source::inline())
     }

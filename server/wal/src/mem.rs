@@ -150,7 +150,7 @@ fn apply(names: &mut Names, op: &NameOp) {
 }
 
 impl NameOp {
-    fn concerns(&self, dir: &Path) -> bool {
+    fn affects_folder(&self, dir: &Path) -> bool {
         let within = |path: &Path| path.parent() == Some(dir);
         match self {
             NameOp::Create(path, _) | NameOp::Remove(path) => within(path),
@@ -217,7 +217,7 @@ impl MemVfs {
         }
     }
 
-    fn change(&self, op: NameOp) -> io::Result<()> {
+    fn change_names(&self, op: NameOp) -> io::Result<()> {
         self.budget.spend()?;
         let mut tree = self.tree.lock();
         apply(&mut tree.names, &op);
@@ -263,7 +263,7 @@ impl Vfs for MemVfs {
             return Ok(file);
         }
         let node = Arc::new(Node::default());
-        self.change(NameOp::Create(path.to_path_buf(), Arc::clone(&node)))?;
+        self.change_names(NameOp::Create(path.to_path_buf(), Arc::clone(&node)))?;
         Ok(self.file(node))
     }
 
@@ -295,12 +295,12 @@ impl Vfs for MemVfs {
                 return Err(io::ErrorKind::NotFound.into());
             }
         }
-        self.change(NameOp::Rename(from.to_path_buf(), to.to_path_buf()))
+        self.change_names(NameOp::Rename(from.to_path_buf(), to.to_path_buf()))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.find(path)?;
-        self.change(NameOp::Remove(path.to_path_buf()))
+        self.change_names(NameOp::Remove(path.to_path_buf()))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -322,7 +322,7 @@ impl Vfs for MemVfs {
         let mut tree = self.tree.lock();
         let (now, later) = std::mem::take(&mut tree.pending)
             .into_iter()
-            .partition(|op| op.concerns(dir));
+            .partition(|op| op.affects_folder(dir));
         tree.pending = later;
         let now: Vec<NameOp> = now;
         for op in &now {

@@ -41,8 +41,8 @@ impl<V: Vfs> Reader<V> {
 
     /// Term and index of the newest entry that is known to be durable, both of one moment; `None` when its term is
     /// not known. From memory, and never held up by a disk that hangs.
-    pub fn synced(&self) -> Option<(u64, u64)> {
-        self.index.read().synced()
+    pub fn last_synced(&self) -> Option<(u64, u64)> {
+        self.index.read().last_synced()
     }
 
     /// The entries `from..to`, as many as fit into `max_bytes` but at least one. None when the log no longer holds

@@ -62,7 +62,7 @@ pub struct Repair {
 
 /// What [`Wal::verify`] found in a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verified {
+pub struct LogSummary {
     /// The member and cluster that own the log.
     pub metadata: Metadata,
     /// How many segments there are.
@@ -98,7 +98,7 @@ impl<V: Vfs> Wal<V> {
     ) -> Result<(Self, Recovered), Error> {
         let files = open_files(dir, names(&*vfs, dir)?, |path| vfs.open(path))?;
         let mut scan = Scan::new(dir, at_most);
-        let mut closed = scan.all(files)?;
+        let mut closed = scan.read_segments(files)?;
         let (metadata, found) = scan.finish()?;
         let Some(segment) = closed.pop_back() else {
             return Err(Error::NotFound(dir.to_owned()));
@@ -159,13 +159,13 @@ impl<V: Vfs> Wal<V> {
     ///
     /// # Errors
     /// As [`Wal::open`]; also when another process has the log open.
-    pub fn verify(vfs: &V, dir: &Path, at_most: u64) -> Result<Verified, Error> {
+    pub fn verify(vfs: &V, dir: &Path, at_most: u64) -> Result<LogSummary, Error> {
         let files = open_files(dir, names(vfs, dir)?, |path| vfs.open_to_read(path))?;
         let mut scan = Scan::new(dir, at_most);
-        let segments = scan.all(files)?;
+        let segments = scan.read_segments(files)?;
         let (metadata, found) = scan.finish()?;
         let newest = segments.back();
-        Ok(Verified {
+        Ok(LogSummary {
             metadata,
             segments: segments.len(),
             bytes: newest.map_or(0, |newest| newest.begin) + scan.offset,
@@ -347,7 +347,7 @@ impl<F: VfsFile> Scan<F> {
     }
 
     /// Reads all segments, the oldest first.
-    fn all(&mut self, files: Files<F>) -> Result<VecDeque<Arc<Segment<F>>>, Error> {
+    fn read_segments(&mut self, files: Files<F>) -> Result<VecDeque<Arc<Segment<F>>>, Error> {
         let newest = files.len().saturating_sub(1);
         let mut segments = VecDeque::with_capacity(files.len());
         let mut begin = 0;
@@ -377,7 +377,7 @@ impl<F: VfsFile> Scan<F> {
                 Frame::Record { record, raw } => match chain_after(self.chain, &record) {
                     Ok(chain) => {
                         let applied = self.record(record, segment, offset);
-                        applied.map_err(|problem| problem.at(segment, offset))?;
+                        applied.map_err(|problem| problem.into_error(segment, offset))?;
                         self.chain = Some(chain);
                         continue;
                     }
@@ -392,7 +392,7 @@ impl<F: VfsFile> Scan<F> {
                     return Ok(());
                 }
                 // Not even a length word: etcd also treats this as a torn end.
-                Frame::Short if newest && frames.left() < frame::WORD => {
+                Frame::Short if newest && frames.remaining_bytes() < frame::WORD => {
                     self.torn = true;
                     return Ok(());
                 }
@@ -400,7 +400,7 @@ impl<F: VfsFile> Scan<F> {
                 Frame::Short => "the file ends inside of a record".to_owned(),
                 Frame::BadWord(word) => format!("{word:#x} is not a valid record length"),
             };
-            return Err(Problem(problem).at(segment, offset));
+            return Err(Problem(problem).into_error(segment, offset));
         }
     }
 
@@ -549,13 +549,13 @@ impl<F: VfsFile> Scan<F> {
         self.waiting = later;
         let now: Vec<Record> = now;
         for record in now {
-            self.mark(record);
+            self.process_snapshot_record(record);
         }
     }
 
     /// Processes a committed record. If the log has the entry that it stands for, later entries continue it. Otherwise
     /// the snapshot came from another member, and the entries belong to another history.
-    fn mark(&mut self, record: Record) {
+    fn process_snapshot_record(&mut self, record: Record) {
         let SnapshotMark { index, term } = record.mark;
         match self.index.term(index) {
             Some(found) if found == term => {}
@@ -568,7 +568,7 @@ impl<F: VfsFile> Scan<F> {
             }
             _ => {
                 self.hole = None;
-                self.begin(Index::after(index, term));
+                self.begin(Index::starting_after(index, term));
             }
         }
         self.marks.push(record.mark);
@@ -707,7 +707,7 @@ fn bytes_of(entry: &Entry) -> usize {
 struct Problem(String);
 
 impl Problem {
-    fn at<F>(self, segment: &Segment<F>, offset: u64) -> Error {
+    fn into_error<F>(self, segment: &Segment<F>, offset: u64) -> Error {
         Error::Corrupt {
             path: segment.path.clone(),
             offset,

@@ -180,7 +180,7 @@ pub(crate) enum Source<V: Vfs> {
 /// The log's side of the thread that fills the next segment.
 pub(crate) struct Ahead<V: Vfs> {
     /// `None` only while it is dropped.
-    orders: Option<Sender<Order<V>>>,
+    orders: Option<Sender<FillerCommand<V>>>,
     /// `None` only while it is dropped.
     thread: Option<thread::JoinHandle<()>>,
     /// Whether the next segment is filled to its end.
@@ -192,7 +192,7 @@ pub(crate) struct Ahead<V: Vfs> {
 }
 
 /// Orders to the thread.
-enum Order<V: Vfs> {
+enum FillerCommand<V: Vfs> {
     /// Write this many more zeros to the next segment.
     Fill(u64),
     /// Hand the next segment over as it is.
@@ -220,7 +220,7 @@ impl<V: Vfs> Source<V> {
     }
 
     /// Starts the thread. It ends when the returned value is dropped.
-    pub(crate) fn ahead(vfs: &Arc<V>, dir: &Path, bytes: u64) -> Result<Self, Error> {
+    pub(crate) fn in_background(vfs: &Arc<V>, dir: &Path, bytes: u64) -> Result<Self, Error> {
         for name in LEFTOVERS {
             // Usually there is none. One that cannot be removed is overwritten later.
             let _ = vfs.remove(&dir.join(name));
@@ -251,7 +251,7 @@ impl<V: Vfs> Source<V> {
     }
 
     /// Counts appended bytes. The thread is woken once for each piece of zeros, not for each append.
-    pub(crate) fn appended(&mut self, bytes: u64) {
+    pub(crate) fn count_appended(&mut self, bytes: u64) {
         let Source::Ahead(ahead) = self else {
             return;
         };
@@ -262,7 +262,7 @@ impl<V: Vfs> Source<V> {
         {
             ahead.appended = 0;
             // If the thread has failed, the next cut reports its error.
-            let _ = orders.send(Order::Fill(zeros));
+            let _ = orders.send(FillerCommand::Fill(zeros));
         }
     }
 
@@ -286,7 +286,7 @@ impl<V: Vfs> Source<V> {
                 ahead.appended = 0;
                 let (reply, ready) = sync_channel(1);
                 let asked = ahead.orders.as_ref();
-                let asked = asked.and_then(|orders| orders.send(Order::Take(reply)).ok());
+                let asked = asked.and_then(|orders| orders.send(FillerCommand::Take(reply)).ok());
                 asked
                     .and_then(|()| ready.recv().ok())
                     .unwrap_or(Err(Error::Poisoned))
@@ -311,7 +311,7 @@ struct Filler<V: Vfs> {
 }
 
 impl<V: Vfs> Filler<V> {
-    fn run(mut self, orders: &Receiver<Order<V>>) {
+    fn run(mut self, orders: &Receiver<FillerCommand<V>>) {
         let mut failed = None;
         loop {
             let filled = self.next.as_ref().map_or(0, |next| next.filled);
@@ -324,8 +324,8 @@ impl<V: Vfs> Filler<V> {
                     .map_err(|RecvError| TryRecvError::Disconnected)
             };
             match order {
-                Ok(Order::Fill(zeros)) => self.wanted = self.wanted.saturating_add(zeros),
-                Ok(Order::Take(reply)) => {
+                Ok(FillerCommand::Fill(zeros)) => self.wanted = self.wanted.saturating_add(zeros),
+                Ok(FillerCommand::Take(reply)) => {
                     self.is_filled.store(false, Ordering::Relaxed);
                     self.wanted = 0;
                     let ready = failed.take().map_or_else(|| Ok(self.next.take()), Err);

@@ -170,23 +170,23 @@ fn an_entry_counts_as_durable_when_it_is() {
     let vfs = Arc::new(MemVfs::new());
     let mut wal = create(&vfs, Path::new(DIR), SMALL);
     let reader = wal.reader();
-    assert_eq!(reader.synced(), Some((0, 0)));
+    assert_eq!(reader.last_synced(), Some((0, 0)));
     let first: Vec<_> = (1..=5).map(|index| entry(index, 1, 10)).collect();
     wal.append(&first, None, false).unwrap();
-    assert_eq!(reader.synced(), Some((0, 0)));
+    assert_eq!(reader.last_synced(), Some((0, 0)));
     wal.append(&[], None, true).unwrap();
-    assert_eq!(reader.synced(), Some((1, 5)));
+    assert_eq!(reader.last_synced(), Some((1, 5)));
     // What a new leader has takes the place of the last two.
     wal.append(&[entry(4, 2, 10)], None, false).unwrap();
-    assert_eq!(reader.synced(), Some((1, 3)));
+    assert_eq!(reader.last_synced(), Some((1, 3)));
     wal.append(&[], None, true).unwrap();
-    assert_eq!(reader.synced(), Some((2, 4)));
+    assert_eq!(reader.last_synced(), Some((2, 4)));
     drop((wal, reader));
     let (mut wal, _) = open(&vfs, Path::new(DIR)).unwrap();
-    assert_eq!(wal.reader().synced(), Some((2, 4)));
+    assert_eq!(wal.reader().last_synced(), Some((2, 4)));
     let mark = SnapshotMark { index: 9, term: 3 };
     wal.restart_at(mark, members(&[1]), &state(3, 9)).unwrap();
-    assert_eq!(wal.reader().synced(), Some((3, 9)));
+    assert_eq!(wal.reader().last_synced(), Some((3, 9)));
 }
 
 /// One life of a log after another, each ended by a power cut that keeps any part of what was not

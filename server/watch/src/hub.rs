@@ -113,8 +113,8 @@ impl Total {
     }
 
     /// Counts bytes until the result is dropped.
-    fn count(&self, bytes: usize) -> Counted {
-        let mut counted = Counted {
+    fn count(&self, bytes: usize) -> Reservation {
+        let mut counted = Reservation {
             total: self.clone(),
             bytes: 0,
         };
@@ -125,17 +125,17 @@ impl Total {
     /// Counts events until the last stream drops them.
     fn count_events(&self, events: Events) -> Events {
         let counted = self.count(events.byte_len());
-        events.keeping(counted)
+        events.with_guard(counted)
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Counted {
+pub(crate) struct Reservation {
     total: Total,
     bytes: usize,
 }
 
-impl Counted {
+impl Reservation {
     fn add(&mut self, bytes: usize) {
         self.total.held.fetch_add(bytes, Relaxed);
         self.bytes += bytes;
@@ -147,14 +147,14 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.total.held.fetch_sub(self.bytes, Relaxed);
     }
 }
 
 /// Counts a watcher's long keys until it is dropped, toward both the total budget and the budget for long keys.
-pub(crate) type HeldKeys = [Counted; 2];
+pub(crate) type HeldKeys = [Reservation; 2];
 
 #[derive(Debug)]
 struct Stream {
@@ -168,7 +168,7 @@ struct Stream {
     /// Responses without events in the queue.
     answers: usize,
     /// The queue's memory besides the events.
-    own: Counted,
+    own: Reservation,
     ended: bool,
 }
 
@@ -322,12 +322,12 @@ impl Hub {
             return;
         };
         for key in stream.watchers.into_values() {
-            self.forget(key);
+            self.remove_watcher(key);
         }
     }
 
     /// Rejects a create request with a reason.
-    pub fn refuse(&mut self, stream_id: StreamId, reason: &str) {
+    pub fn reject_create(&mut self, stream_id: StreamId, reason: &str) {
         let header = header(self.revision);
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             stream.push(WatchResponse {
@@ -348,12 +348,12 @@ impl Hub {
         let stream = self.streams.get_mut(&stream_id)?;
         let same_id = stream.watchers.get(&r.watch_id);
         let is_taken = same_id.is_some_and(|key| self.holds_ids || self.watchers.contains_key(key));
-        let allowed = refusal(r, is_taken)
-            .and_then(|keys| Ok((hold(&keys, &self.total, &self.long_keys)?, keys)));
+        let allowed = validate_create(r, is_taken)
+            .and_then(|keys| Ok((reserve_keys(&keys, &self.total, &self.long_keys)?, keys)));
         let (held, keys) = match allowed {
             Ok(allowed) => allowed,
             Err(reason) => {
-                self.refuse(stream_id, reason);
+                self.reject_create(stream_id, reason);
                 return None;
             }
         };
@@ -394,7 +394,7 @@ impl Hub {
 
     /// Cancels a watcher; an unknown one is ignored, as in etcd.
     pub fn cancel(&mut self, stream: StreamId, watch_id: i64) {
-        self.end(stream, watch_id, "");
+        self.end_watcher(stream, watch_id, "");
     }
 
     /// Cancels a watcher with a reason, and drops its queued events. Its ID is freed at once: a second cancel response
@@ -403,10 +403,10 @@ impl Hub {
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             stream.drop_events(watch_id);
         }
-        self.end(stream_id, watch_id, reason);
+        self.end_watcher(stream_id, watch_id, reason);
     }
 
-    fn end(&mut self, stream: StreamId, watch_id: i64, reason: &str) {
+    fn end_watcher(&mut self, stream: StreamId, watch_id: i64, reason: &str) {
         let revision = self.revision;
         let Some(stream) = self.streams.get_mut(&stream) else {
             return;
@@ -421,7 +421,7 @@ impl Hub {
             cancel_reason: reason.to_owned(),
             ..WatchResponse::default()
         });
-        self.forget(key);
+        self.remove_watcher(key);
     }
 
     /// Whether a stream has an active watcher with this ID.
@@ -509,7 +509,7 @@ impl Hub {
 
     /// Reports that the store was replaced by a later state of the same history, at `revision`. Synced watchers read
     /// the missed events from history, or learn that these are compacted.
-    pub fn replaced(&mut self, revision: i64) {
+    pub fn resync_after_snapshot(&mut self, revision: i64) {
         let published = self.revision;
         if revision <= published {
             return;
@@ -577,7 +577,7 @@ impl Hub {
 
     /// Whether any watcher could read history now.
     pub fn is_behind(&self) -> bool {
-        self.readable().is_some()
+        self.next_to_catch_up().is_some()
     }
 
     /// Reads one piece of history for the watchers that are furthest behind and whose streams are not full. Returns the
@@ -591,7 +591,7 @@ impl Hub {
         max_bytes: usize,
     ) -> Result<Vec<StreamId>, mvcc::Error> {
         let mut wake = BTreeSet::new();
-        let Some((from, _)) = self.readable() else {
+        let Some((from, _)) = self.next_to_catch_up() else {
             return Ok(Vec::new());
         };
         let compacted = history.compact_revision();
@@ -626,7 +626,7 @@ impl Hub {
                 Entry::Vacant(place) => {
                     let since = events.iter().filter(|of| of.revision >= next);
                     let wanted = since.flat_map(|of| &of.events).filter(|event| {
-                        interest.keys.contain(&event.key) && interest.wants_kind(event)
+                        interest.keys.contains(&event.key) && interest.wants_kind(event)
                     });
                     place.insert(Batch::new(Arc::clone(interest), wanted.collect()))
                 }
@@ -679,7 +679,7 @@ impl Hub {
     }
 
     /// Bytes that all streams hold together, until they are encoded for their connections.
-    pub fn held(&self) -> usize {
+    pub fn held_bytes(&self) -> usize {
         self.total.held.load(Relaxed)
     }
 
@@ -717,7 +717,7 @@ impl Hub {
     }
 
     /// The watcher that is furthest behind and whose stream is not full.
-    fn readable(&self) -> Option<(i64, WatcherKey)> {
+    fn next_to_catch_up(&self) -> Option<(i64, WatcherKey)> {
         let mut unsynced = self.unsynced.iter().copied();
         unsynced.find(|(_, key)| self.may_have_more(*key))
     }
@@ -737,7 +737,7 @@ impl Hub {
             ..WatchResponse::default()
         };
         if watcher.fragment && batch.events.len() > 1 {
-            for part in fragments(response, batch, self.fragment_bytes, &self.total) {
+            for part in split_fragments(response, batch, self.fragment_bytes, &self.total) {
                 stream.push(part);
             }
         } else {
@@ -785,12 +785,12 @@ impl Hub {
                 });
                 wake.insert(watcher.stream);
             }
-            self.forget(key);
+            self.remove_watcher(key);
         }
     }
 
     /// Drops a watcher.
-    fn forget(&mut self, key: WatcherKey) {
+    fn remove_watcher(&mut self, key: WatcherKey) {
         if let Some(watcher) = self.watchers.remove(&key) {
             if watcher.synced {
                 self.index.remove(key, &watcher.interest)
@@ -809,7 +809,7 @@ impl Watcher {
 }
 
 /// The keys that a request watches, or why it is rejected. `is_taken` is whether its watch ID is in use.
-fn refusal(r: &WatchCreateRequest, is_taken: bool) -> Result<Keys, &'static str> {
+fn validate_create(r: &WatchCreateRequest, is_taken: bool) -> Result<Keys, &'static str> {
     if r.start_revision < 0 {
         return Err(COMPACTED);
     }
@@ -821,7 +821,11 @@ fn refusal(r: &WatchCreateRequest, is_taken: bool) -> Result<Keys, &'static str>
 }
 
 /// Counts a watcher's keys if they are long, or fails if they exceed the memory budget.
-fn hold(keys: &Keys, total: &Total, long_keys: &Total) -> Result<Option<HeldKeys>, &'static str> {
+fn reserve_keys(
+    keys: &Keys,
+    total: &Total,
+    long_keys: &Total,
+) -> Result<Option<HeldKeys>, &'static str> {
     match keys.byte_len() {
         ..LONG_KEYS => Ok(None),
         _ if long_keys.is_full() => Err(TOO_MANY),
@@ -852,7 +856,7 @@ fn own_bytes(response: &WatchResponse) -> usize {
 
 /// Splits a response into fragments below `max_bytes`, except for larger single events. All but the last are marked as
 /// fragments.
-fn fragments(
+fn split_fragments(
     response: WatchResponse,
     batch: &Batch<'_>,
     max_bytes: usize,

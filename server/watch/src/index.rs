@@ -57,7 +57,7 @@ impl Index {
         };
         group.watchers.remove(&watcher);
         if group.watchers.is_empty() {
-            self.forget(interest);
+            self.remove_interest(interest);
         }
     }
 
@@ -86,7 +86,7 @@ impl Index {
     }
 
     /// Drops an interest that has no watchers left.
-    fn forget(&mut self, interest: &Interest) {
+    fn remove_interest(&mut self, interest: &Interest) {
         let Some(key) = self.interests.remove(interest) else {
             return;
         };

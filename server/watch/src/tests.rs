@@ -234,7 +234,7 @@ fn long_keys_leave_room_for_events() {
     world.hub.create(stream, &long);
     assert_eq!(world.taken(stream), ["0@1 canceled", "3@1 created"]);
     world.hub.close_stream(stream);
-    assert_eq!(world.hub.held(), 0);
+    assert_eq!(world.hub.held_bytes(), 0);
 }
 
 #[test]
@@ -364,12 +364,12 @@ fn what_a_replaced_store_went_past_is_read_from_history() {
     let hub = std::mem::replace(&mut world.hub, apart);
     world.put(&["a", "x", "a", "a"], b"2");
     world.hub = hub;
-    world.hub.replaced(6);
+    world.hub.resync_after_snapshot(6);
     assert!(world.hub.is_behind());
     world.hub.request_progress(stream);
     assert!(world.taken(stream).is_empty(), "progress overtook events");
     world.catch_up();
-    world.hub.replaced(6);
+    world.hub.resync_after_snapshot(6);
     assert!(!world.hub.is_behind());
     world.put(&["a"], b"3");
     let mut taken = world.taken(stream);
@@ -392,7 +392,7 @@ fn what_a_replaced_store_went_past_is_read_from_history() {
     world.put(&["a", "a", "a"], b"4");
     world.compact(9);
     world.hub = hub;
-    world.hub.replaced(10);
+    world.hub.resync_after_snapshot(10);
     world.catch_up();
     let mut taken = world.taken(stream);
     taken.sort();
@@ -577,7 +577,7 @@ fn every_watcher_sees_its_events_once_and_in_order() {
             let keys = crate::watcher::Keys::of(&request).unwrap();
             let mut expected = Vec::new();
             for of in world.events.iter().filter(|of| of.revision >= start) {
-                for event in of.events.iter().filter(|event| keys.contain(&event.key)) {
+                for event in of.events.iter().filter(|event| keys.contains(&event.key)) {
                     let (kind, filter) = match event.kind {
                         EventKind::Put { .. } => (EventType::Put, FilterType::Noput),
                         EventKind::Delete => (EventType::Delete, FilterType::Nodelete),
@@ -650,7 +650,7 @@ fn many_unread_streams_hold_a_bounded_amount_together() {
         // A client that reads misses nothing.
         let expected = format!("0@{revision} +k{revision}");
         assert_eq!(world.taken(read), [expected], "{revision}");
-        let held = world.hub.held();
+        let held = world.hub.held_bytes();
         assert!(held < LIMIT + 6 * (VALUE + 1000), "{held} at {revision}");
     }
     // Responses without events are limited too.
@@ -661,7 +661,7 @@ fn many_unread_streams_hold_a_bounded_amount_together() {
     for stream in alike.into_iter().chain(apart) {
         world.hub.close_stream(stream);
     }
-    assert_eq!(world.hub.held(), 0);
+    assert_eq!(world.hub.held_bytes(), 0);
     world.put(&["k"], b"");
     world.put(&["k"], b"");
     assert_eq!(world.taken(read).len(), 2);

@@ -82,7 +82,7 @@ impl Keys {
         }
     }
 
-    pub fn contain(&self, key: &Bytes) -> bool {
+    pub fn contains(&self, key: &Bytes) -> bool {
         match self {
             Self::One(one) => one == key,
             Self::Range { lower, upper } => {
@@ -116,22 +116,22 @@ impl Interest {
         let mut gather = GatherEvents::default();
         gather.reserve(events.iter().map(|event| self.event_bytes(event)).sum());
         for event in events {
-            gather.push_event(kind(event), &event.kv, self.prev(event));
+            gather.push_event(event_type(event), &event.kv, self.previous_value(event));
         }
-        gather.done()
+        gather.finish()
     }
 
     /// The encoded size of an event.
     pub fn event_bytes(&self, event: &mvcc::Event) -> usize {
-        framed::event_bytes(kind(event), &event.kv, self.prev(event))
+        framed::event_bytes(event_type(event), &event.kv, self.previous_value(event))
     }
 
-    fn prev<'a>(&self, event: &'a mvcc::Event) -> Option<&'a [u8]> {
+    fn previous_value<'a>(&self, event: &'a mvcc::Event) -> Option<&'a [u8]> {
         event.prev.as_deref().filter(|_| self.prev_kv)
     }
 }
 
-fn kind(event: &mvcc::Event) -> EventType {
+fn event_type(event: &mvcc::Event) -> EventType {
     match event.kind {
         EventKind::Put { .. } => EventType::Put,
         EventKind::Delete => EventType::Delete,

@@ -4,7 +4,7 @@ use crds::status::{TlsChange, condition};
 use operator::{
     names::CLIENTS_MOVED,
     observe::Observed,
-    pki::Shown,
+    pki::PresentedCertificates,
     plan::{Plan, plan},
 };
 
@@ -266,9 +266,9 @@ fn a_planner_that_ignores_the_ca_bundles_of_members_is_caught() {
         let mut seen = seen.clone();
         let numbers: Vec<i64> = seen.pki.pods.keys().copied().collect();
         for number in numbers {
-            let shown = seen.pki.expected(number);
+            let shown = seen.pki.expected_certificates(number);
             if let Some(pod) = seen.pki.pods.get_mut(&number) {
-                pod.noted = shown.as_ref().map(Shown::to_string);
+                pod.noted = shown.as_ref().map(PresentedCertificates::to_string);
                 pod.shown = shown;
             }
         }

@@ -11,9 +11,9 @@ use operator::{
     Error,
     names::{CLIENTS_TRUST, LEAKED_CA},
     pki::{
-        Certificate, Port, Shown, Side, Trust,
-        mint::{Minted, Order, mint},
-        reach::Reach,
+        Certificate, Port, PresentedCertificates, Side, Trust,
+        connect::ConnectionSettings,
+        issue::{CertificateRequest, IssuedCertificate, issue_certificate},
     },
 };
 use parking_lot::Mutex;
@@ -73,14 +73,20 @@ impl CaLedger {
 /// A cache of issued certificates, shared by a world and its clones. The same order at the same time gets the same
 /// result. Otherwise random keys would make all runs differ.
 #[derive(Clone, Default)]
-pub struct Mints(Arc<Mutex<HashMap<String, Minted>>>);
+pub struct Mints(Arc<Mutex<HashMap<String, IssuedCertificate>>>);
 
 impl Mints {
-    pub fn mint(&self, order: Order<'_>, now: Timestamp) -> Result<Minted, Error> {
+    pub fn mint(
+        &self,
+        order: CertificateRequest<'_>,
+        now: Timestamp,
+    ) -> Result<IssuedCertificate, Error> {
         let mut made = self.0.lock();
         match made.entry(format!("{now} {order:?}")) {
             Entry::Occupied(made) => Ok(made.get().clone()),
-            Entry::Vacant(new) => mint(order, now).map(|made| new.insert(made).clone()),
+            Entry::Vacant(new) => {
+                issue_certificate(order, now).map(|made| new.insert(made).clone())
+            }
         }
     }
 }
@@ -98,7 +104,7 @@ pub fn text(secret: &Secret, file: &str) -> String {
 
 impl Files {
     /// Whether the handshake succeeds: the member trusts the caller's CA, and its own certificate has not expired.
-    pub fn takes(&self, reach: &Reach, now: Timestamp) -> bool {
+    pub fn takes(&self, reach: &ConnectionSettings, now: Timestamp) -> bool {
         let issuer = reach.issuer(Side::Client, false);
         let good = self.leaves[&Side::Client].until > now;
         good && issuer.is_some_and(|issuer| self.believed[&Side::Client].contains(&issuer))
@@ -106,7 +112,7 @@ impl Files {
 
     /// The certificates and CA bundles that a caller sees on the member's ports. A caller accepts no expired
     /// certificate.
-    pub fn shown(&self, reach: &Reach, now: Timestamp) -> Shown {
+    pub fn shown(&self, reach: &ConnectionSettings, now: Timestamp) -> PresentedCertificates {
         let port = |side: Side| {
             let issuer = reach.issuer(side, true);
             let taken = issuer.is_some_and(|issuer| self.believed[&side].contains(&issuer));
@@ -120,7 +126,7 @@ impl Files {
                 bundle: self.trust.sha256(side),
             }
         };
-        Shown {
+        PresentedCertificates {
             client: port(Side::Client),
             peer: port(Side::Peer),
         }
@@ -154,8 +160,8 @@ impl World {
             Some((side, found.into_iter().next()?))
         };
         let trust = Trust {
-            client: bundles[Side::Client.bundle()].clone(),
-            peer: bundles[Side::Peer.bundle()].clone(),
+            client: bundles[Side::Client.bundle_file()].clone(),
+            peer: bundles[Side::Peer.bundle_file()].clone(),
             ..Trust::default()
         };
         Ok(Some(Files {

@@ -147,7 +147,7 @@ impl World {
         }
         life.refreshed = (annotations, tick);
         let version = text(&pod["metadata"]["annotations"][VERSION]);
-        life.release = versions::etcd(RELEASES, &version).unwrap_or_default();
+        life.release = versions::etcd_version(RELEASES, &version).unwrap_or_default();
         let map = self.store.get("configmaps", NAMESPACE, &claim_of(pod));
         let said = map.and_then(|map| map["data"]["record.json"].as_str());
         let said = said.and_then(|said| serde_json::from_str(said).ok());

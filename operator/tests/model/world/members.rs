@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use operator::{
-    etcd::{Alarm, AlarmKind, Changed, Entry, Etcd, Hash, Hashes, Member, StatusReport},
-    pki::{Shown, reach::Reach},
+    etcd::{Alarm, AlarmKind, CallOutcome, Entry, Etcd, Hash, Hashes, Member, StatusReport},
+    pki::{PresentedCertificates, connect::ConnectionSettings},
 };
 use parking_lot::Mutex;
 use record::backup::Report;
@@ -24,14 +24,14 @@ const CATCH_UP: u64 = 3;
 #[derive(Clone)]
 pub struct Members {
     world: Arc<Mutex<World>>,
-    reach: Reach,
+    reach: ConnectionSettings,
 }
 
 impl Members {
     pub fn of(world: &Arc<Mutex<World>>) -> Self {
         Self {
             world: world.clone(),
-            reach: Reach::default(),
+            reach: ConnectionSettings::default(),
         }
     }
 
@@ -81,7 +81,11 @@ impl Members {
 }
 
 /// Finds a cluster with a quorum that has a voter at one of the addresses.
-fn find_quorum(world: &World, reach: &Reach, addresses: &[String]) -> Result<u64, String> {
+fn find_quorum(
+    world: &World,
+    reach: &ConnectionSettings,
+    addresses: &[String],
+) -> Result<u64, String> {
     world.authenticate(reach)?;
     for address in addresses {
         if let Some((cluster, member)) = world.runs(reach, address)
@@ -97,7 +101,7 @@ fn find_quorum(world: &World, reach: &Reach, addresses: &[String]) -> Result<u64
 }
 
 /// The key hashes of members, by address.
-fn sums(world: &World, reach: &Reach, addresses: &[String]) -> Hashes {
+fn sums(world: &World, reach: &ConnectionSettings, addresses: &[String]) -> Hashes {
     let sums = addresses.iter().filter_map(|address| {
         let (cluster, member) = world.runs(reach, address)?;
         let space = &world.clusters[&cluster].space;
@@ -112,14 +116,18 @@ fn sums(world: &World, reach: &Reach, addresses: &[String]) -> Hashes {
 }
 
 impl Etcd for Members {
-    fn reaching(&self, reach: &Reach) -> Self {
+    fn for_cluster(&self, reach: &ConnectionSettings) -> Self {
         Self {
             world: self.world.clone(),
             reach: reach.clone(),
         }
     }
 
-    async fn fetch_certificates(&self, address: &str, limit: Duration) -> Result<Shown, String> {
+    async fn fetch_certificates(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> Result<PresentedCertificates, String> {
         self.hang_until_timeout(address, limit).await;
         self.call(false, "shows", |world| {
             let life = world.lives.get(address).ok_or("cannot connect")?;
@@ -202,14 +210,18 @@ impl Etcd for Members {
         .await
     }
 
-    async fn add_learner(&self, addresses: &[String], peer_url: &str) -> Result<Changed, String> {
+    async fn add_learner(
+        &self,
+        addresses: &[String],
+        peer_url: &str,
+    ) -> Result<CallOutcome, String> {
         self.call(true, &format!("add {peer_url}"), |world| {
             let cluster = find_quorum(world, &self.reach, addresses)?;
             let running = world.running(cluster);
             let id = world.allocate_id();
             let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
             if members.iter().any(|member| member.peer_urls[0] == peer_url) {
-                return Ok(Changed::Done);
+                return Ok(CallOutcome::Done);
             }
             let voters = members.iter().filter(|member| !member.learner);
             let (up, voters) = voters.fold((0, 0_usize), |(up, voters), member| {
@@ -219,7 +231,7 @@ impl Etcd for Members {
             let few = voters > 1 && up < voters.div_ceil(2) + 1;
             let learners = members.iter().filter(|member| member.learner).count();
             if few || learners >= 2 {
-                return Ok(Changed::NotYet);
+                return Ok(CallOutcome::NotYet);
             }
             members.push(Member {
                 id,
@@ -227,12 +239,12 @@ impl Etcd for Members {
                 peer_urls: vec![peer_url.to_owned()],
                 learner: true,
             });
-            Ok(Changed::Done)
+            Ok(CallOutcome::Done)
         })
         .await
     }
 
-    async fn promote(&self, addresses: &[String], id: u64) -> Result<Changed, String> {
+    async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
         self.call(true, &format!("promote {id}"), |world| {
             let cluster = find_quorum(world, &self.reach, addresses)?;
             let up = world.has_caught_up(cluster, id);
@@ -242,13 +254,13 @@ impl Etcd for Members {
                 .find(|member| member.id == id)
                 .ok_or("no such member")?;
             if member.learner && !up {
-                return Ok(Changed::NotYet);
+                return Ok(CallOutcome::NotYet);
             }
             member.learner = false;
             if world.leader(cluster).is_none() {
                 world.record_violation("a promotion took the quorum".to_owned());
             }
-            Ok(Changed::Done)
+            Ok(CallOutcome::Done)
         })
         .await
     }
@@ -258,25 +270,25 @@ impl Etcd for Members {
         addresses: &[String],
         id: u64,
         peer_url: &str,
-    ) -> Result<Changed, String> {
+    ) -> Result<CallOutcome, String> {
         self.call(true, &format!("call {id} by {peer_url}"), |world| {
             let cluster = find_quorum(world, &self.reach, addresses)?;
             let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
             let member = members.iter_mut().find(|member| member.id == id);
             member.ok_or("no such member")?.peer_urls = vec![peer_url.to_owned()];
-            Ok(Changed::Done)
+            Ok(CallOutcome::Done)
         })
         .await
     }
 
-    async fn remove(&self, addresses: &[String], id: u64) -> Result<Changed, String> {
+    async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
         self.call(true, &format!("remove {id}"), |world| {
             let cluster = find_quorum(world, &self.reach, addresses)?;
             let running = world.running(cluster);
             let leader = world.leader(cluster);
             let members = &world.clusters.get(&cluster).ok_or("gone")?.members;
             let Some(member) = members.iter().find(|member| member.id == id).cloned() else {
-                return Ok(Changed::Done);
+                return Ok(CallOutcome::Done);
             };
             let voters = members.iter().filter(|member| !member.learner).count();
             let up = |member: &&Member| !member.learner && running.contains(&member.id);
@@ -284,7 +296,7 @@ impl Etcd for Members {
             // etcd's rule: the connected members must be a quorum without this one.
             let left = healthy - usize::from(running.contains(&id) && !member.learner);
             if !member.learner && running.contains(&id) && left < 1 + (voters - 1) / 2 {
-                return Ok(Changed::NotYet);
+                return Ok(CallOutcome::NotYet);
             }
             world.check_removal(&member, leader, left);
             world.check_surplus(cluster, &member);
@@ -295,21 +307,21 @@ impl Etcd for Members {
             if world.leader(cluster).is_none() {
                 world.record_violation("a removal took the quorum".to_owned());
             }
-            Ok(Changed::Done)
+            Ok(CallOutcome::Done)
         })
         .await
     }
 
-    async fn defragment(&self, address: &str) -> Result<Changed, String> {
+    async fn defragment(&self, address: &str) -> Result<CallOutcome, String> {
         let serve = |world: &mut World| world.defragment(&self.reach, address);
         self.call(true, "defragment", serve).await
     }
 
-    async fn move_leader(&self, leader: &str, to: u64) -> Result<Changed, String> {
+    async fn move_leader(&self, leader: &str, to: u64) -> Result<CallOutcome, String> {
         self.call(true, &format!("transfer leadership to {to}"), |world| {
             let (cluster, member) = world.runs(&self.reach, leader).ok_or("cannot connect")?;
             if world.leader(cluster) != Some(member) {
-                return Ok(Changed::NotYet);
+                return Ok(CallOutcome::NotYet);
             }
             let running = world.running(cluster);
             let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
@@ -318,10 +330,10 @@ impl Etcd for Members {
             }
             let mut members = cluster.members.iter();
             if members.any(|line| line.id == to && world.unfit.contains(&line.name)) {
-                return Ok(Changed::NotYet);
+                return Ok(CallOutcome::NotYet);
             }
             cluster.chosen = Some(to);
-            Ok(Changed::Done)
+            Ok(CallOutcome::Done)
         })
         .await
     }
@@ -335,7 +347,7 @@ impl Etcd for Members {
         .await
     }
 
-    async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<Changed, String> {
+    async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, String> {
         self.call(true, &format!("disarm {alarm:?}"), |world| {
             let cluster = find_quorum(world, &self.reach, addresses)?;
             let quotas = world.quotas(cluster);
@@ -349,12 +361,16 @@ impl Etcd for Members {
             if early {
                 world.record_violation(format!("{alarm:?} was disarmed too early"));
             }
-            Ok(Changed::Done)
+            Ok(CallOutcome::Done)
         })
         .await
     }
 
-    async fn downgrade(&self, addresses: &[String], to: Option<&str>) -> Result<Changed, String> {
+    async fn downgrade(
+        &self,
+        addresses: &[String],
+        to: Option<&str>,
+    ) -> Result<CallOutcome, String> {
         self.call(true, &format!("go down to {to:?}"), |world| {
             let cluster = find_quorum(world, &self.reach, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
@@ -363,7 +379,7 @@ impl Etcd for Members {
         .await
     }
 
-    async fn compact(&self, addresses: &[String], revision: i64) -> Result<Changed, String> {
+    async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, String> {
         self.call(true, &format!("compact {revision}"), |world| {
             let cluster = find_quorum(world, &self.reach, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
@@ -376,7 +392,7 @@ impl Etcd for Members {
             }
             let members: Vec<u64> = cluster.members.iter().map(|member| member.id).collect();
             cluster.space.compact(revision, &members);
-            Ok(Changed::Done)
+            Ok(CallOutcome::Done)
         })
         .await
     }
@@ -417,7 +433,11 @@ impl Etcd for Members {
 
 impl World {
     /// Defragments a member, and checks that the operator was allowed to request it.
-    fn defragment(&mut self, reach: &Reach, address: &str) -> Result<Changed, String> {
+    fn defragment(
+        &mut self,
+        reach: &ConnectionSettings,
+        address: &str,
+    ) -> Result<CallOutcome, String> {
         let (cluster, member) = self.runs(reach, address).ok_or("cannot connect")?;
         let running = self.running(cluster);
         let leads = self.leader(cluster) == Some(member);
@@ -453,12 +473,12 @@ impl World {
                 if let Some(cluster) = self.clusters.get_mut(&cluster) {
                     cluster.space.defragment(member);
                 }
-                Ok(Changed::Done)
+                Ok(CallOutcome::Done)
             }
-            Some((same, _)) if same == member => Ok(Changed::NotYet),
+            Some((same, _)) if same == member => Ok(CallOutcome::NotYet),
             _ => {
                 self.defragmenting = Some((member, self.tick + DEFRAGMENT));
-                Ok(Changed::NotYet)
+                Ok(CallOutcome::NotYet)
             }
         }
     }
@@ -481,7 +501,7 @@ impl World {
     }
 
     /// With authentication enabled, only a client certificate identifies the operator.
-    fn authenticate(&self, reach: &Reach) -> Result<(), String> {
+    fn authenticate(&self, reach: &ConnectionSettings) -> Result<(), String> {
         if self.authenticates && !reach.is_secure() {
             Err("etcdserver: user name is empty".to_owned())
         } else {
@@ -490,7 +510,7 @@ impl World {
     }
 
     /// The member at an address, if it accepts the operator's connection.
-    fn runs(&self, reach: &Reach, address: &str) -> Option<(u64, u64)> {
+    fn runs(&self, reach: &ConnectionSettings, address: &str) -> Option<(u64, u64)> {
         let life = self.lives.get(address)?;
         let taken = match (reach.is_secure(), &life.files) {
             (true, Some(files)) => life.takes.contains("https") && files.takes(reach, self.now()),

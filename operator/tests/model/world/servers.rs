@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use operator::etcd::Member;
-use record::{Action, Decision, Disk as Held, Identity, Pod, Record, Refusal, decide};
+use record::{Action, Decision, Disk as Held, Identity, Pod, Record, Refusal, decide_start};
 use serde_json::{Value, json};
 
 use crate::model::level::Level;
@@ -49,7 +49,7 @@ impl World {
         };
         let record = life.mounted.as_ref();
         let used = record.is_some_and(|record| life.marks.contains(&record.record_id));
-        let decision = decide(&held, record, used, &own);
+        let decision = decide_start(&held, record, used, &own);
         let removed = disk.data.is_some_and(|(cluster, member)| {
             let members = self.clusters.get(&cluster).map(|cluster| &cluster.members);
             members.is_some_and(|members| members.iter().all(|line| line.id != member))
@@ -167,7 +167,7 @@ impl World {
                     member: own.member.clone(),
                     cluster_id: Some(format!("{:x}", data.0)),
                     last_record_id: Some(record.record_id.clone()),
-                    begun: record.begins(),
+                    begun: record.bootstrap_settings(),
                     forcing: None,
                 }),
                 data: Some(data),

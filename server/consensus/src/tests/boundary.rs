@@ -189,7 +189,7 @@ fn snapshots_that_raft_could_not_take_are_refused() {
     ] {
         assert_eq!(cluster.node(1).driver.step(stale), Ok(()));
         cluster.settle();
-        assert_eq!(cluster.node(1).driver.installing(), None);
+        assert_eq!(cluster.node(1).driver.installing_index(), None);
     }
     assert_eq!(cluster.node(1).installed, [9]);
 }

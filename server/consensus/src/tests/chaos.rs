@@ -190,7 +190,7 @@ impl World {
         if let Some(request) = output.fetch {
             // Only what was handed to the log and finished can be asked for.
             let entries = member.disk.read(&request);
-            member.driver.fetched(request, entries).unwrap();
+            member.driver.report_fetched(request, entries).unwrap();
         }
         for peer in output.needs_snapshot {
             self.offer(id, peer);
@@ -299,7 +299,7 @@ impl World {
                     assert_eq!(snapshot.conf_state.as_ref(), Some(&self.history[&index].1));
                     member.state = self.saved[&index].clone();
                     member.flushed = member.state.clone();
-                    member.driver.applied(index);
+                    member.driver.report_applied(index);
                     self.installed += 1;
                     continue;
                 }
@@ -329,7 +329,7 @@ impl World {
             assert_eq!(*before, now, "member {id} applied something else");
         }
         let applied = member.state.applied;
-        member.driver.applied(applied);
+        member.driver.report_applied(applied);
     }
 
     fn tick(&mut self, id: u64) {
@@ -365,7 +365,7 @@ impl World {
         if first > member.disk.before.0 + 1 {
             member.disk.compact(first);
             member.durable.compact(first);
-            member.driver.compacted(first);
+            member.driver.report_compacted(first);
         }
     }
 

@@ -187,7 +187,7 @@ impl Node {
         if let Some(request) = output.fetch {
             self.fetches += 1;
             let entries = self.disk.read(&request);
-            self.driver.fetched(request, entries).unwrap();
+            self.driver.report_fetched(request, entries).unwrap();
         }
         for peer in output.needs_snapshot {
             self.needs_snapshot.push(peer);
@@ -229,14 +229,14 @@ impl Node {
                 }
                 Step::Install(snapshot) => {
                     self.install(&snapshot);
-                    self.driver.applied(self.applied);
+                    self.driver.report_applied(self.applied);
                 }
                 Step::Apply(entry) => self.apply(entry),
             }
             ran = true;
         }
         if !self.apply_hangs {
-            self.driver.applied(self.applied);
+            self.driver.report_applied(self.applied);
         }
         ran
     }
@@ -450,7 +450,7 @@ impl Cluster {
         let node = self.node(id);
         let first = node.applied + 1;
         node.disk.compact(first);
-        node.driver.compacted(first);
+        node.driver.report_compacted(first);
     }
 
     pub(super) fn tick(&mut self) {

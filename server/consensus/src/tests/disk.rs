@@ -106,7 +106,7 @@ fn fetched_entries_must_be_those_that_were_written() {
             3 => entries.clear(),
             _ => {}
         }
-        let result = node.driver.fetched(request, entries);
+        let result = node.driver.report_fetched(request, entries);
         let expected = if taken {
             Ok(())
         } else {
@@ -114,7 +114,7 @@ fn fetched_entries_must_be_those_that_were_written() {
         };
         assert_eq!(result, expected, "{spoil}");
         // A response without a pending request is ignored.
-        assert_eq!(node.driver.fetched(request, Vec::new()), Ok(()));
+        assert_eq!(node.driver.report_fetched(request, Vec::new()), Ok(()));
     }
 }
 
@@ -165,11 +165,11 @@ fn a_log_boots_from_its_tail_and_its_terms() {
     let request = driver.poll().and_then(|output| output.fetch).unwrap();
     assert_eq!((request.lo, request.hi), (106, 115));
     let old = (106..115).map(|index| entry(index, 2 + index / 110));
-    driver.fetched(request, old.collect()).unwrap();
+    driver.report_fetched(request, old.collect()).unwrap();
     let mut applied = 105;
     while let Some(output) = driver.poll() {
         applied += output.apply.len() as u64;
-        driver.applied(applied);
+        driver.report_applied(applied);
     }
     assert_eq!(applied, 118);
     driver.tick(0);

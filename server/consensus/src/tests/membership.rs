@@ -47,7 +47,7 @@ fn a_removed_member_falls_silent_and_late_writes_do_no_harm() {
     assert_eq!(node.driver.propose(vec!["x".into()]), Err(Error::Removed));
     assert_eq!(node.driver.read_index(5), Err(Error::Removed));
     node.driver.persisted(u64::MAX);
-    node.driver.applied(u64::MAX);
+    node.driver.report_applied(u64::MAX);
     node.driver.transfer_leader(leader);
     cluster.sent.clear();
     cluster.ticks(AN_ELECTION);
@@ -178,7 +178,7 @@ fn only_one_change_at_a_time_and_a_refused_one_makes_way() {
     );
     cluster.node(7).apply_hangs = false;
     let applied = cluster.node(7).applied;
-    cluster.node(7).driver.applied(applied);
+    cluster.node(7).driver.report_applied(applied);
     cluster.change(Kind::ConfChangeAddLearnerNode, 8);
     assert_eq!(cluster.node(7).conf_state.voters, [7]);
     cluster.node(7).refuses_changes = false;
@@ -234,7 +234,7 @@ fn a_member_with_an_unapplied_change_does_not_stand() {
     for node in cluster.nodes.values_mut() {
         assert_eq!(node.driver.status().term, 1);
         node.apply_hangs = false;
-        node.driver.applied(3);
+        node.driver.report_applied(3);
     }
     cluster.ticks(AN_ELECTION);
     cluster.leader();

@@ -148,7 +148,7 @@ fn bytes_on_their_way_are_bounded() {
     for id in &all {
         cluster.node(*id).apply_hangs = false;
         let applied = cluster.node(*id).applied;
-        cluster.node(*id).driver.applied(applied);
+        cluster.node(*id).driver.report_applied(applied);
     }
     cluster.ticks(3);
     assert!(cluster.data().len() > handed_out);

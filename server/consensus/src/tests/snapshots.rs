@@ -64,7 +64,7 @@ fn a_follower_behind_the_log_catches_up_by_a_snapshot() {
     assert_eq!(node.installed, [index]);
     assert_eq!(node.disk.before.0, index);
     assert_eq!(node.driver.status().applied, index);
-    assert_eq!(node.driver.installing(), None);
+    assert_eq!(node.driver.installing_index(), None);
     // It continues with entries, also after a restart.
     cluster.propose(leader, "on");
     cluster.node(away).restart();
@@ -128,7 +128,7 @@ fn a_member_behind_the_log_is_named_until_an_answer_comes() {
     let (mut cluster, leader, away) = behind(3);
     let driver = &mut cluster.node(leader).driver;
     // More than may be dropped: what is applied is the bound.
-    driver.compacted(u64::MAX);
+    driver.report_compacted(u64::MAX);
     let applied = driver.status().applied;
     assert_eq!(driver.node.raft.raft_log.first_index(), applied + 1);
     cluster.node(leader).offers = false;
@@ -209,7 +209,7 @@ fn a_snapshot_is_acknowledged_and_installed_when_it_is_durable() {
     cluster.propose(leader, "behind it");
     cluster.settle();
     let node = cluster.node(away);
-    assert_eq!(node.driver.installing(), Some(index));
+    assert_eq!(node.driver.installing_index(), Some(index));
     assert_eq!(node.writes[0].snapshot.as_ref().unwrap().index, Some(index));
     assert!(node.installed.is_empty() && node.steps.is_empty());
     assert!(acknowledgements(&cluster, away).is_empty());
@@ -291,7 +291,7 @@ fn a_member_that_installs_follows_and_votes_and_does_not_stand_for_election() {
     cluster.node(away).install_waits = true;
     let before = cluster.node(away).applied;
     cluster.ticks(2);
-    assert_eq!(cluster.node(away).driver.installing(), Some(index));
+    assert_eq!(cluster.node(away).driver.installing_index(), Some(index));
     // Its acknowledgement is one of the two that commit this.
     cluster.cut_off.insert(other);
     cluster.propose(leader, "x");
@@ -327,7 +327,7 @@ fn a_member_that_installs_follows_and_votes_and_does_not_stand_for_election() {
     let node = cluster.node(away);
     node.install_waits = false;
     cluster.settle();
-    assert_eq!(cluster.node(away).driver.installing(), None);
+    assert_eq!(cluster.node(away).driver.installing_index(), None);
     assert_eq!(cluster.data().len(), 5);
     cluster.cut_off = [other].into();
     cluster.ticks(AN_ELECTION);
@@ -439,7 +439,7 @@ fn a_second_snapshot_comes_while_the_first_is_on_its_way() {
             cluster.settle();
         }
         cluster.step(second.clone());
-        assert_eq!(cluster.node(away).driver.installing(), Some(two));
+        assert_eq!(cluster.node(away).driver.installing_index(), Some(two));
         // The first and the second again, late.
         cluster.step(first);
         cluster.step(second);
@@ -517,7 +517,7 @@ fn changes_from_before_a_snapshot_do_not_reach_raft() {
     cluster.compact(leader);
     cluster.cut_off.clear();
     cluster.ticks(2);
-    assert!(cluster.node(away).driver.installing().is_some());
+    assert!(cluster.node(away).driver.installing_index().is_some());
     let in_raft = |cluster: &mut Cluster| {
         let conf = cluster.node(away).driver.node.raft.prs().conf().clone();
         let mut voters = conf.to_conf_state().voters;
@@ -585,7 +585,7 @@ fn leadership_changes_while_a_snapshot_is_in_flight() {
     // The old leader's snapshot arrives after the new term is known, and is ignored.
     cluster.step(late.clone());
     cluster.settle();
-    assert_eq!(cluster.node(away).driver.installing(), None);
+    assert_eq!(cluster.node(away).driver.installing_index(), None);
     assert!(cluster.node(away).installed.is_empty());
     cluster.loses = |_| false;
     // Reports to a former leader, and to the new leader about a snapshot that it did not send.
@@ -737,7 +737,7 @@ fn entries_that_were_asked_for_before_a_snapshot_are_dropped() {
         while node.driver.poll().is_some_and(|one| one.fetch.is_none()) {}
         cluster.step(snapshot.clone());
         let node = cluster.node(away);
-        let answer = |node: &mut Node| node.driver.fetched(request, old.clone());
+        let answer = |node: &mut Node| node.driver.report_fetched(request, old.clone());
         if !answered_late {
             assert_eq!(answer(node), Ok(()));
         }

@@ -74,7 +74,7 @@ fn rows(engine: &MemEngine) -> Vec<(Family, Vec<u8>, Vec<u8>)> {
     for family in Family::ALL {
         let cursor = engine.scan(family, b"", None, Direction::Ascending);
         let mut cursor = cursor.unwrap();
-        while cursor.valid() {
+        while cursor.is_valid() {
             let (key, value) = (cursor.key().to_vec(), cursor.value().to_vec());
             if key != COUNTERS {
                 rows.push((family, key, value));

@@ -87,7 +87,8 @@ impl Node {
                 self.driver.persisted(append.number);
             }
             if let Some(install) = output.install {
-                self.driver.applied(install.index.unwrap_or_default());
+                self.driver
+                    .report_applied(install.index.unwrap_or_default());
             }
             for entry in output.apply {
                 if entry.r#type == Some(EntryType::EntryConfChange as i32) {
@@ -100,14 +101,14 @@ impl Node {
                         return false;
                     }
                 }
-                self.driver.applied(entry.index.unwrap_or_default());
+                self.driver.report_applied(entry.index.unwrap_or_default());
             }
             if let Some(fetch) = output.fetch {
                 let wanted = fetch.lo..fetch.hi;
                 let found = self.log.iter();
                 let found = found.filter(|one| wanted.contains(&one.index.unwrap_or_default()));
                 let found = found.cloned().collect();
-                if self.driver.fetched(fetch, found).is_err() {
+                if self.driver.report_fetched(fetch, found).is_err() {
                     return false;
                 }
             }

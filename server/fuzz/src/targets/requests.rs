@@ -40,7 +40,7 @@ pub(super) fn check(input: &[u8]) {
                 ..InternalRaftRequest::default()
             };
             // What may be proposed can be decoded by every member.
-            if validate::admit(&request).is_ok() {
+            if validate::check_request(&request).is_ok() {
                 let again = InternalRaftRequest::decode(&request.encode_to_vec()[..]);
                 assert_eq!(again.as_ref(), Ok(&request));
             }

@@ -73,7 +73,7 @@ pub(super) fn load(input: &[u8]) {
     };
     match Tls::load("fuzz", options) {
         Ok(tls) => {
-            let _ = tls.standing();
+            let _ = tls.status();
             let _ = tls.client_config();
         }
         Err(error) => assert!(error.to_string().contains(folder.path().to_str().unwrap())),

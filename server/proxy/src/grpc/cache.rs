@@ -41,7 +41,7 @@ impl Keys {
         Self(Bytes::new(), Bytes::from_static(&[0]))
     }
 
-    fn meet(&self, other: &Self) -> bool {
+    fn overlaps(&self, other: &Self) -> bool {
         self.begins_before_end_of(other) && other.begins_before_end_of(self)
     }
 
@@ -59,7 +59,7 @@ impl Keys {
 pub(crate) struct Began(u64);
 
 #[derive(Debug)]
-struct Kept {
+struct CacheEntry {
     keys: Keys,
     answer: Bytes,
     since: Instant,
@@ -67,7 +67,7 @@ struct Kept {
 
 #[derive(Debug, Default)]
 struct State {
-    answers: HashMap<CacheKey, Kept>,
+    answers: HashMap<CacheKey, CacheEntry>,
     /// In order of insertion.
     order: VecDeque<(Instant, CacheKey)>,
     bytes: usize,
@@ -111,7 +111,7 @@ impl Cache {
     }
 
     /// A cache whose responses stay until they are invalidated.
-    pub fn lasting() -> Self {
+    pub fn without_expiry() -> Self {
         Self::new(Duration::MAX)
     }
 
@@ -142,15 +142,15 @@ impl Cache {
         let mut writes = state.writes.iter().rev().take(since);
         let mut under_way = state.under_way.iter();
         if since > state.writes.len()
-            || writes.any(|write| write.meet(&keys))
-            || under_way.any(|write| write.meet(&keys))
+            || writes.any(|write| write.overlaps(&keys))
+            || under_way.any(|write| write.overlaps(&keys))
         {
             return;
         }
-        state.forget(&question);
+        state.remove_response(&question);
         state.bytes += answer.len();
         state.order.push_back((now, question.clone()));
-        let kept = Kept {
+        let kept = CacheEntry {
             keys,
             answer,
             since: now,
@@ -159,30 +159,30 @@ impl Cache {
         state.shrink(now, self.ttl);
     }
 
-    /// Marks the start of a write. These keys are not cached until [`Cache::written`].
-    pub fn writing(&self, keys: &[Keys]) {
+    /// Marks the start of a write. These keys are not cached until [`Cache::end_write`].
+    pub fn begin_write(&self, keys: &[Keys]) {
         self.state.lock().under_way.extend_from_slice(keys);
-        keys.iter().for_each(|keys| self.wrote(keys.clone()));
+        keys.iter().for_each(|keys| self.invalidate(keys.clone()));
     }
 
     /// Marks the end of a write, successful or not.
-    pub fn written(&self, keys: Keys) {
-        self.wrote(keys.clone());
+    pub fn end_write(&self, keys: Keys) {
+        self.invalidate(keys.clone());
         let mut state = self.state.lock();
         let at = state.under_way.iter().position(|write| *write == keys);
         at.map(|at| state.under_way.swap_remove(at));
     }
 
     /// Invalidates keys that were, or may have been, written.
-    pub fn wrote(&self, keys: Keys) {
+    pub fn invalidate(&self, keys: Keys) {
         let mut state = self.state.lock();
         let old = state
             .answers
             .iter()
-            .filter(|(_, kept)| kept.keys.meet(&keys));
+            .filter(|(_, kept)| kept.keys.overlaps(&keys));
         let old: Vec<CacheKey> = old.map(|(question, _)| question.clone()).collect();
         for question in old {
-            state.forget(&question);
+            state.remove_response(&question);
         }
         state.written += 1;
         state.writes.push_back(keys);
@@ -204,7 +204,7 @@ impl Cache {
 }
 
 impl State {
-    fn forget(&mut self, question: &CacheKey) {
+    fn remove_response(&mut self, question: &CacheKey) {
         if let Some(kept) = self.answers.remove(question) {
             self.bytes -= kept.answer.len();
         }
@@ -223,7 +223,7 @@ impl State {
             let question = question.clone();
             self.order.pop_front();
             if !is_left {
-                self.forget(&question);
+                self.remove_response(&question);
             }
         }
     }
@@ -257,8 +257,8 @@ mod tests {
             (keys("b", "\0"), keys("a", ""), false),
             (keys("b", "\0"), keys("a", "b"), false),
         ] {
-            assert_eq!(one.meet(&other), meet, "{one:?} {other:?}");
-            assert_eq!(other.meet(&one), meet, "{other:?} {one:?}");
+            assert_eq!(one.overlaps(&other), meet, "{one:?} {other:?}");
+            assert_eq!(other.overlaps(&one), meet, "{other:?} {one:?}");
         }
     }
 
@@ -269,7 +269,7 @@ mod tests {
         cache.add(question("a"), keys("a", ""), "1".into(), began);
         cache.add(question("b"), keys("b", ""), "2".into(), began);
         assert_eq!(cache.get(&question("a")), Some("1".into()));
-        cache.wrote(keys("a", ""));
+        cache.invalidate(keys("a", ""));
         assert_eq!(cache.get(&question("a")), None);
         assert_eq!(cache.get(&question("b")), Some("2".into()));
         // This read began before the write, so its response may be stale.
@@ -278,7 +278,7 @@ mod tests {
         cache.add(question("a"), keys("a", ""), "3".into(), cache.begin());
         assert_eq!(cache.get(&question("a")), Some("3".into()));
         for _ in 0..=MAX_WRITES {
-            cache.wrote(keys("z", ""));
+            cache.invalidate(keys("z", ""));
         }
         cache.add(question("c"), keys("c", ""), "1".into(), began);
         assert_eq!(

@@ -142,15 +142,15 @@ impl Call {
         Self {
             path: PathAndQuery::from_static(path),
             headers: passed_on(headers),
-            framed: framed(request),
+            framed: encode_with_prefix(request),
             _held: None,
         }
     }
 
     /// Replaces the request.
-    pub fn with(self, request: &impl Message) -> Self {
+    pub fn with_request(self, request: &impl Message) -> Self {
         Self {
-            framed: framed(request),
+            framed: encode_with_prefix(request),
             ..self
         }
     }
@@ -192,7 +192,7 @@ fn path_of(uri: &Uri) -> PathAndQuery {
 }
 
 /// Like [`passed_on`], without the deadline: a shared call must not end when one client times out.
-pub(crate) fn shared(headers: &HeaderMap) -> HeaderMap {
+pub(crate) fn shared_headers(headers: &HeaderMap) -> HeaderMap {
     let mut shared = passed_on(headers);
     shared.remove("grpc-timeout");
     shared
@@ -211,13 +211,13 @@ pub(crate) fn passed_on(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// The caller's credentials and leader requirement. Responses are shared only if these are equal.
-pub(crate) fn caller(headers: &HeaderMap) -> Bytes {
+pub(crate) fn caller_key(headers: &HeaderMap) -> Bytes {
     let names = ["token", "authorization", "hasleader"];
     let values = names.map(|name| headers.get(name).map_or(&b""[..], |value| value.as_bytes()));
     values.join(&0).into()
 }
 
-pub(crate) fn framed(message: &impl Message) -> Bytes {
+pub(crate) fn encode_with_prefix(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX + length);
     framed.put_u8(0);
@@ -284,11 +284,11 @@ fn too_long(what: &str, length: usize, longest: usize) -> Status {
 
 /// A response with one message.
 pub(crate) fn reply(message: &impl Message) -> Response {
-    answered(framed(message))
+    reply_encoded(encode_with_prefix(message))
 }
 
 /// A response with one message that already has its prefix.
-pub(crate) fn answered(framed: Bytes) -> Response {
+pub(crate) fn reply_encoded(framed: Bytes) -> Response {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     let body = Full::new(framed).with_trailers(std::future::ready(Some(Ok(trailers))));
@@ -307,7 +307,7 @@ pub(crate) async fn message<M: Message + Default>(
     longest: usize,
 ) -> Result<M, Status> {
     let (parts, body) = response.into_parts();
-    refused(&parts.headers)?;
+    check_status(&parts.headers)?;
     if parts.status != http::StatusCode::OK {
         return Err(Status::unavailable(format!(
             "unexpected HTTP status code received from server: {}",
@@ -325,7 +325,7 @@ pub(crate) async fn message<M: Message + Default>(
         }
     })?;
     if let Some(trailers) = collected.trailers() {
-        refused(trailers)?;
+        check_status(trailers)?;
     }
     let framed = collected.to_bytes();
     match length(&framed)? {
@@ -335,7 +335,7 @@ pub(crate) async fn message<M: Message + Default>(
     }
 }
 
-fn refused(headers: &HeaderMap) -> Result<(), Status> {
+fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     match Status::from_header_map(headers) {
         Some(status) if status.code() != Code::Ok => Err(status),
         _ => Ok(()),
@@ -343,17 +343,17 @@ fn refused(headers: &HeaderMap) -> Result<(), Status> {
 }
 
 /// Streams a member's response through. If it succeeded and is no larger than `MAX_ANSWER`, `keep` gets it in the form
-/// that [`answered`] takes.
-pub(crate) fn pass(
+/// that [`reply_encoded`] takes.
+pub(crate) fn stream_through(
     response: http::Response<Incoming>,
     longest: usize,
-    keep: Option<Keep>,
+    keep: Option<CacheCallback>,
 ) -> Response {
     let (mut parts, body) = response.into_parts();
     for name in ["content-length", "transfer-encoding", "connection"] {
         parts.headers.remove(name);
     }
-    let body = Passed {
+    let body = ForwardedBody {
         body,
         longest,
         left: 0,
@@ -365,10 +365,10 @@ pub(crate) fn pass(
 }
 
 /// A callback that caches a response.
-pub(crate) type Keep = Box<dyn FnOnce(Bytes) + Send>;
+pub(crate) type CacheCallback = Box<dyn FnOnce(Bytes) + Send>;
 
 /// A response body that is being forwarded.
-struct Passed {
+struct ForwardedBody {
     body: Incoming,
     longest: usize,
     /// Remaining bytes of the current message.
@@ -376,11 +376,11 @@ struct Passed {
     /// The received part of the next message's prefix.
     prefix: BytesMut,
     /// A copy of the forwarded bytes, as long as the response is cacheable.
-    seen: Option<(BytesMut, Keep)>,
+    seen: Option<(BytesMut, CacheCallback)>,
     ended: bool,
 }
 
-impl Passed {
+impl ForwardedBody {
     /// Checks the lengths of messages.
     fn check_lengths(&mut self, mut data: &[u8]) -> Result<(), Status> {
         while !data.is_empty() {
@@ -404,7 +404,7 @@ impl Passed {
         Ok(())
     }
 
-    fn keep(&mut self, frame: &Frame<Bytes>) {
+    fn buffer_frame(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref()
             && let Some((seen, _)) = &mut self.seen
         {
@@ -416,14 +416,14 @@ impl Passed {
         }
         if let Some(trailers) = frame.trailers_ref()
             && let Some((seen, keep)) = self.seen.take()
-            && refused(trailers).is_ok()
+            && check_status(trailers).is_ok()
         {
             keep(seen.freeze());
         }
     }
 }
 
-impl HttpBody for Passed {
+impl HttpBody for ForwardedBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -449,7 +449,7 @@ impl HttpBody for Passed {
             let _ = status.add_header(&mut trailers);
             return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
         }
-        self.keep(&frame);
+        self.buffer_frame(&frame);
         Poll::Ready(Some(Ok(frame)))
     }
 

@@ -44,7 +44,7 @@ pub struct Advertised {
 
 /// Other proxies, and this one, by their keys.
 #[derive(Debug, Default)]
-pub(crate) struct Known(Mutex<BTreeMap<Bytes, Member>>);
+pub(crate) struct KnownProxies(Mutex<BTreeMap<Bytes, Member>>);
 
 impl Proxy {
     /// The member list, by etcd's rules for proxies.
@@ -94,8 +94,9 @@ impl Proxy {
             ttl,
         } = &self.advertised;
         let grant = LeaseGrantRequest { ttl: *ttl, id: 0 };
-        let granted: LeaseGrantResponse =
-            self.own("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
+        let granted: LeaseGrantResponse = self
+            .call_as_proxy("/etcdserverpb.Lease/LeaseGrant", &grant)
+            .await?;
         let name = json!({ "name": host }).to_string();
         // In the order of etcd's fields.
         let value = format!(
@@ -116,7 +117,7 @@ impl Proxy {
             }],
             ..TxnRequest::default()
         };
-        let _: TxnResponse = self.own("/etcdserverpb.KV/Txn", &txn).await?;
+        let _: TxnResponse = self.call_as_proxy("/etcdserverpb.KV/Txn", &txn).await?;
         Ok(granted.id)
     }
 
@@ -169,7 +170,7 @@ impl Proxy {
             needs_leader: false,
         });
         let mut joined = false;
-        let stream = self.feeds.number();
+        let stream = self.feeds.next_id();
         let _leaves = Leaves {
             proxy: self,
             interest: Arc::clone(&interest),
@@ -177,7 +178,7 @@ impl Proxy {
             stream,
         };
         loop {
-            let found: RangeResponse = self.own("/etcdserverpb.KV/Range", &read).await?;
+            let found: RangeResponse = self.call_as_proxy("/etcdserverpb.KV/Range", &read).await?;
             let members = found.kvs.iter().filter_map(|kv| {
                 let member = read_member(&kv.value);
                 if member.is_none() {
@@ -213,7 +214,7 @@ impl Proxy {
     }
 
     /// Makes a call on the proxy's own behalf.
-    pub(super) async fn own<M: prost::Message + Default>(
+    pub(super) async fn call_as_proxy<M: prost::Message + Default>(
         &self,
         path: &'static str,
         request: &impl prost::Message,
@@ -234,7 +235,9 @@ struct Leaves<'a> {
 
 impl Drop for Leaves<'_> {
     fn drop(&mut self) {
-        self.proxy.feeds.leave(&self.interest, self.stream, 0);
+        self.proxy
+            .feeds
+            .remove_watcher(&self.interest, self.stream, 0);
         self.outbox.close();
     }
 }

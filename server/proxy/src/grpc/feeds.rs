@@ -124,7 +124,7 @@ pub(crate) struct Feeds {
 }
 
 /// Why a watch on a member ended.
-enum Ended {
+enum WatchEnd {
     /// The watch can resume on another member.
     Broken(Status),
     /// No watcher can get these events; the response cancels them.
@@ -150,7 +150,7 @@ impl Feeds {
     }
 
     /// A unique number.
-    pub fn number(&self) -> u64 {
+    pub fn next_id(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -166,26 +166,26 @@ impl Feeds {
             feed.watchers.insert(key, watcher);
             return;
         }
-        let id = self.number();
+        let id = self.next_id();
         let run = Run {
             feeds: Arc::downgrade(self),
             group: Arc::downgrade(&group),
             interest: Arc::clone(&watcher.interest),
             id,
-            held: Held::default(),
+            held: PartialRevision::default(),
         };
         feeds.push(Feed {
             id,
             next: watcher.next,
             watchers: HashMap::from([(key, watcher)]),
             ask: None,
-            task: Some(tokio::spawn(run.follow()).abort_handle()),
+            task: Some(tokio::spawn(run.watch_members()).abort_handle()),
         });
     }
 
     /// Removes a watcher. A feed without watchers ends.
-    pub fn leave(&self, interest: &Interest, stream: u64, id: i64) {
-        self.change(interest, |feeds| {
+    pub fn remove_watcher(&self, interest: &Interest, stream: u64, id: i64) {
+        self.update_feeds(interest, |feeds| {
             for feed in feeds {
                 feed.watchers.remove(&(stream, id));
             }
@@ -194,7 +194,7 @@ impl Feeds {
 
     /// Sends a progress request on a watcher's feed.
     pub fn ask_progress(&self, interest: &Interest, stream: u64, id: i64) {
-        self.change(interest, |feeds| {
+        self.update_feeds(interest, |feeds| {
             let with = |feed: &&mut Feed| feed.watchers.contains_key(&(stream, id));
             if let Some(ask) = feeds
                 .iter_mut()
@@ -211,7 +211,7 @@ impl Feeds {
     }
 
     /// The current coalescing statistics.
-    pub fn shared(&self) -> Shared {
+    pub fn coalescing_stats(&self) -> Shared {
         let groups = self.groups.lock();
         let spared = |group: &Group| -> usize {
             let feeds = group.lock();
@@ -231,7 +231,7 @@ impl Feeds {
     }
 
     /// Changes the feeds of an interest, and drops those without watchers.
-    fn change(&self, interest: &Interest, change: impl FnOnce(&mut Vec<Feed>)) {
+    fn update_feeds(&self, interest: &Interest, change: impl FnOnce(&mut Vec<Feed>)) {
         let mut groups = self.groups.lock();
         let Some(group) = groups.get(interest) else {
             return;
@@ -266,7 +266,7 @@ impl Feeds {
         };
         let create = WatchCreateRequest {
             key,
-            range_end: self.namespace.end(&interest.end),
+            range_end: self.namespace.prefix_range_end(&interest.end),
             start_revision: from,
             progress_notify: true,
             prev_kv: interest.prev_kv,
@@ -295,14 +295,14 @@ impl Feeds {
 
 /// Events of a revision that may be incomplete. Clients get only whole revisions.
 #[derive(Debug, Default)]
-struct Held {
+struct PartialRevision {
     events: Vec<Event>,
     bytes: usize,
 }
 
-impl Held {
+impl PartialRevision {
     /// Adds events, and returns those of complete revisions.
-    fn whole(&mut self, events: Vec<Event>, more_follows: bool) -> Vec<Event> {
+    fn take_complete_revisions(&mut self, events: Vec<Event>, more_follows: bool) -> Vec<Event> {
         self.bytes += events.iter().map(Message::encoded_len).sum::<usize>();
         self.events.extend(events);
         if !more_follows {
@@ -325,69 +325,72 @@ struct Run {
     group: Weak<Mutex<Vec<Feed>>>,
     interest: Arc<Interest>,
     id: u64,
-    held: Held,
+    held: PartialRevision,
 }
 
 impl Run {
     /// Watches until no watcher is left, and fails over between members.
-    async fn follow(mut self) {
+    async fn watch_members(mut self) {
         // A watcher may have joined while the last ones left; then the feed continues.
-        while self.with(|_| ()).is_some() {
+        while self.with_feed(|_| ()).is_some() {
             let ended = self.watch().await;
-            self.held = Held::default();
+            self.held = PartialRevision::default();
             match ended {
-                Ended::Unwanted => {}
-                Ended::Broken(status) => {
+                WatchEnd::Unwanted => {}
+                WatchEnd::Broken(status) => {
                     debug!(error = status.message(), "a watch ended; retrying");
                     sleep(RETRY_DELAY).await;
                 }
-                Ended::Refused(key, reason) => {
-                    let watcher = self.with(|feed| feed.watchers.remove(&key)).flatten();
+                WatchEnd::Refused(key, reason) => {
+                    let watcher = self.with_feed(|feed| feed.watchers.remove(&key)).flatten();
                     if let Some(watcher) = watcher {
-                        refuse(&watcher, reason);
+                        notify_rejected(&watcher, reason);
                     }
                 }
-                Ended::For(response) => {
+                WatchEnd::For(response) => {
                     // Watchers that do not need the compacted revisions continue.
                     let is_over = |watcher: &Watcher| match response.compact_revision {
                         0 => true,
                         compacted => watcher.next < compacted,
                     };
-                    self.dismiss(is_over, |watcher| {
-                        watcher.outbox.over(watcher, response.clone());
+                    self.remove_watchers(is_over, |watcher| {
+                        watcher.outbox.push_canceled(watcher, response.clone());
                     });
                 }
-                Ended::Leaderless(status) => {
-                    self.dismiss(|_| true, |watcher| watcher.outbox.end(status.clone()));
+                WatchEnd::Leaderless(status) => {
+                    self.remove_watchers(
+                        |_| true,
+                        |watcher| watcher.outbox.close_with(status.clone()),
+                    );
                 }
             }
             let Some(feeds) = self.feeds.upgrade() else {
                 return;
             };
-            feeds.change(&self.interest, |_| {});
+            feeds.update_feeds(&self.interest, |_| {});
         }
     }
 
     /// Removes watchers and notifies each of them.
-    fn dismiss(&self, is_over: impl Fn(&Watcher) -> bool, notify: impl Fn(&Watcher)) {
-        self.with(|feed| {
+    fn remove_watchers(&self, is_over: impl Fn(&Watcher) -> bool, notify: impl Fn(&Watcher)) {
+        self.with_feed(|feed| {
             let over = feed.watchers.extract_if(|_, watcher| is_over(watcher));
             over.for_each(|(_, watcher)| notify(&watcher));
         });
     }
 
     /// Runs `act` on the feed, if it still exists.
-    fn with<T>(&self, act: impl FnOnce(&mut Feed) -> T) -> Option<T> {
+    fn with_feed<T>(&self, act: impl FnOnce(&mut Feed) -> T) -> Option<T> {
         let group = self.group.upgrade()?;
         let mut feeds = group.lock();
         feeds.iter_mut().find(|feed| feed.id == self.id).map(act)
     }
 
-    async fn watch(&mut self) -> Ended {
+    async fn watch(&mut self) -> WatchEnd {
         let Some(feeds) = self.feeds.upgrade() else {
-            return Ended::Unwanted;
+            return WatchEnd::Unwanted;
         };
-        let caller = self.with(|feed| {
+        let caller = self.with_feed(|feed| {
             let (key, watcher) = feed.watchers.iter().next()?;
             // Skip revisions that no watcher needs: they may be compacted. A later watcher that needs them gets another
             // feed.
@@ -396,26 +399,26 @@ impl Run {
             Some((*key, Arc::clone(&watcher.headers), feed.next))
         });
         let Some((key, headers, from)) = caller.flatten() else {
-            return Ended::Unwanted;
+            return WatchEnd::Unwanted;
         };
         let opened = feeds.open(&self.interest, from, &headers).await;
         let (ask, mut responses) = match opened {
             Ok(opened) => opened,
-            Err(status) => return self.ended(key, status, feeds.max_recv_bytes),
+            Err(status) => return self.classify_status(key, status, feeds.max_recv_bytes),
         };
-        self.with(|feed| feed.ask = Some(ask));
+        self.with_feed(|feed| feed.ask = Some(ask));
         let longest = feeds.max_recv_bytes;
         drop(feeds);
         loop {
             let response = match responses.message().await {
                 Ok(Some(response)) => response,
                 Ok(None) => {
-                    return Ended::Broken(Status::unavailable("the member ended the watch"));
+                    return WatchEnd::Broken(Status::unavailable("the member ended the watch"));
                 }
-                Err(status) => return self.ended(key, status, longest),
+                Err(status) => return self.classify_status(key, status, longest),
             };
             if response.canceled {
-                return canceled(key, response);
+                return classify_cancel(key, response);
             }
             if response.created {
                 continue;
@@ -424,29 +427,31 @@ impl Run {
             let is_wanted = if response.events.is_empty() {
                 self.progress(response.watch_id == NO_WATCHER, header)
             } else {
-                let events = self.held.whole(response.events, response.fragment);
+                let events = self
+                    .held
+                    .take_complete_revisions(response.events, response.fragment);
                 if self.held.bytes > longest {
-                    return Ended::For(too_long(header, longest));
+                    return WatchEnd::For(too_long(header, longest));
                 }
                 events.is_empty() || self.deliver(header, events)
             };
             if !is_wanted {
-                return Ended::Unwanted;
+                return WatchEnd::Unwanted;
             }
         }
     }
 
-    fn ended(&self, key: Key, status: Status, longest: usize) -> Ended {
+    fn classify_status(&self, key: Key, status: Status, longest: usize) -> WatchEnd {
         match status.code() {
             Code::Unavailable if status.message() == NO_LEADER && self.interest.needs_leader => {
-                Ended::Leaderless(status)
+                WatchEnd::Leaderless(status)
             }
             Code::Unauthenticated | Code::PermissionDenied => {
-                Ended::Refused(key, go_error_text(&status))
+                WatchEnd::Refused(key, go_error_text(&status))
             }
             // The code for a message that is too large. Another member would send the same message.
-            Code::OutOfRange => Ended::For(too_long(ResponseHeader::default(), longest)),
-            _ => Ended::Broken(status),
+            Code::OutOfRange => WatchEnd::For(too_long(ResponseHeader::default(), longest)),
+            _ => WatchEnd::Broken(status),
         }
     }
 
@@ -463,7 +468,7 @@ impl Run {
                 if asked {
                     watcher.outbox.progress(watcher.id, header);
                 } else if watcher.progress && watcher.outbox.has_room() {
-                    watcher.outbox.answer(WatchResponse {
+                    watcher.outbox.push_response(WatchResponse {
                         header: Some(header),
                         watch_id: watcher.id,
                         ..WatchResponse::default()
@@ -586,7 +591,7 @@ impl Batch {
         let parts = if in_one {
             vec![&wanted[..]]
         } else {
-            cut(&wanted)
+            split_fragments(&wanted)
         };
         let last = parts.len() - 1;
         let parts = parts.into_iter().enumerate();
@@ -597,7 +602,7 @@ impl Batch {
 }
 
 /// Splits events into fragments. Only a single event may exceed the fragment size.
-fn cut<'a, 'b>(mut events: &'a [&'b Event]) -> Vec<&'a [&'b Event]> {
+fn split_fragments<'a, 'b>(mut events: &'a [&'b Event]) -> Vec<&'a [&'b Event]> {
     let mut parts = Vec::new();
     while !events.is_empty() {
         let mut bytes = 0;
@@ -623,11 +628,13 @@ pub(crate) fn go_error_text(status: &Status) -> String {
 }
 
 /// Notifies a watcher that a member rejected it.
-fn refuse(watcher: &Watcher, reason: String) {
+fn notify_rejected(watcher: &Watcher, reason: String) {
     if reason.ends_with(INVALID_TOKEN) {
         // The token was valid when the watcher was created. After a connection error clients reconnect with a new
         // token, and miss no event.
-        watcher.outbox.end(Status::unavailable(INVALID_TOKEN));
+        watcher
+            .outbox
+            .close_with(Status::unavailable(INVALID_TOKEN));
         return;
     }
     let refused = WatchResponse {
@@ -635,20 +642,20 @@ fn refuse(watcher: &Watcher, reason: String) {
         cancel_reason: reason,
         ..WatchResponse::default()
     };
-    watcher.outbox.over(watcher, refused);
+    watcher.outbox.push_canceled(watcher, refused);
 }
 
 /// Classifies a member's cancellation of a watch.
-fn canceled(key: Key, response: etcdserverpb::WatchResponse) -> Ended {
+fn classify_cancel(key: Key, response: etcdserverpb::WatchResponse) -> WatchEnd {
     // This includes a watcher whose user lost the permission. The other watchers of the feed continue.
     let is_refused = response.created || response.cancel_reason.contains("PermissionDenied");
     if response.compact_revision == 0 && is_refused {
-        return Ended::Refused(key, response.cancel_reason);
+        return WatchEnd::Refused(key, response.cancel_reason);
     }
     if response.compact_revision == 0 && response.cancel_reason.is_empty() {
-        return Ended::Broken(Status::unavailable("the member ended the watch"));
+        return WatchEnd::Broken(Status::unavailable("the member ended the watch"));
     }
-    Ended::For(WatchResponse {
+    WatchEnd::For(WatchResponse {
         header: response.header,
         canceled: true,
         compact_revision: response.compact_revision,

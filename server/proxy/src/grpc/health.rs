@@ -87,7 +87,7 @@ impl Grpc {
     /// Writes the proxy's own metrics in Prometheus' text form, under etcd's names.
     pub fn write_metrics(&self, text: &mut String) {
         let cache = self.0.cache.counts();
-        let Shared { watchers, events } = self.0.feeds.shared();
+        let Shared { watchers, events } = self.0.feeds.coalescing_stats();
         for (name, kind, help, value) in [
             (
                 "cache_hits_total",

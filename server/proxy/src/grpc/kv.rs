@@ -15,7 +15,7 @@ use tonic::Status;
 use super::{
     Proxy,
     cache::{Cache, CacheKey, Keys, MAX_ANSWER},
-    call::{self, Call, caller},
+    call::{self, Call, caller_key},
 };
 
 /// etcd's error text. The proxy checks this itself, because with a namespace the prefix alone would be a valid key.
@@ -38,7 +38,9 @@ struct Writes<'a> {
 
 impl Drop for Writes<'_> {
     fn drop(&mut self) {
-        self.keys.drain(..).for_each(|keys| self.cache.wrote(keys));
+        self.keys
+            .drain(..)
+            .for_each(|keys| self.cache.invalidate(keys));
     }
 }
 
@@ -47,30 +49,30 @@ impl Proxy {
         let mut request: RangeRequest = call.decode()?;
         self.check_key(&request.key)?;
         if let Some(answer) = self.read_owned(&call, &request).await? {
-            return Ok(call::answered(answer));
+            return Ok(call::reply_encoded(answer));
         }
-        let question = question(&call, &request);
+        let question = cache_key(&call, &request);
         // With ordering, a cached response may be older than what clients have seen since.
         let may_be_old = request.serializable && !self.ordering;
         if may_be_old && let Some(answer) = self.cache.get(&question) {
-            return Ok(call::answered(answer));
+            return Ok(call::reply_encoded(answer));
         }
         let keys = Keys(request.key.clone(), request.range_end.clone());
         let began = self.cache.begin();
         if self.is_plain() {
-            let response = self.members.ask(&call).await?;
+            let response = self.members.send_call(&call).await?;
             let cache = Arc::clone(&self.cache);
             let keep = move |answer| cache.add(question, keys, answer, began);
             return Ok(self.pass(response, Some(Box::new(keep))));
         }
         self.namespace.range(&mut request);
-        let mut answer = self.read(&call.with(&request)).await?;
-        self.namespace.ranged(&mut answer);
-        let answer = call::framed(&answer);
+        let mut answer = self.read(&call.with_request(&request)).await?;
+        self.namespace.strip_range_response(&mut answer);
+        let answer = call::encode_with_prefix(&answer);
         if answer.len() <= MAX_ANSWER {
             self.cache.add(question, keys, answer.clone(), began);
         }
-        Ok(call::answered(answer))
+        Ok(call::reply_encoded(answer))
     }
 
     /// Reads from a member. With ordering, tries members in turn until one has the revision that clients have seen.
@@ -98,7 +100,7 @@ impl Proxy {
     pub(super) async fn put(&self, call: Call) -> Result<Response, Status> {
         let mut request: PutRequest = call.decode()?;
         self.check_key(&request.key)?;
-        let _writes = self.writes(vec![Keys(request.key.clone(), Bytes::new())]);
+        let _writes = self.track_writes(vec![Keys(request.key.clone(), Bytes::new())]);
         if let Some(leasing) = &self.leasing {
             let put = Request::RequestPut(request);
             return match self.write_one(leasing, &call, put).await? {
@@ -112,7 +114,7 @@ impl Proxy {
             return self.forward(&call).await;
         }
         self.namespace.put(&mut request);
-        let mut answer: PutResponse = self.answer(&call.with(&request)).await?;
+        let mut answer: PutResponse = self.answer(&call.with_request(&request)).await?;
         self.record_revision(answer.header.as_ref());
         self.namespace.was_put(&mut answer);
         Ok(call::reply(&answer))
@@ -122,7 +124,7 @@ impl Proxy {
         let mut request: DeleteRangeRequest = call.decode()?;
         self.check_key(&request.key)?;
         let keys = Keys(request.key.clone(), request.range_end.clone());
-        let _writes = self.writes(vec![keys]);
+        let _writes = self.track_writes(vec![keys]);
         if let Some(leasing) = &self.leasing {
             let delete = Request::RequestDeleteRange(request);
             return match self.write_one(leasing, &call, delete).await? {
@@ -136,9 +138,9 @@ impl Proxy {
             return self.forward(&call).await;
         }
         self.namespace.delete(&mut request);
-        let mut answer: DeleteRangeResponse = self.answer(&call.with(&request)).await?;
+        let mut answer: DeleteRangeResponse = self.answer(&call.with_request(&request)).await?;
         self.record_revision(answer.header.as_ref());
-        self.namespace.deleted(&mut answer);
+        self.namespace.strip_delete_response(&mut answer);
         Ok(call::reply(&answer))
     }
 
@@ -146,12 +148,12 @@ impl Proxy {
         let request = call.decode::<TxnRequest>();
         let mut keys = Vec::new();
         match &request {
-            Ok(request) => written(request, &mut keys),
+            Ok(request) => collect_written_keys(request, &mut keys),
             // It may be nested too deeply for this decoder, but not for members.
             Err(_) => keys.push(Keys::all()),
         }
         let writes = !keys.is_empty();
-        let _writes = self.writes(keys);
+        let _writes = self.track_writes(keys);
         if writes && let Some(leasing) = &self.leasing {
             let done = self.write_owned(leasing, &call, request?).await?;
             return Ok(call::reply(&done));
@@ -161,7 +163,7 @@ impl Proxy {
         }
         let mut request = request?;
         self.namespace.txn(&mut request);
-        let mut answer: TxnResponse = self.answer(&call.with(&request)).await?;
+        let mut answer: TxnResponse = self.answer(&call.with_request(&request)).await?;
         self.record_revision(answer.header.as_ref());
         self.namespace.txn_done(&mut answer);
         Ok(call::reply(&answer))
@@ -169,7 +171,7 @@ impl Proxy {
 
     pub(super) async fn compact(&self, call: Call) -> Result<Response, Status> {
         // Old revisions of any key may be cached.
-        let _writes = self.writes(vec![Keys::all()]);
+        let _writes = self.track_writes(vec![Keys::all()]);
         self.forward(&call).await
     }
 
@@ -185,7 +187,7 @@ impl Proxy {
         revision
     }
 
-    fn writes(&self, keys: Vec<Keys>) -> Writes<'_> {
+    fn track_writes(&self, keys: Vec<Keys>) -> Writes<'_> {
         Writes {
             cache: &self.cache,
             keys,
@@ -202,26 +204,26 @@ impl Proxy {
 }
 
 /// The cache key of a read. As in etcd, the response to a linearizable read also serves a serializable one.
-pub(super) fn question(call: &Call, request: &RangeRequest) -> CacheKey {
+pub(super) fn cache_key(call: &Call, request: &RangeRequest) -> CacheKey {
     let request = RangeRequest {
         serializable: true,
         ..request.clone()
     };
     CacheKey {
-        caller: caller(call.headers()),
+        caller: caller_key(call.headers()),
         request: request.encode_to_vec().into(),
     }
 }
 
 /// Collects the keys that either branch of a transaction may write.
-pub(super) fn written(request: &TxnRequest, keys: &mut Vec<Keys>) {
+pub(super) fn collect_written_keys(request: &TxnRequest, keys: &mut Vec<Keys>) {
     for RequestOp { request } in request.success.iter().chain(&request.failure) {
         match request {
             Some(Request::RequestPut(r)) => keys.push(Keys(r.key.clone(), Bytes::new())),
             Some(Request::RequestDeleteRange(r)) => {
                 keys.push(Keys(r.key.clone(), r.range_end.clone()));
             }
-            Some(Request::RequestTxn(r)) => written(r, keys),
+            Some(Request::RequestTxn(r)) => collect_written_keys(r, keys),
             Some(Request::RequestRange(_)) | None => {}
         }
     }

@@ -25,7 +25,7 @@ use tower::service_fn;
 
 use super::{
     Proxy,
-    call::{self, Call, caller, shared},
+    call::{self, Call, caller_key, shared_headers},
     members::Members,
 };
 
@@ -62,7 +62,7 @@ impl Renewals {
         let (answer, answered) = oneshot::channel();
         let mut ask = Renewal { id, answer };
         loop {
-            let line = self.line(members, headers);
+            let line = self.stream_for_caller(members, headers);
             match line.send(ask).await {
                 Ok(()) => break,
                 // The stream has just closed because it was idle.
@@ -73,9 +73,9 @@ impl Renewals {
         answered.await.unwrap_or_else(lost)
     }
 
-    fn line(&self, members: &Members, headers: &HeaderMap) -> mpsc::Sender<Renewal> {
+    fn stream_for_caller(&self, members: &Members, headers: &HeaderMap) -> mpsc::Sender<Renewal> {
         let mut lines = self.lines.lock();
-        let caller = caller(headers);
+        let caller = caller_key(headers);
         if let Some(line) = lines.get(&caller)
             && !line.is_closed()
         {
@@ -118,7 +118,7 @@ impl RenewalStream {
                     continue;
                 }
             };
-            while let Err(status) = self.exchange(&mut asks).await {
+            while let Err(status) = self.renew_until_idle(&mut asks).await {
                 self.broken += 1;
                 if status.code() != Code::Unavailable || self.broken > MAX_ATTEMPTS {
                     let waiting = self.waiting.drain().flat_map(|(_, waiting)| waiting);
@@ -141,7 +141,7 @@ impl RenewalStream {
     }
 
     /// Renews leases on one stream to one member, until it has been idle for too long.
-    async fn exchange(&mut self, asks: &mut mpsc::Receiver<Renewal>) -> Result<(), Status> {
+    async fn renew_until_idle(&mut self, asks: &mut mpsc::Receiver<Renewal>) -> Result<(), Status> {
         // The channel holds all pending renewals, so sending never waits.
         let (requests, receiver) = mpsc::channel(MAX_PENDING);
         let send = |id| {
@@ -207,9 +207,10 @@ enum Next {
 
 impl Proxy {
     pub(super) async fn keep_alive(self: Arc<Self>, request: Request) -> Response {
-        let headers = Arc::new(shared(request.headers()));
+        let headers = Arc::new(shared_headers(request.headers()));
         let service = service_fn(move |requests: tonic::Request<_>| {
-            let answers = Arc::clone(&self).renewed(Arc::clone(&headers), requests.into_inner());
+            let answers =
+                Arc::clone(&self).renew_leases(Arc::clone(&headers), requests.into_inner());
             std::future::ready(Ok::<_, Status>(tonic::Response::new(answers)))
         });
         let codec = ProstCodec::<LeaseKeepAliveResponse, LeaseKeepAliveRequest>::default();
@@ -219,7 +220,7 @@ impl Proxy {
     }
 
     /// The responses to a client's renewals, in request order.
-    fn renewed(
+    fn renew_leases(
         self: Arc<Self>,
         headers: Arc<HeaderMap>,
         requests: Streaming<LeaseKeepAliveRequest>,

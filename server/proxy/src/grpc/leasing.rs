@@ -31,7 +31,7 @@ use tracing::warn;
 use super::{
     Proxy,
     cache::{Cache, Keys, MAX_ANSWER},
-    call::{self, Call, caller},
+    call::{self, Call, caller_key},
     feeds::Interest,
     kv,
     namespace::Namespace,
@@ -102,7 +102,7 @@ impl Leasing {
     pub fn new(prefix: &str) -> Option<Self> {
         (!prefix.is_empty()).then(|| Self {
             prefix: Namespace::new(prefix),
-            answers: Cache::lasting(),
+            answers: Cache::without_expiry(),
             state: Mutex::default(),
         })
     }
@@ -129,7 +129,7 @@ impl Leasing {
     }
 
     /// The revision since which a key is owned; 0 if it is not owned.
-    fn since(&self, key: &Bytes) -> i64 {
+    fn owned_since(&self, key: &Bytes) -> i64 {
         match self.state.lock().owned.get(key) {
             Some(Claim::Since(revision)) => *revision,
             Some(Claim::Tried(_)) | None => 0,
@@ -147,7 +147,7 @@ impl Leasing {
             state.wanted.insert(key.clone(), now);
         }
         drop(state);
-        self.answers.wrote(Keys(key.clone(), Bytes::new()));
+        self.answers.invalidate(Keys(key.clone(), Bytes::new()));
     }
 
     fn release_all(&self) {
@@ -157,20 +157,20 @@ impl Leasing {
             ..State::default()
         };
         drop(state);
-        self.answers.wrote(Keys::all());
+        self.answers.invalidate(Keys::all());
     }
 }
 
-/// An attempt to acquire a key. Dropping it before `done` leaves the key unowned.
-struct Taking<'a> {
+/// An attempt to acquire a key. Dropping it before `mark_owned` leaves the key unowned.
+struct AcquireGuard<'a> {
     leasing: &'a Leasing,
     key: &'a Bytes,
     tried: u64,
 }
 
-impl Taking<'_> {
+impl AcquireGuard<'_> {
     /// Marks the key as owned since `revision`, unless it was revoked meanwhile.
-    fn done(&self, revision: i64) {
+    fn mark_owned(&self, revision: i64) {
         let mut state = self.leasing.state.lock();
         let claim = state.owned.get_mut(self.key);
         if let Some(claim) = claim.filter(|claim| **claim == Claim::Tried(self.tried)) {
@@ -179,7 +179,7 @@ impl Taking<'_> {
     }
 }
 
-impl Drop for Taking<'_> {
+impl Drop for AcquireGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.leasing.state.lock();
         if state.owned.get(self.key) == Some(&Claim::Tried(self.tried)) {
@@ -189,15 +189,15 @@ impl Drop for Taking<'_> {
 }
 
 /// A write in progress. Its keys are not cached until it is dropped.
-struct Writing<'a> {
+struct WriteGuard<'a> {
     leasing: &'a Leasing,
     keys: Vec<Keys>,
 }
 
-impl Drop for Writing<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let keys = self.keys.drain(..);
-        keys.for_each(|keys| self.leasing.answers.written(keys));
+        keys.for_each(|keys| self.leasing.answers.end_write(keys));
     }
 }
 
@@ -213,12 +213,12 @@ impl Proxy {
             return Ok(None);
         };
         // Only anonymous reads are served here: permissions differ between users and can be revoked.
-        let asks_for_all = caller(call.headers()) == caller(&HeaderMap::new());
+        let asks_for_all = caller_key(call.headers()) == caller_key(&HeaderMap::new());
         let is_now = r.range_end.is_empty() && r.revision == 0 && !r.serializable;
         if !asks_for_all || !is_now || r.key.is_empty() {
             return Ok(None);
         }
-        let question = kv::question(call, r);
+        let question = kv::cache_key(call, r);
         let began = leasing.answers.begin();
         let answer = match leasing.ownership(&r.key) {
             Ownership::Others => return Ok(None),
@@ -233,7 +233,7 @@ impl Proxy {
                 first_range(self.own_txn(call.headers(), txn).await?)?
             }
             Ownership::Free(lease, tried) => {
-                let taking = Taking {
+                let taking = AcquireGuard {
                     leasing,
                     key: &r.key,
                     tried,
@@ -242,8 +242,8 @@ impl Proxy {
             }
         };
         let may_expire = may_expire(&answer);
-        let answer = call::framed(&answer);
-        if !may_expire && leasing.since(&r.key) > 0 && answer.len() <= MAX_ANSWER {
+        let answer = call::encode_with_prefix(&answer);
+        if !may_expire && leasing.owned_since(&r.key) > 0 && answer.len() <= MAX_ANSWER {
             let keys = Keys(r.key.clone(), Bytes::new());
             leasing.answers.add(question, keys, answer.clone(), began);
         }
@@ -253,7 +253,7 @@ impl Proxy {
     /// Reads a key, and acquires it if it has no owner. A key with a lease can expire, so it is never acquired.
     async fn take(
         &self,
-        taking: Taking<'_>,
+        taking: AcquireGuard<'_>,
         call: &Call,
         r: &RangeRequest,
         lease: i64,
@@ -283,15 +283,15 @@ impl Proxy {
         };
         let answer = self.own_txn(call.headers(), txn).await?;
         if answer.succeeded {
-            taking.done(answer.header.map_or(0, |header| header.revision));
+            taking.mark_owned(answer.header.map_or(0, |header| header.revision));
             return first_range(answer);
         }
-        let mut ranges = ranges(answer);
+        let mut ranges = range_responses(answer);
         let found = ranges.next();
         // An earlier attempt acquired the key, but was dropped before its response arrived.
         let owner = ranges.next().and_then(|owner| owner.kvs.into_iter().next());
         if let Some(owner) = owner.filter(|owner| owner.lease == lease && owner.value != REVOKE) {
-            taking.done(owner.create_revision);
+            taking.mark_owned(owner.create_revision);
         }
         found.ok_or_else(|| Status::internal(kv::ANOTHER))
     }
@@ -304,9 +304,9 @@ impl Proxy {
         txn: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         let mut keys = Vec::new();
-        kv::written(&txn, &mut keys);
-        leasing.answers.writing(&keys);
-        let writing = Writing { leasing, keys };
+        kv::collect_written_keys(&txn, &mut keys);
+        leasing.answers.begin_write(&keys);
+        let writing = WriteGuard { leasing, keys };
         let mut look = POLL_BACKOFF.0;
         loop {
             // For ranges this proxy releases its own keys too: they are written more often than they are read.
@@ -315,9 +315,9 @@ impl Proxy {
                 .iter()
                 .map(|Keys(key, end)| {
                     let owner = leasing.prefix.key(key);
-                    let end = leasing.prefix.end(end);
+                    let end = leasing.prefix.prefix_range_end(end);
                     let before = if end.is_empty() {
-                        leasing.since(key) + 1
+                        leasing.owned_since(key) + 1
                     } else {
                         1
                     };
@@ -346,7 +346,7 @@ impl Proxy {
                     ..done
                 });
             }
-            for owner in ranges(answer).flat_map(|range| range.kvs) {
+            for owner in range_responses(answer).flat_map(|range| range.kvs) {
                 self.request_release(call.headers(), owner).await?;
             }
             sleep(look).await;
@@ -410,11 +410,12 @@ impl Proxy {
             ttl: TTL.into(),
             id: 0,
         };
-        let granted: LeaseGrantResponse =
-            self.own("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
+        let granted: LeaseGrantResponse = self
+            .call_as_proxy("/etcdserverpb.Lease/LeaseGrant", &grant)
+            .await?;
         let interest = Interest {
             key: leasing.prefix.key(&Bytes::new()),
-            end: leasing.prefix.end(&Bytes::from_static(&[0])),
+            end: leasing.prefix.prefix_range_end(&Bytes::from_static(&[0])),
             prev_kv: false,
             needs_leader: false,
         };
@@ -438,8 +439,9 @@ impl Proxy {
         leasing.release_all();
         // Otherwise writers would wait for the lease to expire.
         let revoke = LeaseRevokeRequest { id: lease };
-        let _: Result<LeaseRevokeResponse, _> =
-            self.own("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
+        let _: Result<LeaseRevokeResponse, _> = self
+            .call_as_proxy("/etcdserverpb.Lease/LeaseRevoke", &revoke)
+            .await;
         ended
     }
 
@@ -544,7 +546,7 @@ fn owned_since(owner: &KeyValue) -> Compare {
     }
 }
 
-fn ranges(answer: TxnResponse) -> impl Iterator<Item = RangeResponse> {
+fn range_responses(answer: TxnResponse) -> impl Iterator<Item = RangeResponse> {
     let header = answer.header;
     answer
         .responses
@@ -563,5 +565,5 @@ fn may_expire(answer: &RangeResponse) -> bool {
 
 fn first_range(answer: TxnResponse) -> Result<RangeResponse, Status> {
     let missing = || Status::internal(kv::ANOTHER);
-    ranges(answer).next().ok_or_else(missing)
+    range_responses(answer).next().ok_or_else(missing)
 }

@@ -134,7 +134,7 @@ impl Member {
 }
 
 /// Why a call to a member failed.
-struct Missed {
+struct CallFailure {
     status: Status,
     /// Whether the member never received the call, so that it is safe to try another.
     is_unseen: bool,
@@ -249,7 +249,7 @@ impl Members {
                     let status = response.status();
                     missed = Status::unavailable(format!("a member answers {path} with {status}"));
                 }
-                Err(error) => missed = unreached(&error),
+                Err(error) => missed = unreachable_status(&error),
             }
         }
         Err(missed)
@@ -260,14 +260,16 @@ impl Members {
     ///
     /// # Errors
     /// No member is reachable, or the connection broke. In the second case the member may have executed the call.
-    pub async fn ask(&self, call: &Call) -> Result<Response<Incoming>, Status> {
+    pub async fn send_call(&self, call: &Call) -> Result<Response<Incoming>, Status> {
         let _turn = self.0.calls.acquire().await;
         let mut missed = Status::unavailable(NO_MEMBERS);
         for member in self.in_turn() {
             match self.send(&member, call.request()).await {
                 Ok(response) => return Ok(response),
-                Err(Missed { status, is_unseen }) if is_unseen || call.is_read() => missed = status,
-                Err(Missed { status, .. }) => return Err(status),
+                Err(CallFailure { status, is_unseen }) if is_unseen || call.is_read() => {
+                    missed = status
+                }
+                Err(CallFailure { status, .. }) => return Err(status),
             }
         }
         Err(missed)
@@ -277,22 +279,22 @@ impl Members {
         &self,
         member: &Member,
         mut request: Request<Body>,
-    ) -> Result<Response<Incoming>, Missed> {
+    ) -> Result<Response<Incoming>, CallFailure> {
         let path = request.uri().path_and_query().cloned();
         *request.uri_mut() = member.uri(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
         request.headers_mut().append(PASSED_BY, self.0.id.clone());
         let sent = match self.0.client.request(request).await {
-            Ok(response) if member.led_back(&response) => Err(Missed {
+            Ok(response) if member.led_back(&response) => Err(CallFailure {
                 status: came_back(),
                 is_unseen: true,
             }),
             Ok(response) => Ok(response),
-            Err(error) if error.is_connect() => Err(Missed {
-                status: unreached(&error),
+            Err(error) if error.is_connect() => Err(CallFailure {
+                status: unreachable_status(&error),
                 is_unseen: true,
             }),
-            Err(error) => Err(Missed {
-                status: unavailable(&error),
+            Err(error) => Err(CallFailure {
+                status: broken_connection_status(&error),
                 is_unseen: false,
             }),
         };
@@ -380,7 +382,7 @@ fn reason(error: &dyn Error) -> String {
 }
 
 /// The status of a call that no member received, with grpc-go's text.
-fn unreached(error: &dyn Error) -> Status {
+fn unreachable_status(error: &dyn Error) -> Status {
     let reason = reason(error);
     Status::unavailable(format!(
         "connection error: desc = \"transport: Error while dialing: {reason}\""
@@ -388,7 +390,7 @@ fn unreached(error: &dyn Error) -> Status {
 }
 
 /// The status of a call whose connection broke.
-fn unavailable(error: &dyn Error) -> Status {
+fn broken_connection_status(error: &dyn Error) -> Status {
     Status::unavailable(format!("error reading from server: {}", reason(error)))
 }
 
@@ -436,7 +438,7 @@ impl Service<Uri> for Connector {
             config.alpn_protocols = vec![protocol.to_vec()];
             let name = |uri: &Uri| ServerName::try_from(server_name(uri));
             let connecting = HttpsConnector::new(plain, config, true, Arc::new(name)).call(uri);
-            match timeout(CONNECT_TIMEOUT, tls::explained(connecting)).await {
+            match timeout(CONNECT_TIMEOUT, tls::with_go_errors(connecting)).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the TLS handshake took too long".into()),
             }

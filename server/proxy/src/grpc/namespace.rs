@@ -36,17 +36,17 @@ impl Namespace {
     }
 
     /// Adds the prefix to a range end. The end of all keys becomes the end of the prefix.
-    pub fn end(&self, end: &Bytes) -> Bytes {
+    pub fn prefix_range_end(&self, end: &Bytes) -> Bytes {
         match &end[..] {
             _ if self.is_empty() => end.clone(),
             [] => Bytes::new(),
-            [0] => self.behind(),
+            [0] => self.prefix_end(),
             _ => self.key(end),
         }
     }
 
     /// The first key after all keys with the prefix; a zero byte if there is none.
-    fn behind(&self) -> Bytes {
+    fn prefix_end(&self) -> Bytes {
         let last = self.0.iter().rposition(|byte| *byte != u8::MAX);
         let Some(last) = last else {
             return Bytes::from_static(&[0]);
@@ -76,7 +76,7 @@ impl Namespace {
     }
 
     pub fn range(&self, r: &mut RangeRequest) {
-        (r.key, r.range_end) = (self.key(&r.key), self.end(&r.range_end));
+        (r.key, r.range_end) = (self.key(&r.key), self.prefix_range_end(&r.range_end));
     }
 
     pub fn put(&self, r: &mut PutRequest) {
@@ -84,13 +84,13 @@ impl Namespace {
     }
 
     pub fn delete(&self, r: &mut DeleteRangeRequest) {
-        (r.key, r.range_end) = (self.key(&r.key), self.end(&r.range_end));
+        (r.key, r.range_end) = (self.key(&r.key), self.prefix_range_end(&r.range_end));
     }
 
     /// The decoder's depth limit bounds the recursion.
     pub fn txn(&self, r: &mut TxnRequest) {
         for Compare { key, range_end, .. } in &mut r.compare {
-            (*key, *range_end) = (self.key(key), self.end(range_end));
+            (*key, *range_end) = (self.key(key), self.prefix_range_end(range_end));
         }
         for RequestOp { request } in r.success.iter_mut().chain(&mut r.failure) {
             match request {
@@ -103,7 +103,7 @@ impl Namespace {
         }
     }
 
-    pub fn ranged(&self, r: &mut RangeResponse) {
+    pub fn strip_range_response(&self, r: &mut RangeResponse) {
         self.strip_all(&mut r.kvs);
     }
 
@@ -111,16 +111,16 @@ impl Namespace {
         self.strip_all(&mut r.prev_kv);
     }
 
-    pub fn deleted(&self, r: &mut DeleteRangeResponse) {
+    pub fn strip_delete_response(&self, r: &mut DeleteRangeResponse) {
         self.strip_all(&mut r.prev_kvs);
     }
 
     pub fn txn_done(&self, r: &mut TxnResponse) {
         for ResponseOp { response } in &mut r.responses {
             match response {
-                Some(Response::ResponseRange(r)) => self.ranged(r),
+                Some(Response::ResponseRange(r)) => self.strip_range_response(r),
                 Some(Response::ResponsePut(r)) => self.was_put(r),
-                Some(Response::ResponseDeleteRange(r)) => self.deleted(r),
+                Some(Response::ResponseDeleteRange(r)) => self.strip_delete_response(r),
                 Some(Response::ResponseTxn(r)) => self.txn_done(r),
                 None => {}
             }
@@ -143,7 +143,11 @@ mod tests {
             (b"", b"\0", b"\0"),
         ] {
             let namespace = Namespace(prefix.into());
-            assert_eq!(namespace.end(&end.into()), expected, "{prefix:?} {end:?}");
+            assert_eq!(
+                namespace.prefix_range_end(&end.into()),
+                expected,
+                "{prefix:?} {end:?}"
+            );
         }
     }
 

@@ -26,7 +26,7 @@ const MAX_BYTES: usize = 4 << 20;
 const MAX_RESPONSES: usize = 10_000;
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct ResponseQueue {
     responses: VecDeque<WatchResponse>,
     bytes: usize,
     /// Watchers that members canceled, with their interests.
@@ -40,7 +40,7 @@ struct Waiting {
     ended: Option<Status>,
 }
 
-impl Waiting {
+impl ResponseQueue {
     /// Drops the pending progress request, because a watcher is behind. As in etcd, the client gets no response and
     /// asks again.
     fn drop_progress_request(&mut self) {
@@ -69,7 +69,7 @@ impl Waiting {
 
 /// What a stream takes from the buffer at once.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct ResponseBatch {
     /// The responses, in order.
     pub responses: Vec<WatchResponse>,
     /// Watchers whose cancellation is among the responses.
@@ -81,7 +81,7 @@ pub(crate) struct Taken {
 /// The response buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<ResponseQueue>,
     /// Notified when something is added.
     filled: Notify,
 }
@@ -102,13 +102,13 @@ impl Outbox {
     }
 
     /// Adds the response to a request. Check [`Outbox::has_room`] before reading the request.
-    pub fn answer(&self, response: WatchResponse) {
+    pub fn push_response(&self, response: WatchResponse) {
         self.waiting.lock().responses.push_back(response);
         self.filled.notify_one();
     }
 
     /// Reports that a member canceled a watcher.
-    pub fn over(&self, watcher: &Watcher, response: WatchResponse) {
+    pub fn push_canceled(&self, watcher: &Watcher, response: WatchResponse) {
         let mut waiting = self.waiting.lock();
         waiting.responses.push_back(WatchResponse {
             watch_id: watcher.id,
@@ -137,7 +137,7 @@ impl Outbox {
     }
 
     /// Forgets a watcher that has left its feed.
-    pub fn forget(&self, id: i64) {
+    pub fn remove_watcher(&self, id: i64) {
         let mut waiting = self.waiting.lock();
         waiting.behind.retain(|watcher| watcher.id != id);
         waiting.record_progress(id, None);
@@ -166,7 +166,7 @@ impl Outbox {
     }
 
     /// Ends the stream after the buffered responses.
-    pub fn end(&self, status: Status) {
+    pub fn close_with(&self, status: Status) {
         self.waiting.lock().ended = Some(status);
         self.filled.notify_one();
     }
@@ -182,13 +182,13 @@ impl Outbox {
     ///
     /// # Errors
     /// The status that ends the stream.
-    pub async fn take(&self) -> Result<Taken, Status> {
+    pub async fn take(&self) -> Result<ResponseBatch, Status> {
         loop {
             {
                 let mut waiting = self.waiting.lock();
                 if !waiting.responses.is_empty() || !waiting.behind.is_empty() {
                     waiting.bytes = 0;
-                    return Ok(Taken {
+                    return Ok(ResponseBatch {
                         responses: waiting.responses.drain(..).collect(),
                         over: std::mem::take(&mut waiting.over),
                         behind: std::mem::take(&mut waiting.behind),
@@ -243,7 +243,7 @@ mod tests {
         assert_eq!(take_progress(&outbox), [4]);
         outbox.ask_progress([1, 2]);
         outbox.progress(1, header(8));
-        outbox.forget(2);
+        outbox.remove_watcher(2);
         assert_eq!(
             take_progress(&outbox),
             [8],

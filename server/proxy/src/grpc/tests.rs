@@ -265,7 +265,7 @@ async fn watchers_of_one_key_share_a_watch_from_wherever_they_begin() {
     for watcher in watchers.iter_mut().chain([&mut late]) {
         watcher.expect(101, 101).await;
     }
-    let shared = grpc.0.feeds.shared().watchers;
+    let shared = grpc.0.feeds.coalescing_stats().watchers;
     assert_eq!(
         shared,
         watchers.len(),
@@ -371,7 +371,7 @@ async fn calls_fail_in_gos_words() {
 
 #[test]
 fn answers_are_one_message_behind_its_prefix() {
-    let framed = call::framed(&RangeResponse::default());
+    let framed = call::encode_with_prefix(&RangeResponse::default());
     assert_eq!(framed[..], [0; 5]);
     let call = call::Call::new("/x", &HeaderMap::new(), &RangeResponse::default());
     assert_eq!(call.decode::<RangeResponse>().unwrap().encode_to_vec(), b"");

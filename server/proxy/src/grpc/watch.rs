@@ -21,7 +21,7 @@ use tower::service_fn;
 
 use super::{
     Proxy,
-    call::{Call, shared},
+    call::{Call, shared_headers},
     feeds::{Interest, NO_LEADER, Watcher, go_error_text},
     outbox::Outbox,
 };
@@ -42,7 +42,7 @@ type Batch = Result<Vec<WatchResponse>, Status>;
 
 impl Proxy {
     pub(super) async fn watch(self: Arc<Self>, request: Request) -> Response {
-        let headers = Arc::new(shared(request.headers()));
+        let headers = Arc::new(shared_headers(request.headers()));
         let service = service_fn(move |requests: tonic::Request<Streaming<WatchRequest>>| {
             let client = Client::new(Arc::clone(&self), Arc::clone(&headers));
             let (batches, receiver) = mpsc::channel(WAITING_BATCHES);
@@ -78,7 +78,7 @@ struct Client {
 impl Drop for Client {
     fn drop(&mut self) {
         for (id, interest) in &self.watchers {
-            self.proxy.feeds.leave(interest, self.stream, *id);
+            self.proxy.feeds.remove_watcher(interest, self.stream, *id);
         }
         self.outbox.close();
     }
@@ -87,7 +87,7 @@ impl Drop for Client {
 impl Client {
     fn new(proxy: Arc<Proxy>, headers: Arc<HeaderMap>) -> Self {
         Self {
-            stream: proxy.feeds.number(),
+            stream: proxy.feeds.next_id(),
             proxy,
             headers,
             outbox: Arc::default(),
@@ -100,7 +100,7 @@ impl Client {
     async fn serve(mut self, requests: Streaming<WatchRequest>, batches: mpsc::Sender<Batch>) {
         let gone = batches.clone();
         let ended = tokio::select! {
-            ended = self.exchange(requests, &batches) => ended,
+            ended = self.serve_stream(requests, &batches) => ended,
             () = gone.closed() => Ok(()),
         };
         // Release the watchers first: the client may be slow to read the status.
@@ -112,7 +112,7 @@ impl Client {
     }
 
     /// Handles requests and sends buffered responses until either side ends the stream.
-    async fn exchange(
+    async fn serve_stream(
         &mut self,
         mut requests: Streaming<WatchRequest>,
         batches: &mpsc::Sender<Batch>,
@@ -137,7 +137,7 @@ impl Client {
                         return Ok(());
                     };
                     let headers = taken.responses.iter().filter_map(|response| response.header);
-                    self.header = headers.fold(self.header, newer);
+                    self.header = headers.fold(self.header, newer_header);
                     for (id, interest) in &taken.over {
                         // The ID may belong to another watcher by now.
                         let known = self.watchers.get(id);
@@ -180,7 +180,7 @@ impl Client {
             Ok(_) => None,
         };
         if let Some(reason) = refusal {
-            self.outbox.answer(WatchResponse {
+            self.outbox.push_response(WatchResponse {
                 header: Some(self.header),
                 watch_id: NO_WATCHER,
                 created: true,
@@ -194,7 +194,7 @@ impl Client {
             0 => self.free_id(),
             id => id,
         };
-        self.outbox.answer(WatchResponse {
+        self.outbox.push_response(WatchResponse {
             header: Some(self.header),
             watch_id: id,
             created: true,
@@ -277,9 +277,9 @@ impl Client {
             return;
         };
         // Keep this order: a feed may be parking the watcher right now.
-        self.proxy.feeds.leave(&interest, self.stream, id);
-        self.outbox.forget(id);
-        self.outbox.answer(WatchResponse {
+        self.proxy.feeds.remove_watcher(&interest, self.stream, id);
+        self.outbox.remove_watcher(id);
+        self.outbox.push_response(WatchResponse {
             header: Some(self.header),
             watch_id: id,
             canceled: true,
@@ -296,7 +296,7 @@ impl Client {
     }
 }
 
-fn newer(one: ResponseHeader, other: ResponseHeader) -> ResponseHeader {
+fn newer_header(one: ResponseHeader, other: ResponseHeader) -> ResponseHeader {
     if one.revision < other.revision {
         other
     } else {

@@ -45,7 +45,7 @@ fn main() -> ExitCode {
     );
     thread::scope(|scope| {
         for _ in 0..threads {
-            scope.spawn(|| runs.work());
+            scope.spawn(|| runs.run_seeds());
         }
     });
     let (sum, cpu) = &*runs.sum.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,7 +90,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Runs, String> {
 }
 
 impl Runs {
-    fn work(&self) {
+    fn run_seeds(&self) {
         let mut last_cpu_time = cpu_time();
         while !self.failed.load(Ordering::Relaxed) {
             let nth = self.next.fetch_add(1, Ordering::Relaxed);

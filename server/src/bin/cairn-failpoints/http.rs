@@ -6,7 +6,7 @@
 
 use std::{cell::Cell, convert::Infallible, io, net::TcpListener, rc::Rc, thread, time::Duration};
 
-use failpoint::{Answering, Error};
+use failpoint::{CrashDelay, Error};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
     Method, Request, Response, StatusCode,
@@ -35,7 +35,10 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
         loop {
             // Ignore a connection that broke before it was accepted.
             if let Ok((stream, _)) = listener.accept().await {
-                tokio::task::spawn_local(tokio::time::timeout(CONNECTION_TIMEOUT, answer(stream)));
+                tokio::task::spawn_local(tokio::time::timeout(
+                    CONNECTION_TIMEOUT,
+                    serve_connection(stream),
+                ));
             }
         }
     };
@@ -50,7 +53,7 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
     Ok(())
 }
 
-async fn answer(stream: TcpStream) {
+async fn serve_connection(stream: TcpStream) {
     // Held until the response is sent: the failpoint that it sets may kill the process at once.
     let answering = Rc::new(Cell::new(None));
     let service = service_fn(|request| {
@@ -60,7 +63,7 @@ async fn answer(stream: TcpStream) {
                 Ok(request) => request,
                 Err(answer) => return Ok(answer),
             };
-            answering.set(Some(Answering::begin()));
+            answering.set(Some(CrashDelay::begin()));
             Ok::<_, Infallible>(handle(&method, &name, &body))
         }
     });

@@ -22,7 +22,7 @@ fn main() -> ExitCode {
     };
     // A failure at worst leaves a core file.
     let _ = setrlimit(Resource::Core, no_core);
-    if let Err(problem) = listen() {
+    if let Err(problem) = apply_environment() {
         eprintln!("cairn-failpoints cannot start: {problem}");
         return ExitCode::from(FAILED);
     }
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
 }
 
 /// Applies the `GOFAIL_*` environment variables.
-fn listen() -> Result<(), String> {
+fn apply_environment() -> Result<(), String> {
     if let Ok(text) = std::env::var("GOFAIL_FAILPOINTS") {
         let pairs = failpoint::split(&text);
         let pairs = pairs.map_err(|part| format!("GOFAIL_FAILPOINTS: bad failpoint {part:?}"))?;

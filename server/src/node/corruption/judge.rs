@@ -18,12 +18,12 @@ pub(super) struct Peer {
 
 /// This member's hash, and its current revision at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Own {
+pub(super) struct OwnHash {
     pub hash: KeyValueHash,
     pub current: i64,
 }
 
-impl Own {
+impl OwnHash {
     pub fn of(hash: MemberHash) -> Self {
         Self {
             current: hash.current,
@@ -55,7 +55,7 @@ pub(super) enum Initial {
 }
 
 /// Compares a starting member with a peer.
-pub(super) fn initial(own: &KeyValueHash, peer: &Peer) -> Initial {
+pub(super) fn judge_initial(own: &KeyValueHash, peer: &Peer) -> Initial {
     match &peer.answer {
         Ok(other) if other.hash == own.hash => Initial::Equal,
         Ok(other) if other.compact_revision == own.compact_revision => Initial::Differs,
@@ -102,7 +102,7 @@ impl Finding {
 
 /// Evaluates the leader's check of all keys. `before` is its own hash when it queried the peers. `after` is its hash
 /// after it applied all entries committed by then.
-pub(super) fn keys(leader: u64, before: &Own, after: &Own, peers: &[Peer]) -> Vec<Finding> {
+pub(super) fn keys(leader: u64, before: &OwnHash, after: &OwnHash, peers: &[Peer]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let (old, new) = (before.hash, after.hash);
     let same = (old.revision, old.compact_revision) == (new.revision, new.compact_revision);
@@ -145,7 +145,7 @@ pub(super) fn keys(leader: u64, before: &Own, after: &Own, peers: &[Peer]) -> Ve
 
 /// The result of checking one compaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Compacted {
+pub(super) enum CompactionVerdict {
     /// All members have the same hash.
     Agreed,
     /// The compared members agree, but some members could not be compared.
@@ -160,7 +160,11 @@ pub(super) enum Compacted {
 }
 
 /// Evaluates the members' stored hashes of one compaction.
-pub(super) fn compaction(leader: u64, own: &KeyValueHash, peers: &[Peer]) -> Compacted {
+pub(super) fn judge_compaction(
+    leader: u64,
+    own: &KeyValueHash,
+    peers: &[Peer],
+) -> CompactionVerdict {
     let mut groups = BTreeMap::from([(own.hash, vec![leader])]);
     let mut compared = 0;
     for peer in peers {
@@ -175,9 +179,9 @@ pub(super) fn compaction(leader: u64, own: &KeyValueHash, peers: &[Peer]) -> Com
     }
     if groups.len() == 1 {
         return if compared == peers.len() {
-            Compacted::Agreed
+            CompactionVerdict::Agreed
         } else {
-            Compacted::Incomplete { compared }
+            CompactionVerdict::Incomplete { compared }
         };
     }
     let members = peers.len() + 1;
@@ -191,7 +195,7 @@ pub(super) fn compaction(leader: u64, own: &KeyValueHash, peers: &[Peer]) -> Com
         Some(_) => groups.values().flatten().copied().collect(),
         None => vec![WHOLE_CLUSTER],
     };
-    Compacted::Differ {
+    CompactionVerdict::Differ {
         alarms,
         groups: groups.into_iter().collect(),
     }
@@ -213,8 +217,8 @@ mod tests {
         }
     }
 
-    fn own(at: KeyValueHash, current: i64) -> Own {
-        Own { hash: at, current }
+    fn own(at: KeyValueHash, current: i64) -> OwnHash {
+        OwnHash { hash: at, current }
     }
 
     fn answer(id: u64, hash: u32, compact_revision: i64, current: i64) -> Peer {
@@ -241,7 +245,8 @@ mod tests {
     #[test]
     fn a_start_is_refused_only_by_other_contents_of_the_same_history() {
         let own = hash(7, 5, 10);
-        let check = |peer: Peer, expected| assert_eq!(initial(&own, &peer), expected, "{peer:?}");
+        let check =
+            |peer: Peer, expected| assert_eq!(judge_initial(&own, &peer), expected, "{peer:?}");
         check(answer(2, 7, 5, 12), Initial::Equal);
         // As in etcd, equal hashes pass even if the compact revisions differ.
         check(answer(2, 7, 6, 12), Initial::Equal);
@@ -276,7 +281,7 @@ mod tests {
     #[test]
     fn the_keys_of_members_that_differ_are_found() {
         let before = own(hash(7, 5, 10), 10);
-        let found = |after: Own, peers: &[Peer]| -> Vec<u64> {
+        let found = |after: OwnHash, peers: &[Peer]| -> Vec<u64> {
             let found = keys(LEADER, &before, &after, peers);
             found.iter().map(Finding::member).collect()
         };
@@ -294,14 +299,14 @@ mod tests {
     fn a_compaction_is_checked_when_all_have_its_hash() {
         let own = hash(7, 5, 10);
         let good = |id| answer(id, 7, 5, 12);
-        let judge = |peers: &[Peer]| compaction(LEADER, &own, peers);
-        assert_eq!(judge(&[good(2), good(3)]), Compacted::Agreed);
+        let judge = |peers: &[Peer]| judge_compaction(LEADER, &own, peers);
+        assert_eq!(judge(&[good(2), good(3)]), CompactionVerdict::Agreed);
         // One member has another compact revision, and one returns no hash.
         let other = answer(2, 9, 4, 12);
         let none = silent(3, HashError::Compacted);
-        let incomplete = Compacted::Incomplete { compared: 0 };
+        let incomplete = CompactionVerdict::Incomplete { compared: 0 };
         assert_eq!(judge(&[other.clone(), none.clone()]), incomplete);
-        let incomplete = Compacted::Incomplete { compared: 1 };
+        let incomplete = CompactionVerdict::Incomplete { compared: 1 };
         assert_eq!(judge(&[good(2), none]), incomplete);
     }
 
@@ -309,7 +314,9 @@ mod tests {
     fn a_majority_identifies_the_corrupt_members() {
         let own = hash(7, 5, 10);
         let check = |peers: &[Peer], expected: &[u64], hashes: &[u32]| {
-            let Compacted::Differ { alarms, groups } = compaction(LEADER, &own, peers) else {
+            let CompactionVerdict::Differ { alarms, groups } =
+                judge_compaction(LEADER, &own, peers)
+            else {
                 panic!("{peers:?}");
             };
             assert_eq!(alarms, expected, "{peers:?}");

@@ -38,14 +38,14 @@ impl Rounds {
     }
 
     /// Removes an answered round. Returns its start time and its readers.
-    pub fn answered(&mut self, number: u64) -> Option<(Instant, Vec<Reader>)> {
+    pub fn take_round(&mut self, number: u64) -> Option<(Instant, Vec<Reader>)> {
         let round = self.0.remove(&number)?;
         Some((round.began, round.readers))
     }
 
     /// Returns the timed-out requests to retry, and the number of their readers. Drops rounds that have no readers
     /// left.
-    pub fn overdue(&mut self, leader: u64, now: Instant) -> (Vec<u64>, usize) {
+    pub fn take_overdue(&mut self, leader: u64, now: Instant) -> (Vec<u64>, usize) {
         let (mut numbers, mut readers) = (Vec::new(), 0);
         self.0.retain(|number, round| {
             round.readers.retain(|reader| !reader.is_closed());
@@ -89,14 +89,14 @@ mod tests {
         let mut now = Instant::now();
         rounds.begin(1, vec![reader], 7, now);
         now += MOMENT;
-        assert_eq!(rounds.overdue(7, now), (vec![], 0));
+        assert_eq!(rounds.take_overdue(7, now), (vec![], 0));
         assert_eq!(rounds.led_by(8, now), vec![1_u64]);
         // Only once: afterwards the usual timeout applies.
         now += RETRY_TIMEOUT - MOMENT;
-        assert_eq!(rounds.overdue(8, now), (vec![], 0));
+        assert_eq!(rounds.take_overdue(8, now), (vec![], 0));
         now += MOMENT;
-        assert_eq!(rounds.overdue(8, now), (vec![1], 1));
-        assert!(rounds.answered(1).is_some());
+        assert_eq!(rounds.take_overdue(8, now), (vec![1], 1));
+        assert!(rounds.take_round(1).is_some());
         assert!(rounds.led_by(9, now).is_empty());
     }
 
@@ -109,9 +109,9 @@ mod tests {
         rounds.begin(2, vec![late], 0, now);
         now += RETRY_TIMEOUT;
         // The first request went to a leader that is gone. The driver already holds the other.
-        assert_eq!(rounds.overdue(0, now), (vec![1], 2));
+        assert_eq!(rounds.take_overdue(0, now), (vec![1], 2));
         now += RETRY_TIMEOUT;
-        assert_eq!(rounds.overdue(0, now), (vec![], 2));
+        assert_eq!(rounds.take_overdue(0, now), (vec![], 2));
         assert!(rounds.led_by(8, now).is_empty());
         // After another leader change, both are retried.
         let mut again = rounds.led_by(9, now);
@@ -126,7 +126,7 @@ mod tests {
         let now = Instant::now();
         rounds.begin(1, vec![reader], 7, now);
         drop(waits);
-        assert_eq!(rounds.overdue(7, now + RETRY_TIMEOUT), (vec![], 0));
-        assert!(rounds.answered(1).is_none());
+        assert_eq!(rounds.take_overdue(7, now + RETRY_TIMEOUT), (vec![], 0));
+        assert!(rounds.take_round(1).is_none());
     }
 }

@@ -29,11 +29,11 @@ pub(super) fn write(text: &mut Text) {
         "Maximum amount of virtual memory available in bytes.",
         self::limit("Max address space"),
     );
-    network(text);
-    stat(text);
+    write_network_metrics(text);
+    write_stat_metrics(text);
 }
 
-fn stat(text: &mut Text) {
+fn write_stat_metrics(text: &mut Text) {
     let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else {
         return;
     };
@@ -91,7 +91,7 @@ fn limit(name: &str) -> f64 {
 }
 
 /// Traffic of the whole network namespace, as in Go's collector.
-fn network(text: &mut Text) {
+fn write_network_metrics(text: &mut Text) {
     let Ok(netstat) = std::fs::read_to_string("/proc/self/net/netstat") else {
         return;
     };

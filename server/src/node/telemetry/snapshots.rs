@@ -21,7 +21,7 @@ struct Transfers {
 }
 
 impl Transfers {
-    fn ended(&mut self, began: Option<Instant>, success: bool) {
+    fn record_end(&mut self, began: Option<Instant>, success: bool) {
         if !success {
             self.failures += 1;
             return;
@@ -66,12 +66,12 @@ impl Default for Snapshots {
 
 impl Snapshots {
     /// Records a snapshot that was created for a client or a member.
-    pub fn made(&self, time: Duration) {
+    pub fn record_created(&self, time: Duration) {
         self.made.observe_seconds(time);
     }
 
     /// Records a received snapshot. `sync` is a part of `time`.
-    pub fn saved(&self, time: Duration, sync: Duration) {
+    pub fn record_saved(&self, time: Duration, sync: Duration) {
         self.saved.observe_seconds(time);
         self.synced.observe_seconds(sync);
     }
@@ -87,16 +87,16 @@ impl Snapshots {
         let mut sends = self.sends.lock();
         let transfers = sends.entry(to).or_default();
         let began = transfers.under_way.pop();
-        transfers.ended(began, success);
+        transfers.record_end(began, success);
     }
 
     /// Counts an incoming snapshot as in progress until the guard is dropped. It then counts as a failure, unless
     /// `success` was set.
-    pub fn receive(&self, from: u64) -> Receiving<'_> {
+    pub fn receive(&self, from: u64) -> ReceiveGuard<'_> {
         let began = Instant::now();
         let mut receives = self.receives.lock();
         receives.entry(from).or_default().under_way.push(began);
-        Receiving {
+        ReceiveGuard {
             of: self,
             from,
             began,
@@ -120,7 +120,7 @@ impl Snapshots {
 }
 
 /// A guard for a snapshot that is being received.
-pub(crate) struct Receiving<'a> {
+pub(crate) struct ReceiveGuard<'a> {
     of: &'a Snapshots,
     from: u64,
     began: Instant,
@@ -128,12 +128,12 @@ pub(crate) struct Receiving<'a> {
     pub success: bool,
 }
 
-impl Drop for Receiving<'_> {
+impl Drop for ReceiveGuard<'_> {
     fn drop(&mut self) {
         let mut receives = self.of.receives.lock();
         let transfers = receives.entry(self.from).or_default();
         transfers.under_way.retain(|began| *began != self.began);
-        transfers.ended(Some(self.began), self.success);
+        transfers.record_end(Some(self.began), self.success);
     }
 }
 

@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use tls::{Standing, Tls};
+use tls::{Tls, TlsState};
 
 use super::text::Text;
 use crate::listen;
 
 /// Writes the metrics of all listeners. A member without any TLS reports only its client connections.
 pub(crate) fn write(all: &[Arc<Tls>], text: &mut Text) {
-    let standings: Vec<Arc<Standing>> = all.iter().map(|tls| tls.standing()).collect();
+    let standings: Vec<Arc<TlsState>> = all.iter().map(|tls| tls.status()).collect();
     let used =
-        |standing: &&Standing| standing.not_after.is_some() || standing.bundle_sha256.is_some();
-    let standings: Vec<&Standing> = standings.iter().map(Arc::as_ref).filter(used).collect();
-    let of = |standing: &Standing| format!("listener=\"{}\"", standing.name);
-    let each = |value: &dyn Fn(&Standing) -> f64| -> Vec<(String, f64)> {
+        |standing: &&TlsState| standing.not_after.is_some() || standing.bundle_sha256.is_some();
+    let standings: Vec<&TlsState> = standings.iter().map(Arc::as_ref).filter(used).collect();
+    let of = |standing: &TlsState| format!("listener=\"{}\"", standing.name);
+    let each = |value: &dyn Fn(&TlsState) -> f64| -> Vec<(String, f64)> {
         let rows = standings
             .iter()
             .map(|&standing| (of(standing), value(standing)));
@@ -69,7 +69,7 @@ pub(crate) fn write(all: &[Arc<Tls>], text: &mut Text) {
         each(&|standing| f64::from(u8::from(standing.failing))),
     );
     let clients = [false, true].map(|secured| {
-        let count = listen::clients(secured) as f64;
+        let count = listen::count_clients(secured) as f64;
         (format!("tls=\"{secured}\""), count)
     });
     family(

@@ -167,7 +167,7 @@ impl Auth {
         let user = self.users.get(name).ok_or(Error::PermissionDenied)?;
         let grants = self.grants.get(name);
         let permitted = super::has_root_role(user)
-            || grants.is_some_and(|grants| grants.permit(key, range_end, access));
+            || grants.is_some_and(|grants| grants.is_permitted(key, range_end, access));
         if permitted {
             Ok(())
         } else {

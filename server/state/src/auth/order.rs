@@ -18,7 +18,7 @@ const ALL_SWAPPED: usize = 12;
 /// Sorts permissions by their keys as Go does.
 pub(super) fn sort(permissions: &mut [Permission]) {
     let limit = usize::BITS - permissions.len().leading_zeros();
-    Sort(permissions).quick(0, limit);
+    Sort(permissions).quicksort(0, limit);
 }
 
 /// A part of what is sorted. The element in front of it, if there is one, is no greater than any in it.
@@ -30,28 +30,28 @@ impl Sort<'_> {
     }
 
     /// Sorts what begins at `from`.
-    fn quick(&mut self, mut from: usize, mut limit: u32) {
+    fn quicksort(&mut self, mut from: usize, mut limit: u32) {
         let mut to = self.0.len();
         let (mut balanced, mut partitioned) = (true, true);
         loop {
             let length = to - from;
             if length <= INSERTION {
-                return self.insertion(from, to);
+                return self.insertion_sort(from, to);
             }
             if limit == 0 {
-                return self.heap(from, to);
+                return self.heapsort(from, to);
             }
             if !balanced {
                 self.shuffle(from, length);
                 limit -= 1;
             }
-            let (mut pivot, swaps) = self.pivot(from, length);
+            let (mut pivot, swaps) = self.choose_pivot(from, length);
             if swaps == ALL_SWAPPED {
                 self.0[from..to].reverse();
                 pivot = (to - 1) - (pivot - from);
             }
             let rising = swaps == 0 || swaps == ALL_SWAPPED;
-            if balanced && partitioned && rising && self.shift(from, to) {
+            if balanced && partitioned && rising && self.sort_if_nearly_sorted(from, to) {
                 return;
             }
             if from > 0 && !self.less(from - 1, pivot) {
@@ -63,41 +63,41 @@ impl Sort<'_> {
             let (left, right) = (middle - from, to - middle);
             balanced = left.min(right) >= length / 8;
             if left < right {
-                Sort(&mut self.0[..middle]).quick(from, limit);
+                Sort(&mut self.0[..middle]).quicksort(from, limit);
                 from = middle + 1;
             } else {
-                Sort(&mut self.0[..to]).quick(middle + 1, limit);
+                Sort(&mut self.0[..to]).quicksort(middle + 1, limit);
                 to = middle;
             }
         }
     }
 
-    fn insertion(&mut self, from: usize, to: usize) {
+    fn insertion_sort(&mut self, from: usize, to: usize) {
         for at in from + 1..to {
-            self.sink(from, at);
+            self.move_left(from, at);
         }
     }
 
     /// Moves an element to the left, past all that are greater.
-    fn sink(&mut self, from: usize, mut at: usize) {
+    fn move_left(&mut self, from: usize, mut at: usize) {
         while at > from && self.less(at, at - 1) {
             self.0.swap(at, at - 1);
             at -= 1;
         }
     }
 
-    fn heap(&mut self, from: usize, to: usize) {
+    fn heapsort(&mut self, from: usize, to: usize) {
         let length = to - from;
         for at in (0..=(length - 1) / 2).rev() {
-            self.sift(from, at, length);
+            self.sift_down(from, at, length);
         }
         for end in (0..length).rev() {
             self.0.swap(from, from + end);
-            self.sift(from, 0, end);
+            self.sift_down(from, 0, end);
         }
     }
 
-    fn sift(&mut self, from: usize, mut root: usize, end: usize) {
+    fn sift_down(&mut self, from: usize, mut root: usize, end: usize) {
         loop {
             let mut child = 2 * root + 1;
             if child >= end {
@@ -132,7 +132,7 @@ impl Sort<'_> {
     }
 
     /// A pivot, and how many of those looked at were out of order.
-    fn pivot(&self, from: usize, length: usize) -> (usize, usize) {
+    fn choose_pivot(&self, from: usize, length: usize) -> (usize, usize) {
         let mut swaps = 0;
         let mut at = [1, 2, 3].map(|quarter| from + length / 4 * quarter);
         if length >= LONG {
@@ -155,7 +155,7 @@ impl Sort<'_> {
     }
 
     /// Tries whether it is nearly sorted, and sorts it then. A short one must be sorted already.
-    fn shift(&mut self, from: usize, to: usize) -> bool {
+    fn sort_if_nearly_sorted(&mut self, from: usize, to: usize) -> bool {
         let mut at = from + 1;
         for _ in 0..SHIFTS {
             while at < to && !self.less(at, at - 1) {
@@ -169,7 +169,7 @@ impl Sort<'_> {
             }
             self.0.swap(at, at - 1);
             if at - from >= 2 {
-                self.sink(0, at - 1);
+                self.move_left(0, at - 1);
             }
             let mut next = at + 1;
             while next < to && self.less(next, next - 1) {

@@ -45,15 +45,15 @@ impl Grants {
     }
 
     /// Whether all of `[key, range_end)` is permitted. Without an end it is the one key.
-    pub fn permit(&self, key: &[u8], range_end: &[u8], access: Access) -> bool {
+    pub fn is_permitted(&self, key: &[u8], range_end: &[u8], access: Access) -> bool {
         let ranges = match access {
             Access::Read => &self.read,
             Access::Write => &self.write,
         };
         match range_end {
-            b"" => ranges.contain(key, End::Before(&after(key))),
-            OPEN => ranges.contain(key, End::Open),
-            end => ranges.contain(key, End::Before(end)),
+            b"" => ranges.contains(key, End::Before(&next_key(key))),
+            OPEN => ranges.contains(key, End::Open),
+            end => ranges.contains(key, End::Before(end)),
         }
     }
 }
@@ -105,7 +105,7 @@ impl Ranges {
         }
     }
 
-    fn contain(&self, key: &[u8], end: End<'_>) -> bool {
+    fn contains(&self, key: &[u8], end: End<'_>) -> bool {
         // etcd treats an empty bound as the greatest one, so no range holds the empty key.
         if key.is_empty() {
             return false;
@@ -117,13 +117,13 @@ impl Ranges {
         let last = End::of(last.as_ref());
         let holds = End::Before(key) < last && end <= last;
         // Clients send a reversed range only by mistake, so the tree is built for each such request.
-        holds && (end > End::Before(key) || Tree::of(&self.given).finds(key, end))
+        holds && (end > End::Before(key) || Tree::of(&self.given).search_finds(key, end))
     }
 }
 
 fn range_of(permission: &Permission) -> (Bytes, Option<Bytes>) {
     let end = match &permission.range_end[..] {
-        b"" => Some(after(&permission.key)),
+        b"" => Some(next_key(&permission.key)),
         OPEN => None,
         _ => Some(permission.range_end.clone()),
     };
@@ -131,7 +131,7 @@ fn range_of(permission: &Permission) -> (Bytes, Option<Bytes>) {
 }
 
 /// The first key after `key`.
-fn after(key: &[u8]) -> Bytes {
+fn next_key(key: &[u8]) -> Bytes {
     [key, OPEN].concat().into()
 }
 
@@ -160,7 +160,7 @@ mod tests {
         ];
         let grants = Grants::of(granted.iter());
         let check = |key: &str, end: &str, read: bool, write: bool| {
-            let permit = |access| grants.permit(key.as_bytes(), end.as_bytes(), access);
+            let permit = |access| grants.is_permitted(key.as_bytes(), end.as_bytes(), access);
             let found = (permit(Access::Read), permit(Access::Write));
             assert_eq!(found, (read, write), "{key:?} to {end:?}");
         };
@@ -190,9 +190,9 @@ mod tests {
     fn everything_may_be_permitted() {
         let all = permission(Type::Readwrite, "\0", "\0");
         let grants = Grants::of([&all].into_iter());
-        assert!(grants.permit(b"\0", b"\0", Access::Write));
-        assert!(grants.permit(b"\xff\xff", b"", Access::Read));
-        assert!(!Grants::default().permit(b"a", b"", Access::Read));
+        assert!(grants.is_permitted(b"\0", b"\0", Access::Write));
+        assert!(grants.is_permitted(b"\xff\xff", b"", Access::Read));
+        assert!(!Grants::default().is_permitted(b"a", b"", Access::Read));
     }
 
     #[test]

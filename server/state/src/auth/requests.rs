@@ -257,7 +257,7 @@ impl Apply<'_> {
             options: Some(options),
             ..User::default()
         });
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
@@ -268,7 +268,7 @@ impl Apply<'_> {
         let key = self.user(name)?.name;
         self.auth_mut().users.remove(name.as_bytes());
         self.rows.push((Family::AuthUsers, key, None));
-        self.changed();
+        self.record_change();
         self.tokens = Some(TokenChange::Invalidate(name.to_owned()));
         Ok(())
     }
@@ -281,7 +281,7 @@ impl Apply<'_> {
             decode_password(&r.hashed_password)?
         };
         self.put_user(user);
-        self.changed();
+        self.record_change();
         self.tokens = Some(TokenChange::Invalidate(r.name.clone()));
         Ok(())
     }
@@ -296,7 +296,7 @@ impl Apply<'_> {
         };
         user.roles.insert(at, r.role.clone());
         self.put_user(user);
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
@@ -311,7 +311,7 @@ impl Apply<'_> {
             return Err(Error::RoleNotGranted);
         }
         self.put_user(user);
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
@@ -326,7 +326,7 @@ impl Apply<'_> {
             name: Bytes::copy_from_slice(name.as_bytes()),
             ..Role::default()
         });
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
@@ -343,7 +343,7 @@ impl Apply<'_> {
             user.roles.retain(|role| role != name);
             self.put_user(user);
         }
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
@@ -368,7 +368,7 @@ impl Apply<'_> {
             }
         }
         self.put_role(role);
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
@@ -381,7 +381,7 @@ impl Apply<'_> {
             return Err(Error::PermissionNotGranted);
         }
         self.put_role(role);
-        self.changed();
+        self.record_change();
         Ok(())
     }
 
@@ -412,7 +412,7 @@ impl Apply<'_> {
     }
 
     /// Called after each change of users and roles.
-    fn changed(&mut self) {
+    fn record_change(&mut self) {
         self.raise_revision();
         self.auth_mut().refresh();
     }

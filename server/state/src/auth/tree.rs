@@ -36,7 +36,7 @@ impl<'a> Tree<'a> {
         for (begin, end) in ranges {
             tree.insert(begin, End::of(end.as_ref()));
         }
-        tree.measure(tree.root);
+        tree.compute_max_end(tree.root);
         tree
     }
 
@@ -116,17 +116,17 @@ impl<'a> Tree<'a> {
     }
 
     /// The depth is bounded by the tree's balance.
-    fn measure(&mut self, at: usize) -> Option<End<'a>> {
+    fn compute_max_end(&mut self, at: usize) -> Option<End<'a>> {
         let node = self.nodes.get(at)?;
         let (end, [left, right]) = (node.end, node.children);
-        let below = self.measure(left).max(self.measure(right));
+        let below = self.compute_max_end(left).max(self.compute_max_end(right));
         let greatest = below.map_or(end, |below| below.max(end));
         self.nodes[at].greatest = greatest;
         Some(greatest)
     }
 
     /// Whether a search for the reversed range `[key, end)` reaches a range that holds `key`.
-    pub fn finds(&self, key: &[u8], end: End<'_>) -> bool {
+    pub fn search_finds(&self, key: &[u8], end: End<'_>) -> bool {
         self.walk(self.root, key, end)
     }
 

@@ -288,7 +288,7 @@ fn a_state_goes_through_the_buckets_and_goes_on_alike() {
     for seed in 0..40 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut log = Log::default();
-        for change in members::found(&[member(1), member(2), member(3)]) {
+        for change in members::bootstrap_changes(&[member(1), member(2), member(3)]) {
             log.change(change);
         }
         let mut leader = open(&Arc::new(MemEngine::default()));
@@ -382,7 +382,7 @@ fn an_older_or_damaged_state_replaces_nothing() {
 fn a_member_learns_from_a_state_that_it_was_removed() {
     let mut leader = open(&Arc::new(MemEngine::default()));
     let mut log = Log::default();
-    for change in members::found(&[member(1), member(2), member(3)]) {
+    for change in members::bootstrap_changes(&[member(1), member(2), member(3)]) {
         log.change(change);
     }
     let founded = log.entries.clone();

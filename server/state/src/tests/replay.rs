@@ -15,7 +15,7 @@ use super::{
     buckets::{Buckets, finish_compaction, imported, snapshot},
     *,
 };
-use crate::journal::{shown, without_members};
+use crate::journal::{redact_login, without_members};
 
 /// What a cluster with other members must have of the same state. Members are its own.
 fn kept(machine: &Machine<MemEngine>) -> Buckets {
@@ -162,7 +162,7 @@ proptest! {
     ) {
         let mut live = open(&Arc::new(MemEngine::default()));
         let mut log = Log::default();
-        for change in members::found(&[member(1), member(2)]) {
+        for change in members::bootstrap_changes(&[member(1), member(2)]) {
             log.change(change);
         }
         // Enabling authentication requires these.
@@ -219,7 +219,7 @@ proptest! {
         let mut replayed = open(&imported(&bases[base]).unwrap());
         for (n, state) in states.iter().enumerate().skip(base) {
             if n > base {
-                let entry = without_members(shown(log.entries[founded + n - 1].clone()));
+                let entry = without_members(redact_login(log.entries[founded + n - 1].clone()));
                 apply(&mut replayed, &[entry]);
                 finish_compaction(&mut replayed);
             }

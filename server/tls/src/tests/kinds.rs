@@ -55,7 +55,7 @@ fn verdicts(
     };
     let servers = Servers {
         anchors: Some(anchors),
-        called: Called::Host,
+        called: ExpectedName::Host,
         revoked: None,
         allowed: Allowed::All,
         algorithms,

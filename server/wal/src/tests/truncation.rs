@@ -328,7 +328,11 @@ fn only_what_no_start_needs_is_dropped_and_nothing_else_stays() {
     let size = |name: &String| fs::metadata(dir.join(name)).unwrap().len();
     let closed = |names: &[String]| names[..names.len() - 1].iter().map(size).sum::<u64>();
     let all = names();
-    assert_eq!(wal.release(END).unwrap(), Released::default(), "no record");
+    assert_eq!(
+        wal.release(END).unwrap(),
+        ReleasedSegments::default(),
+        "no record"
+    );
     let bytes = wal.retained_bytes();
     assert!(
         bytes > closed(&all) && bytes < closed(&all) + 4096,
@@ -354,7 +358,7 @@ fn only_what_no_start_needs_is_dropped_and_nothing_else_stays() {
         }
     }
     assert_eq!(names(), all[dropped..]);
-    assert_eq!(wal.release(150).unwrap(), Released::default());
+    assert_eq!(wal.release(150).unwrap(), ReleasedSegments::default());
     // The oldest one left is the one in which 150 lies, or the one that begins with it.
     let oldest = wal.first_index();
     assert!(oldest > 140 && oldest <= 150, "{oldest}");
@@ -663,7 +667,7 @@ fn whether_anything_would_go_is_known_before_the_record_is_written() {
     assert!(!wal.is_releasable(second - 1));
     assert!(wal.is_releasable(second));
     // Releasing needs the record, though.
-    assert_eq!(wal.release(second).unwrap(), Released::default());
+    assert_eq!(wal.release(second).unwrap(), ReleasedSegments::default());
     for (index, goes) in [(second - 1, false), (second, true)] {
         assert_eq!(wal.is_releasable(index), goes);
         wal.save_snapshot_mark(mark(index, 1), members(&[1]))

@@ -26,7 +26,7 @@ const MAX_YEARS: u32 = 1000;
 ///
 /// # Errors
 /// The certificate cannot be created or written.
-pub fn self_made(folder: &Path, hosts: &[String], years: u32) -> Result<Pair, Error> {
+pub fn self_signed_pair(folder: &Path, hosts: &[String], years: u32) -> Result<Pair, Error> {
     let pair = Pair {
         certificate: folder.join("cert.pem"),
         key: folder.join("key.pem"),
@@ -38,8 +38,8 @@ pub fn self_made(folder: &Path, hosts: &[String], years: u32) -> Result<Pair, Er
         path: folder.to_owned(),
         problem,
     };
-    let (certificate, key) =
-        make(hosts, years.min(MAX_YEARS)).map_err(|error| not_made(error.to_string()))?;
+    let (certificate, key) = generate_certificate(hosts, years.min(MAX_YEARS))
+        .map_err(|error| not_made(error.to_string()))?;
     let write = || -> std::io::Result<()> {
         DirBuilder::new()
             .recursive(true)
@@ -69,7 +69,7 @@ fn write_file(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     fs::rename(&beside, path)
 }
 
-fn make(hosts: &[String], years: u32) -> Result<(String, String), rcgen::Error> {
+fn generate_certificate(hosts: &[String], years: u32) -> Result<(String, String), rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512)?;
     let mut params = CertificateParams::new(hosts.to_vec())?;
     params.distinguished_name = DistinguishedName::new();

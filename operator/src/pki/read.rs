@@ -21,16 +21,16 @@ use crate::{
     names::{
         CERTIFICATES, CERTIFICATES_SHOWN, CLIENTS_TRUST, LEAKED_CA, Names, ROTATE_CA, SINCE, WANTED,
     },
-    observe::{Observed, Target, annotation, bounded},
+    observe::{Observed, Target, annotation, with_timeout},
 };
 
 use super::{
     Authority, BY_DEFAULT, Caller, Certificate, ClientSecret, Issuer, Key, MemberCertificates, Pki,
-    Pod, Shown, Side, TlsMode, Trust,
-    given::Pair,
-    mint,
+    Pod, PresentedCertificates, Side, TlsMode, Trust,
+    connect::ConnectionSettings,
+    external::Pair,
+    issue,
     objects::{VOLUME, digest},
-    reach::Reach,
 };
 
 /// The data of a Secret.
@@ -76,7 +76,7 @@ fn takes_both(latched: &TlsStatus) -> bool {
 }
 
 /// The TLS mode of a pod. Older operators did not record it, and had no mode `Both`.
-pub fn cover(metadata: Option<&ObjectMeta>, pod: Option<&PodSpec>) -> TlsMode {
+pub fn pod_tls_mode(metadata: Option<&ObjectMeta>, pod: Option<&PodSpec>) -> TlsMode {
     let made = TemplateId::read(metadata.and_then(|metadata| metadata.annotations.as_ref()));
     let volumes = pod.and_then(|pod| pod.volumes.as_deref());
     let mut volumes = volumes.unwrap_or_default().iter();
@@ -101,9 +101,9 @@ impl Pki {
             self.clients = Some(ClientSecret {
                 target,
                 certificate: certificate
-                    .filter(|certificate| mint::is_key_of(certificate, &text(&data, "tls.key"))),
+                    .filter(|certificate| issue::is_key_of(certificate, &text(&data, "tls.key"))),
                 trusted: text(&data, "ca.crt"),
-                since: since(&secret.metadata),
+                since: parse_since(&secret.metadata),
             });
         } else if name == names.archiver_secret() {
             self.archiver = Some((target, Pair::of(&data)));
@@ -111,26 +111,28 @@ impl Pki {
             let pair = Some(Pair::of(&data));
             self.caller = Some(Caller { target, pair });
         } else if let Some(number) = names.number_of_certificates(&name) {
-            self.members
-                .insert(number, leaves(target, &secret.metadata, &data));
+            self.members.insert(
+                number,
+                parse_member_certificates(target, &secret.metadata, &data),
+            );
         }
     }
 
     /// Records the ConfigMap with the CA bundles, and ignores any other.
     pub fn take_trust(&mut self, names: &Names, map: &ConfigMap) {
-        if map.name_any() != names.trust() {
+        if map.name_any() != names.ca_config_map() {
             return;
         }
         let file = |side: Side| {
             let data = map.data.as_ref();
-            data.and_then(|data| data.get(side.bundle()).cloned())
+            data.and_then(|data| data.get(side.bundle_file()).cloned())
                 .unwrap_or_default()
         };
         self.trust = Some(Trust {
             target: Target::of(&map.metadata),
             client: file(Side::Client),
             peer: file(Side::Peer),
-            since: since(&map.metadata),
+            since: parse_since(&map.metadata),
         });
     }
 
@@ -145,7 +147,7 @@ impl Pki {
     }
 
     /// Records the certificates that members use.
-    pub fn take_shown(&mut self, shown: Vec<(i64, Option<Shown>)>) {
+    pub fn take_shown(&mut self, shown: Vec<(i64, Option<PresentedCertificates>)>) {
         for (number, shown) in shown {
             if let Some(pod) = self.pods.get_mut(&number) {
                 pod.shown = shown;
@@ -170,7 +172,7 @@ impl Pki {
     }
 }
 
-fn since(metadata: &ObjectMeta) -> Option<Timestamp> {
+fn parse_since(metadata: &ObjectMeta) -> Option<Timestamp> {
     annotation(metadata, SINCE)?.parse().ok()
 }
 
@@ -190,12 +192,16 @@ fn authority(target: Target, metadata: &ObjectMeta, data: &Data) -> Authority {
         current,
         next: issuer("next"),
         old,
-        since: since(metadata),
+        since: parse_since(metadata),
         handled_request: annotation(metadata, ROTATE_CA),
     }
 }
 
-fn leaves(target: Target, metadata: &ObjectMeta, data: &Data) -> MemberCertificates {
+fn parse_member_certificates(
+    target: Target,
+    metadata: &ObjectMeta,
+    data: &Data,
+) -> MemberCertificates {
     let whole = annotation(metadata, WANTED) == Some(digest(data));
     let leaf = |side: Side| {
         let found = Certificate::read(&text(data, &format!("{}.crt", side.leaf())));
@@ -205,7 +211,7 @@ fn leaves(target: Target, metadata: &ObjectMeta, data: &Data) -> MemberCertifica
         certificates: text(data, &format!("{}.crt", side.leaf())),
         key: Key(text(data, &format!("{}.key", side.leaf()))),
     };
-    let issuers = Side::ALL.map(|side| (side, Certificate::read(&text(data, side.bundle()))));
+    let issuers = Side::ALL.map(|side| (side, Certificate::read(&text(data, side.bundle_file()))));
     MemberCertificates {
         target,
         client: leaf(Side::Client),
@@ -217,42 +223,49 @@ fn leaves(target: Target, metadata: &ObjectMeta, data: &Data) -> MemberCertifica
 
 impl Observed {
     /// The connection settings for this cluster's members.
-    pub fn reach(&self) -> Reach {
-        if !self.names.cover().has_certificates() {
-            return Reach::default();
+    pub fn connection_settings(&self) -> ConnectionSettings {
+        if !self.names.tls_mode().has_certificates() {
+            return ConnectionSettings::default();
         }
         let pods = self.members.iter().filter_map(|(number, seen)| {
             let address = seen.pod.as_ref()?.ip.clone()?;
             Some((address, self.names.host(*number)))
         });
-        let reach = Reach::new(pods.collect(), &self.pki);
+        let reach = ConnectionSettings::new(pods.collect(), &self.pki);
         if self.names.secure {
             reach
         } else {
-            reach.plainly()
+            reach.without_tls()
         }
     }
 }
 
 /// Fetches the certificates that members use. A member is not queried if its pod's annotation already confirms the
 /// expected ones.
-pub async fn shown<E: Etcd>(etcd: &E, of: &Observed) -> Vec<(i64, Option<Shown>)> {
-    let asked = of.callable().filter_map(|(number, address, limit)| {
-        let pod = of.pki.pods.get(&number)?;
-        let made = &of.members.get(&number)?.pod.as_ref()?.made;
-        let covers = [of.names.cover(), of.names.cover_of(made)];
-        if !covers.iter().all(|cover| cover.has_certificates()) {
-            return None;
-        }
-        let expected = of.pki.expected(number);
-        let known = expected.filter(|expected| pod.noted == Some(expected.to_string()));
-        Some(async move {
-            let shown = match known {
-                Some(known) => Some(known),
-                None => bounded(etcd.fetch_certificates(address, limit)).await.ok(),
-            };
-            (number, shown)
-        })
-    });
+pub async fn fetch_presented<E: Etcd>(
+    etcd: &E,
+    of: &Observed,
+) -> Vec<(i64, Option<PresentedCertificates>)> {
+    let asked = of
+        .callable_members()
+        .filter_map(|(number, address, limit)| {
+            let pod = of.pki.pods.get(&number)?;
+            let made = &of.members.get(&number)?.pod.as_ref()?.made;
+            let covers = [of.names.tls_mode(), of.names.cover_of(made)];
+            if !covers.iter().all(|cover| cover.has_certificates()) {
+                return None;
+            }
+            let expected = of.pki.expected_certificates(number);
+            let known = expected.filter(|expected| pod.noted == Some(expected.to_string()));
+            Some(async move {
+                let shown = match known {
+                    Some(known) => Some(known),
+                    None => with_timeout(etcd.fetch_certificates(address, limit))
+                        .await
+                        .ok(),
+                };
+                (number, shown)
+            })
+        });
     join_all(asked).await
 }

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use crate::{Error, encode::Encoder, late, messages::Messages};
+use crate::{Error, deadline_exceeded, encode::Encoder, messages::Messages};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// grpc-gateway exposes the headers of its gRPC call; this is the only one.
@@ -32,7 +32,7 @@ pub(crate) fn message(descriptor: &MessageDescriptor, message: Bytes) -> Respons
     let mut encoder = Encoder::new(false);
     match DynamicMessage::decode(descriptor.clone(), message) {
         Ok(message) => encoder.message(&message),
-        Err(error) => return failed(&Status::internal(error.to_string())),
+        Err(error) => return error_response(&Status::internal(error.to_string())),
     }
     let mut response = json(StatusCode::OK, encoder.out);
     response.headers_mut().insert(METADATA, GRPC);
@@ -40,7 +40,7 @@ pub(crate) fn message(descriptor: &MessageDescriptor, message: Bytes) -> Respons
 }
 
 /// The response of a failed call.
-pub(crate) fn failed(status: &Status) -> Response {
+pub(crate) fn error_response(status: &Status) -> Response {
     let mut encoder = Encoder::new(false);
     write(&mut encoder, status);
     let mut response = json(http_code(status.code()), encoder.out);
@@ -104,7 +104,7 @@ fn http_code(code: Code) -> StatusCode {
 }
 
 /// A streaming response: one line of JSON for each message, sent as it arrives. Dropping it ends the call.
-pub(crate) struct Streamed {
+pub(crate) struct StreamedResponse {
     messages: Messages,
     descriptor: MessageDescriptor,
     /// Receives the error of an invalid request.
@@ -115,7 +115,7 @@ pub(crate) struct Streamed {
     ended: bool,
 }
 
-impl Streamed {
+impl StreamedResponse {
     pub fn new(
         messages: Messages,
         descriptor: MessageDescriptor,
@@ -161,7 +161,7 @@ impl Streamed {
                 .as_mut()
                 .and_then(|refused| refused.try_recv().ok());
             return Poll::Ready(match (line, refused) {
-                (Some(message), _) => Some(message.and_then(|message| self.line(message))),
+                (Some(message), _) => Some(message.and_then(|message| self.encode_line(message))),
                 (None, Some(error)) => Some(Err(in_stream(&error))),
                 (None, None) => None,
             });
@@ -177,12 +177,12 @@ impl Streamed {
         if let Some(deadline) = &mut self.deadline
             && deadline.as_mut().poll(cx).is_ready()
         {
-            return Poll::Ready(Some(Err(late())));
+            return Poll::Ready(Some(Err(deadline_exceeded())));
         }
         Poll::Pending
     }
 
-    fn line(&self, message: Bytes) -> Result<Bytes, Status> {
+    fn encode_line(&self, message: Bytes) -> Result<Bytes, Status> {
         let message = DynamicMessage::decode(self.descriptor.clone(), message);
         let message = message.map_err(|error| Status::internal(error.to_string()))?;
         let mut encoder = Encoder::new(true);
@@ -200,7 +200,7 @@ fn in_stream(error: &Error) -> Status {
     Status::new(status.code(), message)
 }
 
-impl HttpBody for Streamed {
+impl HttpBody for StreamedResponse {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 

@@ -18,7 +18,7 @@ use k8s_openapi::{
 use operator::{
     pki::{
         Certificate, Issuer, Side,
-        mint::{self, LEAF_LIFE, Use},
+        issue::{self, LEAF_LIFE, Use},
     },
     plan::plan,
 };
@@ -130,7 +130,7 @@ fn trust(run: &Run, name: &str, pem: Option<&str>) {
 }
 
 fn issuer() -> Issuer {
-    let minted = mint::authority(Side::Client, Timestamp::now()).unwrap();
+    let minted = issue::authority(Side::Client, Timestamp::now()).unwrap();
     Issuer::read(&minted.certificate, &minted.key).unwrap()
 }
 
@@ -298,7 +298,7 @@ fn peer_certificates_are_renewed_while_external_client_certificates_are_invalid(
         assert_eq!(shown(&run, Side::Client), before);
         let now = run.world.lock().now();
         let mut peers = shown(&run, Side::Peer).into_iter();
-        assert!(peers.all(|leaf| leaf.renewal() > now));
+        assert!(peers.all(|leaf| leaf.renewal_time() > now));
     });
 }
 
@@ -339,7 +339,7 @@ async fn seconds_of_notice(run: &mut Run) -> u64 {
         let trust: ConfigMap = world.read("configmaps", "db-trust").unwrap();
         let believed = match clients {
             Some(clients) => text(&clients, "ca.crt"),
-            None => trust.data.unwrap()[Side::Client.bundle()].clone(),
+            None => trust.data.unwrap()[Side::Client.bundle_file()].clone(),
         };
         for name in names(&believed) {
             known.entry(name).or_insert(world.tick);
@@ -374,7 +374,7 @@ fn switching_to_external_certificates_and_back_locks_out_no_client() {
             let world = run.world.lock();
             let map: ConfigMap = world.read("configmaps", "db-trust").unwrap();
             let data = map.data.unwrap();
-            Side::ALL.map(|side| names(&data[side.bundle()]).len())
+            Side::ALL.map(|side| names(&data[side.bundle_file()]).len())
         };
         assert_eq!(believed(&run), [2, 1]);
         assert!(secret(&run, "db-client-tls"));
@@ -569,7 +569,7 @@ fn expired_external_certificates_are_replaced() {
             let now = world.now();
             for life in world.lives.values() {
                 let leaves = &life.files.as_ref().unwrap().leaves;
-                assert!(leaves.values().all(|leaf| leaf.renewal() > now));
+                assert!(leaves.values().all(|leaf| leaf.renewal_time() > now));
             }
         });
     }

@@ -2,11 +2,11 @@
 //! such a step fails it is retried after a backoff, and repairs and restarts continue meanwhile.
 
 use super::{
-    Because, Facts, Step, Verdict, WalStep, certificates,
-    frame::shared_object_steps,
+    ConditionReason, Facts, Step, Verdict, WalStep, certificates,
     leave::expired_volume_steps,
+    member_objects::missing_sets,
+    shared::shared_object_steps,
     storage::{retention_steps, volume_steps},
-    upkeep::missing_sets,
 };
 
 /// The first of these steps that is not deferred.
@@ -32,7 +32,7 @@ pub(super) fn failure_count(facts: &Facts<'_>, step: &Step) -> usize {
 }
 
 /// Reports a step that is refused until a user acts. It stays reported during retries.
-pub(super) fn refusal(facts: &Facts<'_>, step: &Step) -> Option<Because> {
+pub(super) fn report_refusal(facts: &Facts<'_>, step: &Step) -> Option<ConditionReason> {
     let deferred = facts.seen.deferred.get(step.key().as_ref())?;
     let what = match step {
         // The cluster is ready without backups. BackupHealthy reports it.
@@ -58,18 +58,18 @@ pub(super) fn refusal(facts: &Facts<'_>, step: &Step) -> Option<Because> {
         "{}. {what}. Everything else continues, and this is retried every few minutes",
         deferred.message
     );
-    Some(Because::new(deferred.refused?, message))
+    Some(ConditionReason::new(deferred.refused?, message))
 }
 
 /// Reports a refused step for certificates, whichever rule decided.
-pub(super) fn certificate_refusal(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn certificate_refusal(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut due = certificates::due_steps(facts).map(Step::Certificates);
-    due.find_map(|step| refusal(facts, &step))
+    due.find_map(|step| report_refusal(facts, &step))
 }
 
 /// Reports a refused step that would keep a PVC from being deleted with the cluster.
-pub(super) fn retention_refusal(facts: &Facts<'_>) -> Option<Because> {
-    retention_steps(facts).find_map(|step| refusal(facts, &step))
+pub(super) fn retention_refusal(facts: &Facts<'_>) -> Option<ConditionReason> {
+    retention_steps(facts).find_map(|step| report_refusal(facts, &step))
 }
 
 /// The verdict that reports a deferred step.
@@ -77,7 +77,7 @@ pub(super) fn report_deferred(facts: &Facts<'_>, step: &Step) -> Option<Verdict>
     if !is_deferred(facts, &step.key()) {
         return None;
     }
-    Some(match refusal(facts, step) {
+    Some(match report_refusal(facts, step) {
         Some(because) => Verdict::stalled(because.reason, because.message),
         None => {
             let message = &facts.seen.deferred.get(step.key().as_ref())?.message;

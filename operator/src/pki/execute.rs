@@ -16,11 +16,11 @@ use crate::{
 
 use super::{
     Authority, Certificate, Issuer, Key, Side, Step,
-    given::Pair,
-    hosts,
-    mint::{Mint, Order, Use},
-    objects::{Files, bundles, data, digest, since},
-    reach::ROOT,
+    connect::ROOT,
+    external::Pair,
+    issue::{CertificateRequest, IssueFn, Use},
+    objects::{Files, bundle_annotations, bundle_files, digest, secret_data},
+    subject_alt_names,
 };
 
 /// Kubernetes' type of a Secret with a certificate and its key.
@@ -30,7 +30,7 @@ const CLIENT: &str = "client";
 /// All files that a CA's Secret may hold.
 const AUTHORITY_FILES: [&str; 5] = ["tls.crt", "tls.key", "next.crt", "next.key", "old.crt"];
 
-fn joined<'a>(certificates: impl IntoIterator<Item = &'a Certificate>) -> String {
+fn join_pem<'a>(certificates: impl IntoIterator<Item = &'a Certificate>) -> String {
     certificates.into_iter().map(Certificate::pem).collect()
 }
 
@@ -39,30 +39,32 @@ fn file(name: &str, text: impl Into<String>) -> (String, String) {
 }
 
 /// A merge patch for a Secret's data. It writes `files`, and deletes the other entries in `all`.
-fn change(files: &Files, all: &[&str]) -> Value {
+fn secret_patch(files: &Files, all: &[&str]) -> Value {
     let gone = all.iter().map(|name| ((*name).to_owned(), Value::Null));
     let mut fields: Map<String, Value> = gone.collect();
-    let there = data(files).into_iter();
+    let there = secret_data(files).into_iter();
     fields.extend(there.map(|(name, bytes)| (name, json!(bytes))));
     Value::Object(fields)
 }
 
-fn lost(side: Side) -> Error {
+fn missing_key_error(side: Side) -> Error {
     Error::Certificate(format!("the key of the {} CA is missing", side.name()))
 }
 
 fn authority(seen: &Observed, side: Side) -> Result<&Authority, Error> {
-    seen.pki.authority(side).ok_or_else(|| lost(side))
+    seen.pki
+        .authority(side)
+        .ok_or_else(|| missing_key_error(side))
 }
 
 fn issuer(seen: &Observed, side: Side) -> Result<&Issuer, Error> {
     let current = authority(seen, side)?.current.as_ref();
-    current.ok_or_else(|| lost(side))
+    current.ok_or_else(|| missing_key_error(side))
 }
 
 impl<E: Etcd> Executor<'_, E> {
     /// Executes one step.
-    pub(crate) async fn certify(
+    pub(crate) async fn execute_certificate_step(
         &self,
         seen: &Observed,
         desired: &Desired<'_>,
@@ -75,20 +77,20 @@ impl<E: Etcd> Executor<'_, E> {
                 believed,
                 first,
             } => {
-                let minted = (self.mint)(Order::Authority(*side), seen.now)?;
+                let minted = (self.mint)(CertificateRequest::Authority(*side), seen.now)?;
                 let name = if *first { "tls" } else { "next" };
                 let mut files = Files::from([
                     (format!("{name}.crt"), minted.certificate),
                     (format!("{name}.key"), minted.key),
                 ]);
                 if !believed.is_empty() {
-                    files.extend([file("old.crt", joined(believed))]);
+                    files.extend([file("old.crt", join_pem(believed))]);
                 }
                 self.create_authority(seen, desired, *side, replaces.as_ref(), &files)
                     .await
             }
             Step::Prepare { side, authority } => {
-                let minted = (self.mint)(Order::Authority(*side), seen.now)?;
+                let minted = (self.mint)(CertificateRequest::Authority(*side), seen.now)?;
                 let files = Files::from([
                     file("next.crt", minted.certificate),
                     file("next.key", minted.key),
@@ -99,13 +101,13 @@ impl<E: Etcd> Executor<'_, E> {
                     seen,
                     *side,
                     authority,
-                    (change(&files, &[]), asked),
+                    (secret_patch(&files, &[]), asked),
                 )
                 .await
             }
             Step::Switch { side, authority } => {
-                let files = switched(seen, *side)?;
-                let change = (change(&files, &AUTHORITY_FILES), None);
+                let files = files_after_switch(seen, *side)?;
+                let change = (secret_patch(&files, &AUTHORITY_FILES), None);
                 self.rotate("switch to the next CA", seen, *side, authority, change)
                     .await
             }
@@ -115,13 +117,13 @@ impl<E: Etcd> Executor<'_, E> {
                     .await
             }
             Step::Certify { member, replaces } => {
-                let files = leaves(self.mint, seen, *member)?;
+                let files = member_secret_files(self.mint, seen, *member)?;
                 let Some(replaces) = replaces else {
                     let secret = desired.certificates(*member, &files)?;
                     return self.create("Secret", seen, secret).await;
                 };
-                let notes = json!({ "annotations": { WANTED: digest(&data(&files)) } });
-                let change = json!({ "metadata": notes, "data": data(&files) });
+                let notes = json!({ "annotations": { WANTED: digest(&secret_data(&files)) } });
+                let change = json!({ "metadata": notes, "data": secret_data(&files) });
                 let name = seen.names.certificates(*member);
                 self.merge::<Secret>(
                     "renew certificates",
@@ -131,12 +133,12 @@ impl<E: Etcd> Executor<'_, E> {
                 )
                 .await
             }
-            other => self.distribute(seen, desired, other).await,
+            other => self.distribute_certificates(seen, desired, other).await,
         }
     }
 
     /// Executes the steps that change neither a CA nor a member's certificates.
-    async fn distribute(
+    async fn distribute_certificates(
         &self,
         seen: &Observed,
         desired: &Desired<'_>,
@@ -145,12 +147,15 @@ impl<E: Etcd> Executor<'_, E> {
         let names = &seen.names;
         match step {
             Step::Publish { replaces, trust } => match replaces {
-                None => self.create("ConfigMap", seen, desired.trust(trust)?).await,
+                None => {
+                    self.create("ConfigMap", seen, desired.ca_config_map(trust)?)
+                        .await
+                }
                 Some(target) => {
-                    let notes = json!({ "annotations": since(trust) });
-                    let change = json!({ "metadata": notes, "data": bundles(trust) });
+                    let notes = json!({ "annotations": bundle_annotations(trust) });
+                    let change = json!({ "metadata": notes, "data": bundle_files(trust) });
                     let change = with_preconditions(target, change);
-                    let name = names.trust();
+                    let name = names.ca_config_map();
                     self.merge::<ConfigMap>("write the CA bundle", seen, &name, change)
                         .await
                 }
@@ -173,7 +178,7 @@ impl<E: Etcd> Executor<'_, E> {
                     }
                     Some(target) => {
                         let notes = json!({ "annotations": notes });
-                        let change = json!({ "metadata": notes, "data": data(&files) });
+                        let change = json!({ "metadata": notes, "data": secret_data(&files) });
                         let change = with_preconditions(target, change);
                         let action = "update the client Secret";
                         self.merge::<Secret>(action, seen, &name, change).await
@@ -182,7 +187,7 @@ impl<E: Etcd> Executor<'_, E> {
             }
             Step::Keep { replaces } => {
                 let given = seen.pki.given.get(&Side::Client);
-                let given = given.ok_or_else(|| lost(Side::Client))?;
+                let given = given.ok_or_else(|| missing_key_error(Side::Client))?;
                 self.write_pair(
                     seen,
                     desired,
@@ -204,18 +209,18 @@ impl<E: Etcd> Executor<'_, E> {
                 .await
             }
             Step::Tell { member, pod, shown } => {
-                self.note(seen, *member, pod, json!({ CERTIFICATES: shown }))
+                self.annotate_pod(seen, *member, pod, json!({ CERTIFICATES: shown }))
                     .await
             }
             Step::Note { member, pod, shown } => {
-                self.note(seen, *member, pod, json!({ CERTIFICATES_SHOWN: shown }))
+                self.annotate_pod(seen, *member, pod, json!({ CERTIFICATES_SHOWN: shown }))
                     .await
             }
             Step::Discard { name, secret } => {
                 self.delete::<Secret>("Secret", seen, name, secret).await
             }
             Step::Unpublish(trust) => {
-                self.delete::<ConfigMap>("ConfigMap", seen, &names.trust(), trust)
+                self.delete::<ConfigMap>("ConfigMap", seen, &names.ca_config_map(), trust)
                     .await
             }
             _ => Ok(Outcome::NotYet),
@@ -235,12 +240,12 @@ impl<E: Etcd> Executor<'_, E> {
             let secret = desired.secret(name, PAIR, &BTreeMap::new(), &files)?;
             return self.create("Secret", seen, secret).await;
         };
-        let change = with_preconditions(target, json!({ "data": data(&files) }));
+        let change = with_preconditions(target, json!({ "data": secret_data(&files) }));
         self.merge::<Secret>(&format!("update the Secret {name}"), seen, &name, change)
             .await
     }
 
-    async fn note(
+    async fn annotate_pod(
         &self,
         seen: &Observed,
         member: i64,
@@ -262,7 +267,7 @@ impl<E: Etcd> Executor<'_, E> {
     ) -> Result<Outcome, Error> {
         let asked = seen.pki.asked.as_ref();
         if let Some(target) = replaces {
-            let change = (change(files, &AUTHORITY_FILES), asked);
+            let change = (secret_patch(files, &AUTHORITY_FILES), asked);
             return self
                 .rotate("create a new CA", seen, side, target, change)
                 .await;
@@ -295,15 +300,18 @@ impl<E: Etcd> Executor<'_, E> {
 }
 
 /// A CA's files after the next CA has become the signer. The previous CA's key is discarded.
-fn switched(seen: &Observed, side: Side) -> Result<Files, Error> {
+fn files_after_switch(seen: &Observed, side: Side) -> Result<Files, Error> {
     let authority = authority(seen, side)?;
-    let next = authority.next.as_ref().ok_or_else(|| lost(side))?;
+    let next = authority
+        .next
+        .as_ref()
+        .ok_or_else(|| missing_key_error(side))?;
     let current = authority.current.iter().map(|issuer| &issuer.certificate);
     let mut files = Files::from([
         file("tls.crt", next.certificate.pem()),
         file("tls.key", &next.key.0),
     ]);
-    let old = joined(authority.old.iter().chain(current));
+    let old = join_pem(authority.old.iter().chain(current));
     if !old.is_empty() {
         files.extend([file("old.crt", old)]);
     }
@@ -311,38 +319,44 @@ fn switched(seen: &Observed, side: Side) -> Result<Files, Error> {
 }
 
 /// The files of a member's Secret: for each side the certificate, its key and its CAs.
-fn leaves(mint: &Mint, seen: &Observed, member: i64) -> Result<Files, Error> {
+fn member_secret_files(mint: &IssueFn, seen: &Observed, member: i64) -> Result<Files, Error> {
     let mut files = Files::new();
     for side in Side::ALL {
         let (Pair { certificates, key }, trusted) = leaf(mint, seen, member, side)?;
         files.extend([
             (format!("{}.crt", side.leaf()), certificates),
             (format!("{}.key", side.leaf()), key.0),
-            file(side.bundle(), trusted),
+            file(side.bundle_file(), trusted),
         ]);
     }
     Ok(files)
 }
 
 /// A member's certificate and key for one side, and their CAs.
-fn leaf(mint: &Mint, seen: &Observed, member: i64, side: Side) -> Result<(Pair, String), Error> {
+fn leaf(mint: &IssueFn, seen: &Observed, member: i64, side: Side) -> Result<(Pair, String), Error> {
     let (names, pki) = (&seen.names, &seen.pki);
     let renewing = pki.renewing_issuer(side, member);
     if !pki.can_certify(side, member) && renewing.is_none() {
         // Keep the current certificate, so that the other side is still renewed before it expires.
-        let own = pki.members.get(&member).ok_or_else(|| lost(side))?;
-        let pair = own.pairs.get(&side).ok_or_else(|| lost(side))?;
+        let own = pki
+            .members
+            .get(&member)
+            .ok_or_else(|| missing_key_error(side))?;
+        let pair = own
+            .pairs
+            .get(&side)
+            .ok_or_else(|| missing_key_error(side))?;
         let issuers = own.issuers.get(&side).into_iter().flatten();
-        return Ok((pair.clone(), joined(issuers)));
+        return Ok((pair.clone(), join_pem(issuers)));
     }
     if let Some(given) = pki.given.get(&side).filter(|_| renewing.is_none()) {
         return Ok((given.shown.clone(), given.trusted.clone()));
     }
     let issuer = renewing.map_or_else(|| issuer(seen, side), Ok)?;
     let more = &seen.spec.tls.client.extra_sans;
-    let hosts = hosts(names, member, side, &seen.settings.cluster_domain, more);
+    let hosts = subject_alt_names(names, member, side, &seen.settings.cluster_domain, more);
     let name = names.member(member);
-    let order = Order::Leaf {
+    let order = CertificateRequest::Leaf {
         issuer,
         name: &name,
         hosts: &hosts,
@@ -362,9 +376,9 @@ fn next_name(seen: &Observed) -> Option<&String> {
 }
 
 /// The files of the client Secret. While no CA can sign, only the CA bundle is updated.
-fn for_clients(mint: &Mint, seen: &Observed, by_next: bool) -> Result<Files, Error> {
+fn for_clients(mint: &IssueFn, seen: &Observed, by_next: bool) -> Result<Files, Error> {
     let trusted = seen.pki.trusted_by_clients();
-    let trusted = trusted.ok_or_else(|| lost(Side::Client))?;
+    let trusted = trusted.ok_or_else(|| missing_key_error(Side::Client))?;
     let mut files = Files::from([file("ca.crt", trusted)]);
     let authority = seen.pki.client.as_ref();
     let issuer = authority.and_then(|authority| {
@@ -375,7 +389,7 @@ fn for_clients(mint: &Mint, seen: &Observed, by_next: bool) -> Result<Files, Err
         }
     });
     if let Some(issuer) = issuer {
-        let order = Order::Leaf {
+        let order = CertificateRequest::Leaf {
             issuer,
             name: CLIENT,
             hosts: &BTreeSet::new(),
@@ -391,7 +405,7 @@ fn for_clients(mint: &Mint, seen: &Observed, by_next: bool) -> Result<Files, Err
 }
 
 /// A certificate for the user root, which the journal requires. Without a CA of the cluster it is the operator's own.
-fn for_archiver(mint: &Mint, seen: &Observed) -> Result<Pair, Error> {
+fn for_archiver(mint: &IssueFn, seen: &Observed) -> Result<Pair, Error> {
     let issuer = match issuer(seen, Side::Client) {
         Ok(issuer) => issuer,
         Err(lost) => {
@@ -404,7 +418,7 @@ fn for_archiver(mint: &Mint, seen: &Observed) -> Result<Pair, Error> {
         }
     };
     let minted = mint(
-        Order::Leaf {
+        CertificateRequest::Leaf {
             issuer,
             name: ROOT,
             hosts: &BTreeSet::new(),

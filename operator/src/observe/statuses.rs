@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::etcd::{ALARM, Alarm, AlarmKind, Entry, Etcd, StatusReport};
 
-use super::{Observed, bounded};
+use super::{Observed, with_timeout};
 
 /// Timeout of a request to a ready member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -17,13 +17,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fetches the status of each running member.
-pub(super) async fn answers<E: Etcd>(
+pub(super) async fn fetch_statuses<E: Etcd>(
     etcd: &E,
     of: &Observed,
 ) -> Vec<(i64, Result<StatusReport, String>)> {
-    let asked = of.callable().map(|(number, address, limit)| async move {
-        (number, bounded(etcd.status(address, limit)).await)
-    });
+    let asked = of
+        .callable_members()
+        .map(|(number, address, limit)| async move {
+            (number, with_timeout(etcd.status(address, limit)).await)
+        });
     join_all(asked).await
 }
 
@@ -38,18 +40,18 @@ pub(super) async fn members<E: Etcd>(
             seen.answer = Some(answer);
         }
     }
-    let addresses = to.addresses(None);
+    let addresses = to.voter_addresses(None);
     if addresses.is_empty() {
         return;
     }
-    to.list = bounded(etcd.members(&addresses)).await.ok();
+    to.list = with_timeout(etcd.members(&addresses)).await.ok();
     if to.names.secure && to.spec.tls.enabled == Some(false) {
-        to.authenticates = bounded(etcd.is_auth_enabled(&addresses)).await.ok();
+        to.authenticates = with_timeout(etcd.is_auth_enabled(&addresses)).await.ok();
     }
     if !to.has_alarm() {
         return;
     }
-    match bounded(etcd.alarms(&addresses)).await {
+    match with_timeout(etcd.alarms(&addresses)).await {
         Ok(alarms) => to.alarms = alarms,
         // A corrupt member must not be mistaken for a healthy one.
         Err(_) => to.list = None,
@@ -59,7 +61,9 @@ pub(super) async fn members<E: Etcd>(
     }
     if let Some(reclaimed) = &to.status.reclaimed {
         let revision = reclaimed.revision;
-        to.compacted = bounded(etcd.is_compacted(&addresses, revision)).await.ok();
+        to.compacted = with_timeout(etcd.is_compacted(&addresses, revision))
+            .await
+            .ok();
     }
 }
 
@@ -73,7 +77,7 @@ async fn hashes<E: Etcd>(etcd: &E, to: &mut Observed) {
     let answered: Vec<(i64, String)> = answered.collect();
     let addresses: Vec<String> = answered.iter().map(|(_, ip)| ip.clone()).collect();
     let alarms: Vec<Alarm> = to.corrupt_alarms().collect();
-    let Ok(Some(sums)) = bounded(etcd.hashes(&addresses, &alarms)).await else {
+    let Ok(Some(sums)) = with_timeout(etcd.hashes(&addresses, &alarms)).await else {
         to.hashing = true;
         return;
     };
@@ -92,7 +96,11 @@ impl Observed {
 
     /// Whether a CORRUPT alarm is active and no member is being replaced for it.
     fn needs_hashes(&self) -> bool {
-        let lost = self.status.operation.as_ref().and_then(Operation::lost);
+        let lost = self
+            .status
+            .operation
+            .as_ref()
+            .and_then(Operation::lost_member);
         let listed = self.list.iter().flatten();
         let mut listed =
             listed.filter_map(|member| self.names.number_of_url(member.peer_urls.first()?));
@@ -109,7 +117,7 @@ impl Observed {
     }
 
     /// The members that can be called, each with its address and timeout.
-    pub(crate) fn callable(&self) -> impl Iterator<Item = (i64, &str, Duration)> {
+    pub(crate) fn callable_members(&self) -> impl Iterator<Item = (i64, &str, Duration)> {
         self.members.iter().filter_map(|(number, seen)| {
             let pod = seen.pod.as_ref()?;
             let limit = if pod.ready {
@@ -156,7 +164,7 @@ impl Observed {
 
     /// Addresses of the voters that responded as members of this cluster. `without` excludes the member that a request
     /// is about, which may be gone before it responds.
-    pub fn addresses(&self, without: Option<i64>) -> Vec<String> {
+    pub fn voter_addresses(&self, without: Option<i64>) -> Vec<String> {
         let others = self
             .members
             .iter()

@@ -10,13 +10,12 @@ use crate::{
 };
 
 use super::{
-    Because, Facts, Step, Verdict,
+    ConditionReason, Facts, Step, Verdict, deferred,
     grow::running_pod,
-    later,
     leave::{is_removed_next, leaving_member, remove_from_service},
     quorum,
     recover::may_have_data,
-    still::is_hibernated,
+    stopped::is_hibernated,
 };
 
 /// The kinds of all objects of a cluster except its PVCs, for `kubectl delete`.
@@ -44,7 +43,7 @@ fn conflicting_objects<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Foreig
     let (names, members) = (&facts.seen.names, &facts.seen.members);
     let is_free = |other: &Foreign| {
         let number = names
-            .number(&other.name)
+            .member_number(&other.name)
             .or_else(|| names.number_of_certificates(&other.name));
         number.is_some_and(|number| !members.get(&number).is_some_and(is_deployed))
     };
@@ -131,7 +130,7 @@ fn adopt_volume(facts: &Facts<'_>) -> Option<Verdict> {
 }
 
 /// Reports members whose cluster ID differs from the one in the status.
-pub(super) fn cluster_id_mismatch(facts: &Facts<'_>) -> Option<Because> {
+pub(super) fn cluster_id_mismatch(facts: &Facts<'_>) -> Option<ConditionReason> {
     let odd = report::cluster_id_mismatches(facts);
     let message = format!(
         "{}; the cluster's ID is {}. Nothing is changed until all members report the same ID: restore the right \
@@ -142,12 +141,12 @@ pub(super) fn cluster_id_mismatch(facts: &Facts<'_>) -> Option<Because> {
             .as_deref()
             .unwrap_or("unknown, since they differ")
     );
-    (!odd.is_empty()).then(|| Because::new("ClusterIDMismatch", message))
+    (!odd.is_empty()).then(|| ConditionReason::new("ClusterIDMismatch", message))
 }
 
 /// Removes members with another cluster ID from the client Service, and blocks all other changes.
 pub(super) fn isolate_foreign_members(facts: &Facts<'_>) -> Option<Verdict> {
-    let Because { reason, message } = cluster_id_mismatch(facts)?;
+    let ConditionReason { reason, message } = cluster_id_mismatch(facts)?;
     for (number, seen) in &facts.seen.members {
         if let Some(step) = remove_from_service(*number, seen).filter(|_| facts.is_foreign(*number))
         {
@@ -174,11 +173,11 @@ fn is_skipped(facts: &Facts<'_>, step: &Step) -> bool {
         let budget = facts.seen.budget.as_ref();
         budget.is_some_and(|budget| budget.min_available >= least)
     };
-    let deferred = later::is_deferred(facts, step.name());
+    let deferred = deferred::is_deferred(facts, step.name());
     deferred
         && match step {
             Step::CreateBudget(least) | Step::ApplyBudget(least) => {
-                enough(*least) || later::refusal(facts, step).is_some()
+                enough(*least) || deferred::report_refusal(facts, step).is_some()
             }
             _ => true,
         }
@@ -265,7 +264,7 @@ fn budget_step(facts: &Facts<'_>) -> Option<Step> {
             .max(facts.desired_voters())
     };
     let operation = seen.status.operation.iter();
-    let members = operation.flat_map(Operation::joining);
+    let members = operation.flat_map(Operation::joining_members);
     let coming: Vec<i64> = members.filter(|number| !facts.is_voter(*number)).collect();
     let runs = |number: &i64| seen.members.get(number).and_then(running_pod).is_some();
     let most = if coming.iter().all(runs) {

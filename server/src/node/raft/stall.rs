@@ -28,7 +28,7 @@ impl StallDetector {
     pub fn sample(&mut self) -> u32 {
         let thread = self.thread.get_or_insert_with(find);
         let status = fs::read_to_string(thread.join("status")).unwrap_or_default();
-        let slept = sleeps(&status);
+        let slept = context_switches(&status);
         self.stalled_samples = if slept.is_some() && slept == self.slept {
             self.stalled_samples.saturating_add(1)
         } else {
@@ -56,7 +56,7 @@ fn find() -> PathBuf {
 }
 
 /// The context switches of a thread, voluntary or not. `None` while it is running.
-fn sleeps(status: &str) -> Option<u64> {
+fn context_switches(status: &str) -> Option<u64> {
     let field = |name: &str| {
         let mut lines = status.lines();
         lines.find_map(|line| Some(line.strip_prefix(name)?.trim()))

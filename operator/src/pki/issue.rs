@@ -33,7 +33,7 @@ pub enum Use {
 
 /// A request for a certificate.
 #[derive(Clone, Copy, Debug)]
-pub enum Order<'a> {
+pub enum CertificateRequest<'a> {
     /// A CA.
     Authority(Side),
     /// A certificate for a member or a client.
@@ -49,17 +49,22 @@ pub enum Order<'a> {
     },
 }
 
-/// A function that generates a certificate at a given time, like [`mint`].
-pub type Mint = Box<dyn Fn(Order<'_>, Timestamp) -> Result<Minted, Error> + Send + Sync>;
+/// A function that generates a certificate at a given time, like [`issue_certificate`].
+pub type IssueFn = Box<
+    dyn Fn(CertificateRequest<'_>, Timestamp) -> Result<IssuedCertificate, Error> + Send + Sync,
+>;
 
 /// Generates a CA, or a certificate that is valid for [`LEAF_LIFE`].
 ///
 /// # Errors
 /// A host is neither a DNS name nor an IP address, or the cryptographic library fails.
-pub fn mint(order: Order<'_>, now: Timestamp) -> Result<Minted, Error> {
+pub fn issue_certificate(
+    order: CertificateRequest<'_>,
+    now: Timestamp,
+) -> Result<IssuedCertificate, Error> {
     match order {
-        Order::Authority(side) => authority(side, now),
-        Order::Leaf {
+        CertificateRequest::Authority(side) => authority(side, now),
+        CertificateRequest::Leaf {
             issuer,
             name,
             hosts,
@@ -70,30 +75,30 @@ pub fn mint(order: Order<'_>, now: Timestamp) -> Result<Minted, Error> {
 
 /// A certificate in PEM form and its key.
 #[derive(Clone, Debug)]
-pub struct Minted {
+pub struct IssuedCertificate {
     /// The certificate.
     pub certificate: String,
     /// Its key.
     pub key: String,
 }
 
-fn failed(error: rcgen::Error) -> Error {
+fn certificate_error(error: rcgen::Error) -> Error {
     Error::Certificate(error.to_string())
 }
 
-fn named(name: &str) -> DistinguishedName {
+fn distinguished_name(name: &str) -> DistinguishedName {
     let mut names = DistinguishedName::new();
     names.push(DnType::CommonName, name);
     names
 }
 
-fn lasting(params: &mut CertificateParams, now: Timestamp, until: Timestamp) {
+fn set_validity(params: &mut CertificateParams, now: Timestamp, until: Timestamp) {
     let from = now.checked_sub(BACKDATE).unwrap_or(now);
     params.not_before = SystemTime::from(from).into();
     params.not_after = SystemTime::from(until).into();
 }
 
-fn after(now: Timestamp, life: SignedDuration) -> Timestamp {
+fn saturating_add(now: Timestamp, life: SignedDuration) -> Timestamp {
     now.checked_add(life).unwrap_or(Timestamp::MAX)
 }
 
@@ -101,15 +106,16 @@ fn after(now: Timestamp, life: SignedDuration) -> Timestamp {
 ///
 /// # Errors
 /// The cryptographic library fails.
-pub fn authority(side: Side, now: Timestamp) -> Result<Minted, Error> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+pub fn authority(side: Side, now: Timestamp) -> Result<IssuedCertificate, Error> {
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error)?;
     let mut params = CertificateParams::default();
-    params.distinguished_name = named(&format!("{} CA {:016x}", side.name(), random::<u64>()));
-    lasting(&mut params, now, after(now, AUTHORITY_LIFE));
+    params.distinguished_name =
+        distinguished_name(&format!("{} CA {:016x}", side.name(), random::<u64>()));
+    set_validity(&mut params, now, saturating_add(now, AUTHORITY_LIFE));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let certificate = params.self_signed(&key).map_err(failed)?;
-    Ok(Minted {
+    let certificate = params.self_signed(&key).map_err(certificate_error)?;
+    Ok(IssuedCertificate {
         certificate: certificate.pem(),
         key: key.serialize_pem(),
     })
@@ -136,14 +142,14 @@ impl Issuer {
         r#use: Use,
         now: Timestamp,
         life: SignedDuration,
-    ) -> Result<Minted, Error> {
+    ) -> Result<IssuedCertificate, Error> {
         let hosts: Vec<String> = hosts.iter().cloned().collect();
-        let mut params = CertificateParams::new(hosts).map_err(failed)?;
-        params.distinguished_name = named(name);
-        lasting(
+        let mut params = CertificateParams::new(hosts).map_err(certificate_error)?;
+        params.distinguished_name = distinguished_name(name);
+        set_validity(
             &mut params,
             now,
-            after(now, life).min(self.certificate.until),
+            saturating_add(now, life).min(self.certificate.until),
         );
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -153,13 +159,13 @@ impl Issuer {
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let own = KeyPair::from_pem(&self.key.0).map_err(failed)?;
+        let own = KeyPair::from_pem(&self.key.0).map_err(certificate_error)?;
         let mut issuer = CertificateParams::default();
-        issuer.distinguished_name = named(&self.certificate.name);
+        issuer.distinguished_name = distinguished_name(&self.certificate.name);
         let issuer = rcgen::Issuer::new(issuer, own);
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-        let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
-        Ok(Minted {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error)?;
+        let certificate = params.signed_by(&key, &issuer).map_err(certificate_error)?;
+        Ok(IssuedCertificate {
             certificate: certificate.pem(),
             key: key.serialize_pem(),
         })

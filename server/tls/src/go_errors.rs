@@ -7,7 +7,7 @@ use rustls::{AlertDescription, Error as TlsError, InvalidMessage, PeerIncompatib
 use crate::x509::X509;
 
 /// An error that can cross task boundaries.
-pub(crate) type Failed = Box<dyn Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Why a certificate is refused, and which one.
 struct Note {
@@ -22,7 +22,7 @@ tokio::task_local! {
 
 /// Records why a certificate is rejected. The TLS library chooses the alert by the error's kind, and those kinds cannot
 /// carry a reason.
-pub(crate) fn note(reason: String, certificate: Option<X509>) {
+pub(crate) fn record_rejection(reason: String, certificate: Option<X509>) {
     let note = Note {
         reason,
         certificate,
@@ -35,16 +35,18 @@ pub(crate) fn note(reason: String, certificate: Option<X509>) {
 ///
 /// # Errors
 /// The handshake's errors.
-pub async fn explained<T, E: Into<Failed>>(
+pub async fn with_go_errors<T, E: Into<BoxError>>(
     handshake: impl Future<Output = Result<T, E>>,
-) -> Result<T, Failed> {
-    noted(handshake).await.map_err(|(error, _)| error)
+) -> Result<T, BoxError> {
+    with_rejected_certificate(handshake)
+        .await
+        .map_err(|(error, _)| error)
 }
 
-/// Like [`explained`], and also returns the peer's certificate if it was rejected.
-pub(crate) async fn noted<T, E: Into<Failed>>(
+/// Like [`with_go_errors`], and also returns the peer's certificate if it was rejected.
+pub(crate) async fn with_rejected_certificate<T, E: Into<BoxError>>(
     handshake: impl Future<Output = Result<T, E>>,
-) -> Result<T, (Failed, Option<X509>)> {
+) -> Result<T, (BoxError, Option<X509>)> {
     let noted = async {
         let made = handshake.await;
         (made, NOTE.with(Cell::take))
@@ -55,7 +57,7 @@ pub(crate) async fn noted<T, E: Into<Failed>>(
         None => {
             let error = error.into();
             let words = of_tls(error.as_ref()).map(go_error_text);
-            (words.map_or(error, Failed::from), None)
+            (words.map_or(error, BoxError::from), None)
         }
     })
 }

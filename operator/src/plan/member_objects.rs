@@ -6,8 +6,8 @@ use record::Action;
 use crate::observe::MemberSeen;
 
 use super::{
-    Facts, Step, Verdict, alarms::quota_too_small, begin::record, later, leave::dispensable_member,
-    still::is_fenced,
+    Facts, Step, Verdict, alarms::quota_too_small, begin::record, deferred,
+    leave::dispensable_member, stopped::is_fenced,
 };
 
 /// Updates the PVC, bootstrap record, labels, peer URL or StatefulSet of the first member that needs it.
@@ -34,7 +34,7 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
                 .or_else(|| add_to_service(facts, *number, seen))
                 .or_else(|| reset_peer_url(facts, *number))
         })
-        .or_else(|| later::first_not_deferred(facts, missing_sets(facts, leaving)))
+        .or_else(|| deferred::first_not_deferred(facts, missing_sets(facts, leaving)))
 }
 
 /// Steps that recreate missing StatefulSets. A leaving member must run as long as it is a voter, because its removal
@@ -53,7 +53,7 @@ fn record_cluster_id(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Optio
     let latched = facts.seen.status.cluster_id.as_ref()?;
     let volume = seen.volume.as_ref().filter(|volume| !volume.deleting)?;
     // A cluster that adopts the PVCs has no other way to know whether the peer URLs use TLS.
-    let missing = volume.cluster_id.is_none() || volume.cover != Some(facts.seen.names.cover());
+    let missing = volume.cluster_id.is_none() || volume.cover != Some(facts.seen.names.tls_mode());
     (missing && facts.has_started(number)).then(|| Step::NoteCluster {
         member: number,
         cluster_id: latched.clone(),
@@ -116,7 +116,9 @@ fn announce_record(number: i64, seen: &MemberSeen) -> Option<Step> {
 /// serves even while no operator runs.
 fn add_to_service(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
     facts.seen.status.cluster_id.as_ref()?;
-    let votes = facts.listed(number).is_some_and(|member| !member.learner);
+    let votes = facts
+        .list_entry(number)
+        .is_some_and(|member| !member.learner);
     if is_fenced(facts, number) {
         return None;
     }
@@ -145,7 +147,7 @@ fn add_to_service(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<S
 
 /// Resets a peer URL that a user changed in etcd to the pod's DNS name. An IP address is valid for one pod only.
 fn reset_peer_url(facts: &Facts<'_>, member: i64) -> Option<Step> {
-    let listed = facts.listed(member)?;
+    let listed = facts.list_entry(member)?;
     let known = facts.seen.names.number_called(&listed.peer_urls);
     known.is_none().then_some(Step::MoveMember {
         member,

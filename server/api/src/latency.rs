@@ -15,14 +15,14 @@ const NANOS: f64 = 1e9;
 
 /// The latency histogram of one method.
 #[derive(Debug, Default)]
-pub(crate) struct Handling {
+pub(crate) struct LatencyHistogram {
     buckets: [AtomicU64; BOUNDS.len()],
     /// Calls slower than the last bucket.
     beyond: AtomicU64,
     nanos: AtomicU64,
 }
 
-impl Handling {
+impl LatencyHistogram {
     /// Records a finished call.
     pub fn observe(&self, took: Duration) {
         let seconds = took.as_secs_f64();
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn times_fall_into_buckets() {
-        let handling = Handling::default();
+        let handling = LatencyHistogram::default();
         for millis in [1, 5, 6, 60_000] {
             handling.observe(Duration::from_millis(millis));
         }

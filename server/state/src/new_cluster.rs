@@ -17,7 +17,7 @@ const MAX_META_ROWS: usize = 1000;
 
 /// What the new cluster begins with, besides the keys, leases and users of the old one.
 #[derive(Clone, Debug)]
-pub struct Refound {
+pub struct NewCluster {
     /// The new members. Those of the old cluster, and its removed ones, are forgotten.
     pub members: Members,
     /// The entry that the state stands for in the log of the new cluster.
@@ -60,11 +60,11 @@ impl Bucket {
     }
 }
 
-impl Refound {
+impl NewCluster {
     /// Takes all buckets of the old state and gives `sink` those of the new one. Call
-    /// [`Refounding::finish`] after the last row.
-    pub fn into_sink<'a, K: BucketSink>(&'a self, sink: &'a mut K) -> Refounding<'a, K> {
-        Refounding {
+    /// [`RestorePass::finish`] after the last row.
+    pub fn into_sink<'a, K: BucketSink>(&'a self, sink: &'a mut K) -> RestorePass<'a, K> {
+        RestorePass {
             refound: self,
             sink,
             bucket: Bucket::Other,
@@ -76,8 +76,8 @@ impl Refound {
 }
 
 /// A pass over the rows. Two passes over the same rows give the same rows.
-pub struct Refounding<'a, K> {
-    refound: &'a Refound,
+pub struct RestorePass<'a, K> {
+    refound: &'a NewCluster,
     sink: &'a mut K,
     bucket: Bucket,
     /// Buckets that the sink has not got yet.
@@ -87,7 +87,7 @@ pub struct Refounding<'a, K> {
     meta: BTreeMap<Bytes, Bytes>,
 }
 
-impl<K: BucketSink> BucketSink for Refounding<'_, K> {
+impl<K: BucketSink> BucketSink for RestorePass<'_, K> {
     type Error = CopyError<K::Error>;
 
     fn bucket(&mut self, name: &str) -> Result<(), Self::Error> {
@@ -111,7 +111,11 @@ impl<K: BucketSink> BucketSink for Refounding<'_, K> {
             Bucket::Members | Bucket::MembersRemoved => return Ok(()),
             Bucket::Meta => {
                 if self.meta.len() == MAX_META_ROWS {
-                    return Err(foreign("meta", key, "its bucket has too many rows"));
+                    return Err(foreign_row_error(
+                        "meta",
+                        key,
+                        "its bucket has too many rows",
+                    ));
                 }
                 let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
                 self.meta.insert(key, value);
@@ -119,7 +123,7 @@ impl<K: BucketSink> BucketSink for Refounding<'_, K> {
             }
             Bucket::Key => match RowKey::decode(key) {
                 Some(row) => self.newest = row.revision.main,
-                None => return Err(foreign("key", key, "it is no revision")),
+                None => return Err(foreign_row_error("key", key, "it is no revision")),
             },
             Bucket::Other => {}
         }
@@ -127,7 +131,7 @@ impl<K: BucketSink> BucketSink for Refounding<'_, K> {
     }
 }
 
-impl<K: BucketSink> Refounding<'_, K> {
+impl<K: BucketSink> RestorePass<'_, K> {
     /// Ends the last bucket. Returns the newest revision; 0 if there never was a key.
     ///
     /// # Errors
@@ -150,7 +154,7 @@ impl<K: BucketSink> Refounding<'_, K> {
     /// Writes the rows that are new.
     fn end_bucket(&mut self) -> Result<(), CopyError<K::Error>> {
         let rows = match self.bucket {
-            Bucket::Key => self.bumped()?,
+            Bucket::Key => self.revision_bump_row()?,
             Bucket::Members => {
                 let members = self.refound.members.iter();
                 // IDs are hexadecimal without padding, so their order is not that of the keys.
@@ -167,14 +171,14 @@ impl<K: BucketSink> Refounding<'_, K> {
     }
 
     /// The row without a value that raises the newest revision.
-    fn bumped(&mut self) -> Result<BTreeMap<Bytes, Bytes>, CopyError<K::Error>> {
+    fn revision_bump_row(&mut self) -> Result<BTreeMap<Bytes, Bytes>, CopyError<K::Error>> {
         if self.refound.bump == 0 {
             return Ok(BTreeMap::new());
         }
         let newest = self.newest.checked_add_unsigned(self.refound.bump);
         let Some(newest) = newest.filter(|newest| *newest < i64::MAX) else {
             let key = Revision::start(self.newest).encode();
-            return Err(foreign(
+            return Err(foreign_row_error(
                 "key",
                 &key,
                 "the newest revision cannot rise by so much",
@@ -189,7 +193,7 @@ impl<K: BucketSink> Refounding<'_, K> {
         let mut meta = std::mem::take(&mut self.meta);
         let mut put = |key: &'static [u8], value| meta.insert(Bytes::from_static(key), value);
         let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
-        let Refound {
+        let NewCluster {
             members, applied, ..
         } = self.refound;
         put(CONSISTENT_INDEX, number(applied.index));
@@ -202,7 +206,7 @@ impl<K: BucketSink> Refounding<'_, K> {
     }
 }
 
-fn foreign<E>(bucket: &'static str, key: &[u8], reason: &str) -> CopyError<E> {
+fn foreign_row_error<E>(bucket: &'static str, key: &[u8], reason: &str) -> CopyError<E> {
     CopyError::Store(mvcc::Error::Foreign {
         bucket,
         key: Bytes::copy_from_slice(key),
@@ -238,12 +242,12 @@ mod tests {
         }
     }
 
-    fn refound(bump: u64, mark_compacted: bool) -> Refound {
+    fn refound(bump: u64, mark_compacted: bool) -> NewCluster {
         let member = |id| Member {
             id,
             ..Member::default()
         };
-        Refound {
+        NewCluster {
             // As text the larger one comes first.
             members: [member(0xf), member(0x1f)].into_iter().collect(),
             applied: Applied { index: 2, term: 1 },
@@ -252,7 +256,10 @@ mod tests {
         }
     }
 
-    fn changed(refound: &Refound, buckets: &Old<'_>) -> Result<(Rows, i64), CopyError<Infallible>> {
+    fn changed(
+        refound: &NewCluster,
+        buckets: &Old<'_>,
+    ) -> Result<(Rows, i64), CopyError<Infallible>> {
         let mut kept = Kept::default();
         let mut sink = refound.into_sink(&mut kept);
         for (name, rows) in buckets {

@@ -28,9 +28,9 @@ use tower::service_fn;
 use crate::names::{CLIENT_PORT, METRICS_PORT, PEER_PORT};
 
 use super::{
-    Certificate, Issuer, Pki, Port, Shown, Side,
-    given::Pair,
-    mint::{OWN_LIFE, Use},
+    Certificate, Issuer, Pki, Port, PresentedCertificates, Side,
+    external::Pair,
+    issue::{OWN_LIFE, Use},
 };
 
 /// Common name of the operator's client certificate. With authentication enabled, etcd treats it as the user `root`.
@@ -44,14 +44,14 @@ const BUNDLE: &str = "cairn_tls_bundle_info{";
 
 /// The connection settings for the members of one cluster. The default is without TLS.
 #[derive(Clone, Debug, Default)]
-pub struct Reach {
-    secure: Option<Arc<Secure>>,
+pub struct ConnectionSettings {
+    secure: Option<Arc<TlsSettings>>,
     /// Whether members are called without TLS although some have certificates, while TLS is switched on or off.
     plainly: bool,
 }
 
 #[derive(Debug)]
-struct Secure {
+struct TlsSettings {
     /// Members' DNS names by pod IP.
     hosts: BTreeMap<String, String>,
     client: Signers,
@@ -111,10 +111,10 @@ impl Signers {
     }
 }
 
-impl Reach {
+impl ConnectionSettings {
     /// Settings for members with certificates. `hosts` has their DNS names by pod IP.
     pub fn new(hosts: BTreeMap<String, String>, pki: &Pki) -> Self {
-        let secure = Secure {
+        let secure = TlsSettings {
             hosts,
             client: Signers::of(pki, Side::Client),
             peer: Signers::of(pki, Side::Peer),
@@ -126,7 +126,7 @@ impl Reach {
     }
 
     /// The same settings without TLS, because not all members accept it.
-    pub fn plainly(self) -> Self {
+    pub fn without_tls(self) -> Self {
         Self {
             plainly: true,
             ..self
@@ -141,7 +141,7 @@ impl Reach {
     /// The name of the CA that signs the operator's certificate for one side: the current CA, or the newest.
     pub fn issuer(&self, side: Side, newest: bool) -> Option<String> {
         let signers = self.secure.as_ref()?.signers(side);
-        if let Some(given) = signers.given(newest) {
+        if let Some(given) = signers.external_pair(newest) {
             let shown = Certificate::read(&given.certificates).into_iter().next();
             return shown.map(|shown| shown.issuer);
         }
@@ -150,7 +150,7 @@ impl Reach {
     }
 }
 
-impl Secure {
+impl TlsSettings {
     fn signers(&self, side: Side) -> &Signers {
         match side {
             Side::Client => &self.client,
@@ -161,7 +161,7 @@ impl Secure {
 
 impl Signers {
     /// The external certificate to present, if any.
-    fn given(&self, newest: bool) -> Option<&Pair> {
+    fn external_pair(&self, newest: bool) -> Option<&Pair> {
         if newest {
             self.given.as_ref()
         } else {
@@ -204,7 +204,7 @@ impl Default for Ports {
 #[derive(Clone, Debug, Default)]
 pub struct Dialer {
     ports: Ports,
-    reach: Reach,
+    reach: ConnectionSettings,
     configs: Arc<Mutex<HashMap<String, CachedConfig>>>,
 }
 
@@ -225,7 +225,7 @@ impl CachedConfig {
 
 impl Dialer {
     /// A dialer for members that listen on other ports than the default ones.
-    pub fn on(ports: Ports) -> Self {
+    pub fn with_ports(ports: Ports) -> Self {
         Self {
             ports,
             ..Self::default()
@@ -233,7 +233,7 @@ impl Dialer {
     }
 
     /// Returns a dialer with the connection settings of one cluster.
-    pub fn reaching(&self, reach: &Reach) -> Self {
+    pub fn for_cluster(&self, reach: &ConnectionSettings) -> Self {
         Self {
             ports: self.ports,
             reach: reach.clone(),
@@ -244,12 +244,12 @@ impl Dialer {
     /// The TLS client configuration for one side. A generated certificate is renewed after half of its lifetime.
     fn config(
         &self,
-        secure: &Secure,
+        secure: &TlsSettings,
         side: Side,
         newest: bool,
     ) -> Result<Arc<ClientConfig>, String> {
         let signers = secure.signers(side);
-        if let Some(Pair { certificates, key }) = signers.given(newest) {
+        if let Some(Pair { certificates, key }) = signers.external_pair(newest) {
             let config = tls::client_config(&signers.trusted, certificates, &key.0);
             return config.map_err(|error| error.to_string());
         }
@@ -302,7 +302,7 @@ impl Dialer {
         };
         let name = secure.host(address).map_err(failed)?;
         let config = self.config(secure, Side::Client, false).map_err(failed)?;
-        let connected = secured(endpoint, (address.to_owned(), port), name, config).await;
+        let connected = connect_tls(endpoint, (address.to_owned(), port), name, config).await;
         connected.map_err(failed)
     }
 
@@ -313,7 +313,7 @@ impl Dialer {
         path: &str,
         limit: Duration,
     ) -> Result<String, String> {
-        within(limit, async {
+        with_timeout(limit, async {
             page(connect(address, self.ports.metrics).await?, address, path).await
         })
         .await
@@ -329,21 +329,21 @@ impl Dialer {
         &self,
         address: &str,
         limit: Duration,
-    ) -> Result<Shown, String> {
+    ) -> Result<PresentedCertificates, String> {
         let Some(secure) = &self.reach.secure else {
             return Err("the member does not use TLS".to_owned());
         };
         let page = self.metrics_page(address, "/metrics", limit).await?;
-        let mut shown = Shown {
+        let mut shown = PresentedCertificates {
             client: bundle_hash(&page, Side::Client),
             peer: bundle_hash(&page, Side::Peer),
         };
-        if shown == Shown::default() {
+        if shown == PresentedCertificates::default() {
             return Err("the member does not report its CA bundles yet".to_owned());
         }
         let seen = async |side: Side, port: u16| {
             let certificate = self.certificate(secure, address, side, port);
-            within(limit, certificate).await.unwrap_or_default()
+            with_timeout(limit, certificate).await.unwrap_or_default()
         };
         // Concurrently, because a member that waits for the others serves peers but leaves clients waiting.
         (shown.client.certificate, shown.peer.certificate) = join(
@@ -358,7 +358,7 @@ impl Dialer {
     /// the member accepted our certificate.
     async fn certificate(
         &self,
-        secure: &Secure,
+        secure: &TlsSettings,
         address: &str,
         side: Side,
         port: u16,
@@ -367,7 +367,7 @@ impl Dialer {
         let config = self.config(secure, side, true)?;
         let stream = connect(address, port).await?;
         let host = name.to_str().into_owned();
-        let stream = tls::explained(TlsConnector::from(config).connect(name, stream)).await;
+        let stream = tls::with_go_errors(TlsConnector::from(config).connect(name, stream)).await;
         let stream = stream.map_err(|error| error.to_string())?;
         let shown = stream.get_ref().1.peer_certificates();
         let shown = shown.and_then(<[_]>::first).and_then(Certificate::of);
@@ -377,7 +377,7 @@ impl Dialer {
     }
 }
 
-impl Secure {
+impl TlsSettings {
     fn host(&self, address: &str) -> Result<ServerName<'static>, String> {
         let host = self.hosts.get(address).cloned();
         let host = host.ok_or("no member has this address any more")?;
@@ -385,7 +385,7 @@ impl Secure {
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
@@ -451,7 +451,7 @@ fn bundle_hash(page: &str, side: Side) -> Port {
 ///
 /// # Errors
 /// The connection failed.
-pub async fn secured(
+pub async fn connect_tls(
     endpoint: Endpoint,
     address: (String, u16),
     name: ServerName<'static>,
@@ -480,7 +480,7 @@ async fn handshake(
         stream.set_nodelay(true)?;
         let connector = TlsConnector::from(config);
         let connector = connector.with_alpn(vec![b"h2".to_vec()]);
-        let connecting = tls::explained(connector.connect(name, stream));
+        let connecting = tls::with_go_errors(connector.connect(name, stream));
         connecting.await.map_err(std::io::Error::other)
     };
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;

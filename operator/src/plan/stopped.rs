@@ -118,7 +118,9 @@ fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdic
 
 /// Whether the others keep a quorum if this member is stopped.
 fn may_stop(facts: &Facts<'_>, number: i64) -> bool {
-    let learner = facts.listed(number).is_some_and(|member| member.learner);
+    let learner = facts
+        .list_entry(number)
+        .is_some_and(|member| member.learner);
     learner || (facts.seen.list.is_some() && facts.can_pause(number))
 }
 

@@ -15,7 +15,7 @@ use crate::{
 
 use super::{
     Certificate, Key, Side,
-    look::{Data, text},
+    read::{Data, text},
 };
 
 /// Files of a certificate and its key.
@@ -46,12 +46,12 @@ impl Pair {
     fn check_caller(&self, trusted: &str) -> Result<(), String> {
         let Self { certificates, key } = self;
         let checked = tls::check_client(trusted, certificates, &key.0);
-        checked.map_err(|error| problem(&error))
+        checked.map_err(|error| describe_error(&error))
     }
 }
 
 /// Describes a certificate error without the file path, because there is no file.
-fn problem(error: &tls::Error) -> String {
+fn describe_error(error: &tls::Error) -> String {
     match error {
         tls::Error::Unusable { what, problem, .. } => format!("{what}: {problem}"),
         other => other.to_string(),
@@ -119,7 +119,7 @@ impl ExternalCertificates {
         let mut wrong =
             hosts.filter_map(|host| tls::check(&self.trusted, certificates, &key.0, host).err());
         if let Some(error) = wrong.next() {
-            let problem = problem(&error);
+            let problem = describe_error(&error);
             let message = format!("the Secret {} is not usable: {problem}", self.secret);
             self.problem = Some(("CertificateUnusable", message));
         } else if let Err(error) = self.caller.check_caller(&self.trusted) {
@@ -132,7 +132,7 @@ impl ExternalCertificates {
 
 /// Reads the Secrets that the spec names, and validates them for the current members and the next ones.
 pub(crate) async fn take(client: &Client, to: &mut Observed) -> Result<(), Error> {
-    if !to.names.cover().has_certificates() {
+    if !to.names.tls_mode().has_certificates() {
         return Ok(());
     }
     let mut numbers: Vec<i64> = to.members.keys().copied().collect();
@@ -146,7 +146,7 @@ pub(crate) async fn take(client: &Client, to: &mut Observed) -> Result<(), Error
     let hosts: BTreeMap<i64, String> = hosts.collect();
     let service = to.names.service_host();
     for side in Side::ALL {
-        if let Some(mut given) = given(client, &to.names, &to.spec.tls, side).await? {
+        if let Some(mut given) = read_external(client, &to.names, &to.spec.tls, side).await? {
             given.check(&hosts, (side == Side::Client).then(|| service.clone()));
             let clients = to.pki.clients.as_ref().filter(|_| side == Side::Client);
             given.is_early =
@@ -161,7 +161,7 @@ pub(crate) async fn take(client: &Client, to: &mut Observed) -> Result<(), Error
     Ok(())
 }
 
-async fn given(
+async fn read_external(
     client: &Client,
     names: &Names,
     tls: &Tls,
