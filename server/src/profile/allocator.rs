@@ -204,6 +204,14 @@ pub(crate) fn disable_page_retention() {
             );
         }
     }
+    // RocksDB allocates with glibc. After the first large block is freed, glibc raises the size from which it maps
+    // blocks one by one, and each thread's arena then keeps the memtables that it has freed. A fixed size prevents that.
+    #[cfg(target_env = "gnu")]
+    {
+        const MMAP_THRESHOLD_BYTES: libc::c_int = 128 << 10;
+        // SAFETY: the call takes two numbers. A failure leaves the default.
+        unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES) };
+    }
 }
 
 /// jemalloc returns freed memory to the system and keeps its arenas separate. With many threads, glibc's allocator does
