@@ -11,7 +11,7 @@ use std::{
 use e2e::{Kind, Process, program, tool};
 use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 use rand::RngCore;
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::Interval};
 
 use crate::{
     Figure,
@@ -31,11 +31,15 @@ const MAX_VERIFYING_MIB: f64 = 300.0;
 const MAX_LEADER_CPU_RATIO: f64 = 1.05;
 /// Time in which the archiver writes all that it has read.
 const ARCHIVER_LAG: Duration = Duration::from_secs(10);
+/// Bytes a second with which the store is filled. An archiver that shares two cores with the member and the client falls
+/// behind at twice that, and the log would have a gap.
+const FILL_BYTES_PER_SECOND: usize = 50_000_000;
 /// Bytes a second that the cluster writes while a base is taken under load.
 const LOAD_BYTES_PER_SECOND: usize = 20_000_000;
-/// Puts of one transaction of that load.
+/// Puts of one transaction of both loads.
 const LOAD_PUTS: usize = 100;
-/// Transactions of that load that may be in flight, so that one slow commit does not lower the rate.
+const LOAD_TXN_BYTES: usize = LOAD_PUTS * LARGE_VALUE;
+/// Transactions that may be in flight, so that one slow commit does not lower the rate.
 const LOAD_IN_FLIGHT: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const ARCHIVE: &str = "--archive=archive --encryption-key-file=key --scratch-dir=.";
@@ -100,6 +104,48 @@ fn half_random_put(prefix: &str, key: u64, bytes: usize) -> PutRequest {
     }
 }
 
+/// Writes at a fixed rate.
+struct SteadyLoad {
+    ticks: Interval,
+    in_flight: JoinSet<()>,
+}
+
+impl SteadyLoad {
+    fn new(bytes_per_second: usize) -> Self {
+        let period = Duration::from_secs_f64(LOAD_TXN_BYTES as f64 / bytes_per_second as f64);
+        Self {
+            ticks: tokio::time::interval(period),
+            in_flight: JoinSet::new(),
+        }
+    }
+
+    /// Starts the next transaction when it is due.
+    async fn write(&mut self, side: &Side, prefix: &str, first_key: u64) {
+        self.ticks.tick().await;
+        if self.in_flight.len() == LOAD_IN_FLIGHT {
+            self.in_flight.join_next().await.unwrap().unwrap();
+        }
+        let puts = (first_key..).take(LOAD_PUTS).map(|key| RequestOp {
+            request: Some(Request::RequestPut(half_random_put(
+                prefix,
+                key,
+                LARGE_VALUE,
+            ))),
+        });
+        let request = TxnRequest {
+            success: puts.collect(),
+            ..TxnRequest::default()
+        };
+        let mut kv = side.kv(0);
+        self.in_flight
+            .spawn(async move { drop(kv.txn(request).await.unwrap()) });
+    }
+}
+
+fn count_gaps(archiver: &Process) -> usize {
+    archiver.log().matches("entries are missing").count()
+}
+
 /// Measures each command on a store with `megabytes` of values.
 pub async fn measure_commands(report: &mut Report, megabytes: u64) {
     let keys = megabytes * 1_000_000 / LARGE_VALUE as u64;
@@ -118,7 +164,11 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
     let side = Side::start(Kind::Cairn, 1, LARGE_VALUE).await;
     let mut archiver = workspace.start_archiver(&side);
     let began = Instant::now();
-    side.fill_with("many/", keys, half_random_put).await;
+    let mut load = SteadyLoad::new(FILL_BYTES_PER_SECOND);
+    for first_key in (0..keys).step_by(LOAD_PUTS) {
+        load.write(&side, "many/", first_key).await;
+    }
+    load.in_flight.join_all().await;
     let seconds = began.elapsed().as_secs_f64();
     tokio::time::sleep(ARCHIVER_LAG).await;
     let archiving = row(
@@ -128,11 +178,7 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
     archiver.signal("TERM");
     archiver.wait_end();
     // Otherwise the first restore would not replay all of the log.
-    assert_eq!(
-        archiver.log().matches("archived a base").count(),
-        1,
-        "the archiver fell behind"
-    );
+    assert_eq!(count_gaps(&archiver), 0, "the archiver fell behind");
 
     let backup =
         |arguments: &str| workspace.measure(&cairn, &format!("backup {arguments} {ARCHIVE}"));
@@ -204,43 +250,23 @@ struct Loaded {
 /// Starts an archiver under a steady load and waits for its first base. The archiver must keep up with the log
 /// meanwhile.
 async fn measure_base_under_load(side: &Side) -> Loaded {
-    const BYTES: usize = LOAD_PUTS * LARGE_VALUE;
     let workspace = Workspace::new();
     let mut archiver = workspace.spawn_archiver(side);
-    let mut ticks = tokio::time::interval(Duration::from_secs_f64(
-        BYTES as f64 / LOAD_BYTES_PER_SECOND as f64,
-    ));
+    let mut load = SteadyLoad::new(LOAD_BYTES_PER_SECOND);
     let (began, mut written) = (Instant::now(), 0);
-    let mut in_flight = JoinSet::new();
     while !archiver.log().contains("archived a base") {
         assert!(archiver.is_running(), "{}", archiver.log());
-        ticks.tick().await;
-        if in_flight.len() == LOAD_IN_FLIGHT {
-            in_flight.join_next().await.unwrap().unwrap();
-        }
-        let puts = (0..LOAD_PUTS as u64).map(|key| RequestOp {
-            request: Some(Request::RequestPut(half_random_put(
-                "load/",
-                key,
-                LARGE_VALUE,
-            ))),
-        });
-        let request = TxnRequest {
-            success: puts.collect(),
-            ..TxnRequest::default()
-        };
-        let mut kv = side.kv(0);
-        in_flight.spawn(async move { drop(kv.txn(request).await.unwrap()) });
-        written += BYTES;
+        load.write(side, "load/", 0).await;
+        written += LOAD_TXN_BYTES;
     }
-    in_flight.join_all().await;
+    load.in_flight.join_all().await;
     let seconds = began.elapsed().as_secs_f64();
     tokio::time::sleep(ARCHIVER_LAG).await;
     Loaded {
         seconds,
         peak_mib: archiver.peak_mib().unwrap(),
         megabytes_per_second: written as f64 / 1e6 / seconds,
-        gaps: archiver.log().matches("entries are missing").count(),
+        gaps: count_gaps(&archiver),
     }
 }
 
