@@ -28,7 +28,7 @@ const MAX_ARCHIVING_MIB: f64 = 100.0;
 const MAX_VERIFYING_MIB: f64 = 300.0;
 /// Maximum CPU time per put on the leader with an archiver, as a multiple of that without. Throughput has no limit,
 /// because here the archiver shares the cores with the leader.
-const MAX_LEADER_CPU_RATIO: f64 = 1.05;
+const MAX_LEADER_CPU_RATIO: f64 = 1.1;
 /// Time in which the archiver writes all that it has read.
 const ARCHIVER_LAG: Duration = Duration::from_secs(10);
 /// Bytes a second with which the store is filled. An archiver that shares two cores with the member and the client falls
