@@ -30,8 +30,9 @@ CARGO_SBOM := $(CACHE)/tools/cargo-sbom-0.10.0/bin/cargo-sbom
 
 # What the build needs beyond Rust, Go, make and git: RocksDB's C++ compiler and the library that reads its headers; for the client
 # etcd-client, which tests run, the compiler of its protocol. Then what the Kubernetes of tests and demo is made of beside its Go
-# modules: containers, their network, and the commands in the image of tools. Last the library that makes clocks jump.
-DEBIAN_PACKAGES := g++ libclang-dev protobuf-compiler libprotobuf-dev containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates libfaketime
+# modules: containers, their network, and the commands in the image of tools. Last the library that makes clocks jump,
+# and two commands that a minimal Debian lacks: kill and curl.
+DEBIAN_PACKAGES := g++ libclang-dev protobuf-compiler libprotobuf-dev containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates libfaketime procps curl
 # Languages whose clients e2e runs, as command:package: any that is there will do.
 LANGUAGES := python3:python3 node:nodejs npm:npm javac:default-jdk-headless mvn:maven
 
