@@ -87,6 +87,8 @@ lint: deps $(ROCKSDB)/librocksdb.a $(CARGO_DENY) ## Formatting, wording, clippy,
 	@unformatted=$$(gofmt -l e2e); if [ -n "$$unformatted" ]; then echo "gofmt these:" $$unformatted; exit 1; fi
 	cd e2e && go vet -trimpath ./... && go mod tidy -diff
 	cd e2e/etcd36 && go mod tidy -diff
+	cd e2e/h2spec && go mod tidy -diff
+	cd e2e/newest && go mod tidy -diff
 	cd e2e/s3 && go mod tidy -diff
 	cd e2e/suite && go mod tidy -diff
 	cd e2e/rules && go vet -trimpath '-gcflags=all=-dwarf=false -l' . && go mod tidy -diff
@@ -175,14 +177,14 @@ bench-client: build release
 	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin bench --config profile.dev.package.e2e.opt-level=3
 
 .PHONY: bench
-bench: export CAIRN_PROGRAMS = $(RELEASE)
-bench: bench-client ## Measure Cairn beside real etcd, in turns, in one run (about ten minutes); fails when a rule is broken.
+bench bench-foreign: export CAIRN_PROGRAMS = $(RELEASE)
+bench bench-foreign: export CAIRN_ETCD ?= newest
+bench: bench-client ## Measure Cairn beside the newest etcd, with its load generator and ours (a quarter of an hour); fails when a rule is broken.
 	$(PROGRAMS)/bench $(BENCH)
 
 .PHONY: bench-foreign
-bench-foreign: export CAIRN_PROGRAMS = $(RELEASE)
-bench-foreign: bench-client ## The same with the load generator of etcd's own project, as a cross-check (about three minutes).
-	$(PROGRAMS)/bench --foreign --rounds 3 $(subst -cores,-cores-foreign,$(BENCH))
+bench-foreign: bench-client ## Only the lines of etcd's load generator (about five minutes).
+	$(PROGRAMS)/bench --foreign $(if $(filter file,$(origin BENCH)),,$(BENCH))
 
 .PHONY: pictures
 pictures: export CAIRN_PROGRAMS = $(RELEASE)
@@ -244,7 +246,7 @@ operator-cost: build ## Measure the operator's memory and requests with 200 clus
 	cargo test $(CARGO_FLAGS) --test operator_tests -- --ignored --nocapture --test-threads=1 cost::
 
 # Of `make fuzz`: which parsers (all when none is named), and seconds for each.
-TARGET := $(shell grep -oE '^    [a-z_]+ "[a-z-]+"' server/fuzz/tests/short.rs | cut -d'"' -f2)
+TARGET := $(shell grep -oE '^    [a-z_]+ "[a-z0-9-]+"' server/fuzz/tests/short.rs | cut -d'"' -f2)
 SECONDS := 60
 FUZZ := $(CACHE)/fuzz
 # What libFuzzer needs of the compiler, which stable Rust has. Only code for this machine is counted, no build scripts.

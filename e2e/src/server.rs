@@ -65,7 +65,8 @@ pub struct Server {
 /// `name` is one of:
 ///
 /// - `etcd`, `etcdctl`, `etcdutl` or `benchmark` (etcd's load generator), from `go.mod`;
-/// - `etcd36`, from `etcd36/go.mod`;
+/// - with `CAIRN_ETCD=newest`, `etcd` from `newest/go.mod`;
+/// - `etcd36` or `h2spec`, from the `go.mod` in the folder of that name;
 /// - the S3 server `versitygw`, from `s3/go.mod`;
 /// - a folder of `e2e`, such as `bolttool`, `waltool` or `clients/go`.
 pub fn tool(name: &str) -> PathBuf {
@@ -88,13 +89,16 @@ pub(crate) fn tool_for(name: &str, architecture: Architecture) -> PathBuf {
 
 fn build(name: &str, architecture: Architecture) -> PathBuf {
     let modules = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let is_newest = name == "etcd" && std::env::var("CAIRN_ETCD").is_ok_and(|of| of == "newest");
+    let name = if is_newest { "newest" } else { name };
     let modules = match name {
-        "etcd36" => modules.join(name),
+        "etcd36" | "h2spec" | "newest" => modules.join(name),
         "unseal" | "versitygw" => modules.join("s3"),
         _ => modules.to_owned(),
     };
     let package = match name {
-        "etcd" | "etcd36" => "go.etcd.io/etcd/server/v3".to_owned(),
+        "etcd" | "etcd36" | "newest" => "go.etcd.io/etcd/server/v3".to_owned(),
+        "h2spec" => "github.com/summerwind/h2spec/cmd/h2spec".to_owned(),
         "benchmark" => "go.etcd.io/etcd/v3/tools/benchmark".to_owned(),
         "versitygw" => "github.com/versity/versitygw/cmd/versitygw".to_owned(),
         "bolttool" | "certtool" | "unseal" | "waltool" | "clients/go" => format!("./{name}"),

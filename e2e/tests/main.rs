@@ -32,6 +32,7 @@ mod grpc_proxy;
 mod guard;
 mod hash;
 mod hostile;
+mod http2;
 mod kubernetes;
 mod kubernetes_api;
 mod lag;

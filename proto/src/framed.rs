@@ -2,6 +2,8 @@
 //! or an event is copied into its response without decoding. Clients receive the same bytes as for the `etcdserverpb`
 //! messages of the same names.
 
+use std::{any::Any, sync::Arc};
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::{
     DecodeError, Message,
@@ -32,19 +34,20 @@ pub type Events = Framed<EVENTS>;
 pub struct Framed<const FIELD: u32> {
     bytes: Bytes,
     count: usize,
+    guard: Guard,
 }
 
-/// Bytes that keep another value alive.
-struct GuardedBytes<T> {
-    bytes: Bytes,
-    _kept: T,
-}
+/// Keeps a value alive. It is no part of the message, so all guards are equal.
+#[derive(Clone, Debug, Default)]
+struct Guard(Option<Arc<dyn Any + Send + Sync>>);
 
-impl<T> AsRef<[u8]> for GuardedBytes<T> {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
+impl PartialEq for Guard {
+    fn eq(&self, _: &Self) -> bool {
+        true
     }
 }
+
+impl Eq for Guard {}
 
 /// Gathers the KeyValues of a [`RangeResponse`].
 pub type GatherKeyValues = Gather<KVS>;
@@ -110,15 +113,16 @@ impl<const FIELD: u32> Framed<FIELD> {
 
     /// Returns the same messages, which keep `kept` alive until their last clone is dropped.
     #[must_use]
-    pub fn with_guard(self, kept: impl Send + 'static) -> Self {
-        let bytes = GuardedBytes {
-            bytes: self.bytes,
-            _kept: kept,
-        };
+    pub fn with_guard(self, kept: impl Any + Send + Sync) -> Self {
         Self {
-            bytes: Bytes::from_owner(bytes),
-            count: self.count,
+            guard: Guard(Some(Arc::new((self.guard.0, kept)))),
+            ..self
         }
+    }
+
+    /// The encoded messages, without their guards.
+    pub fn into_bytes(self) -> Bytes {
+        self.bytes
     }
 
     fn encode(&self, buf: &mut impl BufMut) {
@@ -171,6 +175,7 @@ impl<const FIELD: u32> Gather<FIELD> {
         Framed {
             bytes: self.bytes.freeze(),
             count: self.count,
+            guard: Guard::default(),
         }
     }
 

@@ -13,6 +13,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::any,
 };
+use budget::Budget;
 use config::{GrpcProxy, KeyPair, ListenTls, Url};
 use proxy::{Advertised, Calls, Grpc, GrpcOptions};
 use rustix::system::uname;
@@ -24,9 +25,8 @@ use tracing::{info, warn};
 use crate::{
     addresses::leads_to,
     front::METRICS_TYPE,
-    listen::{self, BoundSockets, TlsMode},
+    listen::{self, BoundSockets, PingRule, TlsMode},
     node::process_metrics,
-    pings::Rule,
     profile,
     records::Records,
     run_command,
@@ -57,9 +57,7 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
         reuse_port: false,
         names_local: false,
         write_timeout: None,
-        pings: Rule::of(Serves::Grpc, proxy.keepalive_min_time),
-        // The proxy limits the memory for its clients itself.
-        counted: false,
+        pings: PingRule::of(Serves::Grpc, proxy.keepalive_min_time),
     };
     let bound = bind(&proxy.listen_addr, options)?;
     info!(
@@ -121,7 +119,9 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
         unary: Duration::MAX,
         apply: Duration::MAX,
     };
-    let mut router = grpc.router(|calls| with_metrics(calls, meter, never, None), other);
+    // The proxy limits the memory for its clients itself.
+    let counted = |calls| with_metrics(calls, meter, Budget::unlimited(), never, None);
+    let mut router = grpc.router(counted, other);
     if proxy.log_requests {
         router = router.layer(from_fn(log_request));
     }

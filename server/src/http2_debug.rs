@@ -3,7 +3,13 @@
 
 use std::io::Write;
 
-use axum::{Router, extract::Request, http::Version, middleware::Next, response::Response};
+use axum::{
+    Router,
+    extract::Request,
+    http::{Version, header::HOST},
+    middleware::Next,
+    response::Response,
+};
 
 /// The Go runtime's environment variable, and the one setting that Cairn supports.
 const VARIABLE: &str = "GODEBUG";
@@ -11,10 +17,15 @@ const SETTING: &str = "http2debug=2";
 /// Headers with credentials. Their values are not printed.
 const SECRET: [&str; 2] = ["token", "authorization"];
 
-/// Makes a router print request headers, if the environment enables it.
-pub(crate) fn wrap(router: Router) -> Router {
+/// Whether the environment enables it.
+pub(crate) fn is_enabled() -> bool {
     let settings = std::env::var(VARIABLE).unwrap_or_default();
-    if settings.split(',').any(|setting| setting == SETTING) {
+    settings.split(',').any(|setting| setting == SETTING)
+}
+
+/// Makes a router print request headers, if that is enabled.
+pub(crate) fn wrap(router: Router) -> Router {
+    if is_enabled() {
         router.layer(axum::middleware::from_fn(print_headers))
     } else {
         router
@@ -33,11 +44,17 @@ async fn print_headers(request: Request, next: Next) -> Response {
 
 fn format_headers<B>(request: &axum::http::Request<B>, time: &str) -> String {
     let uri = request.uri();
+    // An authority that is no host name arrives as this header.
+    let host = request
+        .headers()
+        .get(HOST)
+        .and_then(|host| host.to_str().ok());
+    let authority = uri.authority().map(|of| of.as_str()).or(host);
     let own = [
         (":method", request.method().as_str()),
         (":scheme", uri.scheme_str().unwrap_or_default()),
         (":path", uri.path()),
-        (":authority", uri.authority().map_or("", |of| of.as_str())),
+        (":authority", authority.unwrap_or_default()),
     ];
     let headers = request.headers().iter().map(|(name, value)| {
         let shown = if SECRET.contains(&name.as_str()) {

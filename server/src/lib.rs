@@ -8,10 +8,8 @@
 //! Start reading in `run`, then `node/mod.rs`.
 
 mod addresses;
-mod answers;
 mod backup;
 mod check;
-mod coalesce;
 mod database;
 mod debug;
 mod discover;
@@ -26,12 +24,9 @@ mod http2_debug;
 mod journal;
 mod listen;
 mod logging;
-mod memory;
 mod node;
-mod pings;
 mod profile;
 mod records;
-mod room;
 mod rotation;
 mod security;
 mod settings;
@@ -336,13 +331,11 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Stop
     let listening = shutdown_signals().thread_unblock();
     listening.context("could not unblock signals")?;
     if config.client_memory_bytes == 0 {
-        config.client_memory_bytes = memory::for_clients();
+        config.client_memory_bytes = budget::default_bytes();
     }
-    room::set_budgets(&memory::Shares::of(config.client_memory_bytes));
     let options = listen::Options::of(config);
     let peer_options = listen::Options {
         write_timeout: Some(config.raft_write_timeout),
-        counted: false,
         ..options
     };
     // Bind sockets first, so that a port in use fails the start before the data is touched.
@@ -436,27 +429,37 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Stop
         tracer,
         more: debug::router(&node).merge(profiles),
     };
-    let edge_of = |serves| edge.router(node.backend(), serves);
-    let routers = [Serves::All, Serves::Grpc, Serves::Http]
-        .map(|serves| edge_of(serves).map(|router| (serves, http2_debug::wrap(router))));
-    let routers: Vec<(Serves, Router)> = routers.into_iter().collect::<Result<_, _>>()?;
+    let routes_of = |serves| -> anyhow::Result<_> {
+        let router = edge.router(node.backend(), serves)?;
+        // Hot calls would bypass the layer that prints headers.
+        let hot = edge.hot_calls(node.backend(), serves);
+        let routes = listen::Routes {
+            router: http2_debug::wrap(router),
+            hot: hot.filter(|_| !http2_debug::is_enabled()),
+            budget: Some(node.budget()),
+        };
+        Ok((serves, routes))
+    };
+    let routes = [Serves::All, Serves::Grpc, Serves::Http].map(routes_of);
+    let routes: Vec<_> = routes.into_iter().collect::<anyhow::Result<_>>()?;
     let serving = async {
         node.wait_ready().await;
         for (listener, serves) in clients {
             let (plain, secure) = (listener.plain, listener.secure);
             let tls_mode = secured.client_tls_mode(plain.is_some(), secure.is_some());
-            let router = routers.iter().find(|(of, _)| *of == serves);
-            let router = router.map(|(_, router)| router.clone()).unwrap_or_default();
+            let Some((_, routes)) = routes.iter().find(|(of, _)| *of == serves) else {
+                continue;
+            };
             let stop = stopped.clone();
             let options = listen::Options {
-                pings: pings::Rule::of(serves, config.keepalive_min_time),
+                pings: listen::PingRule::of(serves, config.keepalive_min_time),
                 ..options
             };
             servers.spawn(listen::serve(
                 listener.bound,
                 listen::CLIENT,
                 tls_mode,
-                router,
+                routes.clone(),
                 options,
                 stop,
             ));

@@ -7,9 +7,10 @@ use flate2::{Compression, write::GzEncoder};
 use prost::Message;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, BufReader},
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
     time::timeout,
 };
+use tokio_util::either::Either;
 
 pub const DATA: u8 = 0;
 pub const HEADERS: u8 = 1;
@@ -58,16 +59,21 @@ impl Frame {
 
 /// A connection on which frames are sent as they are given.
 pub struct Raw {
-    stream: BufReader<TcpStream>,
+    stream: BufReader<Either<TcpStream, UnixStream>>,
 }
 
 impl Raw {
     /// Connects and sends nothing.
     pub async fn silent(url: &str) -> Self {
-        let address = url.strip_prefix("http://").unwrap();
-        let stream = timeout(LIMIT, TcpStream::connect(address)).await.unwrap();
+        let stream = match url.split_once("://").unwrap() {
+            ("unix", path) => Either::Right(UnixStream::connect(path).await.unwrap()),
+            (_, address) => {
+                let stream = timeout(LIMIT, TcpStream::connect(address)).await.unwrap();
+                Either::Left(stream.unwrap())
+            }
+        };
         Self {
-            stream: BufReader::with_capacity(READ_BYTES, stream.unwrap()),
+            stream: BufReader::with_capacity(READ_BYTES, stream),
         }
     }
 
@@ -131,6 +137,21 @@ impl Raw {
         }
     }
 
+    /// The body of the next response, up to the end of its stream.
+    pub async fn next_body(&mut self) -> Vec<u8> {
+        let mut body = Vec::new();
+        loop {
+            let frame = self.next().await.expect("a response to its end");
+            assert!(!matches!(frame.kind, RST_STREAM | GOAWAY), "{frame:?}");
+            if frame.kind == DATA {
+                body.extend(&frame.payload);
+            }
+            if matches!(frame.kind, DATA | HEADERS) && frame.flags & END_STREAM != 0 {
+                return body;
+            }
+        }
+    }
+
     /// Reads until the server closes the connection.
     pub async fn until_left(&mut self) {
         while self.next().await.is_some() {}
@@ -153,11 +174,16 @@ pub fn call(stream: u32, path: &str) -> Vec<u8> {
 
 /// The same with more headers.
 pub fn call_with(stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
+    call_to("localhost", stream, path, more)
+}
+
+/// The same with another authority.
+pub fn call_to(authority: &str, stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let headers = [
         (":method", "POST"),
         (":scheme", "http"),
         (":path", path),
-        (":authority", "localhost"),
+        (":authority", authority),
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];

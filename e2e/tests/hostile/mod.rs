@@ -3,7 +3,7 @@
 //! throughout.
 
 mod early;
-mod frames;
+pub(crate) mod frames;
 mod pings;
 
 use std::{

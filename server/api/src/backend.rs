@@ -3,6 +3,7 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
+use budget::Budget;
 use proto::{
     cairnpb::{FollowResponse, Position},
     etcdserverpb::{
@@ -169,7 +170,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The alarms that are raised, from local state.
     fn alarms(&self) -> Vec<AlarmMember>;
     /// The API layer's counters, for this server's metrics.
-    fn meter(&self) -> Arc<Meter>;
+    fn meter(&self) -> &Arc<Meter>;
+    /// The memory budget for clients.
+    fn budget(&self) -> &Budget;
     /// Counts a read that took longer than [`Limits::slow`] allows.
     fn count_slow_read(&self);
     /// The metrics in Prometheus' text format.

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use tonic::{Request, metadata::MetadataMap};
+use tonic::Request;
 
 use crate::Backend;
 
@@ -56,13 +56,21 @@ impl Caller {
 
     /// The caller of a stream. Credentials are always read, because authentication may be enabled while it is open.
     pub(crate) fn of_stream<T>(request: &Request<T>) -> Self {
-        let metadata = request.metadata();
-        let token = TOKEN_KEYS.iter().find_map(|&key| metadata.get(key));
-        let mut caller = match token {
-            Some(token) => Self::with_token(&String::from_utf8_lossy(token.as_bytes())),
+        let value = |key: &str| request.metadata().get(key).map(|value| value.as_bytes());
+        Self::from_metadata(value, request.extensions().get())
+    }
+
+    /// The caller of a call whose metadata `value` looks up, on a connection with this certificate.
+    pub(crate) fn from_metadata<'a>(
+        value: impl Fn(&str) -> Option<&'a [u8]>,
+        common_name: Option<&CommonName>,
+    ) -> Self {
+        let mut caller = match TOKEN_KEYS.into_iter().find_map(&value) {
+            Some(token) => Self::with_token(&String::from_utf8_lossy(token)),
             None => Self::default(),
         };
-        caller.common_name = common_name(request, metadata);
+        let common_name = common_name.filter(|_| value(OF_GATEWAY).is_none());
+        caller.common_name = common_name.map(|CommonName(name)| Arc::clone(name));
         caller
     }
 
@@ -80,11 +88,6 @@ impl Caller {
     pub fn is_server(&self) -> bool {
         self.internal
     }
-}
-
-fn common_name<T>(request: &Request<T>, metadata: &MetadataMap) -> Option<Arc<str>> {
-    let CommonName(name) = request.extensions().get()?;
-    metadata.get(OF_GATEWAY).is_none().then(|| Arc::clone(name))
 }
 
 /// Keeps the token out of logs.

@@ -311,7 +311,8 @@ impl<B: Backend> QueueEntry<B> {
     pub async fn wait_turn(&mut self) -> Result<(), Error> {
         self.waiting = true;
         let bytes = self.prefix.len() + self.key.len();
-        let _counted = self.client.backend.meter().hold_waiting(bytes)?;
+        let counted = self.client.backend.budget().hold_waiting(bytes);
+        let _counted = counted.map_err(|_| Error::TooManyRequests)?;
         let before = self.created - 1;
         self.client.wait_turn(&self.prefix, before).await
     }

@@ -134,9 +134,9 @@ impl<B: Backend> Election for ElectionService<B> {
         let prefix = prefix_of(&request.into_inner().name);
         let counted = self
             .0
-            .meter()
+            .budget()
             .hold_waiting(prefix.len())
-            .map_err(unknown_status)?;
+            .map_err(|_| unknown_status(state::Error::TooManyRequests))?;
         let (leaders, receiver) = mpsc::channel(WAITING_LEADERS);
         let stream = observe(client, prefix, leaders.clone());
         tokio::spawn(async move {

@@ -3,13 +3,31 @@
 use proto::{
     etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-        PutResponse, RangeRequest, TxnRequest, TxnResponse, kv_server::Kv,
+        PutResponse, RangeRequest, ResponseHeader, TxnRequest, TxnResponse, kv_server::Kv,
     },
     framed::RangeResponse,
 };
+use state::Error;
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, caller::Caller, checks, gate, range_stream, slow, status};
+use crate::{
+    Backend, Remote,
+    caller::Caller,
+    checks,
+    gate::{self, Requirements},
+    methods, range_stream,
+    slow::{Clock, LoggedRequest},
+    status,
+};
+
+const SERVICE: &str = "etcdserverpb.KV";
+/// The methods that log slow requests themselves.
+pub(crate) const SELF_LOGGING: [usize; 4] = [
+    RangeRequest::POSITION,
+    PutRequest::POSITION,
+    DeleteRangeRequest::POSITION,
+    TxnRequest::POSITION,
+];
 
 pub(crate) struct KvService<B>(pub B);
 
@@ -19,7 +37,7 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
-        slow::run_timed(&self.0, request, |request| self.range_now(request)).await
+        self.serve(request).await
     }
 
     type RangeStreamStream = range_stream::Pieces;
@@ -32,18 +50,18 @@ impl<B: Backend> Kv for KvService<B> {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        slow::run_timed(&self.0, request, |request| self.put_now(request)).await
+        self.serve(request).await
     }
 
     async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        slow::run_timed(&self.0, request, |request| self.delete_range_now(request)).await
+        self.serve(request).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        slow::run_timed(&self.0, request, |request| self.txn_now(request)).await
+        self.serve(request).await
     }
 
     async fn compact(
@@ -61,54 +79,123 @@ impl<B: Backend> Kv for KvService<B> {
 }
 
 impl<B: Backend> KvService<B> {
-    async fn range_now(
+    async fn serve<Q: KvRequest>(&self, request: Request<Q>) -> Result<Response<Q::Reply>, Status> {
+        let call = KvCall {
+            requirements: Requirements::of(request.metadata()),
+            caller: Caller::of(&self.0, &request),
+            remote: request.extensions().get().copied(),
+        };
+        let reply = call.serve(&self.0, request.into_inner()).await;
+        reply.map(Response::new)
+    }
+}
+
+/// What a call has besides its request. Calls through the router and hot calls meet here.
+pub(crate) struct KvCall {
+    pub requirements: Requirements,
+    pub caller: Caller,
+    pub remote: Option<Remote>,
+}
+
+impl KvCall {
+    /// Admits and executes a request, and logs it if it was slow.
+    pub async fn serve<B: Backend, Q: KvRequest>(
         &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<RangeResponse>, Status> {
-        let serializable = request.get_ref().serializable;
-        gate::admit_call(&self.0, request.metadata(), serializable).await?;
-        let caller = Caller::of(&self.0, &request);
-        let request = request.into_inner();
-        checks::range(&request).map_err(status::of)?;
-        let mut response = self.0.range(&caller, request).await.map_err(status::of)?;
-        status::fill_header(&self.0, &mut response.header);
-        Ok(Response::new(response))
+        backend: &B,
+        request: Q,
+    ) -> Result<Q::Reply, Status> {
+        let clock = Clock::of(backend.limits().slow, self.remote);
+        let admitted = gate::admit(backend, self.requirements, request.runs_on_learners()).await;
+        let mut reply = match admitted {
+            // The clone shares keys and values.
+            Ok(()) => request
+                .clone()
+                .execute(backend, &self.caller)
+                .await
+                .map_err(status::of),
+            Err(refusal) => Err(refusal),
+        };
+        if let Ok(reply) = &mut reply {
+            status::fill_header(backend, Q::header(reply));
+        }
+        if clock.log_if_slow(&request, &reply) {
+            backend.count_slow_read();
+        }
+        reply
+    }
+}
+
+/// A request that reads or writes keys.
+pub(crate) trait KvRequest: LoggedRequest + Clone + Send + Sync + 'static {
+    /// The position of its method in [`methods::METHODS`].
+    const POSITION: usize;
+
+    fn runs_on_learners(&self) -> bool {
+        false
     }
 
-    async fn put_now(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
-        let request = request.into_inner();
-        checks::put(&request).map_err(status::of)?;
-        let mut response = self.0.put(&caller, request).await.map_err(status::of)?;
-        status::fill_header(&self.0, &mut response.header);
-        Ok(Response::new(response))
+    /// Validates the request and passes it to the backend.
+    fn execute<B: Backend>(
+        self,
+        backend: &B,
+        caller: &Caller,
+    ) -> impl Future<Output = Result<Self::Reply, Error>> + Send;
+
+    fn header(reply: &mut Self::Reply) -> &mut Option<ResponseHeader>;
+}
+
+impl KvRequest for RangeRequest {
+    const POSITION: usize = methods::position(SERVICE, "Range");
+
+    fn runs_on_learners(&self) -> bool {
+        self.serializable
     }
 
-    async fn delete_range_now(
-        &self,
-        request: Request<DeleteRangeRequest>,
-    ) -> Result<Response<DeleteRangeResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
-        let request = request.into_inner();
-        checks::delete_range(&request).map_err(status::of)?;
-        let mut response = self
-            .0
-            .delete_range(&caller, request)
-            .await
-            .map_err(status::of)?;
-        status::fill_header(&self.0, &mut response.header);
-        Ok(Response::new(response))
+    async fn execute<B: Backend>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
+        checks::range(&self)?;
+        backend.range(caller, self).await
     }
 
-    async fn txn_now(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
-        let request = request.into_inner();
-        checks::txn(&request, self.0.limits().max_txn_ops).map_err(status::of)?;
-        let mut response = self.0.txn(&caller, request).await.map_err(status::of)?;
-        status::fill_header(&self.0, &mut response.header);
-        Ok(Response::new(response))
+    fn header(reply: &mut Self::Reply) -> &mut Option<ResponseHeader> {
+        &mut reply.header
+    }
+}
+
+impl KvRequest for PutRequest {
+    const POSITION: usize = methods::position(SERVICE, "Put");
+
+    async fn execute<B: Backend>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
+        checks::put(&self)?;
+        backend.put(caller, self).await
+    }
+
+    fn header(reply: &mut Self::Reply) -> &mut Option<ResponseHeader> {
+        &mut reply.header
+    }
+}
+
+impl KvRequest for DeleteRangeRequest {
+    const POSITION: usize = methods::position(SERVICE, "DeleteRange");
+
+    async fn execute<B: Backend>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
+        checks::delete_range(&self)?;
+        backend.delete_range(caller, self).await
+    }
+
+    fn header(reply: &mut Self::Reply) -> &mut Option<ResponseHeader> {
+        &mut reply.header
+    }
+}
+
+impl KvRequest for TxnRequest {
+    const POSITION: usize = methods::position(SERVICE, "Txn");
+
+    async fn execute<B: Backend>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
+        checks::txn(&self, backend.limits().max_txn_ops)?;
+        backend.txn(caller, self).await
+    }
+
+    fn header(reply: &mut Self::Reply) -> &mut Option<ResponseHeader> {
+        &mut reply.header
     }
 }

@@ -1,13 +1,16 @@
 //! The Lease service.
 
+use futures::{
+    FutureExt, StreamExt,
+    future::BoxFuture,
+    stream::{BoxStream, try_unfold},
+};
 use proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server::Lease,
 };
 use state::Error;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
@@ -16,9 +19,6 @@ use crate::{
     gate, status,
     stream::{self, Leaderless},
 };
-
-/// Responses buffered for a slow client. When the buffer is full, its requests wait too.
-const BUFFERED_RESPONSES: usize = 16;
 
 pub(crate) struct LeaseService<B>(pub B);
 
@@ -48,34 +48,29 @@ impl<B: Backend> Lease for LeaseService<B> {
         Ok(Response::new(response))
     }
 
-    type LeaseKeepAliveStream = ReceiverStream<Result<LeaseKeepAliveResponse, Status>>;
+    type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         gate::admit_call(&self.0, request.metadata(), false).await?;
-        let leaderless = Leaderless::of(&self.0, request.metadata());
-        let (answers, receiver) = mpsc::channel(BUFFERED_RESPONSES);
-        let caller = Caller::of_stream(&request);
-        let stream = keep_alive(
-            self.0.clone(),
-            caller,
-            request.into_inner(),
-            answers.clone(),
-        );
-        tokio::spawn(spans::this_call().run(async move {
-            let ended = tokio::select! {
-                ended = stream => ended,
-                ended = leaderless.wait() => Err(ended),
-                () = answers.closed() => Ok(()),
-            };
-            if let Err(status) = ended {
-                // The send fails only if the client has disconnected.
-                let _ = answers.send(Err(status)).await;
-            }
-        }));
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        let renewals = Box::new(Renewals {
+            backend: self.0.clone(),
+            caller: Caller::of_stream(&request),
+            leaderless: Leaderless::of(&self.0, request.metadata()).wait().boxed(),
+            requests: request.into_inner(),
+        });
+        let span = spans::this_call();
+        // No task: the connection polls the stream, so a renewal passes between no threads. A client that does not read
+        // its responses gets no more renewals.
+        let responses = try_unfold(renewals, move |mut renewals| {
+            span.clone().run(async move {
+                let response = renewals.next().await?;
+                Ok(response.map(|response| (response, renewals)))
+            })
+        });
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn lease_time_to_live(
@@ -112,32 +107,45 @@ impl<B: Backend> Lease for LeaseService<B> {
     }
 }
 
-/// Renews leases in order. A lease that does not exist gets a response with TTL 0.
-async fn keep_alive<B: Backend>(
+/// The state of a keepalive stream.
+struct Renewals<B> {
     backend: B,
     caller: Caller,
-    mut requests: Streaming<LeaseKeepAliveRequest>,
-    answers: mpsc::Sender<Result<LeaseKeepAliveResponse, Status>>,
-) -> Result<(), Status> {
-    let unreceived = |status: &Status| {
-        let count = Meter::keep_alive_failed;
-        stream::report_receive_error(&backend, "lease keepalive", count, status);
-    };
-    while let Some(request) = requests.message().await.inspect_err(unreceived)? {
-        let mut response = LeaseKeepAliveResponse {
-            id: request.id,
-            ..LeaseKeepAliveResponse::default()
+    requests: Streaming<LeaseKeepAliveRequest>,
+    /// Completes when the stream must end for lack of a leader.
+    leaderless: BoxFuture<'static, Status>,
+}
+
+impl<B: Backend> Renewals<B> {
+    /// Renews the next lease; `None` after the last. A lease that does not exist gets a response with TTL 0.
+    async fn next(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
+        let (backend, caller, requests) = (&self.backend, &self.caller, &mut self.requests);
+        let unreceived = |status: &Status| {
+            let count = Meter::keep_alive_failed;
+            stream::report_receive_error(backend, "lease keepalive", count, status);
         };
-        // As in etcd, the header is from before the renewal.
-        status::fill_header(&backend, &mut response.header);
-        response.ttl = match backend.lease_keep_alive(&caller, request.id).await {
-            Ok(ttl) => ttl,
-            Err(Error::LeaseNotFound) => 0,
-            Err(error) => return Err(status::of(error)),
+        let renewed = async {
+            let Some(request) = requests.message().await.inspect_err(unreceived)? else {
+                return Ok(None);
+            };
+            let mut response = LeaseKeepAliveResponse {
+                id: request.id,
+                ..LeaseKeepAliveResponse::default()
+            };
+            // As in etcd, the header is from before the renewal.
+            status::fill_header(backend, &mut response.header);
+            // Boxed: the future is large, and the stream would move it for each request.
+            response.ttl = match Box::pin(backend.lease_keep_alive(caller, request.id)).await {
+                Ok(ttl) => ttl,
+                Err(Error::LeaseNotFound) => 0,
+                Err(error) => return Err(status::of(error)),
+            };
+            Ok(Some(response))
         };
-        if answers.send(Ok(response)).await.is_err() {
-            break;
+        tokio::select! {
+            biased;
+            renewed = renewed => renewed,
+            ended = &mut self.leaderless => Err(ended),
         }
     }
-    Ok(())
 }

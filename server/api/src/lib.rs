@@ -5,29 +5,35 @@
 //!
 //! Must never know: raft, the engine, how the store keeps its rows, or sockets.
 //!
-//! Start reading in `backend.rs`, then [`Edge::router`] and `kv.rs`.
+//! Start reading in `backend.rs`, then [`Edge::router`] and `kv.rs`. `layer.rs` is in front of every service, and
+//! `hot.rs` is the short way for small KV calls.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
+mod arriving;
 mod auth;
 pub mod backend;
 mod caller;
 pub mod checks;
 mod cluster;
 mod concurrency;
+mod deadline;
 mod election;
 mod endpoints;
 mod gate;
 mod health;
+mod hot;
 mod journal;
 mod kv;
-mod latency;
+mod layer;
 mod lease;
 mod linger;
 mod lock;
 mod maintenance;
+mod messages;
 mod meter;
+mod methods;
 mod range_stream;
 mod refusals;
 mod slow;
@@ -39,6 +45,7 @@ mod watch;
 use std::sync::Arc;
 
 use axum::{Router, extract::Request, response::IntoResponse};
+use budget::Budget;
 use gateway::Gateway;
 use http::{HeaderValue, Version, header};
 use proto::{
@@ -59,7 +66,8 @@ pub use access::{Access, OverTls};
 pub use backend::Backend;
 pub use caller::{Caller, CommonName};
 pub use endpoints::{error_response, get, versions_json};
-pub use meter::{Meter, RequestReservation};
+pub use hot::{HotCalls, Origin};
+pub use meter::Meter;
 pub use slow::{Remote, SlowThresholds, format_timestamp};
 pub use snapshot::SnapshotFile;
 
@@ -106,9 +114,9 @@ impl Edge {
         if self.gateway {
             let longest = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
             let called = services.clone().fallback(respond_unknown);
-            let meter = backend.meter();
-            let gateway =
-                Gateway::new(called, longest, move |body| meter::count_body(&meter, body))?;
+            let budget = backend.budget().clone();
+            let count = move |body| arriving::count_body(&budget, body);
+            let gateway = Gateway::new(called, longest, count)?;
             http = http.merge(gateway.router());
         }
         let http = self
@@ -118,6 +126,14 @@ impl Edge {
             Serves::Http => http,
             _ => services.merge(http),
         })
+    }
+
+    /// The calls of a client port that bypass its router. There are none while calls are traced.
+    pub fn hot_calls<B: Backend>(&self, backend: B, serves: Serves) -> Option<Arc<dyn HotCalls>> {
+        if serves == Serves::Http || self.tracer.is_some() {
+            return None;
+        }
+        Some(Arc::new(kv::KvService(backend)))
     }
 }
 
@@ -160,23 +176,25 @@ fn services<B: Backend>(backend: B, tracer: Option<Tracer>) -> Router {
             health::HealthService(backend.clone())
         ));
     let services = routes.routes().into_axum_router().reset_fallback();
-    with_metrics(services, backend.meter(), backend.limits().slow, tracer)
+    let (meter, budget) = (Arc::clone(backend.meter()), backend.budget().clone());
+    with_metrics(services, meter, budget, backend.limits().slow, tracer)
 }
 
 /// Wraps a router so that its gRPC calls are counted, traced, and logged if they are slow.
 pub fn with_metrics(
     router: Router,
     meter: Arc<Meter>,
+    budget: Budget,
     slow: SlowThresholds,
     tracer: Option<Tracer>,
 ) -> Router {
-    let watching = meter::MeterLayer {
+    let state = layer::Layer {
         meter,
+        budget,
         slow,
         tracer,
     };
-    let count = axum::middleware::from_fn_with_state(watching, meter::count);
-    router.layer(count)
+    router.layer(axum::middleware::from_fn_with_state(state, layer::run))
 }
 
 /// The endpoints of a port for metrics and probes.

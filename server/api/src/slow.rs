@@ -17,10 +17,8 @@ use proto::{
     framed::RangeResponse,
     text::Text,
 };
-use tonic::{Request, Response, Status};
+use tonic::Status;
 use tracing::{Level, debug, enabled, warn};
-
-use crate::Backend;
 
 /// The client's address. The listener puts it into the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,16 +71,16 @@ impl Clock {
     }
 
     /// Logs the finished call if it was slow. Returns whether it was a slow read.
-    fn log_if_slow<Q: LoggedRequest>(
+    pub fn log_if_slow<Q: LoggedRequest>(
         &self,
         request: &Q,
-        answer: &Result<Response<Q::Reply>, Status>,
+        answer: &Result<Q::Reply, Status>,
     ) -> bool {
         let took = self.began.elapsed();
         let answer = answer.as_ref();
         let slow_read = request.read_only().filter(|_| took > self.slow.apply);
         if let Some(prefix) = slow_read {
-            let response = answer.map(|answer| Q::read(answer.get_ref()));
+            let response = answer.map(Q::read);
             let error = answer.err().map(Status::message).unwrap_or_default();
             warn!(
                 ?took,
@@ -95,8 +93,7 @@ impl Clock {
             );
         }
         if self.should_log(took) {
-            let answer = answer.ok().map(Response::get_ref);
-            self.log_stats(Q::METHOD, took, &stats(request, answer));
+            self.log_stats(Q::METHOD, took, &stats(request, answer.ok()));
         }
         slow_read.is_some()
     }
@@ -148,28 +145,6 @@ impl Clock {
             log_stats!(warn)
         }
     }
-}
-
-/// Runs a call, and logs it if it was slow.
-pub(crate) async fn run_timed<B: Backend, Q: LoggedRequest + Clone, F>(
-    backend: &B,
-    request: Request<Q>,
-    call: impl FnOnce(Request<Q>) -> F,
-) -> Result<Response<Q::Reply>, Status>
-where
-    F: Future<Output = Result<Response<Q::Reply>, Status>>,
-{
-    let clock = Clock::of(
-        backend.limits().slow,
-        request.extensions().get::<Remote>().copied(),
-    );
-    // The call consumes the request. The clone shares keys and values.
-    let asked = request.get_ref().clone();
-    let answer = call(request).await;
-    if clock.log_if_slow(&asked, &answer) {
-        backend.count_slow_read();
-    }
-    answer
 }
 
 /// A request for which `request stats` logs details.

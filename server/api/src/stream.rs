@@ -20,7 +20,9 @@ pub(crate) struct Leaderless<B> {
 impl<B: Backend> Leaderless<B> {
     pub fn of(backend: &B, metadata: &MetadataMap) -> Self {
         Self {
-            backend: gate::requires_leader(metadata).then(|| backend.clone()),
+            backend: gate::Requirements::of(metadata)
+                .needs_leader
+                .then(|| backend.clone()),
         }
     }
 
@@ -54,6 +56,6 @@ pub(crate) fn report_receive_error<B: Backend>(
     if of_client || of_connection {
         return;
     }
-    count(&backend.meter());
+    count(backend.meter());
     warn!(error = %status, "failed to receive {what} request from gRPC stream");
 }

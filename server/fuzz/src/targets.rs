@@ -1,6 +1,7 @@
 //! The list of targets.
 
 mod archive;
+mod connection;
 mod database;
 mod framed;
 mod gateway;
@@ -59,6 +60,7 @@ pub const TARGETS: &[Target] = &[
     // Committed entries.
     target!("apply", machine::apply, seeds, 2500),
     // What clients send.
+    target!("http2", connection::serve, seeds, 20000),
     target!("requests", requests::check, seeds, 8000),
     target!("gateway", gateway::call, seeds, 4000),
     target!("framed", framed::decode, seeds, 8000),

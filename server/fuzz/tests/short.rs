@@ -89,6 +89,7 @@ targets! {
     engine_files "engine-files"
     raft "raft"
     apply "apply"
+    connection "http2"
     requests "requests"
     gateway "gateway"
     framed "framed"

@@ -1,5 +1,5 @@
-//! The apply thread, the only writer of the state. Each batch of entries is one engine write. The thread then publishes
-//! the new state and notifies watchers, callers and raft.
+//! The only writer of the state, and the apply thread that runs it. Each batch of entries is one engine write. The new
+//! state is then published, and watchers, callers and raft are notified.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -10,10 +10,11 @@ use anyhow::Context;
 use crossbeam_channel::{Receiver, TryRecvError};
 use engine::RocksEngine;
 use mvcc::{CompactionProgress, Engine};
+use parking_lot::Mutex;
 use prost::Message;
 use proto::{
     etcdserverpb::InternalRaftRequest,
-    raftpb::{Entry, SnapshotMetadata},
+    raftpb::{ConfChange, Entry, SnapshotMetadata},
     text::Text,
 };
 use state::{Machine, Outcome};
@@ -22,7 +23,7 @@ use tracing::{info, warn};
 
 use super::{
     peers,
-    raft::RaftInput,
+    raft::{Applied, RaftInput},
     shared::{Shared, Snapshot, StopReason},
 };
 use crate::{
@@ -32,6 +33,8 @@ use crate::{
 
 /// Approximate maximum bytes of entries in one batch.
 const BATCH_BYTES: usize = 8 << 20;
+/// A batch of this size may be part of a backlog that raft holds back.
+const BACKLOG_BYTES: usize = 256 << 10;
 /// The engine is flushed at this many unflushed bytes. That bounds the replay after a restart.
 pub(crate) const FLUSH_AT_BYTES: u64 = 64 << 20;
 /// Maximum bytes of applied entries between two flushes.
@@ -64,14 +67,14 @@ pub(crate) enum Chore {
     Compacted(i64),
 }
 
-pub(crate) struct ApplyThread {
+/// Applies entries. The apply thread locks it for each input, and the raft thread may for a short batch.
+pub(crate) struct Applier {
     pub machine: Machine<RocksEngine>,
     pub shared: Arc<Shared>,
     /// Builds engines from snapshots.
     pub engines: Engines,
     /// Bytes of entries applied at which the engine is flushed.
     pub flush_at: usize,
-    pub inputs: Receiver<ApplyInput>,
     pub chores: mpsc::UnboundedSender<Chore>,
     /// Entry bytes since the last flush.
     pub log_bytes: usize,
@@ -79,73 +82,87 @@ pub(crate) struct ApplyThread {
     pub flush_checked_at: usize,
     /// When the current compaction began.
     pub compacting: Option<Instant>,
+    /// Set during each piece of work, so it stays set after an error or a panic. Neither thread may then use the state.
+    pub is_failed: bool,
 }
 
-impl ApplyThread {
-    /// Runs until it is stopped, or a fatal error occurs.
-    pub fn run(mut self) {
-        if let Err(error) = self.serve() {
-            self.shared
-                .stop_node(StopReason::Fatal(Failure::from(&error)));
-        }
+/// Runs the apply thread until it is stopped, or a fatal error occurs.
+pub(crate) fn run(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) {
+    if let Err(error) = serve(applier, inputs) {
+        let failure = StopReason::Fatal(Failure::from(&error));
+        applier.lock().shared.stop_node(failure);
     }
+}
 
-    fn serve(&mut self) -> anyhow::Result<()> {
-        loop {
-            let input = match self.inputs.try_recv() {
-                Ok(input) => input,
-                Err(TryRecvError::Empty) if self.machine.compaction_pending() => {
-                    self.compact()?;
-                    continue;
-                }
-                Err(TryRecvError::Empty) => match self.inputs.recv() {
-                    Ok(input) => input,
-                    Err(_) => return Ok(()),
-                },
-                Err(TryRecvError::Disconnected) => return Ok(()),
-            };
-            match input {
-                ApplyInput::Entries(entries) => {
-                    let (entries, then) = self.gather_batch(entries);
-                    self.apply(&entries)?;
-                    // One compaction step for each batch, so that compaction progresses under load.
-                    if self.machine.compaction_pending() {
-                        self.compact()?;
-                    }
-                    match then {
-                        Some(ApplyInput::Defragmented(done)) => {
-                            self.finish_defragmentation(done)?
-                        }
-                        Some(ApplyInput::Install(snapshot)) => self.install(&snapshot)?,
-                        Some(ApplyInput::Stop) => return Ok(()),
-                        _ => {}
-                    }
-                }
-                ApplyInput::Install(snapshot) => self.install(&snapshot)?,
-                ApplyInput::Defragmented(done) => self.finish_defragmentation(done)?,
-                ApplyInput::Stop => return Ok(()),
-            }
-        }
-    }
-
-    /// Adds queued entries to the batch, up to a limit. Also returns the next input if it is of another kind.
-    fn gather_batch(&self, mut entries: Vec<Entry>) -> (Vec<Entry>, Option<ApplyInput>) {
-        let size = |entries: &[Entry]| -> usize {
-            let data = entries.iter().filter_map(|entry| entry.data.as_ref());
-            data.map(bytes::Bytes::len).sum()
+fn serve(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) -> anyhow::Result<()> {
+    // An input that ended the last batch.
+    let mut next = None;
+    let mut is_compacting = applier.lock().machine.compaction_pending();
+    loop {
+        let input = match next.take().map_or_else(|| inputs.try_recv(), Ok) {
+            Ok(input) => Some(input),
+            Err(TryRecvError::Empty) if is_compacting => None,
+            Err(_) => Some(inputs.recv().unwrap_or(ApplyInput::Stop)),
         };
-        let mut bytes = size(&entries);
-        while bytes < BATCH_BYTES {
-            match self.inputs.try_recv() {
-                Ok(ApplyInput::Entries(more)) => {
-                    bytes += size(&more);
-                    entries.extend(more);
-                }
-                Ok(other) => return (entries, Some(other)),
-                Err(_) => break,
-            }
+        let mut applier = applier.lock();
+        if std::mem::replace(&mut applier.is_failed, true) {
+            return Ok(());
         }
-        (entries, None)
+        match input {
+            Some(ApplyInput::Entries(mut entries)) => {
+                next = gather_batch(&mut entries, inputs);
+                applier.apply(&entries)?;
+            }
+            Some(ApplyInput::Install(snapshot)) => applier.install(&snapshot)?,
+            Some(ApplyInput::Defragmented(done)) => applier.finish_defragmentation(done)?,
+            Some(ApplyInput::Stop) => return Ok(()),
+            None => {}
+        }
+        // One step after each batch too, so that compaction progresses under load.
+        if applier.machine.compaction_pending() {
+            applier.compact()?;
+        }
+        is_compacting = applier.machine.compaction_pending();
+        applier.is_failed = false;
+    }
+}
+
+/// Adds queued entries to a batch, up to a limit. Returns the next input if it is of another kind.
+fn gather_batch(entries: &mut Vec<Entry>, inputs: &Receiver<ApplyInput>) -> Option<ApplyInput> {
+    let mut bytes = data_bytes(entries);
+    while bytes < BATCH_BYTES {
+        match inputs.try_recv().ok()? {
+            ApplyInput::Entries(more) => {
+                bytes += data_bytes(&more);
+                entries.extend(more);
+            }
+            other => return Some(other),
+        }
+    }
+    None
+}
+
+fn data_bytes(entries: &[Entry]) -> usize {
+    let data = entries.iter().filter_map(|entry| entry.data.as_ref());
+    data.map(bytes::Bytes::len).sum()
+}
+
+impl Applier {
+    /// Applies entries if they follow the last applied one and all are short requests. Returns whether it took them.
+    pub fn apply_if_short(&mut self, entries: &[Entry]) -> bool {
+        let next = self.shared.applied.load(Ordering::Acquire) + 1;
+        if self.is_failed
+            || entries.first().and_then(|entry| entry.index) != Some(next)
+            || !entries.iter().all(state::is_short)
+        {
+            return false;
+        }
+        self.is_failed = true;
+        match self.apply(entries) {
+            Ok(()) => self.is_failed = false,
+            Err(error) => self.shared.fail_node(error),
+        }
+        true
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<(), state::Fatal> {
@@ -163,8 +180,8 @@ impl ApplyThread {
         if took > slow {
             log_slow_apply(entries, took, slow);
         }
-        let data = entries.iter().filter_map(|entry| entry.data.as_ref());
-        self.log_bytes += data.map(bytes::Bytes::len).sum::<usize>();
+        let bytes = data_bytes(entries);
+        self.log_bytes += bytes;
         if !outcome.conf_changes.is_empty() {
             // Once a removal is acknowledged, the caller may destroy the removed member. So the commit must survive a
             // power cut. Raft writes its commit index without a sync, and a member that restarted without it would wait
@@ -178,7 +195,7 @@ impl ApplyThread {
             self.flush_all(true)?;
         }
         failpoint::BEFORE_WRITEBACK_BUF.hit();
-        self.publish(outcome);
+        self.publish(outcome, bytes);
         failpoint::AFTER_WRITEBACK_BUF.hit();
         self.flush()
     }
@@ -189,7 +206,8 @@ impl ApplyThread {
         now.saturating_sub(before)
     }
 
-    fn publish(&mut self, outcome: Outcome<Snapshot>) {
+    /// Publishes the outcome of a batch of `bytes`.
+    fn publish(&mut self, outcome: Outcome<Snapshot>, bytes: usize) {
         let shared = &self.shared;
         let applied = outcome.published.applied;
         let revision = outcome.published.view.revision();
@@ -211,13 +229,11 @@ impl ApplyThread {
                 peers::apply_member_change(shared, member);
             }
         }
-        let changes = outcome.conf_changes.into_iter().map(|c| c.change).collect();
-        let input = RaftInput::Applied {
-            index: applied.index,
-            changes,
-        };
-        // Fails only during shutdown.
-        let _ = shared.to_raft.send(input);
+        // Raft waits for a report only to change the membership, or to hand out more of a backlog.
+        let is_urgent =
+            !outcome.conf_changes.is_empty() || outcome.term_began || bytes >= BACKLOG_BYTES;
+        let changes = outcome.conf_changes.into_iter().filter_map(|of| of.change);
+        self.report_applied(applied.index, changes.collect(), is_urgent);
         if !outcome.beyond_quota.is_empty() {
             warn!("the store is beyond its quota; raising the NOSPACE alarm");
             let _ = self.chores.send(Chore::RaiseNoSpace(outcome.beyond_quota));
@@ -227,6 +243,14 @@ impl ApplyThread {
         }
         if outcome.removed_self {
             let _ = self.chores.send(Chore::Removed);
+        }
+    }
+
+    fn report_applied(&self, index: u64, changes: Vec<ConfChange>, is_urgent: bool) {
+        self.shared.inbox.push_applied(Applied { index, changes });
+        if is_urgent {
+            // Fails only during shutdown.
+            let _ = self.shared.to_raft.send(RaftInput::Inbox);
         }
     }
 
@@ -325,10 +349,7 @@ impl ApplyThread {
         for change in &replaced.members {
             peers::apply_member_change(&shared, change);
         }
-        let _ = shared.to_raft.send(RaftInput::Applied {
-            index,
-            changes: Vec::new(),
-        });
+        self.report_applied(index, Vec::new(), true);
         let finished = published.view.compact_revision();
         if !self.machine.compaction_pending() {
             let _ = self.chores.send(Chore::Compacted(finished));

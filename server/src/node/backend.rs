@@ -1,10 +1,7 @@
 //! Implements the client API's `Backend` for a node.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -15,6 +12,7 @@ use api::{
         SnapshotRoom, Versions, WatchPermit,
     },
 };
+use budget::Budget;
 use mvcc::Engine;
 use peer::MemberHash;
 use prost::Message;
@@ -34,18 +32,17 @@ use proto::{
 use state::{Auth, AuthInfo, AuthReply, Error, Published, Reply, validate, version};
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{sleep, timeout},
+    time::{sleep, timeout, timeout_at},
 };
 use tracing::{info, warn};
 
 use super::{
     apply::ApplyInput,
     journal, membership, parts,
-    raft::{Proposal, RaftInput},
-    shared::{MAX_APPLY_GAP, MAX_PRIORITY_GAP, PROPOSAL_BYTES, PROPOSAL_UNIT, Shared, Snapshot},
+    raft::{Proposal, RaftInput, Ticket},
+    shared::{MAX_APPLY_GAP, MAX_PRIORITY_GAP, Shared, Snapshot},
     snapshots, tasks, telemetry, watches,
 };
-use crate::room::RESPONSES;
 
 /// Polling interval for a lease revocation, a new leader, or the entry of a token.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -106,29 +103,25 @@ impl NodeBackend {
             return Err(trace_failure(Error::RequestTooLarge));
         }
         let answered = self.answer_bytes(&request);
-        let _counted = shared.meter.count_request(length);
+        let _counted = shared.budget.hold_request(length);
         let began = shared.now();
-        let limit = shared.settings.request_timeout();
-        let deadline = Instant::now() + limit;
-        let taken = Arc::new(AtomicBool::new(false));
-        let shown = Arc::clone(&taken);
-        let outcome = timeout(limit, async move {
-            // The expected size of the response counts too, so requests with large responses wait for each other.
-            let bytes = length.saturating_add(answered).min(PROPOSAL_BYTES - 1);
-            let units = bytes / PROPOSAL_UNIT + 1;
+        let deadline = shared.instant_of(began + shared.settings.request_timeout());
+        let mut ticket = None;
+        let outcome = timeout_at(deadline.into(), async {
             let waiting = shared.wait_for(id).count_failure_on_drop();
-            let permit = Arc::clone(&shared.proposal_budget).acquire_many_owned(units as u32);
-            let permit = Arc::new(permit.await.map_err(|_| Error::Stopped)?);
-            let data = request.encode_to_vec().into();
+            // The expected size of the response counts too, so requests with large responses wait for each other.
+            let reservation = shared.budget.reserve_write(length.saturating_add(answered));
+            let ticket = ticket.insert(Ticket::new(reservation.await));
+            let mut data = Vec::with_capacity(length);
+            request.encode_raw(&mut data);
             drop(request);
-            let input = RaftInput::Propose(Proposal {
-                data,
-                deadline,
-                _permit: Arc::clone(&permit),
-                taken: shown,
-            });
             spans::event("Send raft proposal");
-            shared.to_raft.send(input).map_err(|_| Error::Stopped)?;
+            shared.inbox.push_proposal(Proposal {
+                data: data.into(),
+                deadline,
+                ticket: Arc::clone(ticket),
+            });
+            shared.inbox.announce(&shared.to_raft).await?;
             let reply = waiting.wait_for_reply().await;
             spans::event("Receive raft result");
             reply
@@ -139,7 +132,7 @@ impl NodeBackend {
         shared.counters.record_request(asked, took, through);
         match outcome {
             Ok(outcome) => outcome,
-            Err(_) if taken.load(Ordering::Acquire) => {
+            Err(_) if ticket.is_some_and(|ticket| ticket.is_taken()) => {
                 Err(trace_failure(shared.timeout_since(began)))
             }
             Err(_) => Err(trace_failure(Error::NotProposed)),
@@ -194,7 +187,8 @@ impl NodeBackend {
         };
         if !raised {
             warn!("a request would go beyond the quota; raising the NOSPACE alarm");
-            tasks::raise_no_space(&self.shared, Vec::new()).await;
+            // Boxed: few calls get here, but the future would enlarge all of them.
+            Box::pin(tasks::raise_no_space(&self.shared, Vec::new())).await;
         }
         Err(Error::NoSpace)
     }
@@ -210,8 +204,8 @@ impl NodeBackend {
         }
         let read = async {
             let (reader, index) = oneshot::channel();
-            let input = RaftInput::Read(reader);
-            shared.to_raft.send(input).map_err(|_| Error::Stopped)?;
+            shared.inbox.push_reader(reader);
+            shared.inbox.announce(&shared.to_raft).await?;
             let index = index.await.map_err(|_| Error::Stopped)?;
             shared.wait_applied(index).await;
             Ok(())
@@ -348,7 +342,7 @@ impl NodeBackend {
         // Clear the checkpoint, or the next leader would expire the lease too early.
         let must_clear = super::lock_lessor(&self.shared).must_forget_checkpoint(id);
         if must_clear {
-            tasks::checkpoint(&self.shared, vec![(id, 0)]).await?;
+            Box::pin(tasks::checkpoint(&self.shared, vec![(id, 0)])).await?;
         }
         let renewed = {
             let mut lessor = super::lock_lessor(&self.shared);
@@ -535,8 +529,12 @@ impl Backend for NodeBackend {
         self.shared.published.load().alarms.of(AlarmType::None)
     }
 
-    fn meter(&self) -> Arc<api::Meter> {
-        Arc::clone(&self.shared.meter)
+    fn meter(&self) -> &Arc<api::Meter> {
+        &self.shared.meter
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.shared.budget
     }
 
     fn metrics(&self) -> String {
@@ -605,8 +603,8 @@ impl Backend for NodeBackend {
         if !r.serializable {
             let _counted = self
                 .shared
-                .meter
-                .count_request(r.key.len() + r.range_end.len());
+                .budget
+                .hold_request(r.key.len() + r.range_end.len());
             self.wait_linearizable().await?;
         }
         let waited = self.shared.now();
@@ -622,11 +620,8 @@ impl Backend for NodeBackend {
     async fn read(&self, r: RangeRequest) -> Result<RangeResponse, Error> {
         // The response is counted only when it is sent. If the budget is full, reserve an estimate until then, so that
         // others wait.
-        let _held = if RESPONSES.is_full() {
-            Some(RESPONSES.take(self.shared.settings.max_request_bytes).await)
-        } else {
-            None
-        };
+        let estimate = self.shared.settings.max_request_bytes;
+        let _held = self.shared.budget.wait_for_responses(estimate).await;
         let began = self.shared.now();
         let read = self.read_blocking(self.published(), move |published| published.view.range(&r));
         let answer = read.await;
@@ -664,7 +659,7 @@ impl Backend for NodeBackend {
         if mvcc::is_read_only(&r) {
             let _part = parts::txn(&r);
             if !mvcc::is_serializable(&r) {
-                let _counted = self.shared.meter.count_request(r.encoded_len());
+                let _counted = self.shared.budget.hold_request(r.encoded_len());
                 self.wait_linearizable().await?;
             }
             let began = self.shared.now();
@@ -748,7 +743,7 @@ impl Backend for NodeBackend {
             match self.remote_leader() {
                 Some((client, urls)) => {
                     self.may_renew(caller, id).await?;
-                    client.renew_lease(&urls, id).await
+                    Box::pin(client.renew_lease(&urls, id)).await
                 }
                 None => self.renew_for(caller, id).await,
             }

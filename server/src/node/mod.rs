@@ -1,7 +1,8 @@
 //! A node: the raft, log and apply threads, their background tasks, the peers, and the backend of the client API.
 //!
 //! - `bootstrap.rs` opens a data directory.
-//! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state.
+//! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state, and `inbox.rs` batches
+//!   what goes to the raft thread.
 //! - `tasks.rs` has the periodic tasks.
 //! - `backend.rs` serves clients, and `peers.rs` serves other members.
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
@@ -18,6 +19,7 @@ mod disk;
 mod downgrade;
 mod forced;
 mod founding;
+mod inbox;
 mod journal;
 mod jwt;
 mod log;
@@ -42,6 +44,7 @@ use std::{
 };
 
 use anyhow::Context;
+use budget::Budget;
 use config::Config;
 use consensus::Driver;
 use crossbeam_channel::unbounded;
@@ -50,12 +53,12 @@ use state::Lessor;
 use tokio::{sync::mpsc, task::JoinSet};
 
 use self::{
-    apply::{ApplyInput, ApplyThread},
+    apply::{Applier, ApplyInput},
     raft::{Outbox, Pending, RaftInput, RaftThread},
     shared::{Settings, Shared, SharedParts},
 };
 
-use crate::{addresses, memory::Shares, security::MemberTls};
+use crate::{addresses, security::MemberTls};
 
 pub(crate) use self::{
     backend::NodeBackend,
@@ -155,7 +158,7 @@ impl Node {
             access,
             tls: secured.all(),
             extensive_metrics: config.extensive_metrics,
-            shares: Shares::of(config.client_memory_bytes),
+            budget: Budget::new(config.client_memory_bytes),
             to_raft: to_raft.clone(),
             to_apply,
         }));
@@ -165,6 +168,17 @@ impl Node {
         let reader = parts.wal.reader();
         let wal = Arc::new(Mutex::new(parts.wal));
         let (chores, chores_inbox) = mpsc::unbounded_channel();
+        let applier = Arc::new(Mutex::new(Applier {
+            machine: parts.machine,
+            shared: Arc::clone(&shared),
+            engines: parts.engines,
+            flush_at: apply::FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
+            chores,
+            log_bytes: 0,
+            flush_checked_at: 0,
+            compacting: None,
+            is_failed: false,
+        }));
         let raft = RaftThread {
             driver,
             wal: Arc::clone(&wal),
@@ -173,18 +187,8 @@ impl Node {
             to_log,
             to_fetch,
             outbox: Arc::clone(&outbox),
+            applier: Arc::clone(&applier),
             pending: Pending::default(),
-        };
-        let apply = ApplyThread {
-            machine: parts.machine,
-            shared: Arc::clone(&shared),
-            engines: parts.engines,
-            flush_at: apply::FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
-            inputs: apply_inputs,
-            chores,
-            log_bytes: 0,
-            flush_checked_at: 0,
-            compacting: None,
         };
         let for_truncation = Arc::clone(&wal);
         let for_log = Arc::clone(&shared);
@@ -199,7 +203,9 @@ impl Node {
             spawn(&shared, "fetch", move || {
                 log::serve_fetches(&reader, &for_fetches, &fetches, &to_raft);
             })?,
-            spawn(&shared, "apply", move || apply.run())?,
+            spawn(&shared, "apply", move || {
+                apply::run(&applier, &apply_inputs)
+            })?,
         ];
         let mut tasks = tasks::spawn(&shared, config.progress_interval, chores_inbox);
         let policy = truncate::Policy {
@@ -238,6 +244,11 @@ impl Node {
     /// The backend for the client API.
     pub fn backend(&self) -> NodeBackend {
         NodeBackend::new(Arc::clone(&self.shared))
+    }
+
+    /// The memory budget for clients.
+    pub fn budget(&self) -> Budget {
+        self.shared.budget.clone()
     }
 
     /// The ID of the cluster that the data belongs to.

@@ -23,7 +23,7 @@ use super::{
     backend::NodeBackend,
     membership,
     raft::RaftInput,
-    shared::{PROPOSAL_UNIT, STEP_BYTES, Shared, StopReason},
+    shared::{STEP_BYTES, STEP_UNIT, Shared, StopReason},
     snapshots,
 };
 
@@ -238,7 +238,7 @@ impl Handler for NodeHandler {
                 return;
             }
             let length = message.encoded_len();
-            let units = (length / PROPOSAL_UNIT + 1).min(STEP_BYTES / PROPOSAL_UNIT);
+            let units = (length / STEP_UNIT + 1).min(STEP_BYTES / STEP_UNIT);
             let permit = Arc::clone(&self.shared.step_budget);
             if let Ok(permit) = permit.acquire_many_owned(units as u32).await {
                 self.send_to_raft(RaftInput::Step(Box::new(message), permit));

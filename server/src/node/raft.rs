@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use budget::WriteReservation;
 use bytes::Bytes;
 use consensus::{Append, Driver, FetchRequest, Output, Status};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
@@ -23,14 +24,21 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tracing::{debug, info, warn};
 use wal::{OsVfs, Wal};
 
+pub(crate) use self::rounds::Reader;
 use self::{
-    rounds::{RETRY_TIMEOUT, Reader, Rounds},
+    rounds::{RETRY_TIMEOUT, Rounds},
     stall::StallDetector,
 };
-use super::{apply::ApplyInput, log, membership, shared::Shared};
+use super::{
+    apply::{Applier, ApplyInput},
+    log, membership,
+    shared::Shared,
+};
 
 /// Maximum number of inputs in one round, so that ticks and outputs are not delayed.
 const INPUTS_PER_ROUND: usize = 4096;
+/// Maximum number of entries that this thread applies itself. Larger batches are applied while it writes the next ones.
+const MAX_ENTRIES_HERE: usize = 4;
 /// A heartbeat is late after more than this many ticks, as in etcd.
 const LATE_TICKS: u32 = 2;
 /// A leader transfers leadership when its apply thread has been stalled for this many election timeouts.
@@ -41,17 +49,44 @@ pub(crate) struct Proposal {
     pub data: Bytes,
     /// The caller's deadline.
     pub deadline: Instant,
-    /// Its share of the proposal budget. It is held until raft takes the proposal, even if the caller is gone.
-    pub _permit: Arc<OwnedSemaphorePermit>,
-    /// Whether raft has taken it. The caller holds a reference until it gets a reply or gives up.
-    pub taken: Arc<AtomicBool>,
+    /// The caller holds a reference until it gets a reply or gives up.
+    pub ticket: Arc<Ticket>,
+}
+
+/// What a proposal and its caller share.
+pub(crate) struct Ticket {
+    /// It is held until raft takes the proposal, even if the caller is gone.
+    _reservation: WriteReservation,
+    is_taken: AtomicBool,
+}
+
+impl Ticket {
+    pub fn new(reservation: WriteReservation) -> Arc<Self> {
+        Arc::new(Self {
+            _reservation: reservation,
+            is_taken: AtomicBool::new(false),
+        })
+    }
+
+    /// Whether raft has taken the proposal.
+    pub fn is_taken(&self) -> bool {
+        self.is_taken.load(Ordering::Acquire)
+    }
+}
+
+/// A report that entries are applied.
+pub(crate) struct Applied {
+    /// The last of them.
+    pub index: u64,
+    /// The membership changes among them that were not refused, in order.
+    pub changes: Vec<ConfChange>,
 }
 
 impl Proposal {
     /// Whether the caller still waits. An abandoned proposal must not be committed later: its client may have written
     /// something else since, through another member.
     fn is_awaited(&self, now: Instant) -> bool {
-        Arc::strong_count(&self.taken) > 1 && self.deadline > now
+        Arc::strong_count(&self.ticket) > 1 && self.deadline > now
     }
 }
 
@@ -65,8 +100,8 @@ pub(crate) struct Decision {
 
 /// A message to the raft thread.
 pub(crate) enum RaftInput {
-    /// A request to propose. It is dropped if its caller stops waiting.
-    Propose(Proposal),
+    /// The inbox has something that must not wait for the next tick.
+    Inbox,
     /// A request that raft takes now or never. Its caller gets an error if raft does not.
     Decide(Decision),
     /// A membership change.
@@ -74,8 +109,6 @@ pub(crate) enum RaftInput {
         change: ConfChange,
         deadline: Instant,
     },
-    /// Asks for the index that a linearizable read waits for.
-    Read(Reader),
     /// A message from a peer. It holds its share of the budget until it is stepped.
     Step(Box<Message>, OwnedSemaphorePermit),
     /// A message to a member could not be sent.
@@ -88,12 +121,6 @@ pub(crate) enum RaftInput {
     Compacted(u64),
     /// A WAL write is durable.
     Persisted(u64),
-    /// Entries up to `index` are applied; conf changes among them in order, `None` for a refused
-    /// one.
-    Applied {
-        index: u64,
-        changes: Vec<Option<ConfChange>>,
-    },
     /// The result of a fetch.
     Fetched(FetchRequest, Vec<Entry>),
     /// Transfer leadership to this member.
@@ -118,6 +145,7 @@ pub(crate) struct RaftThread {
     pub to_log: Sender<Append>,
     pub to_fetch: Sender<FetchRequest>,
     pub outbox: Outbox,
+    pub applier: Arc<Mutex<Applier>>,
     pub pending: Pending,
 }
 
@@ -147,18 +175,19 @@ impl RaftThread {
         let tick = self.shared.settings.tick;
         let mut next_tick = Instant::now() + tick;
         let mut last_tick = Instant::now();
+        let mut inputs = Vec::new();
         while !self.pending.stop {
             let wait = next_tick.saturating_duration_since(Instant::now());
             match self.inputs.recv_timeout(wait) {
-                Ok(input) => self.take(input),
+                Ok(input) => inputs.push(input),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            for _ in 0..INPUTS_PER_ROUND {
-                match self.inputs.try_recv() {
-                    Ok(input) => self.take(input),
-                    Err(_) => break,
-                }
+            inputs.extend(self.inputs.try_iter().take(INPUTS_PER_ROUND));
+            // In this order, an input is handled after every report of applied entries that was made before it.
+            self.take_inbox();
+            for input in inputs.drain(..) {
+                self.take(input);
             }
             if Instant::now() >= next_tick {
                 self.note_late(last_tick.elapsed(), tick);
@@ -173,14 +202,27 @@ impl RaftThread {
         }
     }
 
+    fn take_inbox(&mut self) {
+        let queued = self.shared.inbox.take();
+        self.pending.proposals.extend(queued.proposals);
+        self.pending.readers.extend(queued.readers);
+        for Applied { index, changes } in queued.applied {
+            for change in changes {
+                let applied = self.driver.apply_conf_change(&change).map(|_| ());
+                self.handle_result("change the members", applied);
+                self.note_reads();
+            }
+            self.driver.report_applied(index);
+        }
+    }
+
     fn take(&mut self, input: RaftInput) {
         match input {
-            RaftInput::Propose(proposal) => self.pending.proposals.push_back(proposal),
+            RaftInput::Inbox => {}
             RaftInput::Decide(decision) => self.pending.decisions.push(decision),
             RaftInput::ConfChange { change, deadline } => {
                 self.pending.changes.push_back((change, deadline));
             }
-            RaftInput::Read(reader) => self.pending.readers.push(reader),
             RaftInput::Step(message, permit) => {
                 let stepped = self.driver.step(*message);
                 drop(permit);
@@ -201,14 +243,6 @@ impl RaftThread {
             }
             RaftInput::Compacted(first) => self.driver.report_compacted(first),
             RaftInput::Persisted(number) => self.persisted(number),
-            RaftInput::Applied { index, changes } => {
-                for change in changes.into_iter().flatten() {
-                    let applied = self.driver.apply_conf_change(&change).map(|_| ());
-                    self.handle_result("change the members", applied);
-                    self.note_reads();
-                }
-                self.driver.report_applied(index);
-            }
             RaftInput::Fetched(request, entries) => {
                 let fetched = self.driver.report_fetched(request, entries);
                 self.handle_result("take entries from the log", fetched);
@@ -354,7 +388,7 @@ impl RaftThread {
             match self.driver.propose(entries.collect()) {
                 Ok(()) => {
                     for proposal in self.pending.proposals.drain(..) {
-                        proposal.taken.store(true, Ordering::Release);
+                        proposal.ticket.is_taken.store(true, Ordering::Release);
                     }
                 }
                 Err(error) if error.is_fatal() => self.shared.fail_node(error),
@@ -445,7 +479,7 @@ impl RaftThread {
             self.send_to_apply(ApplyInput::Install(snapshot));
             failpoint::RAFT_AFTER_APPLY_SNAP.hit();
         }
-        if !output.apply.is_empty() {
+        if !output.apply.is_empty() && !self.apply_here(&output.apply) {
             self.send_to_apply(ApplyInput::Entries(output.apply));
         }
         for read in output.reads {
@@ -476,6 +510,17 @@ impl RaftThread {
     fn note_reads(&self) {
         let alone = self.driver.reads_alone();
         self.shared.raft.reads_alone.store(alone, Ordering::Release);
+    }
+
+    /// Applies a few short requests of a single member in this thread, which saves a lone client a wake-up. Returns
+    /// whether it did. With other members, a data disk that hangs must not stop the heartbeats.
+    fn apply_here(&self, entries: &[Entry]) -> bool {
+        entries.len() <= MAX_ENTRIES_HERE
+            && self.is_only_voter()
+            && self
+                .applier
+                .try_lock()
+                .is_some_and(|mut applier| applier.apply_if_short(entries))
     }
 
     fn send_to_apply(&mut self, input: ApplyInput) {

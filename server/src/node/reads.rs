@@ -1,12 +1,9 @@
-//! Concurrency limits and backpressure for reads with possibly large responses.
-//!
-//! The size of a response is unknown before the read. So most reads run at once. A read is repeated in its turn if the
-//! memory budget (`room.rs`) is full, or if it exceeds [`LARGE_RESPONSE_BYTES`] bytes while other large reads run. Memory is
-//! thus bounded by the budget, a limited number of small responses in progress, and very few large ones.
+//! Runs reads: small ones in the caller's task, and others on blocking threads in the turns that the memory budget gives.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use api::Caller;
+use budget::{LARGE_RESPONSE_BYTES, ReadTurn};
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -16,23 +13,13 @@ use proto::{
     framed,
 };
 use state::{AuthInfo, Error, Published};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{backend::NodeBackend, shared::Snapshot};
-use crate::room::{LARGE_RESPONSE_BYTES, LARGE_RESPONSES, Reservation, budget_for};
 
 /// A range with a higher limit is read on a blocking thread.
 const SMALL_RANGE: i64 = 16;
-/// Limits concurrent reads on blocking threads. Each core gets several, because they wait for the disk.
-static READS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(8 * cores()));
-/// Limits concurrent large reads.
-static LONG_READS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(cores().max(2)));
 /// Estimated bytes for each key in the response to a write.
 const RESPONSE_BYTES_PER_KEY: u64 = 256;
-
-fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
 
 /// A read-only request.
 pub(super) trait Reads: Send + Sized + 'static {
@@ -57,8 +44,8 @@ pub(super) trait ReadResponse: Send + 'static {
     /// How many bytes of keys and values it has.
     fn length(&self) -> usize;
 
-    /// Holds `kept` until the response is encoded for its connection, if the type supports that.
-    fn with_guard(self, kept: impl Send + 'static) -> Self;
+    /// Holds the turn until the response reaches its connection, if the type supports that.
+    fn with_guard(self, turn: ReadTurn) -> Self;
 }
 
 impl Reads for RangeRequest {
@@ -86,8 +73,8 @@ impl ReadResponse for framed::RangeResponse {
         self.kvs.byte_len()
     }
 
-    fn with_guard(mut self, kept: impl Send + 'static) -> Self {
-        self.kvs = self.kvs.with_guard(kept);
+    fn with_guard(mut self, turn: ReadTurn) -> Self {
+        self.kvs = self.kvs.with_guard(turn);
         self
     }
 }
@@ -97,7 +84,7 @@ impl Reads for TxnRequest {
     type ReadResponse = (TxnResponse, u64);
 
     fn is_small(&self) -> bool {
-        false
+        state::is_short_txn(self)
     }
 
     fn may_read(&self, state: &Published<Snapshot>, by: &AuthInfo) -> Result<(), Error> {
@@ -121,7 +108,7 @@ impl ReadResponse for (TxnResponse, u64) {
         self.0.encoded_len()
     }
 
-    fn with_guard(self, _: impl Send + 'static) -> Self {
+    fn with_guard(self, _: ReadTurn) -> Self {
         self
     }
 }
@@ -135,14 +122,17 @@ impl NodeBackend {
     ) -> Result<R::ReadResponse, Error> {
         let may_read = |state: &Published<Snapshot>, by: &AuthInfo| r.may_read(state, by);
         let state = self.check_permission(caller, may_read).await?;
-        if !r.is_small() {
-            return self.read_in_turn(caller, r, state).await;
+        if r.is_small() {
+            match r.read(&state, LARGE_RESPONSE_BYTES) {
+                Ok(answer) if self.shared().budget.admits_response(answer.length()) => {
+                    return Ok(answer);
+                }
+                Ok(_) | Err(mvcc::Error::TooLong) => {}
+                Err(error) => return self.map_store_error(Err(error)),
+            }
         }
-        match r.read(&state, LARGE_RESPONSE_BYTES) {
-            Ok(answer) if fits_budget(&answer) => Ok(answer),
-            Ok(_) | Err(mvcc::Error::TooLong) => self.read_in_turn(caller, r, state).await,
-            Err(error) => self.map_store_error(Err(error)),
-        }
+        // Boxed, so that the futures of small reads stay small.
+        Box::pin(self.read_in_turn(caller, r, state)).await
     }
 
     async fn read_in_turn<R: Reads>(
@@ -151,20 +141,28 @@ impl NodeBackend {
         mut r: R,
         mut state: Arc<Published<Snapshot>>,
     ) -> Result<R::ReadResponse, Error> {
-        let mut turn = ReadPermits::at_once();
+        let budget = &self.shared().budget;
+        let mut turn = budget.begin_read().await;
         loop {
+            // If the caller disconnects, the read continues and keeps its turn until it ends.
+            let read = tokio::task::spawn_blocking(move || {
+                let answer = r.read(&state, turn.max_bytes());
+                (r, turn, answer)
+            });
             let answer;
-            (r, turn, answer) = read_on_thread(r, turn, state).await?;
+            (r, turn, answer) = read.await.map_err(|_| Error::Stopped)?;
             let length = match answer {
-                Ok(answer) if turn.fits_budget(&answer) => {
-                    return Ok(turn.hold_until_encoded(answer));
+                Ok(answer) => match budget.finish_read(turn, answer.length()) {
+                    Some(turn) => return Ok(answer.with_guard(turn)),
+                    None => answer.length(),
+                },
+                Err(mvcc::Error::TooLong) => {
+                    drop(turn);
+                    LARGE_RESPONSE_BYTES
                 }
-                Ok(answer) => answer.length(),
-                Err(mvcc::Error::TooLong) => LARGE_RESPONSE_BYTES,
                 Err(error) => return self.map_store_error(Err(error)),
             };
-            drop(turn);
-            turn = ReadPermits::wait(length).await?;
+            turn = budget.wait_to_read(length).await;
             // Load the state again: a read must not hold one while it waits.
             let may_read = |state: &Published<Snapshot>, by: &AuthInfo| r.may_read(state, by);
             state = self.check_permission(caller, may_read).await?;
@@ -204,80 +202,4 @@ impl NodeBackend {
         let state = self.shared().published.load();
         state.view.key_count_at_most(key, range_end)
     }
-}
-
-/// The permits that a read holds.
-struct ReadPermits {
-    /// Allows a response of any size.
-    long: Option<SemaphorePermit<'static>>,
-    /// Memory reserved for the response.
-    held: Option<Reservation>,
-}
-
-impl ReadPermits {
-    /// A turn without waiting. It takes a permit for a large read if one is free, which avoids a second read if the
-    /// response turns out large.
-    fn at_once() -> Self {
-        let long = LONG_READS.try_acquire().ok();
-        Self {
-            long: long.filter(|_| !LARGE_RESPONSES.is_full()),
-            held: None,
-        }
-    }
-
-    /// Waits for the permits that a response of `length` bytes needs.
-    async fn wait(length: usize) -> Result<Self, Error> {
-        let long = match length {
-            ..LARGE_RESPONSE_BYTES => None,
-            _ => Some(LONG_READS.acquire().await.map_err(|_| Error::Stopped)?),
-        };
-        let held = match budget_for(length) {
-            Some(budget) => Some(budget.take(length).await),
-            None => None,
-        };
-        Ok(Self { long, held })
-    }
-
-    fn fits_budget(&self, answer: &impl ReadResponse) -> bool {
-        self.held.is_some() || fits_budget(answer)
-    }
-
-    /// Holds the permits until the response is encoded. From then on its connection counts it.
-    fn hold_until_encoded<A: ReadResponse>(mut self, answer: A) -> A {
-        self.long = self
-            .long
-            .filter(|_| answer.length() >= LARGE_RESPONSE_BYTES);
-        match self {
-            Self {
-                long: None,
-                held: None,
-            } => answer,
-            turn => answer.with_guard(turn),
-        }
-    }
-}
-
-/// Whether the memory budget accepts a response without waiting.
-fn fits_budget(answer: &impl ReadResponse) -> bool {
-    budget_for(answer.length()).is_none_or(|budget| !budget.is_full())
-}
-
-/// Reads a state on a blocking thread. If the caller disconnects, the read continues and keeps its permits until it
-/// ends.
-async fn read_on_thread<R: Reads>(
-    r: R,
-    turn: ReadPermits,
-    state: Arc<Published<Snapshot>>,
-) -> Result<(R, ReadPermits, Result<R::ReadResponse, mvcc::Error>), Error> {
-    let one = READS.acquire().await.map_err(|_| Error::Stopped)?;
-    let read = tokio::task::spawn_blocking(move || {
-        let _one = one;
-        let max_bytes = turn
-            .long
-            .as_ref()
-            .map_or(LARGE_RESPONSE_BYTES, |_| usize::MAX);
-        let answer = r.read(&state, max_bytes);
-        (r, turn, answer)
-    });
-    read.await.map_err(|_| Error::Stopped)
 }

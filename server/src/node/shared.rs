@@ -1,7 +1,7 @@
 //! The state that a node's threads and request tasks share.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     error::Error as StdError,
     path::PathBuf,
     sync::{
@@ -12,31 +12,31 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use budget::Budget;
 use consensus::{Role, SoftState};
 use crossbeam_channel::Sender;
 use engine::RocksEngine;
 use mvcc::Engine;
 use parking_lot::Mutex;
 use peer::Transport;
+use rustc_hash::FxHashMap;
 use state::{Error, Lessor, Published, Reply, ids::RequestIds};
 use tls::Tls;
 use tokio::sync::{Semaphore, oneshot, watch};
 use wal::{OsVfs, Reader};
 
 use super::{
-    apply::ApplyInput, auth::Access, journal::Journal, peers, raft::RaftInput,
+    apply::ApplyInput, auth::Access, inbox::Inbox, journal::Journal, peers, raft::RaftInput,
     snapshots::Snapshots, telemetry::Counters, watches::Watches,
 };
-use crate::{failure::Failure, memory::Shares};
+use crate::failure::Failure;
 
 /// The engine snapshot that readers hold.
 pub(crate) type Snapshot = <RocksEngine as Engine>::Snapshot;
-/// Maximum bytes of proposals in flight. Further callers wait.
-pub(crate) const PROPOSAL_BYTES: usize = 64 << 20;
-/// Bytes for each semaphore permit.
-pub(crate) const PROPOSAL_UNIT: usize = 1 << 10;
 /// Maximum bytes of peer messages queued for raft. Beyond that, peer streams are not read.
 pub(crate) const STEP_BYTES: usize = 64 << 20;
+/// Bytes for each permit of that budget.
+pub(crate) const STEP_UNIT: usize = 1 << 10;
 /// As in etcd, a leader trusts its own leadership unless raft has been stalled for more than this many ticks.
 const ACTIVE_TICKS: u32 = 3;
 /// New requests are refused while more committed entries than this are unapplied, as in etcd.
@@ -127,7 +127,9 @@ pub(crate) struct Shared {
     pub meter: Arc<api::Meter>,
     pub to_raft: Sender<RaftInput>,
     pub to_apply: Sender<ApplyInput>,
-    pub proposal_budget: Arc<Semaphore>,
+    pub inbox: Inbox,
+    /// The memory budget for clients.
+    pub budget: Budget,
     pub step_budget: Arc<Semaphore>,
     transport: OnceLock<Arc<Transport>>,
     /// The revision up to which compacted rows are deleted and their hash is stored.
@@ -135,7 +137,7 @@ pub(crate) struct Shared {
     /// The reason, once the node must stop.
     pub ended: watch::Sender<Option<StopReason>>,
     request_ids: Mutex<RequestIds>,
-    waiters: Mutex<HashMap<u64, Waiter>>,
+    waiters: Mutex<FxHashMap<u64, Waiter>>,
     applied_waiters: Mutex<BTreeMap<u64, Vec<oneshot::Sender<()>>>>,
     origin: Instant,
 }
@@ -167,7 +169,7 @@ pub(crate) struct SharedParts {
     /// Whether the duration of each call is measured.
     pub extensive_metrics: bool,
     /// The memory budget for clients.
-    pub shares: Shares,
+    pub budget: Budget,
     pub to_raft: Sender<RaftInput>,
     pub to_apply: Sender<ApplyInput>,
 }
@@ -182,7 +184,7 @@ impl Shared {
         Self {
             request_ids: Mutex::new(RequestIds::new(parts.settings.member_id, now_ms)),
             applied: AtomicU64::new(parts.published.applied.index),
-            watches: Watches::new(view.revision(), fragment, parts.shares.events),
+            watches: Watches::new(view.revision(), fragment, parts.budget.event_bytes()),
             compacted: watch::Sender::new(view.compact_revision()),
             auth_enabled: AtomicBool::new(parts.published.auth.is_enabled()),
             access: parts.access,
@@ -209,12 +211,10 @@ impl Shared {
                 ticked_ms: AtomicU64::new(0),
             },
             counters: Counters::default(),
-            meter: Arc::new(api::Meter::new(
-                parts.extensive_metrics,
-                parts.shares.requests,
-            )),
-            proposal_budget: Arc::new(Semaphore::new(PROPOSAL_BYTES / PROPOSAL_UNIT)),
-            step_budget: Arc::new(Semaphore::new(STEP_BYTES / PROPOSAL_UNIT)),
+            meter: Arc::new(api::Meter::new(parts.extensive_metrics)),
+            inbox: Inbox::default(),
+            budget: parts.budget,
+            step_budget: Arc::new(Semaphore::new(STEP_BYTES / STEP_UNIT)),
             transport: OnceLock::new(),
             ended: watch::Sender::new(None),
             waiters: Mutex::default(),
@@ -267,6 +267,11 @@ impl Shared {
     /// Time since the node started. Leases use this clock.
     pub fn now(&self) -> Duration {
         self.origin.elapsed()
+    }
+
+    /// The instant of a time on the clock of [`Shared::now`].
+    pub fn instant_of(&self, time: Duration) -> Instant {
+        self.origin + time
     }
 
     fn now_ms(&self) -> u64 {
@@ -425,7 +430,7 @@ impl Shared {
         if began > lost && began < elected {
             return Error::TimeoutDueToLeaderFail;
         }
-        if self.leader() != 0 && !peers::was_connected_since(self, self.origin + began) {
+        if self.leader() != 0 && !peers::was_connected_since(self, self.instant_of(began)) {
             Error::TimeoutDueToConnectionLost
         } else {
             Error::Timeout

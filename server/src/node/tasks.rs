@@ -28,7 +28,6 @@ use super::{
     raft::{Decision, RaftInput},
     shared::{Shared, StopReason},
 };
-use crate::room::RESPONSES;
 
 /// How often the leader scans for expired leases.
 const LEASE_SCAN: Duration = Duration::from_millis(500);
@@ -324,7 +323,7 @@ async fn disconnect_slow_watchers(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(WATCHES_CHECK).await;
         if shared.watches.is_full() {
-            RESPONSES.disconnect_slow_clients().await;
+            shared.budget.disconnect_slow_clients().await;
         }
     }
 }

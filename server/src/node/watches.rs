@@ -8,6 +8,7 @@ use std::{
 };
 
 use api::backend::{PERMISSION_DENIED, WatchPermit};
+use budget::{MIN_COUNTED_BYTES, Reservation};
 use bytes::Bytes;
 use mvcc::RevisionEvents;
 use parking_lot::Mutex;
@@ -21,7 +22,6 @@ use tokio::{
 use watch::{Gauges, History, Hub, PublishOutcome, StreamId};
 
 use super::{parts, shared::Shared};
-use crate::room::{RESPONSES, Reservation, budget_for};
 
 /// Bytes of responses that a stream takes from the hub at once.
 const TAKE_BYTES: usize = 256 << 10;
@@ -247,15 +247,15 @@ impl Handle {
 
     /// Waits for memory budget for the encoded copy of the queued responses. `None` if no reservation is needed.
     async fn reserve_budget(&self) -> Option<Reservation> {
-        if !RESPONSES.is_full() {
+        let budget = &self.shared.budget;
+        if budget.admits_response(MIN_COUNTED_BYTES) {
             return None;
         }
         let bytes = {
             let locked = self.shared.watches.hub.lock();
             locked.hub.next_bytes(self.stream, TAKE_BYTES)
         };
-        budget_for(bytes)?;
-        Some(RESPONSES.take(bytes).await)
+        budget.wait_for_responses(bytes).await
     }
 
     /// Takes the queued responses. `None` if the stream was closed.

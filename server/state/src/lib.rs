@@ -27,6 +27,7 @@ pub mod members;
 mod new_cluster;
 mod persisted;
 mod request;
+mod short;
 #[cfg(test)]
 mod tests;
 mod v2request;
@@ -50,5 +51,6 @@ pub use members::{Member, MemberChange, Members};
 pub use mvcc::is_read_only;
 pub use new_cluster::{NewCluster, RestorePass};
 pub use persisted::{Persisted, applied_of, persisted};
+pub use short::{is_short, is_short_txn};
 pub use v2store::{founding_snapshot, raft_snapshot, v2_store};
 pub use version::Version;

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A read that waits for its index.
-pub(super) type Reader = oneshot::Sender<u64>;
+pub(crate) type Reader = oneshot::Sender<u64>;
 
 /// The pending rounds, by request ID.
 #[derive(Default)]

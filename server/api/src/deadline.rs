@@ -1,0 +1,47 @@
+//! The deadline that a client sends with a call.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tonic::Status;
+
+/// The header with the client's timeout.
+pub(crate) const TIMEOUT: &str = "grpc-timeout";
+
+/// The deadline that a timeout header means from now: digits and a unit.
+pub(crate) fn parse(timeout: &[u8]) -> Option<Instant> {
+    let (unit, number) = timeout.split_last()?;
+    let number: u64 = str::from_utf8(number).ok()?.parse().ok()?;
+    let limit = match unit {
+        b'H' => Duration::from_secs(number.saturating_mul(3600)),
+        b'M' => Duration::from_secs(number.saturating_mul(60)),
+        b'S' => Duration::from_secs(number),
+        b'm' => Duration::from_millis(number),
+        b'u' => Duration::from_micros(number),
+        b'n' => Duration::from_nanos(number),
+        _ => return None,
+    };
+    Instant::now().checked_add(limit)
+}
+
+/// The status of a call whose deadline has passed.
+pub(crate) fn exceeded() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_says_how_long_it_waits() {
+        let left = |text: &str| Some((parse(text.as_bytes())? - Instant::now()).as_secs());
+        for (text, seconds) in [("2H", 7199), ("3M", 179), ("9S", 8), ("4500m", 4)] {
+            assert_eq!(left(text), Some(seconds), "{text}");
+        }
+        assert_eq!(left("10000000u"), Some(9));
+        for bad in ["", "S", "5", "5s", "-1S", "1.5S"] {
+            assert_eq!(left(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The layer in front of all gRPC services. It follows a call from its first byte to its last: metrics, the span, the
+//! deadline, and the log of slow calls. `hot.rs` does the same for the calls that bypass it.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use axum::{body::Body, extract::State, middleware::Next};
+use budget::Budget;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, Response, Version};
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use spans::Tracer;
+use tokio::time::{Sleep, sleep_until, timeout_at};
+use tonic::Status;
+
+use crate::{
+    Meter, Remote, SlowThresholds,
+    arriving::RequestBody,
+    deadline, endpoints,
+    gate::API_VERSION,
+    kv,
+    linger::DrainingBody,
+    messages::Messages,
+    meter::MeteredCall,
+    methods::{METHODS, UNARY},
+    refusals,
+    slow::Clock,
+};
+
+/// The state of the layer.
+#[derive(Clone)]
+pub(crate) struct Layer {
+    pub meter: Arc<Meter>,
+    pub budget: Budget,
+    pub slow: SlowThresholds,
+    /// `None` when tracing is disabled.
+    pub tracer: Option<Tracer>,
+}
+
+/// Runs a call within the layer.
+pub(crate) async fn run(
+    State(layer): State<Layer>,
+    request: Request<Body>,
+    next: Next,
+) -> Response<Body> {
+    let request = request.map(DrainingBody::new);
+    if request.version() != Version::HTTP_2 {
+        // The request has not passed the host check.
+        return endpoints::not_found();
+    }
+    let path = request.uri().path();
+    let Some(method) = layer.meter.method_of(path) else {
+        // The service exists: calls to unknown services do not get here.
+        let name = path.trim_start_matches('/').split_once('/');
+        let (service, method) = name.unwrap_or_default();
+        let message = format!("unknown method {method} for service {service}");
+        return Status::unimplemented(message).into_http();
+    };
+    let [timeout, version] = [deadline::TIMEOUT, API_VERSION]
+        .map(|name| request.headers().get(name).map(HeaderValue::as_bytes));
+    let deadline = timeout.and_then(deadline::parse);
+    let is_unary = METHODS[method].2 == UNARY;
+    let logs_slow = is_unary && !kv::SELF_LOGGING.contains(&method);
+    let remote = request.extensions().get::<Remote>().copied();
+    let meter = Arc::clone(&layer.meter);
+    // Created before the call, so that it is dropped and counted if the client disconnects.
+    let mut call = Call {
+        metered: MeteredCall::begin(meter, method, version, deadline),
+        method,
+        clock: logs_slow.then(|| Clock::of(layer.slow, remote)),
+        traced: layer.tracer.and_then(|tracer| tracer.call(&request)),
+    };
+    let span = call.traced.as_ref().map(spans::Call::own_span);
+    let request =
+        request.map(|body| Body::new(RequestBody::new(body, layer.meter, method, &layer.budget)));
+    let answered = span.unwrap_or_default().run(next.run(request));
+    let response = match deadline {
+        None => answered.await,
+        // On a timeout, a request that is already in the log is still applied, but gets no response.
+        Some(deadline) => match timeout_at(deadline, answered).await {
+            Ok(response) => response,
+            Err(_) => deadline::exceeded().into_http(),
+        },
+    };
+    let response = refusals::use_go_error_text(response);
+    call.record_outcome(response.headers());
+    response.map(|body| {
+        Body::new(ResponseBody {
+            body,
+            late: deadline
+                .filter(|_| !is_unary)
+                .map(|deadline| Box::pin(sleep_until(deadline))),
+            call,
+            messages: Messages::default(),
+        })
+    })
+}
+
+/// A call in progress.
+struct Call {
+    metered: MeteredCall<Arc<Meter>>,
+    method: usize,
+    /// Set if this layer logs the call when it is slow.
+    clock: Option<Clock>,
+    /// Its span, if it is sampled.
+    traced: Option<spans::Call>,
+}
+
+impl Call {
+    /// Records the outcome from headers or trailers, if they have one.
+    fn record_outcome(&mut self, headers: &HeaderMap) {
+        let code = headers.get("grpc-status");
+        let Some(code) = code.and_then(|code| code.to_str().ok()?.parse().ok()) else {
+            return;
+        };
+        self.metered.set_code(code);
+        if let Some(traced) = &self.traced
+            && let Some(status) = Status::from_header_map(headers)
+        {
+            traced.record_status(self.metered.code(), status.message());
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        if let Some(clock) = &self.clock {
+            let (service, method, _) = METHODS[self.method];
+            clock.end_of(format_args!("/{service}/{method}"));
+        }
+        if let Some(traced) = &self.traced {
+            traced.end(self.metered.code());
+        }
+    }
+}
+
+/// A response's body.
+struct ResponseBody {
+    body: Body,
+    /// Ends the body at the client's deadline.
+    late: Option<Pin<Box<Sleep>>>,
+    call: Call,
+    messages: Messages,
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &polled {
+            if let Some(data) = frame.data_ref() {
+                let (count, bytes) = self.messages.feed(data);
+                self.call.metered.count_sent(count, bytes);
+            } else if let Some(trailers) = frame.trailers_ref() {
+                self.call.record_outcome(trailers);
+            }
+        }
+        let late = self.late.as_mut().filter(|_| polled.is_pending());
+        if late.is_some_and(|late| late.as_mut().poll(cx).is_ready()) {
+            self.late = None;
+            // Drop the inner body, which ends the handler.
+            self.body = Body::empty();
+            let mut trailers = HeaderMap::new();
+            let added = deadline::exceeded().add_header(&mut trailers);
+            self.call.record_outcome(&trailers);
+            return Poll::Ready(added.is_ok().then(|| Ok(Frame::trailers(trailers))));
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,199 @@
+//! The unread responses of each connection, and the disconnection of clients that do not read them.
+
+use std::{
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    task::AbortHandle,
+    time::{Instant, sleep_until},
+};
+use tracing::info;
+
+use crate::{Budget, Reservation};
+
+/// While others wait, a client is disconnected if it reads less than [`MIN_READ_BYTES`] in this time.
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// What a client on a slow network still reads in that time.
+const MIN_READ_BYTES: usize = 256 << 10;
+
+/// All connections.
+#[derive(Debug, Default)]
+pub(crate) struct Clients(Mutex<Vec<Weak<Client>>>);
+
+/// One connection.
+#[derive(Debug)]
+pub struct Client {
+    budget: Budget,
+    /// Bytes of responses that the client has not read yet.
+    unread: AtomicUsize,
+    /// How often `unread` dropped to zero.
+    emptied: AtomicUsize,
+    /// Bytes that the client has read.
+    read: AtomicUsize,
+    task: OnceLock<AbortHandle>,
+}
+
+/// A response, or a chunk of one, that its client has not read yet.
+#[derive(Debug)]
+pub struct UnreadResponse {
+    client: Arc<Client>,
+    held: Reservation,
+}
+
+impl Budget {
+    /// Registers a connection.
+    pub fn add_client(&self) -> Arc<Client> {
+        let client = Arc::new(Client {
+            budget: self.clone(),
+            unread: AtomicUsize::new(0),
+            emptied: AtomicUsize::new(0),
+            read: AtomicUsize::new(0),
+            task: OnceLock::new(),
+        });
+        let mut clients = self.0.clients.0.lock();
+        if clients.len() == clients.capacity() {
+            clients.retain(|client| client.strong_count() > 0);
+        }
+        clients.push(Arc::downgrade(&client));
+        client
+    }
+
+    /// Runs one check for slow clients and disconnects them, even if no response waits.
+    pub async fn disconnect_slow_clients(&self) {
+        let check = self.0.clients.begin_check();
+        sleep_until(check.until).await;
+        check.finish();
+    }
+}
+
+impl Client {
+    /// Sets the task that serves the connection, once. It is aborted if the client is too slow.
+    pub fn set_task(&self, task: AbortHandle) {
+        let _ = self.task.set(task);
+    }
+
+    /// Counts a response, or a chunk of one, unless it is small.
+    pub fn count_response(self: &Arc<Self>, bytes: usize) -> Option<UnreadResponse> {
+        let held = self.budget.share_for(bytes)?.hold(bytes);
+        self.unread.fetch_add(bytes, Relaxed);
+        Some(UnreadResponse {
+            client: Arc::clone(self),
+            held,
+        })
+    }
+}
+
+impl UnreadResponse {
+    /// Records that the client has read `bytes` more.
+    pub fn record_read(&self, bytes: usize) {
+        self.client.read.fetch_add(bytes, Relaxed);
+    }
+}
+
+impl Drop for UnreadResponse {
+    fn drop(&mut self) {
+        let before = self.client.unread.fetch_sub(self.held.bytes, Relaxed);
+        if before == self.held.bytes {
+            self.client.emptied.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+/// A check for slow clients: their progress at its start, and its deadline.
+#[derive(Debug)]
+pub(crate) struct SlowClientCheck {
+    pub until: Instant,
+    seen: Vec<Progress>,
+}
+
+/// The progress of one connection at the start of a check.
+#[derive(Debug)]
+struct Progress {
+    client: Weak<Client>,
+    read: usize,
+    emptied: usize,
+}
+
+impl Clients {
+    /// Records the progress of all connections with unread responses.
+    pub fn begin_check(&self) -> SlowClientCheck {
+        let clients = self.0.lock();
+        let clients = clients.iter().filter_map(Weak::upgrade);
+        let behind = clients.filter(|client| client.unread.load(Relaxed) > 0);
+        let seen = behind.map(|client| Progress {
+            read: client.read.load(Relaxed),
+            emptied: client.emptied.load(Relaxed),
+            client: Arc::downgrade(&client),
+        });
+        SlowClientCheck {
+            until: Instant::now() + SLOW_CLIENT_TIMEOUT,
+            seen: seen.collect(),
+        }
+    }
+}
+
+impl SlowClientCheck {
+    /// Disconnects the clients that have read too little since the start of the check.
+    pub fn finish(self) {
+        for seen in self.seen {
+            let Some(client) = seen.client.upgrade() else {
+                continue;
+            };
+            let read = client.read.load(Relaxed).wrapping_sub(seen.read);
+            if client.emptied.load(Relaxed) == seen.emptied
+                && read < MIN_READ_BYTES
+                && let Some(task) = client.task.get()
+            {
+                info!(
+                    "waiting-bytes" = client.unread.load(Relaxed),
+                    "taken-bytes" = read,
+                    "disconnected a slow client: it does not read its responses, and other clients wait for memory"
+                );
+                task.abort();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{task::JoinHandle, time::sleep};
+
+    use super::*;
+
+    const RESPONSE: usize = 1 << 20;
+
+    /// A connection that reads `bytes` each second.
+    fn connection(budget: &Budget, bytes: usize) -> (JoinHandle<()>, Arc<Client>) {
+        let client = budget.add_client();
+        let response = client.count_response(RESPONSE).unwrap();
+        let task = tokio::spawn(async move {
+            loop {
+                sleep(Duration::from_secs(1)).await;
+                response.record_read(bytes);
+            }
+        });
+        client.set_task(task.abort_handle());
+        (task, client)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_is_disconnected_when_others_wait() {
+        let budget = Budget::new(6 * RESPONSE as u64);
+        let (reads, client) = connection(&budget, MIN_READ_BYTES / 5);
+        let (sleeps, _) = connection(&budget, 1);
+        sleep(SLOW_CLIENT_TIMEOUT * 10).await;
+        assert!(!sleeps.is_finished(), "no response waits");
+        assert!(budget.wait_for_responses(RESPONSE).await.is_some());
+        assert!(sleeps.await.unwrap_err().is_cancelled());
+        assert!(!reads.is_finished());
+        assert_eq!(client.unread.load(Relaxed), RESPONSE);
+        reads.abort();
+    }
+}

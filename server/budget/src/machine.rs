@@ -1,0 +1,40 @@
+//! The default size of the budget.
+
+use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
+use tracing::warn;
+
+/// The default budget is the available memory divided by this.
+const DEFAULT_DIVISOR: u64 = 4;
+/// The minimum default budget, so that large requests can be served.
+const MIN_DEFAULT_BYTES: u64 = 256 << 20;
+
+/// The default budget: a part of the machine's memory or of the cgroup limit.
+pub fn default_bytes() -> u64 {
+    let usable = usable_bytes().unwrap_or_else(|error| {
+        warn!(%error, "could not determine the available memory; using the minimum memory budget for clients");
+        0
+    });
+    (usable / DEFAULT_DIVISOR).max(MIN_DEFAULT_BYTES)
+}
+
+fn usable_bytes() -> Result<u64, sysinfo::Error> {
+    let mut system = System::new()?;
+    system.refresh_memory();
+    let own = Pid::from_u32(std::process::id());
+    let what = ProcessRefreshKind::nothing();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[own]), false, what);
+    let group = system.process(own).and_then(Process::cgroup_limits);
+    let limit = group.map_or(u64::MAX, |group| group.total_memory);
+    Ok(limit.min(system.total_memory()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_follows_the_machine() {
+        let usable = usable_bytes().unwrap();
+        assert!((MIN_DEFAULT_BYTES..usable).contains(&default_bytes()));
+    }
+}

@@ -1,0 +1,45 @@
+//! What the driver needs from the application.
+
+use std::{pin::Pin, sync::Arc};
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response};
+
+use crate::{Head, RequestBody};
+
+/// Maximum size of the body of a hot call.
+pub const MAX_HOT_BYTES: usize = 16 << 10;
+
+/// The result of a hot call: the gRPC message with its prefix, in up to three parts that are sent without joining
+/// them; or the headers of an error status.
+pub type HotReply = Result<[Bytes; 3], Box<HeaderMap>>;
+
+/// A hot call in progress. It is dropped if the client cancels it.
+pub type HotCall = Pin<Box<dyn Future<Output = HotReply> + Send>>;
+
+/// Answers the requests of one connection.
+pub trait Service {
+    /// The body of a response. The connection's task polls it, but not while its previous chunk is unsent.
+    type Body: http_body::Body<Data = Bytes> + Unpin + Send + 'static;
+
+    /// Whether a request may be a hot call. The driver then waits briefly for its whole body.
+    fn is_hot(&self, head: &Head) -> bool;
+
+    /// Starts a hot call. `None` passes the request to [`Service::call`].
+    fn call_hot(&self, head: &Head, body: &Bytes) -> Option<HotCall>;
+
+    /// Answers any request. The future runs as a task, which is aborted if the client cancels the request.
+    fn call(
+        &self,
+        request: Request<RequestBody>,
+    ) -> impl Future<Output = Response<Self::Body>> + Send + 'static;
+
+    /// Accounts for a chunk of a response, if the application wants to.
+    fn count_response(&self, bytes: usize) -> Option<Arc<dyn Receipt>>;
+}
+
+/// Accounts for a chunk of a response. It is dropped when the connection no longer holds the chunk's memory.
+pub trait Receipt: Send + Sync {
+    /// Records that the client's windows and its socket have admitted more bytes.
+    fn record_sent(&self, bytes: usize);
+}

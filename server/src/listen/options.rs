@@ -1,0 +1,99 @@
+//! The settings of a listener.
+
+use std::time::Duration;
+
+use api::Serves;
+use config::Config;
+
+/// The default keepalive interval and timeout of Go's gRPC server.
+const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2 * 60 * 60), Duration::from_secs(20));
+/// The minimum ping interval of Go's gRPC server when the flag is 0.
+const DEFAULT_MIN_PING_INTERVAL: Duration = Duration::from_secs(5 * 60);
+
+/// Settings for the connections of a listener.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Options {
+    /// Maximum number of streams on one connection.
+    pub max_concurrent_streams: u32,
+    /// Idle time before the server sends a keepalive ping.
+    pub keepalive_interval: Duration,
+    /// Timeout for the response to a keepalive ping.
+    pub keepalive_timeout: Duration,
+    /// Whether other processes may listen on the port too.
+    pub reuse_port: bool,
+    /// Whether requests carry the local address. Only spans need it.
+    pub names_local: bool,
+    /// A connection is closed if the other side accepts no data for this long.
+    pub write_timeout: Option<Duration>,
+    /// How often clients may send keepalive pings. `None` is no limit.
+    pub pings: Option<PingRule>,
+}
+
+impl Options {
+    /// Options for a port that serves only short pages.
+    pub const PAGES: Self = Self {
+        max_concurrent_streams: 16,
+        keepalive_interval: KEEPALIVE.0,
+        keepalive_timeout: KEEPALIVE.1,
+        reuse_port: false,
+        names_local: false,
+        write_timeout: Some(Duration::from_secs(30)),
+        pings: None,
+    };
+
+    /// Options for client and metrics ports, without the ping policy.
+    pub fn of(config: &Config) -> Self {
+        // As in etcd, if either flag is zero, Go's defaults apply to both.
+        let (interval, answer) = (config.keepalive_interval, config.keepalive_timeout);
+        let (interval, answer) = if interval.is_zero() || answer.is_zero() {
+            KEEPALIVE
+        } else {
+            (interval, answer)
+        };
+        Self {
+            max_concurrent_streams: config.max_concurrent_streams,
+            keepalive_interval: interval,
+            keepalive_timeout: answer,
+            reuse_port: config.reuse_port,
+            names_local: config.tracing.is_some(),
+            write_timeout: None,
+            pings: None,
+        }
+    }
+
+    /// The settings of an HTTP/2 connection, with TLS or without.
+    pub(super) fn for_http2(&self, secured: bool) -> http2::Settings {
+        let pings = self.pings.filter(|rule| rule.with_tls || !secured);
+        http2::Settings {
+            max_concurrent_streams: self.max_concurrent_streams,
+            keepalive_interval: self.keepalive_interval,
+            keepalive_timeout: self.keepalive_timeout,
+            min_ping_interval: pings.map(|rule| rule.min_interval),
+        }
+    }
+}
+
+/// How often clients may ping.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PingRule {
+    /// The minimum ping interval during a call.
+    pub min_interval: Duration,
+    /// Whether the policy also applies to TLS connections. In etcd it does not on a port that also serves HTTP, because
+    /// Go's web server handles those.
+    pub with_tls: bool,
+}
+
+impl PingRule {
+    /// The policy of a client port, from `--grpc-keepalive-min-time`.
+    pub fn of(serves: Serves, min_interval: Duration) -> Option<Self> {
+        let min_interval = if min_interval.is_zero() {
+            DEFAULT_MIN_PING_INTERVAL
+        } else {
+            min_interval
+        };
+        (serves != Serves::Http).then_some(Self {
+            min_interval,
+            with_tls: serves == Serves::Grpc,
+        })
+    }
+}

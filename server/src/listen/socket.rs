@@ -1,0 +1,129 @@
+//! Binds and accepts sockets, over TCP or unix.
+
+use std::{
+    net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs},
+    time::Duration,
+};
+
+use anyhow::{Context, bail};
+use config::Url;
+use rustix::io::Errno;
+use spans::Local;
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_util::either::Either;
+
+use super::Options;
+
+/// Idle time and interval of TCP keepalive probes, as in etcd.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
+/// The listen backlog.
+const BACKLOG: i32 = 1024;
+
+/// An accepted socket.
+pub(super) type Plain = Either<TcpStream, UnixStream>;
+
+/// Sockets that are bound and do not accept yet.
+pub(crate) enum BoundSockets {
+    Tcp(TcpListener),
+    Unix(UnixListener),
+}
+
+/// Binds the address of a URL.
+pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<BoundSockets> {
+    if let Some(path) = url.socket_path() {
+        // Remove a stale socket of an earlier process.
+        let _ = std::fs::remove_file(&path);
+        let listener =
+            UnixListener::bind(path).with_context(|| format!("could not listen on {url}"))?;
+        return Ok(BoundSockets::Unix(listener));
+    }
+    let (Some(host), Some(port)) = (url.host_str(), url.port_or_known_default()) else {
+        bail!("{url} has no host and port to listen on");
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let addresses = (host, port).to_socket_addrs();
+    let addresses = addresses.with_context(|| format!("could not find the address of {url}"))?;
+    // Use one address, as Go's net.Listen does: the first IPv4 address, if there is one.
+    let address = addresses
+        .min_by_key(SocketAddr::is_ipv6)
+        .with_context(|| format!("{url} has no address"))?;
+    let listener = bind_tcp(address, options.reuse_port).with_context(|| {
+        format!("could not listen on {url}; is another server running on that port?")
+    })?;
+    Ok(BoundSockets::Tcp(listener))
+}
+
+/// Binds an address. As with Go's `net.Listen`, both `0.0.0.0` and `[::]` listen on IPv4 and IPv6. On a machine without
+/// IPv6, `0.0.0.0` listens on IPv4 only.
+pub(crate) fn bind_tcp(mut address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListener> {
+    if let ip @ IpAddr::V4(_) = address.ip().to_canonical() {
+        // It may be an IPv4-mapped IPv6 address.
+        address.set_ip(ip);
+    }
+    if address.ip().is_unspecified() {
+        let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
+        let bound = bind_one(both, reuse_port);
+        let missing = |error: &std::io::Error| {
+            let code = error.raw_os_error().map(Errno::from_raw_os_error);
+            matches!(code, Some(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL))
+        };
+        if address.is_ipv6() || !bound.as_ref().is_err_and(missing) {
+            return bound;
+        }
+    }
+    bind_one(address, reuse_port)
+}
+
+fn bind_one(address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListener> {
+    use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    )?;
+    if address.is_ipv6() {
+        socket.set_only_v6(!address.ip().is_unspecified())?;
+    }
+    socket.set_reuse_address(true)?;
+    if reuse_port {
+        socket.set_reuse_port(true)?;
+    }
+    // Accepted connections inherit this from the listener.
+    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE);
+    socket.set_tcp_keepalive(&keepalive.with_interval(TCP_KEEPALIVE))?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+pub(super) async fn accept(
+    listener: &BoundSockets,
+    write_timeout: Option<Duration>,
+) -> std::io::Result<(Plain, Option<SocketAddr>)> {
+    match listener {
+        BoundSockets::Tcp(listener) => {
+            let (stream, remote) = listener.accept().await?;
+            stream.set_nodelay(true)?;
+            if write_timeout.is_some() {
+                // The kernel enforces it, even while the other side's receive window is closed.
+                socket2::SockRef::from(&stream).set_tcp_user_timeout(write_timeout)?;
+            }
+            // A dual-stack listener reports IPv4 clients as IPv4-mapped IPv6 addresses.
+            let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+            Ok((Either::Left(stream), Some(remote)))
+        }
+        BoundSockets::Unix(listener) => Ok((Either::Right(listener.accept().await?.0), None)),
+    }
+}
+
+/// The local address of a connection.
+pub(super) fn local_of(stream: &Plain) -> Option<Local> {
+    match stream {
+        Either::Left(stream) => stream.local_addr().ok().map(Local::from),
+        Either::Right(stream) => {
+            let address = stream.local_addr().ok()?;
+            address.as_pathname().map(Local::from)
+        }
+    }
+}
