@@ -7,7 +7,7 @@ etcd = "#e69f00"
 
 set output "docs/pictures/figures.svg"
 set title "Operations per second: Cairn as a multiple of etcd"
-rows = "< awk '$5 == \"|\" && $4 + 0 > 0 { print $1, $4 }' " . figures
+rows = "< awk '$5 == \"|\" && $4 + 0 > 0 && $1 !~ /^foreign-/ { print $1, $4 }' " . figures
 set key left
 set logscale y
 set yrange [0.5:2000]

@@ -3,7 +3,8 @@
 //! last lines and the exit code report whether Cairn meets its limits.
 //!
 //! Start reading here, then `work.rs` (the workloads), `side.rs` (the servers) and `report.rs` (the table and the
-//! limits). `foreign.rs` is the cross-check with etcd's own load generator: `bench --foreign`. `scale.rs` measures how
+//! limits). `foreign.rs` repeats the lines with etcd's own load generator, and `threads.rs` splits the CPU by
+//! thread. `scale.rs` measures how
 //! Cairn scales: `bench --scale`. `backups.rs` measures backups and restores: `bench --backups 1000`.
 //! `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
 
@@ -14,6 +15,7 @@ mod foreign;
 mod report;
 mod scale;
 mod side;
+mod threads;
 mod timelines;
 mod work;
 
@@ -24,6 +26,7 @@ use e2e::Kind;
 
 use report::{Figures, Other, Report, Rule, Turn};
 use side::{Side, VALUE};
+use threads::ThreadUsage;
 use work::Work;
 
 /// The client should use as little CPU as possible. glibc would return the buffer to the system after each list.
@@ -38,13 +41,17 @@ const MANY: u64 = 100_000;
 const MILLION: u64 = 1_000_000;
 /// Warm-up time of both servers before the first turn of a line.
 const WARM_UP: Duration = Duration::from_millis(300);
+/// Maximum number of turns with etcd's load generator, whose turns are longer.
+const FOREIGN_ROUNDS: u64 = 3;
+/// How long both servers are idle before their memory at rest is measured.
+const REST: Duration = Duration::from_secs(15);
 /// The number of restarts of the large store.
 const RESTARTS: usize = 3;
 
 /// Compares the performance of Cairn and real etcd.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Use short turns, and measure only one small member unless --only names other lines
+    /// Use short turns, and measure only one small member with our load generator unless --only names other lines
     #[arg(long)]
     quick: bool,
     /// The lines to measure, separated by commas [default: all]
@@ -59,7 +66,7 @@ struct Arguments {
     /// Compare with the newest released Cairn (e2e/previous) instead of etcd, to find regressions
     #[arg(long, conflicts_with_all = ["foreign", "scale"])]
     before: bool,
-    /// Measure with etcd's own load generator instead
+    /// Measure only with etcd's own load generator
     #[arg(long)]
     foreign: bool,
     /// Measure how Cairn alone scales instead, up to ten million keys
@@ -103,7 +110,8 @@ struct Line {
     stage: Stage,
     work: Work,
     clients: usize,
-    /// The limit that applies in addition to the CPU limit.
+    connections: usize,
+    /// The limit that applies in addition to those of every line.
     rule: Option<Rule>,
 }
 
@@ -112,36 +120,40 @@ const fn line(
     stage: Stage,
     work: Work,
     clients: usize,
-    rule: Option<Rule>,
+    connections: usize,
 ) -> Line {
     Line {
         name,
         stage,
         work,
         clients,
-        rule,
+        connections,
+        rule: match (work, stage) {
+            (Work::ListAll | Work::ListSome, _) => Some(Rule::List),
+            (Work::Count, Stage::Million) => Some(Rule::LargeCount),
+            _ => None,
+        },
     }
 }
 
-const LIST: Option<Rule> = Some(Rule::List);
-const COUNT: Option<Rule> = Some(Rule::LargeCount);
-
 const LINES: &[Line] = &[
-    line("put-1", Stage::One, Work::Put, 1, None),
-    line("put-256", Stage::One, Work::Put, 256, None),
-    line("put-1000", Stage::One, Work::Put, 1000, None),
-    line("get-256", Stage::One, Work::Get, 256, None),
-    line("list-1000", Stage::One, Work::ListAll, 16, LIST),
-    line("list-1000-of-100k", Stage::One, Work::ListSome, 16, LIST),
-    line("count-100k", Stage::One, Work::Count, 16, None),
-    line("txn-256", Stage::One, Work::Txn, 256, None),
-    line("watch-1000", Stage::One, Work::Watch, 1000, None),
-    line("keepalive-64", Stage::One, Work::KeepAlive, 64, None),
-    line("three-put-256", Stage::Three, Work::Put, 256, None),
-    line("three-get-256", Stage::Three, Work::Get, 256, None),
-    line("count-1m", Stage::Million, Work::Count, 16, COUNT),
-    line("list-1000-of-1m", Stage::Million, Work::ListSome, 16, LIST),
-    line("snapshot-mb-1m", Stage::Million, Work::Snapshot, 1, None),
+    line("put-1", Stage::One, Work::Put, 1, 1),
+    line("put-256", Stage::One, Work::Put, 256, 1),
+    line("put-256-on-100", Stage::One, Work::Put, 256, 100),
+    line("put-1000", Stage::One, Work::Put, 1000, 100),
+    line("get-1000", Stage::One, Work::Get, 1000, 100),
+    line("list-1000", Stage::One, Work::ListAll, 100, 10),
+    line("list-1000-of-100k", Stage::One, Work::ListSome, 16, 8),
+    line("count-100k", Stage::One, Work::Count, 16, 8),
+    line("txn-256", Stage::One, Work::Txn, 256, 10),
+    line("watch-1000", Stage::One, Work::Watch, 1000, 10),
+    line("keepalive-100", Stage::One, Work::KeepAlive, 100, 10),
+    line("three-put-1", Stage::Three, Work::Put, 1, 1),
+    line("three-put-1000", Stage::Three, Work::Put, 1000, 100),
+    line("three-get-1000", Stage::Three, Work::Get, 1000, 100),
+    line("count-1m", Stage::Million, Work::Count, 16, 8),
+    line("list-1000-of-1m", Stage::Million, Work::ListSome, 16, 8),
+    line("snapshot-mb-1m", Stage::Million, Work::Snapshot, 1, 2),
 ];
 
 /// The line that measures memory and startup time of the large store. It has no turns.
@@ -153,12 +165,25 @@ struct Bench {
 }
 
 impl Bench {
-    fn wants(&self, name: &str, stage: Stage) -> bool {
-        if self.arguments.only.is_empty() {
-            stage == Stage::One || !self.arguments.quick
-        } else {
-            self.arguments.only.iter().any(|only| only == name)
+    /// Whether a line is measured, with etcd's load generator or with ours.
+    fn wants(&self, name: &str, stage: Stage, is_foreign: bool) -> bool {
+        let Arguments {
+            only,
+            quick,
+            foreign,
+            before,
+            ..
+        } = &self.arguments;
+        if !only.is_empty() {
+            let prefix = if is_foreign { foreign::PREFIX } else { "" };
+            return only.contains(&format!("{prefix}{name}"));
         }
+        let has_generator = if is_foreign {
+            *foreign || !(*quick || *before)
+        } else {
+            !foreign
+        };
+        has_generator && (stage == Stage::One || !quick)
     }
 
     fn rounds(&self) -> u64 {
@@ -173,44 +198,101 @@ impl Bench {
 
     async fn stage(&mut self, stage: Stage) {
         let lines = LINES.iter().filter(|line| line.stage == stage);
-        let lines: Vec<&Line> = lines.filter(|line| self.wants(line.name, stage)).collect();
-        let restarts = stage == Stage::Million && self.wants(RESTART, stage);
+        let foreign = lines.clone().filter(|line| foreign::has(line));
+        let all = lines
+            .map(|line| (line, false))
+            .chain(foreign.map(|line| (line, true)));
+        let lines: Vec<_> = all
+            .filter(|(line, is_foreign)| self.wants(line.name, stage, *is_foreign))
+            .collect();
+        let restarts = stage == Stage::Million && self.wants(RESTART, stage, false);
         if lines.is_empty() && !restarts {
             return;
         }
-        let mut cairn = prepare(Kind::Cairn, stage).await;
-        let mut other = prepare(self.arguments.other().kind(), stage).await;
-        let (ours, theirs) = (cairn.rss_mib(), other.rss_mib());
-        self.report.memory(stage.name(), "filled", ours, theirs);
-        for line in lines {
-            self.measure(line, &cairn, &other).await;
+        let members = if stage == Stage::Three { 3 } else { 1 };
+        let mut cairn = Side::start(Kind::Cairn, members, VALUE).await;
+        let mut other = Side::start(self.arguments.other().kind(), members, VALUE).await;
+        self.memory(stage, "empty", &cairn, &other);
+        fill(&cairn, stage).await;
+        fill(&other, stage).await;
+        self.memory(stage, "filled", &cairn, &other);
+        for (line, is_foreign) in lines {
+            cairn.connect(line.connections).await;
+            other.connect(line.connections).await;
+            self.measure(line, is_foreign, &cairn, &other).await;
+            if line.work == Work::Snapshot {
+                self.put_beside_snapshots(&cairn, &other).await;
+            }
         }
-        let (ours, theirs) = (cairn.rss_mib(), other.rss_mib());
-        self.report.memory(stage.name(), "worked on", ours, theirs);
+        self.memory(stage, "worked on", &cairn, &other);
+        if !self.arguments.quick {
+            tokio::time::sleep(REST).await;
+            self.memory(stage, "at rest", &cairn, &other);
+        }
         if restarts {
             self.restart(&mut cairn, &mut other).await;
         }
     }
 
-    async fn measure(&mut self, line: &Line, cairn: &Side, other: &Side) {
+    fn memory(&mut self, stage: Stage, when: &str, cairn: &Side, other: &Side) {
+        self.report
+            .memory(stage.name(), when, cairn.rss_mib(), other.rss_mib());
+    }
+
+    async fn measure(&mut self, line: &Line, is_foreign: bool, cairn: &Side, other: &Side) {
         for side in [cairn, other] {
             work::turn(side, line.work, line.clients, WARM_UP).await;
         }
-        let mut figures = Figures::default();
-        for round in 0..self.rounds() {
+        let time = self.time();
+        let turn = async |side| {
+            if is_foreign {
+                foreign::turn(side, line)
+            } else {
+                work::turn(side, line.work, line.clients, time).await
+            }
+        };
+        let (prefix, rounds, rule) = if is_foreign {
+            // Its client decodes whole lists, and limits their speed.
+            (foreign::PREFIX, self.rounds().min(FOREIGN_ROUNDS), None)
+        } else {
+            ("", self.rounds(), line.rule)
+        };
+        let (mut figures, mut threads) = (Figures::default(), ThreadUsage::default());
+        for round in 0..rounds {
             // Alternate the order: the first server may find the machine in a different state than the second.
             let ours_first = round % 2 == 0;
             for ours in [ours_first, !ours_first] {
-                let side = if ours { cairn } else { other };
-                let turn = work::turn(side, line.work, line.clients, self.time()).await;
                 if ours {
-                    figures.ours.push(turn)
+                    let before = cairn.threads();
+                    let turn = turn(cairn).await;
+                    threads.add(&before, cairn.threads(), turn.units);
+                    figures.ours.push(turn);
                 } else {
-                    figures.theirs.push(turn)
+                    figures.theirs.push(turn(other).await);
                 }
             }
         }
-        self.report.line(line.name, line.rule, &figures);
+        self.report
+            .line(&format!("{prefix}{}", line.name), rule, &figures);
+        if line.stage == Stage::One && matches!(line.work, Work::Put | Work::Txn) {
+            self.report
+                .print(&format!("  us by thread: {}", threads.to_text()));
+        }
+    }
+
+    /// Measures the slowest put of one client while snapshots are sent.
+    async fn put_beside_snapshots(&mut self, cairn: &Side, other: &Side) {
+        let mut worst = [Vec::new(), Vec::new()];
+        for _ in 0..self.rounds() {
+            for (side, worst) in [cairn, other].into_iter().zip(&mut worst) {
+                let turn = |work| work::turn(side, work, 1, self.time());
+                let (_, puts) = tokio::join!(turn(Work::Snapshot), turn(Work::Put));
+                worst.push(puts.worst_millis);
+            }
+        }
+        let [ours, theirs] = worst.map(|worst| worst.into_iter().fold(0.0, f64::max));
+        self.report
+            .latency("worst put beside snapshots", ours, theirs);
     }
 
     async fn restart(&mut self, cairn: &mut Side, other: &mut Side) {
@@ -220,9 +302,7 @@ impl Bench {
             theirs.push(other.restart().await);
         }
         self.report.restart(RESTART, &ours, &theirs);
-        let (ours, theirs) = (cairn.rss_mib(), other.rss_mib());
-        let stage = Stage::Million.name();
-        self.report.memory(stage, "started again", ours, theirs);
+        self.memory(Stage::Million, "started again", cairn, other);
     }
 }
 
@@ -236,9 +316,7 @@ impl Stage {
     }
 }
 
-async fn prepare(kind: Kind, stage: Stage) -> Side {
-    let members = if stage == Stage::Three { 3 } else { 1 };
-    let side = Side::start(kind, members, VALUE).await;
+async fn fill(side: &Side, stage: Stage) {
     match stage {
         Stage::One => {
             side.fill("page/", PAGE).await;
@@ -247,7 +325,6 @@ async fn prepare(kind: Kind, stage: Stage) -> Side {
         Stage::Three => side.fill("many/", MANY).await,
         Stage::Million => side.fill("many/", MILLION).await,
     }
-    side
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -257,13 +334,11 @@ async fn main() -> ExitCode {
         timelines::record_all(folder).await;
         return ExitCode::SUCCESS;
     }
-    let known = LINES.iter().map(|line| line.name).chain([RESTART]);
-    let known: Vec<&str> = known.chain(foreign::names()).collect();
-    if let Some(unknown) = arguments
-        .only
-        .iter()
-        .find(|name| !known.contains(&&name[..]))
-    {
+    let own = LINES.iter().map(|line| line.name).chain([RESTART]);
+    let foreign = LINES.iter().filter(|line| foreign::has(line));
+    let foreign = foreign.map(|line| format!("{}{}", foreign::PREFIX, line.name));
+    let known: Vec<String> = own.map(str::to_owned).chain(foreign).collect();
+    if let Some(unknown) = arguments.only.iter().find(|name| !known.contains(name)) {
         eprintln!("there is no line {unknown}; there are {}", known.join(", "));
         return ExitCode::from(2);
     }
@@ -272,10 +347,7 @@ async fn main() -> ExitCode {
     let mut bench = Bench { arguments, report };
     bench.report.machine(bench.rounds(), bench.time());
     let (rounds, time) = (bench.rounds(), bench.time());
-    let kept = if bench.arguments.foreign {
-        foreign::run(&mut bench.report, &bench.arguments.only, rounds).await;
-        true
-    } else if bench.arguments.scale {
+    let kept = if bench.arguments.scale {
         scale::run(&mut bench.report, bench.arguments.quick).await;
         scale::verdict(&mut bench.report)
     } else if let Some(megabytes) = bench.arguments.backups {

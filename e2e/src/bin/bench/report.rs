@@ -6,10 +6,11 @@ use std::{
     fs::{self, File},
     io::Write as _,
     path::Path,
+    process::Command,
     time::Duration,
 };
 
-use e2e::Kind;
+use e2e::{Kind, program};
 
 use crate::Figure;
 
@@ -20,18 +21,23 @@ const LARGE_COUNT_FACTOR: f64 = 100.0;
 /// The number of writes that measure the disk's sync rate.
 const SYNCS: u32 = 200;
 const SYNC_BYTES: usize = 4096;
+/// The least spread of operations per second. Where the client limits both servers, their turns hardly differ.
+const MIN_RATE_SPREAD: f64 = 0.05;
 /// With at least this many turns, the spread ignores the highest and the lowest.
 const TURNS_FOR_OUTLIERS: usize = 5;
 
 /// One turn of one server.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turn {
+    /// Units of work: requests, events or megabytes.
+    pub units: f64,
     /// Units of work in a second.
     pub per_second: f64,
     /// Microseconds of server CPU per unit of work.
     pub cpu_micros: f64,
     pub p50_millis: f64,
     pub p99_millis: f64,
+    pub worst_millis: f64,
 }
 
 /// All turns of a line.
@@ -42,14 +48,16 @@ pub struct Figures {
 }
 
 /// Cairn's figures relative to the baseline.
-pub struct Measured {
+struct Measured {
     faster: f64,
     cpu_ratio: f64,
     /// The spread of the CPU figures, as a fraction of their median.
     spread: f64,
+    /// The same for the operations per second.
+    rate_spread: f64,
 }
 
-/// An additional limit of a line, relative to etcd. No line may use more CPU than the baseline.
+/// An additional limit of a line, relative to etcd. No line may use more CPU than the baseline, or be slower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     List,
@@ -91,6 +99,15 @@ impl Report {
     pub fn machine(&mut self, rounds: u64, time: Duration) {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         let folder = tempfile::tempdir().unwrap();
+        let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap();
+        let model = cpuinfo
+            .lines()
+            .find_map(|line| line.strip_prefix("model name"));
+        let model = model.map_or(std::env::consts::ARCH, |of| {
+            of.trim_start_matches(['\t', ':', ' '])
+        });
+        let commit = first_line(Command::new("git").args(["describe", "--always", "--dirty"]));
+        self.print(&format!("commit {commit}; {model}"));
         self.print(&format!(
             "{cores} cores shared with the client; {rounds} turns of {:.1}s each, medians; \
              fdatasync {:.0}/s",
@@ -101,10 +118,15 @@ impl Report {
 
     /// Prints the header of the table.
     pub fn head(&mut self) {
+        if self.other == Other::Etcd {
+            self.print(&first_line(
+                Command::new(program(Kind::Etcd)).arg("--version"),
+            ));
+        }
         let other = self.other.name();
         let first = &other[..1];
         self.print(&format!(
-            "{:<18} {:>9} {:>9} {:>7} | {:>9} {:>9} {:>6} {:>7} | {:>7} {:>7} | {:>7} {:>7}",
+            "{:<23} {:>9} {:>9} {:>7} | {:>9} {:>9} {:>6} {:>7} | {:>7} {:>7} | {:>7} {:>7}",
             "line",
             "cairn/s",
             format!("{other}/s"),
@@ -127,6 +149,7 @@ impl Report {
             faster,
             cpu_ratio,
             spread,
+            rate_spread,
         } = measured;
         self.lines += 1;
         // NaN fails the check too.
@@ -136,6 +159,13 @@ impl Report {
                 "{name} uses {cpu_ratio:.2} times the CPU of {}, beyond the spread of {:.0}%",
                 self.other.name(),
                 100.0 * spread
+            ));
+        }
+        if faster < 1.0 - rate_spread.max(MIN_RATE_SPREAD) {
+            self.broken.push(format!(
+                "{name} does {faster:.2} times the operations of {}, beyond the spread of {:.0}%",
+                self.other.name(),
+                100.0 * rate_spread
             ));
         }
         let (Some(rule), Other::Etcd) = (rule, self.other) else {
@@ -152,17 +182,18 @@ impl Report {
     }
 
     /// Prints one line of the table without checking limits.
-    pub fn figures(&mut self, name: &str, figures: &Figures) -> Measured {
+    fn figures(&mut self, name: &str, figures: &Figures) -> Measured {
         let ours = |figure: Figure| median(figures.ours.iter().map(figure));
         let theirs = |figure: Figure| median(figures.theirs.iter().map(figure));
         let rate: Figure = |turn| turn.per_second;
         let cpu: Figure = |turn| turn.cpu_micros;
-        let spread =
-            spread(figures.ours.iter().map(cpu)).max(spread(figures.theirs.iter().map(cpu)));
+        let [rate_spread, spread] = [rate, cpu].map(|figure| {
+            spread(figures.ours.iter().map(figure)).max(spread(figures.theirs.iter().map(figure)))
+        });
         let faster = ours(rate) / theirs(rate);
         let cpu_ratio = ours(cpu) / theirs(cpu);
         self.print(&format!(
-            "{name:<18} {:>9.0} {:>9.0} {faster:>7.2} | {:>9.1} {:>9.1} {cpu_ratio:>6.2} {:>6.0}% | \
+            "{name:<23} {:>9.0} {:>9.0} {faster:>7.2} | {:>9.1} {:>9.1} {cpu_ratio:>6.2} {:>6.0}% | \
              {:>7.2} {:>7.2} | {:>7.2} {:>7.2}",
             ours(rate),
             theirs(rate),
@@ -178,6 +209,7 @@ impl Report {
             faster,
             cpu_ratio,
             spread,
+            rate_spread,
         }
     }
 
@@ -201,6 +233,14 @@ impl Report {
         ));
     }
 
+    /// Prints a latency of both servers, in milliseconds.
+    pub fn latency(&mut self, what: &str, ours: f64, theirs: f64) {
+        let other = self.other.name();
+        self.print(&format!(
+            "{what}: cairn {ours:.0} ms, {other} {theirs:.0} ms"
+        ));
+    }
+
     /// Prints the seconds from process start to the first response.
     pub fn restart(&mut self, name: &str, ours: &[f64], theirs: &[f64]) {
         let ours = median(ours.iter().copied());
@@ -215,7 +255,7 @@ impl Report {
     /// Reports whether the table meets all limits.
     pub fn verdict(&mut self) -> bool {
         let mut kept = format!(
-            "no line of {} uses more CPU than {} beyond the spread",
+            "no line of {} uses more CPU than {} or is slower, beyond the spread",
             self.lines,
             self.other.name()
         );
@@ -304,6 +344,13 @@ fn spread(of: impl Iterator<Item = f64>) -> f64 {
     (high - low) / values[values.len() / 2]
 }
 
+/// The first line that a command prints; "unknown" if there is none.
+fn first_line(command: &mut Command) -> String {
+    let output = command.output().map(|output| output.stdout);
+    let output = String::from_utf8(output.unwrap_or_default()).unwrap();
+    output.lines().next().unwrap_or("unknown").to_owned()
+}
+
 /// Measures the syncs per second of the disk under `folder`.
 fn sync_rate(folder: &Path) -> f64 {
     let mut file = File::create(folder.join("sync")).unwrap();
@@ -350,10 +397,11 @@ mod tests {
 
     #[test]
     fn rules_are_kept_or_broken() {
-        assert!(kept(None, 0.5, 1.0));
-        assert!(kept(None, 0.5, 1.09));
-        assert!(!kept(None, 0.5, 1.2));
-        assert!(!kept(None, 0.5, f64::NAN));
+        assert!(kept(None, 0.97, 1.0));
+        assert!(!kept(None, 0.9, 1.0));
+        assert!(kept(None, 1.0, 1.09));
+        assert!(!kept(None, 1.0, 1.2));
+        assert!(!kept(None, 1.0, f64::NAN));
         assert!(kept(Some(Rule::List), 3.0, 1.0));
         assert!(!kept(Some(Rule::List), 2.9, 1.0));
         assert!(kept(Some(Rule::LargeCount), 100.0, 1.0));

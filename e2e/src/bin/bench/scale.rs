@@ -1,5 +1,6 @@
 //! Measures how Cairn alone scales: the same workloads on a small store and on large ones, a restart, a compaction
-//! under write load, and a member that catches up from a snapshot while the leader serves.
+//! under write load, and a member that catches up from a snapshot while the leader serves. Then many watch streams, and
+//! many leases.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +8,8 @@ use proto::etcdserverpb::CompactionRequest;
 
 use crate::{
     report::{Report, Turn, median},
-    side::Side,
-    work::{self, Work},
+    side::{Side, VALUE},
+    work::{self, Watched, Work},
 };
 
 /// Maximum CPU per request, as a multiple of that on the smallest store. A request touches the same number of rows, but
@@ -28,6 +29,13 @@ const SUPERSEDED: u64 = 200_000;
 const COMPACTION_TURNS: usize = 20;
 /// Timeout for a learner to catch up.
 const CATCH_UP: Duration = Duration::from_secs(900);
+
+/// The number of watch streams and of leases. `--quick` has a tenth of each.
+const WATCH_STREAMS: usize = 10_000;
+const LEASES: usize = 1_000_000;
+/// The connections of those streams, and the clients that grant those leases.
+const WATCH_CONNECTIONS: usize = 100;
+const LEASE_CLIENTS: usize = 512;
 
 /// A data set to measure.
 struct Store {
@@ -69,7 +77,7 @@ pub async fn run(report: &mut Report, quick: bool) {
     let (turns, time) = if quick {
         (3, Duration::from_secs(1))
     } else {
-        (5, Duration::from_secs(3))
+        (3, Duration::from_secs(2))
     };
     report.print(&format!(
         "{:<14} {:<10} {:>9} {:>9} {:>6} {:>8} {:>8}",
@@ -95,11 +103,50 @@ pub async fn run(report: &mut Report, quick: bool) {
                 base = lines;
                 continue;
             }
-            restart(report, &mut side, store).await;
+            restart(report, &mut side, store.name).await;
             compaction(report, &side, store, time).await;
             catch_up(report, &mut side, store, time).await;
         }
     }
+    let divisor = if quick { 10 } else { 1 };
+    watch_streams(report, WATCH_STREAMS / divisor, time).await;
+    leases(report, LEASES / divisor, turns, time).await;
+}
+
+/// Measures streams with one watcher each, which all get every event.
+async fn watch_streams(report: &mut Report, count: usize, time: Duration) {
+    let name = format!("{}k streams", count / 1000);
+    let mut side = Side::start(e2e::Kind::Cairn, 1, VALUE).await;
+    side.connect(WATCH_CONNECTIONS).await;
+    let watched = Watched::open(&side, count, 1).await;
+    print(
+        report,
+        &name,
+        "events",
+        &watched.turn(&side, 2 * time).await,
+        1.0,
+    );
+    report.print(&format!("{name:<14} rss {:.0} MiB", side.rss_mib()));
+}
+
+/// Measures renewals and puts before and after many leases are granted, and a restart with them.
+async fn leases(report: &mut Report, count: usize, turns: usize, time: Duration) {
+    let name = format!("{}k leases", count / 1000);
+    let mut side = Side::start(e2e::Kind::Cairn, 1, VALUE).await;
+    let lines = [("renew-64", Work::KeepAlive), ("put-64", Work::Put)];
+    let mut before = Vec::new();
+    for (_, work) in lines {
+        before.push(measure(&side, work, 64, turns, time).await.cpu_micros);
+    }
+    let granted = work::grant_leases(&side, count, LEASE_CLIENTS).await;
+    print(report, &name, "grant", &granted, 1.0);
+    for ((line, work), before) in lines.into_iter().zip(before) {
+        let turn = measure(&side, work, 64, turns, time).await;
+        let ratio = turn.cpu_micros / before;
+        print(report, &name, line, &turn, ratio);
+        report.check_limit(&format!("CPU of {line} with {name}"), ratio, MAX_CPU_RATIO);
+    }
+    restart(report, &mut side, &name).await;
 }
 
 /// Reports whether all limits are met.
@@ -139,29 +186,26 @@ async fn measure(side: &Side, work: Work, clients: usize, turns: usize, time: Du
     }
     let of = |figure: fn(&Turn) -> f64| median(all.iter().map(figure));
     Turn {
+        units: of(|turn| turn.units),
         per_second: of(|turn| turn.per_second),
         cpu_micros: of(|turn| turn.cpu_micros),
         p50_millis: of(|turn| turn.p50_millis),
         p99_millis: of(|turn| turn.p99_millis),
+        worst_millis: of(|turn| turn.worst_millis),
     }
 }
 
-async fn restart(report: &mut Report, side: &mut Side, store: &Store) {
+async fn restart(report: &mut Report, side: &mut Side, name: &str) {
     let mut taken = Vec::new();
     for _ in 0..3 {
         taken.push(side.restart().await);
     }
     let seconds = median(taken.into_iter());
     report.print(&format!(
-        "{:<14} start to first answer {seconds:.2} s, rss {:.0} MiB",
-        store.name,
+        "{name:<14} start to first answer {seconds:.2} s, rss {:.0} MiB",
         side.rss_mib()
     ));
-    report.check_limit(
-        &format!("start of {}", store.name),
-        seconds,
-        MAX_START_SECONDS,
-    );
+    report.check_limit(&format!("start of {name}"), seconds, MAX_START_SECONDS);
 }
 
 /// Measures a physical compaction of many superseded revisions under write load. One slow turn in a minute is caused by
@@ -245,11 +289,10 @@ async fn catch_up(report: &mut Report, side: &mut Side, store: &Store, time: Dur
 
 /// Runs a turn and counts only the CPU of the first member.
 async fn leader_turn(side: &Side, work: Work, time: Duration) -> Turn {
-    let (cpu, began) = (side.first_cpu(), Instant::now());
+    let cpu = side.first_cpu();
     let turn = work::turn(side, work, 64, time).await;
-    let units = turn.per_second * began.elapsed().as_secs_f64();
     Turn {
-        cpu_micros: (side.first_cpu() - cpu) * 1e6 / units.max(1.0),
+        cpu_micros: (side.first_cpu() - cpu) * 1e6 / turn.units.max(1.0),
         ..turn
     }
 }

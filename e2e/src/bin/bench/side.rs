@@ -10,15 +10,18 @@ use std::{
 
 use e2e::{Kind, Member, Server};
 use proto::etcdserverpb::{
-    MemberAddRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    cluster_client::ClusterClient, kv_client::KvClient, request_op::Request,
+    MemberAddRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+    cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    request_op::Request,
 };
 use tonic::transport::{Channel, Endpoint};
 
+use crate::threads::Threads;
+
 /// Bytes of a value, as in the figures of etcd's own reports.
 pub const VALUE: usize = 256;
-/// Connections of the client, spread over the members.
-pub const CONNECTIONS: usize = 8;
+/// Connections of the client until a line sets its own number.
+const CONNECTIONS: usize = 8;
 /// Puts per transaction when filling the store. etcd allows 128.
 const FILL_PUTS: u64 = 100;
 /// Concurrent transactions when filling the store.
@@ -38,7 +41,9 @@ pub struct Side {
     servers: Vec<Server>,
     /// Bytes of a value.
     value: usize,
-    pub channels: Vec<Channel>,
+    channels: Vec<Channel>,
+    /// The client URLs of the voters, the leader's first.
+    urls: Vec<String>,
     // Declared after the servers, so that they stop before their data is deleted.
     folder: tempfile::TempDir,
 }
@@ -55,9 +60,10 @@ impl Side {
             servers,
             value,
             channels: Vec::new(),
+            urls: Vec::new(),
             folder,
         };
-        side.connect().await;
+        side.connect(CONNECTIONS).await;
         side
     }
 
@@ -145,6 +151,13 @@ impl Side {
         self.servers[0].url()
     }
 
+    /// The addresses that the client's connections go to.
+    pub fn endpoints(&self) -> String {
+        let used = self.urls.iter().take(self.channels.len());
+        let used: Vec<_> = used.map(|url| url.trim_start_matches("http://")).collect();
+        used.join(",")
+    }
+
     /// Restarts the member. Returns the seconds from its start to the first response.
     pub async fn restart(&mut self) -> f64 {
         for server in &mut self.servers {
@@ -154,7 +167,7 @@ impl Side {
         for server in &mut self.servers {
             server.restart();
         }
-        self.connect().await;
+        self.connect(CONNECTIONS).await;
         began.elapsed().as_secs_f64()
     }
 
@@ -168,22 +181,32 @@ impl Side {
         self.servers[0].cpu()
     }
 
+    /// The CPU that each running thread of the first member has used.
+    pub fn threads(&self) -> Threads {
+        Threads::of(self.servers[0].pid())
+    }
+
     /// Memory of the servers.
     pub fn rss_mib(&self) -> f64 {
         let pages: f64 = self.servers.iter().map(|server| server.stat(21)).sum();
         pages * PAGE_BYTES / f64::from(1 << 20)
     }
 
-    /// Opens the client's connections and waits for a response on each.
-    async fn connect(&mut self) {
-        self.channels.clear();
-        for n in 0..CONNECTIONS {
-            let url = self.servers[n % self.servers.len()].url().to_owned();
-            let endpoint = Endpoint::from_shared(url).unwrap();
-            self.channels.push(endpoint.connect_lazy());
+    /// Opens `count` connections in place of the present ones, and waits for a response on each. They are spread over
+    /// the members. The first goes to the leader, so that a single client is not placed by chance.
+    pub async fn connect(&mut self, count: usize) {
+        let open = |url: &String| Endpoint::from_shared(url.clone()).unwrap().connect_lazy();
+        self.urls = self.servers.iter().map(|of| of.url().to_owned()).collect();
+        for at in 1..self.urls.len() {
+            let mut client = MaintenanceClient::new(open(&self.urls[at]));
+            let status = client.status(StatusRequest {}).await.unwrap().into_inner();
+            if status.header.unwrap().member_id == status.leader {
+                self.urls.swap(0, at);
+            }
         }
+        self.channels = self.urls.iter().cycle().take(count).map(open).collect();
         let began = Instant::now();
-        for n in 0..CONNECTIONS {
+        for n in 0..count {
             let request = RangeRequest {
                 key: "key".into(),
                 ..RangeRequest::default()

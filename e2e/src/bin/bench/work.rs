@@ -48,7 +48,7 @@ const CLIENT_STEP: u64 = 1_000_003;
 /// Lease TTL in seconds. No lease expires during a run.
 const TTL: i64 = 10_000;
 /// Watchers of one stream, as in etcd's own load generator.
-const WATCHERS_PER_STREAM: usize = 100;
+pub const WATCHERS_PER_STREAM: usize = 100;
 /// The number of puts in flight. Each goes to all watchers.
 const WATCHED_PUTS: u64 = 8;
 
@@ -83,16 +83,41 @@ struct Done {
 
 /// Runs a workload on a side for `time`.
 pub async fn turn(side: &Side, work: Work, clients: usize, time: Duration) -> Turn {
-    let watched = match work {
-        Work::Watch => Some(Watched::open(side, clients).await),
-        _ => None,
+    match work {
+        Work::Watch => {
+            let watched = Watched::open(side, clients, WATCHERS_PER_STREAM).await;
+            watched.turn(side, time).await
+        }
+        _ => measure(side, clients_work(side, work, clients, time)).await,
+    }
+}
+
+/// Grants `count` leases, which do not expire during a run.
+pub async fn grant_leases(side: &Side, count: usize, clients: usize) -> Turn {
+    let grant = async {
+        let mut tasks = JoinSet::new();
+        for client in 0..clients {
+            let mut lease = LeaseClient::new(side.channel(client));
+            tasks.spawn(async move {
+                let mut taken = Vec::new();
+                for _ in (client..count).step_by(clients) {
+                    let began = Instant::now();
+                    let request = LeaseGrantRequest { id: 0, ttl: TTL };
+                    lease.lease_grant(request).await.unwrap();
+                    taken.push(began.elapsed().as_secs_f64());
+                }
+                taken
+            });
+        }
+        Done::each(tasks.join_all().await.concat())
     };
+    measure(side, grant).await
+}
+
+async fn measure(side: &Side, work: impl Future<Output = Done>) -> Turn {
     let before = side.cpu();
     let began = Instant::now();
-    let mut done = match &watched {
-        Some(watched) => watched.rounds(side, time).await,
-        None => clients_work(side, work, clients, time).await,
-    };
+    let mut done = work.await;
     let elapsed = began.elapsed().as_secs_f64();
     let cpu = side.cpu() - before;
     done.taken.sort_by(f64::total_cmp);
@@ -102,10 +127,12 @@ pub async fn turn(side: &Side, work: Work, clients: usize, time: Duration) -> Tu
         done.taken.get(at.min(last)).copied().unwrap_or_default()
     };
     Turn {
+        units: done.units,
         per_second: done.units / elapsed,
         cpu_micros: cpu * 1e6 / done.units.max(1.0),
         p50_millis: at(0.5) * 1e3,
         p99_millis: at(0.99) * 1e3,
+        worst_millis: at(1.0) * 1e3,
     }
 }
 
@@ -337,7 +364,7 @@ impl Decoder for Outlines {
 }
 
 /// Open watchers, and the number of events that they have received.
-struct Watched {
+pub struct Watched {
     watchers: u64,
     events: Arc<AtomicU64>,
     arrived: Arc<Notify>,
@@ -347,14 +374,14 @@ struct Watched {
 }
 
 impl Watched {
-    async fn open(side: &Side, watchers: usize) -> Self {
+    /// Creates watchers of one prefix, `per_stream` on each stream.
+    pub async fn open(side: &Side, watchers: usize, per_stream: usize) -> Self {
         let events = Arc::new(AtomicU64::new(0));
         let arrived = Arc::new(Notify::new());
         let (mut streams, mut requests) = (JoinSet::new(), Vec::new());
-        for first in (0..watchers).step_by(WATCHERS_PER_STREAM) {
-            let count = WATCHERS_PER_STREAM.min(watchers - first);
-            let (sender, mut answers) =
-                watch(side.channel(first / WATCHERS_PER_STREAM), count).await;
+        for first in (0..watchers).step_by(per_stream) {
+            let count = per_stream.min(watchers - first);
+            let (sender, mut answers) = watch(side.channel(first / per_stream), count).await;
             requests.push(sender);
             let (events, arrived) = (Arc::clone(&events), Arc::clone(&arrived));
             streams.spawn(async move {
@@ -373,6 +400,11 @@ impl Watched {
             _streams: streams,
             _requests: requests,
         }
+    }
+
+    /// Measures the events of puts for `time`.
+    pub async fn turn(&self, side: &Side, time: Duration) -> Turn {
+        measure(side, self.rounds(side, time)).await
     }
 
     /// Runs rounds of puts. A round ends when every watcher has all its events, so that neither server can run ahead of
