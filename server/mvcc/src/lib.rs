@@ -29,6 +29,7 @@ mod reader;
 mod revision;
 mod rows;
 mod store;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -45,5 +46,6 @@ pub use mem::{MemEngine, MemSnapshot};
 pub use revision::{Revision, RowKey};
 pub use rows::SCHEDULED_COMPACT;
 pub use store::{Store, View};
+pub use sweep::{Sweep, SweepStep};
 pub use txn::{is_read_only, is_serializable};
 pub use write::{Committed, Writer};

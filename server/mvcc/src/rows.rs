@@ -129,11 +129,18 @@ pub(crate) fn hist_key(key: &[u8], superseding: Revision) -> Bytes {
     bytes.freeze()
 }
 
+/// The superseding revision of a row key of family `hist`.
+pub(crate) fn superseding_of(row: &[u8]) -> Result<Revision, Error> {
+    let pair = row.last_chunk::<16>();
+    let superseding = pair.and_then(|pair| Revision::from_pair(pair));
+    superseding.ok_or_else(|| Error::Damaged(format!("a row key of family hist: {row:02x?}")))
+}
+
 /// The user key and the superseding revision of a row key of family `hist`.
 pub(crate) fn decode_hist_key(row: &[u8]) -> Result<(Vec<u8>, Revision), Error> {
     let damaged = || Error::Damaged(format!("a row key of family hist: {row:02x?}"));
-    let split = row.len().checked_sub(16).ok_or_else(damaged)?;
-    let superseding = Revision::from_pair(&row[split..]).ok_or_else(damaged)?;
+    let superseding = superseding_of(row)?;
+    let split = row.len() - 16;
     let mut rest = &row[..split];
     let mut key = Vec::with_capacity(split);
     loop {

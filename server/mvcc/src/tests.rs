@@ -1020,6 +1020,31 @@ fn a_long_list_is_sent_as_it_is_read() {
     }
 }
 
+/// As the server compacts: the steps are read from one snapshot, and requests are applied between them.
+#[test]
+fn a_sweep_may_read_the_state_at_its_start() {
+    for seed in 0..20 {
+        let mut pair = Pair::new(seed);
+        for _ in 0..4 {
+            (0..10).for_each(|_| pair.batch());
+            pair.compact();
+            while let Some(mut sweep) = pair.store.begin_sweep() {
+                let view = pair.store.view();
+                loop {
+                    let step = sweep.read_step(view.snapshot()).unwrap();
+                    pair.batch();
+                    let progress = pair.store.apply_sweep(step).unwrap();
+                    pair.store.view().check().unwrap();
+                    if progress != CompactionProgress::More {
+                        break;
+                    }
+                }
+            }
+            pair.finish_compaction();
+        }
+    }
+}
+
 #[test]
 fn the_store_is_the_model() {
     // One that once found a key that a transaction put twice.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Context;
-use crossbeam_channel::{Receiver, TryRecvError};
+use crossbeam_channel::{Receiver, Sender};
 use engine::RocksEngine;
 use mvcc::{CompactionProgress, Engine};
 use parking_lot::Mutex;
@@ -25,6 +25,7 @@ use super::{
     peers,
     raft::{Applied, RaftInput},
     shared::{Shared, Snapshot, StopReason},
+    sweeper::{Job, Swept},
 };
 use crate::{
     database::{Engines, Source},
@@ -49,6 +50,8 @@ pub(crate) enum ApplyInput {
     Entries(Vec<Entry>),
     /// Replace the state with a received snapshot.
     Install(SnapshotMetadata),
+    /// Rows that a compaction deletes.
+    Swept(Swept),
     /// The engine was defragmented. The sender is notified when the database size is updated.
     Defragmented(oneshot::Sender<()>),
     /// Stop the thread.
@@ -80,8 +83,9 @@ pub(crate) struct Applier {
     pub log_bytes: usize,
     /// The value of `log_bytes` at the last check of the engine's unflushed size.
     pub flush_checked_at: usize,
-    /// When the current compaction began.
-    pub compacting: Option<Instant>,
+    pub sweeps: Sender<Job>,
+    /// The number of the last job for the sweeper, and when it began if it still runs.
+    pub sweep: (u64, Option<Instant>),
     /// Set during each piece of work, so it stays set after an error or a panic. Neither thread may then use the state.
     pub is_failed: bool,
 }
@@ -97,32 +101,24 @@ pub(crate) fn run(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) {
 fn serve(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) -> anyhow::Result<()> {
     // An input that ended the last batch.
     let mut next = None;
-    let mut is_compacting = applier.lock().machine.compaction_pending();
+    applier.lock().begin_sweep();
     loop {
-        let input = match next.take().map_or_else(|| inputs.try_recv(), Ok) {
-            Ok(input) => Some(input),
-            Err(TryRecvError::Empty) if is_compacting => None,
-            Err(_) => Some(inputs.recv().unwrap_or(ApplyInput::Stop)),
-        };
+        let input = next.take().or_else(|| inputs.recv().ok());
         let mut applier = applier.lock();
         if std::mem::replace(&mut applier.is_failed, true) {
             return Ok(());
         }
-        match input {
-            Some(ApplyInput::Entries(mut entries)) => {
+        match input.unwrap_or(ApplyInput::Stop) {
+            ApplyInput::Entries(mut entries) => {
                 next = gather_batch(&mut entries, inputs);
                 applier.apply(&entries)?;
             }
-            Some(ApplyInput::Install(snapshot)) => applier.install(&snapshot)?,
-            Some(ApplyInput::Defragmented(done)) => applier.finish_defragmentation(done)?,
-            Some(ApplyInput::Stop) => return Ok(()),
-            None => {}
+            ApplyInput::Install(snapshot) => applier.install(&snapshot)?,
+            ApplyInput::Swept(swept) => applier.apply_sweep(swept)?,
+            ApplyInput::Defragmented(done) => applier.finish_defragmentation(done)?,
+            ApplyInput::Stop => return Ok(()),
         }
-        // One step after each batch too, so that compaction progresses under load.
-        if applier.machine.compaction_pending() {
-            applier.compact()?;
-        }
-        is_compacting = applier.machine.compaction_pending();
+        applier.begin_sweep();
         applier.is_failed = false;
     }
 }
@@ -254,15 +250,38 @@ impl Applier {
         }
     }
 
-    fn compact(&mut self) -> Result<(), state::Fatal> {
+    /// Passes the scheduled compactions to the sweeper, unless that is busy.
+    fn begin_sweep(&mut self) {
+        if let (last, None) = self.sweep
+            && let Some(sweep) = self.machine.begin_sweep()
+        {
+            let number = last + 1;
+            self.sweep = (number, Some(Instant::now()));
+            let rows = self
+                .machine
+                .published()
+                .view
+                .snapshot()
+                .without_cache_fill();
+            // Fails only after the sweeper has stopped the node.
+            let _ = self.sweeps.send(Job {
+                sweep,
+                rows,
+                number,
+            });
+        }
+    }
+
+    fn apply_sweep(&mut self, swept: Swept) -> Result<(), state::Fatal> {
+        let Some(since) = self.sweep.1.filter(|_| self.sweep.0 == swept.job) else {
+            return Ok(());
+        };
         let began = Instant::now();
-        let since = *self.compacting.get_or_insert(began);
         let written = self.machine.engine().write_time();
-        let progress = self.machine.compaction_step()?;
-        if progress != CompactionProgress::Idle {
-            self.shared
-                .counters
-                .record_commit(self.written_since(written));
+        let progress = self.machine.apply_sweep(swept.step)?;
+        let written = self.written_since(written);
+        if !written.is_zero() {
+            self.shared.counters.record_commit(written);
         }
         self.shared.publish(self.machine.published());
         let finished = matches!(progress, CompactionProgress::Finished(_));
@@ -271,8 +290,9 @@ impl Applier {
         counters.record_compaction_step(began.elapsed(), total);
         let rows = self.machine.compacted_rows();
         counters.compacted_rows.store(rows, Ordering::Relaxed);
+        let _ = swept.done.send(began.elapsed());
         if let CompactionProgress::Finished(revision) = progress {
-            self.compacting = None;
+            self.sweep.1 = None;
             info!(
                 "compact-revision" = revision,
                 "finished scheduled compaction"
@@ -341,7 +361,7 @@ impl Applier {
         info!(index, revision, took = ?began.elapsed(), "applied snapshot");
         self.log_bytes = 0;
         self.flush_checked_at = 0;
-        self.compacting = None;
+        self.sweep.1 = None;
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));
         shared.watches.resync_after_snapshot(revision);

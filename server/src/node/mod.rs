@@ -7,6 +7,7 @@
 //! - `backend.rs` serves clients, and `peers.rs` serves other members.
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
 //! - `corruption.rs` compares hashes between members, and `disk.rs` handles low disk space.
+//! - `sweeper.rs` reads what compactions delete, and `pace.rs` slows background work.
 //! - `compactor.rs` is auto-compaction, and `downgrade.rs` is the cluster downgrade.
 
 mod apply;
@@ -24,6 +25,7 @@ mod journal;
 mod jwt;
 mod log;
 mod membership;
+mod pace;
 mod parts;
 mod peers;
 mod probes;
@@ -31,6 +33,7 @@ mod raft;
 mod reads;
 mod shared;
 mod snapshots;
+mod sweeper;
 mod tasks;
 mod telemetry;
 mod truncate;
@@ -168,6 +171,7 @@ impl Node {
         let reader = parts.wal.reader();
         let wal = Arc::new(Mutex::new(parts.wal));
         let (chores, chores_inbox) = mpsc::unbounded_channel();
+        let (sweeps, sweep_jobs) = unbounded();
         let applier = Arc::new(Mutex::new(Applier {
             machine: parts.machine,
             shared: Arc::clone(&shared),
@@ -176,7 +180,8 @@ impl Node {
             chores,
             log_bytes: 0,
             flush_checked_at: 0,
-            compacting: None,
+            sweeps,
+            sweep: (0, None),
             is_failed: false,
         }));
         let raft = RaftThread {
@@ -193,6 +198,7 @@ impl Node {
         let for_truncation = Arc::clone(&wal);
         let for_log = Arc::clone(&shared);
         let for_fetches = Arc::clone(&shared);
+        let for_sweeps = Arc::clone(&shared);
         // The start can no longer be refused, and the state changes from here on.
         parts.leftovers.clear()?;
         let threads = vec![
@@ -205,6 +211,9 @@ impl Node {
             })?,
             spawn(&shared, "apply", move || {
                 apply::run(&applier, &apply_inputs)
+            })?,
+            spawn(&shared, "sweep", move || {
+                sweeper::run(&for_sweeps, &sweep_jobs)
             })?,
         ];
         let mut tasks = tasks::spawn(&shared, config.progress_interval, chores_inbox);

@@ -35,6 +35,7 @@ use wal::{OsVfs, Vfs};
 use super::{
     bootstrap::sync_folder,
     disk::free_bytes,
+    pace::Pace,
     raft::RaftInput,
     shared::{Shared, Snapshot},
 };
@@ -393,7 +394,7 @@ pub(crate) async fn stream_database(
         if planned.send(Ok(bytes)).is_err() {
             return;
         }
-        let written = database::write(&rows, layout, Pieces::new(&pieces));
+        let written = database::write(&rows, layout, Pieces::new(&pieces).paced(&shared));
         finish(&shared, &pieces, began, written);
     });
     let bytes = plan.await.map_err(io::Error::other)??;
@@ -428,6 +429,8 @@ fn finish(
 struct Pieces {
     piece: BytesMut,
     pieces: mpsc::Sender<io::Result<Bytes>>,
+    /// If the writer gives way to clients: its pace, and when it began the current piece.
+    pace: Option<(Arc<Shared>, Pace, Instant)>,
 }
 
 impl Pieces {
@@ -435,7 +438,13 @@ impl Pieces {
         Self {
             piece: BytesMut::with_capacity(PIECE_BYTES),
             pieces: pieces.clone(),
+            pace: None,
         }
+    }
+
+    fn paced(self, shared: &Arc<Shared>) -> Self {
+        let pace = Some((Arc::clone(shared), Pace::new(shared), Instant::now()));
+        Self { pace, ..self }
     }
 }
 
@@ -450,9 +459,16 @@ impl Write for Pieces {
 
     fn flush(&mut self) -> io::Result<()> {
         let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(PIECE_BYTES));
+        if let Some((shared, pace, began)) = &mut self.pace {
+            pace.rest(shared, began.elapsed());
+        }
         failpoint::SNAP_BEFORE_SEND_PIECE.hit();
         let sending = self.pieces.send_timeout(Ok(piece.freeze()), STALL_TIMEOUT);
-        Handle::current().block_on(sending).map_err(|error| {
+        let sent = Handle::current().block_on(sending);
+        if let Some((_, _, began)) = &mut self.pace {
+            *began = Instant::now();
+        }
+        sent.map_err(|error| {
             let kind = match error {
                 SendTimeoutError::Timeout(_) => ErrorKind::TimedOut,
                 SendTimeoutError::Closed(_) => ErrorKind::BrokenPipe,

@@ -61,6 +61,9 @@ const REQUESTS: [&str; 30] = [
     "AuthRoleList",
 ];
 
+/// The first of them read or write keys.
+const KEY_REQUESTS: usize = 5;
+
 /// Durations of successful and of failed requests.
 #[derive(Debug)]
 struct Outcomes<const N: usize> {
@@ -214,6 +217,14 @@ impl Counters {
         if let Some((_, of)) = known.find(|(known, _)| **known == asked) {
             if success { &of.succeeded } else { &of.failed }.observe_seconds(time);
         }
+    }
+
+    /// The number of successful requests for keys since the start, and their total seconds.
+    pub fn request_totals(&self) -> (u64, f64) {
+        let of_keys = self.requests[..KEY_REQUESTS].iter().map(|of| &of.succeeded);
+        of_keys.fold((0, 0.0), |(count, sum), of| {
+            (count + of.count(), sum + of.sum())
+        })
     }
 
     /// Records a range read.

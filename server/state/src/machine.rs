@@ -7,7 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use mvcc::{CompactionHash, CompactionProgress, Engine, Family, Read, RevisionEvents, Store, View};
+use mvcc::{
+    CompactionHash, CompactionProgress, Engine, Family, Read, RevisionEvents, Store, Sweep,
+    SweepStep, View,
+};
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -334,6 +337,21 @@ impl<E: Engine> Machine<E> {
             term_began,
             removed_self,
         })
+    }
+
+    /// See [`Store::begin_sweep`].
+    pub fn begin_sweep(&self) -> Option<Sweep> {
+        self.store.begin_sweep()
+    }
+
+    /// See [`Store::apply_sweep`].
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn apply_sweep(&mut self, step: SweepStep) -> Result<CompactionProgress, Fatal> {
+        let progress = self.store.apply_sweep(step).map_err(store_error)?;
+        self.republish();
+        Ok(progress)
     }
 
     /// Does one bounded piece of compaction; see [`Store::compaction_step`].

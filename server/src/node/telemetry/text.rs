@@ -56,7 +56,7 @@ impl Text {
         let count = of.count() as f64;
         let labels_inf = format!("{labels}{comma}le=\"+Inf\"");
         self.value(&format!("{name}_bucket"), &labels_inf, count);
-        let sum = f64::from_bits(of.sum.load(Relaxed));
+        let sum = of.sum();
         self.value(&format!("{name}_sum"), labels, sum);
         self.value(&format!("{name}_count"), labels, count);
     }
@@ -116,6 +116,10 @@ impl<const N: usize> Histogram<N> {
 
     pub fn observe_millis(&self, time: Duration) {
         self.observe(time.as_secs_f64() * 1000.0);
+    }
+
+    pub fn sum(&self) -> f64 {
+        f64::from_bits(self.sum.load(Relaxed))
     }
 
     pub fn count(&self) -> u64 {

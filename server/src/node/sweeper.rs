@@ -1,0 +1,62 @@
+//! The thread that reads what a compaction deletes. The apply thread only writes each step, so clients never wait for
+//! the reads.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::{Receiver, Sender, bounded};
+use mvcc::{Sweep, SweepStep};
+
+use super::{
+    apply::ApplyInput,
+    pace::Pace,
+    shared::{Shared, Snapshot},
+};
+
+/// A compaction, and the state that it reads.
+pub(crate) struct Job {
+    pub sweep: Sweep,
+    pub rows: Snapshot,
+    /// Distinguishes it from a job that a received snapshot has made obsolete.
+    pub number: u64,
+}
+
+/// A step for the apply thread.
+pub(crate) struct Swept {
+    pub job: u64,
+    pub step: SweepStep,
+    /// Gets the time that the write took. Dropping it cancels the job.
+    pub done: Sender<Duration>,
+}
+
+/// Runs until the applier is dropped.
+pub(crate) fn run(shared: &Arc<Shared>, jobs: &Receiver<Job>) {
+    for job in jobs {
+        if let Err(error) = sweep(shared, job) {
+            return shared.fail_node(error);
+        }
+    }
+}
+
+fn sweep(shared: &Shared, mut job: Job) -> Result<(), mvcc::Error> {
+    let mut pace = Pace::new(shared);
+    loop {
+        let began = Instant::now();
+        let step = job.sweep.read_step(&job.rows)?;
+        let (read, is_last) = (began.elapsed(), step.is_last());
+        let (done, written) = bounded(1);
+        let swept = Swept {
+            job: job.number,
+            step,
+            done,
+        };
+        // After the apply thread has stopped, the step is dropped here or with its queue.
+        let _ = shared.to_apply.send(ApplyInput::Swept(swept));
+        match written.recv() {
+            Ok(written) if !is_last => pace.rest(shared, read + written),
+            _ => return Ok(()),
+        }
+    }
+}
