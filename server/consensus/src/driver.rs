@@ -128,6 +128,7 @@ impl Driver {
             return;
         }
         self.ticked = true;
+        self.release_entries();
         let outstays = self.removed.oneself && !self.is_one_of_two();
         if self.node.raft.state == StateRole::Leader {
             self.removed.led += usize::from(outstays);
@@ -156,6 +157,16 @@ impl Driver {
                 Clock::configured_timeout(self.config.election_ticks) - 1;
         }
         self.node.tick();
+    }
+
+    /// Frees the cached entries that are applied, and on a leader also replicated to every member.
+    fn release_entries(&mut self) {
+        let raft = &self.node.raft;
+        let leads = raft.state == StateRole::Leader;
+        let peers = raft.prs().iter().filter(|_| leads);
+        let matched = peers.map(|(_, progress)| progress.matched);
+        let unneeded = matched.fold(raft.raft_log.applied, u64::min);
+        self.node.mut_store().release(unneeded);
     }
 
     /// Advances the election timer by `ticks`, but to less than a whole election timeout. Use it after a restart, when

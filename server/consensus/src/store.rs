@@ -1,7 +1,7 @@
 //! The log as raft sees it: the terms of all entries, the newest entries in memory, and the others on request.
 //!
 //! raft expects to read entries as soon as it has handed them out for writing, long before they are durable. So entries
-//! are cached when they are handed out, and evicted only when they are durable and the cache is full.
+//! are cached when they are handed out, and evicted only when they are durable, and the cache is full or no member needs them.
 
 use std::{
     cell::{Cell, RefCell},
@@ -18,6 +18,8 @@ use crate::{Boot, Error, FetchRequest, TermRun, codec, fetch::Fetches, terms::Te
 
 /// The memory that an entry uses besides its data, in bytes.
 const ENTRY_OVERHEAD: usize = 128;
+/// Bytes of entries that stay cached although no member needs them. A new leader sends from them.
+const IDLE_CACHE_BYTES: usize = 1 << 20;
 
 /// Why raft is reading entries synchronously. raft does not pass the reason, but the driver makes every call into raft
 /// and so knows it.
@@ -191,10 +193,20 @@ impl LogStore {
         self.evict();
     }
 
+    /// Evicts the entries up to `index`, which no member is expected to need, except for the newest.
+    pub(crate) fn release(&mut self, index: u64) {
+        self.evict_until(index.min(self.persisted), IDLE_CACHE_BYTES);
+        self.cache.shrink_to(4 * self.cache.len());
+    }
+
     fn evict(&mut self) {
-        while self.cached > self.cache_bytes
+        self.evict_until(self.persisted, self.cache_bytes);
+    }
+
+    fn evict_until(&mut self, index: u64, kept_bytes: usize) {
+        while self.cached > kept_bytes
             && let Some(oldest) = self.cache.front()
-            && oldest.index <= self.persisted
+            && oldest.index <= index
         {
             self.cached -= entry_bytes(oldest);
             self.cache.pop_front();

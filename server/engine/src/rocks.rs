@@ -34,6 +34,10 @@ const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 const MEMTABLE_BYTES: usize = 64 << 20;
 /// More bits would cost more than the reads that they save.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
+/// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]: ten bits for each of its keys, if they are small.
+const MEMTABLE_FILTER_RATIO: f64 = 0.005;
+/// Removes a file's blocks from the cache with the file, unless few of them are found there.
+const UNCACHE_DELETED_FILES: &str = "uncache_aggressiveness=300";
 /// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
 /// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
 const SCANNED_BLOCK_BYTES: usize = 16 << 10;
@@ -358,7 +362,15 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
         // Every put asks whether its key is there.
         table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     }
-    let mut options = rocksdb::Options::default();
+    // Blocks of deleted files would otherwise fill the cache, however small the store is. The crate has no setter for
+    // this option, and a test shows that the text is understood.
+    let options = rocksdb::Options::default().get_options_from_string(UNCACHE_DELETED_FILES);
+    let mut options = options.unwrap_or_default();
+    if family == Family::Cur {
+        // Most keys are not in the memtable, and a search of it misses the processor's caches at every step.
+        options.set_memtable_whole_key_filtering(true);
+        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
+    }
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(MEMTABLE_BYTES);
@@ -693,6 +705,12 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+
+    #[test]
+    fn the_option_that_is_set_as_text_exists() {
+        let options = rocksdb::Options::default().get_options_from_string(UNCACHE_DELETED_FILES);
+        assert!(options.is_ok());
+    }
 
     /// Folders of one run, and how many there are yet.
     struct OnDisk {

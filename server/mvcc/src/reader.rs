@@ -33,7 +33,7 @@ const FETCH_ROWS: usize = 256;
 const FIRST_FETCH_ROWS: usize = 16;
 /// The approximate number of bytes that one call should fetch.
 const FETCH_BYTES: usize = 1 << 20;
-/// The size of a list with a limit is estimated from this many of its rows.
+/// The size of a list is estimated from this many of its rows.
 const SAMPLE_ROWS: usize = 16;
 /// Maximum number of bytes reserved for a list before its rows are read.
 const MAX_RESERVE_BYTES: usize = 4 << 20;
@@ -203,7 +203,7 @@ impl<R: Read> Reader<'_, R> {
         let at = self.resolve_revision(r.revision)?;
         let keys = Keys::new(&r.key, &r.range_end);
         let limit = limit(r);
-        let mut found = Encoded::new(self, limit);
+        let mut found = Encoded::new(self, keys, limit);
         let more = self.walk(keys, at, limit, &mut found)?;
         let kvs = found.finish()?;
         Ok(framed::RangeResponse {
@@ -508,6 +508,7 @@ impl Sink for Decoded {
 /// Collects versions in their wire format.
 struct Encoded<'a, R> {
     reader: &'a Reader<'a, R>,
+    keys: Keys<'a>,
     limit: Option<usize>,
     gather: framed::GatherKeyValues,
     /// Versions that wait for a read from family `key`: the first needs one, and the others keep their order after it.
@@ -523,9 +524,10 @@ enum PendingVersion {
 }
 
 impl<'a, R: Read> Encoded<'a, R> {
-    fn new(reader: &'a Reader<'a, R>, limit: Option<usize>) -> Self {
+    fn new(reader: &'a Reader<'a, R>, keys: Keys<'a>, limit: Option<usize>) -> Self {
         Self {
             reader,
+            keys,
             limit,
             gather: framed::GatherKeyValues::default(),
             waiting: Vec::new(),
@@ -561,11 +563,14 @@ impl<'a, R: Read> Encoded<'a, R> {
 
     fn take(&mut self, encoded: &[u8]) {
         self.gather.push(encoded);
-        // Estimates the size of a list with a limit from its first rows.
-        if self.gather.count() == SAMPLE_ROWS
-            && let Some(limit) = self.limit
-        {
-            let whole = self.gather.byte_len().saturating_mul(limit) / SAMPLE_ROWS;
+        // Estimates the size of a list from its first rows. Growing in steps would copy it again.
+        if self.gather.count() == SAMPLE_ROWS {
+            let keys = self.reader.counts.at_most(self.keys.lower, self.keys.upper);
+            let keys = usize::try_from(keys).unwrap_or(usize::MAX);
+            let keys = keys.min(self.limit.unwrap_or(usize::MAX));
+            // Later rows may be a little longer.
+            let row = self.gather.byte_len().div_ceil(SAMPLE_ROWS - 1);
+            let whole = row.saturating_mul(keys);
             let more = whole.saturating_sub(self.gather.byte_len());
             self.gather.reserve(more.min(MAX_RESERVE_BYTES));
         }

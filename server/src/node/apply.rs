@@ -41,6 +41,11 @@ pub(crate) const FLUSH_AT_BYTES: u64 = 64 << 20;
 /// Maximum bytes of applied entries between two flushes.
 pub(crate) const FLUSH_AT_LOG_BYTES: usize = 32 << 20;
 
+/// A small store is flushed earlier: after entries of its size divided by this, but not below a minimum, and not so often
+/// that the engine cannot merge the files. Memtables take about 2.5 times the size of their entries.
+const STORE_PER_FLUSH: usize = 16;
+const MIN_FLUSH_LOG_BYTES: usize = 4 << 20;
+const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Bytes of entries between two checks of the engine's unflushed size.
 const FLUSH_CHECK_BYTES: usize = 256 << 10;
 
@@ -83,6 +88,8 @@ pub(crate) struct Applier {
     pub log_bytes: usize,
     /// The value of `log_bytes` at the last check of the engine's unflushed size.
     pub flush_checked_at: usize,
+    /// When the last flush was requested.
+    pub flushed_at: Instant,
     pub sweeps: Sender<Job>,
     /// The number of the last job for the sweeper, and when it began if it still runs.
     pub sweep: (u64, Option<Instant>),
@@ -304,12 +311,22 @@ impl Applier {
     }
 
     fn flush(&mut self) -> Result<(), state::Fatal> {
-        if self.log_bytes >= self.flush_at || self.is_full() {
+        if self.log_bytes >= self.flush_at || self.is_large_for_store() || self.is_full() {
+            self.flushed_at = Instant::now();
             self.log_bytes = 0;
             self.flush_checked_at = 0;
             self.flush_all(false)?;
         }
         Ok(())
+    }
+
+    /// Whether the memtables are large for the size of the store. Those of a small store can be small, because merging
+    /// them with its files is cheap.
+    fn is_large_for_store(&self) -> bool {
+        let store_bytes = || self.machine.published().view.size_in_use() as usize;
+        self.log_bytes >= MIN_FLUSH_LOG_BYTES
+            && self.log_bytes >= store_bytes() / STORE_PER_FLUSH
+            && self.flushed_at.elapsed() >= MIN_FLUSH_INTERVAL
     }
 
     /// Whether the engine has enough unflushed data to need a flush. The query sums over all column families, which is

@@ -7,7 +7,7 @@
 //! - `backend.rs` serves clients, and `peers.rs` serves other members.
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
 //! - `corruption.rs` compares hashes between members, and `disk.rs` handles low disk space.
-//! - `sweeper.rs` reads what compactions delete, and `pace.rs` slows background work.
+//! - `sweeper.rs` reads what compactions delete, `pace.rs` slows background work, and `reclaim.rs` frees memory.
 //! - `compactor.rs` is auto-compaction, and `downgrade.rs` is the cluster downgrade.
 
 mod apply;
@@ -31,6 +31,7 @@ mod peers;
 mod probes;
 mod raft;
 mod reads;
+mod reclaim;
 mod shared;
 mod snapshots;
 mod sweeper;
@@ -43,7 +44,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, MutexGuard, PoisonError, atomic::Ordering},
     thread::{Builder, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::Context;
@@ -180,6 +181,7 @@ impl Node {
             chores,
             log_bytes: 0,
             flush_checked_at: 0,
+            flushed_at: Instant::now(),
             sweeps,
             sweep: (0, None),
             is_failed: false,
@@ -228,6 +230,7 @@ impl Node {
             compactions_every: config.compact_hash_check_time,
         };
         corruption::spawn(&mut tasks, &shared, checks);
+        tasks.spawn(reclaim::run(Arc::clone(&shared)));
         tasks.spawn(disk::run(Arc::clone(&shared), disk));
         if config.lease_checkpoint {
             lock_lessor(&shared).enable_checkpoints();

@@ -21,7 +21,7 @@ use proto::etcdserverpb::AlarmType;
 use state::{Error, Published};
 
 use self::text::Histogram;
-pub(crate) use self::text::Text;
+pub(crate) use self::{process::cpu_seconds, text::Text};
 use super::shared::{Shared, Snapshot};
 
 /// etcd's label for a read-only transaction. [`state::request_type`] has the labels of proposed requests.

@@ -214,6 +214,21 @@ pub(crate) fn disable_page_retention() {
     }
 }
 
+/// Returns the free pages of both allocators to the system. They do that by themselves only while they are busy, and
+/// glibc only for the end of an arena.
+#[allow(unsafe_code)]
+pub(crate) fn release_free_pages() {
+    // 4096 means all arenas.
+    let (name, none) = (c"arena.4096.purge", ptr::null_mut());
+    // SAFETY: the command has neither input nor output. A failure leaves the pages.
+    unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), none, ptr::null_mut(), none, 0) };
+    // SAFETY: the call takes a number.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0)
+    };
+}
+
 /// jemalloc returns freed memory to the system and keeps its arenas separate. With many threads, glibc's allocator does
 /// both poorly.
 pub(crate) struct Allocator;

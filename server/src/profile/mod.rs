@@ -17,7 +17,7 @@ use axum::{
 
 use crate::failure;
 
-pub(crate) use allocator::{Allocator, disable_page_retention, start_sampling};
+pub(crate) use allocator::{Allocator, disable_page_retention, release_free_pages, start_sampling};
 
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 

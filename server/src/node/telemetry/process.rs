@@ -33,25 +33,46 @@ pub(super) fn write(text: &mut Text) {
     write_stat_metrics(text);
 }
 
+/// The fields of `/proc/self/stat` after the name.
+struct Stat(Vec<f64>);
+
+impl Stat {
+    fn read() -> Option<Self> {
+        let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+        // The name in parentheses may hold spaces.
+        let (_, fields) = stat.rsplit_once(") ")?;
+        let fields = fields
+            .split(' ')
+            .map(|field| field.parse().unwrap_or_default());
+        Some(Self(fields.collect()))
+    }
+
+    fn number(&self, at: usize) -> f64 {
+        self.0.get(at).copied().unwrap_or_default()
+    }
+
+    fn cpu_seconds(&self) -> f64 {
+        let ticks = self.number(USER_TIME) + self.number(SYSTEM_TIME);
+        ticks / rustix::param::clock_ticks_per_second() as f64
+    }
+}
+
+/// Seconds of CPU that the process has used; 0 without `/proc`.
+pub(crate) fn cpu_seconds() -> f64 {
+    Stat::read().map_or(0.0, |stat| stat.cpu_seconds())
+}
+
 fn write_stat_metrics(text: &mut Text) {
-    let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else {
+    let Some(stat) = Stat::read() else {
         return;
     };
-    // The name in parentheses may hold spaces.
-    let Some((_, fields)) = stat.rsplit_once(") ") else {
-        return;
-    };
-    let fields: Vec<&str> = fields.split(' ').collect();
-    let number = |at: usize| -> f64 {
-        let text = fields.get(at).copied().unwrap_or_default();
-        text.parse().unwrap_or_default()
-    };
+    let number = |at| stat.number(at);
     let ticks = rustix::param::clock_ticks_per_second() as f64;
     let page = rustix::param::page_size() as f64;
     text.counter(
         "process_cpu_seconds_total",
         "Total user and system CPU time spent in seconds.",
-        (number(USER_TIME) + number(SYSTEM_TIME)) / ticks,
+        stat.cpu_seconds(),
     );
     text.gauge(
         "process_resident_memory_bytes",
