@@ -65,8 +65,8 @@ impl RequestBody {
         self.meter.count_received(self.method, count, bytes);
         if !self.messages.is_begun() {
             self.finish_message();
-            // A compressed message may expand to many times its size.
-            return if self.messages.compressed {
+            // A connection joins the frames that wait, so a chunk may hold whole messages of any size.
+            return if self.messages.take_may_be_large() {
                 self.arriving.add(0).map_err(refuse)
             } else {
                 Ok(())
@@ -178,11 +178,16 @@ mod tests {
         let others = budget.hold_request(3 << 20);
         let status = frame(&mut received(&budget, &[1000])).await.unwrap_err();
         assert_eq!(status.message(), "etcdserver: too many requests");
-        // A request that arrives in one chunk is accepted.
+        // A small request that arrives in one chunk is accepted.
         let mut whole = received(&budget, &[]);
         whole.take(&[0, 0, 0, 0, 1, 7]).unwrap();
         // Unless it is compressed and may expand.
         let status = whole.take(&[1, 0, 0, 0, 1, 7]).unwrap_err();
+        assert_eq!(status.message(), "etcdserver: too many requests");
+        // Or it is large, whatever follows it in the chunk.
+        let mut large = vec![0, 0, 1, 0, 0];
+        large.resize(large.len() + (1 << 16) + 5, 0);
+        let status = received(&budget, &[]).take(&large).unwrap_err();
         assert_eq!(status.message(), "etcdserver: too many requests");
         drop(others);
         assert_eq!(frame(&mut received(&budget, &[1000])).await.unwrap(), 1000);

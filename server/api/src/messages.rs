@@ -1,5 +1,7 @@
 //! Finds gRPC messages in a body.
 
+use budget::MIN_COUNTED_BYTES;
+
 /// Length of a gRPC message's prefix: the compression flag and the length.
 pub(crate) const PREFIX: usize = 5;
 
@@ -10,14 +12,19 @@ pub(crate) struct Messages {
     filled: usize,
     /// Remaining bytes of the current message.
     left: usize,
-    /// Whether the current message is compressed.
-    pub compressed: bool,
+    /// See [`Messages::take_may_be_large`].
+    may_be_large: bool,
 }
 
 impl Messages {
     /// Whether a message has begun and not ended.
     pub fn is_begun(&self) -> bool {
         self.left > 0 || self.filled > 0
+    }
+
+    /// Whether a message has begun since the last call that is compressed, or large enough for the memory budget.
+    pub fn take_may_be_large(&mut self) -> bool {
+        std::mem::take(&mut self.may_be_large)
     }
 
     /// Returns the number and total length of the messages that begin in a chunk.
@@ -36,9 +43,10 @@ impl Messages {
             piece = &piece[taken..];
             if self.filled == PREFIX {
                 let [flag, a, b, c, d] = self.prefix;
-                self.compressed = flag != 0;
                 let length = u32::from_be_bytes([a, b, c, d]);
                 self.left = length as usize;
+                // A compressed message may expand to many times its size.
+                self.may_be_large |= flag != 0 || self.left >= MIN_COUNTED_BYTES;
                 self.filled = 0;
                 count += 1;
                 bytes += u64::from(length);
