@@ -73,6 +73,8 @@ const EVENTS: usize = 64 * MIB;
 /// Additional memory that the process may use: caches, memtables, and freed pages that the allocator retains. This
 /// varies by about 150 MiB between runs. Without bounds the process would use gigabytes.
 const BESIDE: usize = 192 * MIB;
+/// What a server may keep after a burst: a full block cache, and a little more.
+const AFTER_BURST: usize = 80 * MIB;
 /// The memory of an idle connection.
 const CONNECTION: usize = 32 << 10;
 
@@ -555,6 +557,25 @@ async fn waiters_with_long_keys_leave_memory_for_others() {
         assert_eq!(refused.message(), TOO_MANY);
     }
     lock(10).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "measures memory, alone on the machine: make full SHARD=memory"]
+async fn memory_returns_to_the_system_after_a_burst() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Cairn, folder.path(), &["--unsafe-no-fsync"]);
+    let memory = Memory { pid: server.pid() };
+    let empty = memory.now();
+    for _ in 0..3 {
+        puts(server.url(), MIB).await;
+    }
+    assert!(memory.peak() > empty + 2 * AFTER_BURST);
+    let began = Instant::now();
+    while memory.now() > empty + AFTER_BURST {
+        let kept = (memory.now() - empty) / MIB;
+        assert!(began.elapsed() < LIMIT, "{kept} MiB are kept");
+        tokio::time::sleep(PARTING).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

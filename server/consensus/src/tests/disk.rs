@@ -45,6 +45,26 @@ fn a_burst_of_ticks_after_a_pause_starts_no_election() {
     assert_eq!(cluster.leader(), leader);
 }
 
+#[test]
+fn entries_stay_cached_only_while_a_member_needs_them() {
+    let mut cluster = Cluster::with(&[1, 2, 3], Config::new);
+    cluster.ticks(AN_ELECTION);
+    let leader = cluster.leader();
+    let (away, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.cut_off.insert(away);
+    for i in 0..40 {
+        cluster.propose(leader, &format!("{i:0>60000}"));
+    }
+    cluster.ticks(AN_ELECTION);
+    let cached = |cluster: &mut Cluster, id| cluster.node(id).driver.node.store().cached_bytes();
+    assert!(cached(&mut cluster, leader) > 2 << 20);
+    assert!(cached(&mut cluster, follower) <= 1 << 20);
+    cluster.cut_off.clear();
+    cluster.ticks(AN_ELECTION);
+    assert!(cached(&mut cluster, leader) <= 1 << 20);
+    assert_eq!(cluster.node(leader).fetches, 0);
+}
+
 /// Entries that left memory come back from the log, for a follower that was away and for apply.
 #[test]
 fn old_entries_are_fetched() {
