@@ -18,13 +18,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::*;
 use crate::{Head, HotCall, MAX_HOT_BYTES, PREFACE, Receipt};
 
-type AnyBody = UnsyncBoxBody<Bytes, Aborted>;
+type BoxedBody = UnsyncBoxBody<Bytes, Aborted>;
 
 /// Echoes bodies. A hot call marks its response with `<` and `>`. Each running call holds a clone of the `Arc`.
 struct Echo(Arc<()>);
 
 impl Service for Echo {
-    type Body = AnyBody;
+    type Body = BoxedBody;
 
     fn is_hot(&self, head: &Head) -> bool {
         head.path().starts_with(b"/hot")
@@ -54,7 +54,7 @@ impl Service for Echo {
     fn call(
         &self,
         request: Request<RequestBody>,
-    ) -> impl Future<Output = Response<AnyBody>> + Send + 'static {
+    ) -> impl Future<Output = Response<BoxedBody>> + Send + 'static {
         let running = Arc::clone(&self.0);
         async move {
             let _running = running;
@@ -101,7 +101,7 @@ fn start(capacity: usize) -> (Server, DuplexStream) {
     (server, theirs)
 }
 
-async fn connect(capacity: usize) -> (Server, SendRequest<AnyBody>) {
+async fn connect(capacity: usize) -> (Server, SendRequest<BoxedBody>) {
     let (server, stream) = start(capacity);
     let mut builder = Builder::new(TokioExecutor::new());
     builder.initial_stream_window_size(40_000);
@@ -110,18 +110,18 @@ async fn connect(capacity: usize) -> (Server, SendRequest<AnyBody>) {
     (server, client)
 }
 
-fn post(path: &str, body: AnyBody) -> Request<AnyBody> {
+fn post(path: &str, body: BoxedBody) -> Request<BoxedBody> {
     let request = Request::post(format!("http://localhost{path}"));
     request.body(body).unwrap()
 }
 
-fn whole(body: impl Into<Bytes>) -> AnyBody {
+fn whole(body: impl Into<Bytes>) -> BoxedBody {
     let body = Full::new(body.into());
     body.map_err(|never: Infallible| match never {})
         .boxed_unsync()
 }
 
-fn streamed() -> (mpsc::Sender<Result<Frame<Bytes>, Aborted>>, AnyBody) {
+fn streamed() -> (mpsc::Sender<Result<Frame<Bytes>, Aborted>>, BoxedBody) {
     let (frames, body) = mpsc::channel(1);
     (
         frames,
@@ -129,7 +129,11 @@ fn streamed() -> (mpsc::Sender<Result<Frame<Bytes>, Aborted>>, AnyBody) {
     )
 }
 
-async fn call(mut client: SendRequest<AnyBody>, path: &str, body: AnyBody) -> hyper::Result<Bytes> {
+async fn call(
+    mut client: SendRequest<BoxedBody>,
+    path: &str,
+    body: BoxedBody,
+) -> hyper::Result<Bytes> {
     let response = client.send_request(post(path, body)).await?;
     Ok(response.into_body().collect().await?.to_bytes())
 }
