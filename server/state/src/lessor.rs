@@ -146,7 +146,7 @@ impl Lessor {
         let ttl = ttl.max(self.min_ttl);
         self.leases.insert(id, Lease::new(ttl, 0));
         if self.primary {
-            self.refresh(id, now, Duration::ZERO);
+            self.refresh(id, now);
             self.plan_checkpoint(id, now);
         }
         Ok(ttl)
@@ -278,7 +278,7 @@ impl Lessor {
         }
         lease.remaining_ttl = 0;
         let ttl = lease.ttl;
-        self.refresh(id, now, Duration::ZERO);
+        self.refresh(id, now);
         Ok(Some(ttl))
     }
 
@@ -299,12 +299,11 @@ impl Lessor {
 
     /// The IDs of all leases, earliest expiry first.
     pub fn ids(&self) -> Vec<i64> {
-        let mut ids: Vec<i64> = self.leases.keys().copied().collect();
-        ids.sort_by_key(|id| {
-            let expiry = self.leases.get(id).and_then(|lease| lease.expiry);
-            (expiry.unwrap_or(Duration::MAX), *id)
-        });
-        ids
+        let leases = self.leases.iter();
+        let leases = leases.map(|(id, lease)| (lease.expiry.unwrap_or(Duration::MAX), *id));
+        let mut leases: Vec<_> = leases.collect();
+        leases.sort_unstable();
+        leases.into_iter().map(|(_, id)| id).collect()
     }
 
     /// Expired leases, at most `limit`. Each is returned again if it has not been revoked after a while.
@@ -335,13 +334,25 @@ impl Lessor {
     /// together, their expiries are spread.
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.primary = true;
-        let ids: Vec<i64> = self.leases.keys().copied().collect();
-        for id in ids {
-            self.refresh(id, now, extend);
-            self.plan_checkpoint(id, now);
+        // All at once, because requests wait meanwhile: a million single insertions take seconds.
+        let leases = self.leases.iter_mut();
+        let leases = leases.map(|(id, lease)| (extend + lease.initial_ttl(), *id, lease));
+        let mut leases: Vec<_> = leases.collect();
+        leases.sort_unstable_by_key(|(left, id, _)| (*left, *id));
+        if leases.len() >= SPREAD_FROM {
+            spread_expiries(leases.iter_mut().map(|(left, ..)| left));
         }
-        if self.leases.len() >= SPREAD_FROM {
-            self.spread_expiries(now, extend);
+        let expiries = leases.into_iter().map(|(left, id, lease)| {
+            lease.expiry = Some(now + left);
+            lease.queued = lease.expiry;
+            (now + left, id)
+        });
+        self.queue = expiries.collect();
+        if self.checkpointing {
+            let ids: Vec<i64> = self.leases.keys().copied().collect();
+            for id in ids {
+                self.plan_checkpoint(id, now);
+            }
         }
     }
 
@@ -371,9 +382,9 @@ impl Lessor {
         }
     }
 
-    fn refresh(&mut self, id: i64, now: Duration, extend: Duration) {
+    fn refresh(&mut self, id: i64, now: Duration) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            let expiry = now + extend + lease.initial_ttl();
+            let expiry = now + lease.initial_ttl();
             lease.expiry = Some(expiry);
             self.enqueue(id, expiry);
         }
@@ -387,36 +398,31 @@ impl Lessor {
             self.queue.insert((at, id));
         }
     }
+}
 
-    /// Lets at most [`EXPIRIES_PER_SECOND`] leases expire within a second.
-    fn spread_expiries(&mut self, now: Duration, extend: Duration) {
-        let remaining = |lessor: &Self, id: i64| {
-            let lease = lessor.leases.get(&id);
-            let expiry = lease.and_then(|lease| lease.expiry).unwrap_or(now);
-            expiry.saturating_sub(now)
-        };
-        let ids = self.ids();
-        let Some(first) = ids.first() else { return };
-        let mut base = remaining(self, *first);
-        let mut next = base + Duration::from_secs(1);
-        let mut expires = 0;
-        for id in ids {
-            let left = remaining(self, id);
-            if left > next {
-                base = left;
-                next = base + Duration::from_secs(1);
-                expires = 1;
-                continue;
-            }
-            expires += 1;
-            if expires <= EXPIRIES_PER_SECOND {
-                continue;
-            }
-            let rate = Duration::from_secs(1) * expires / EXPIRIES_PER_SECOND;
-            let delay = rate.saturating_sub(left - base);
-            next = base + delay;
-            self.refresh(id, now, delay + extend);
+/// Lengthens ascending times until expiry, so that at most [`EXPIRIES_PER_SECOND`] leases expire within a second.
+fn spread_expiries<'a>(remaining: impl Iterator<Item = &'a mut Duration>) {
+    let mut remaining = remaining.peekable();
+    let Some(mut base) = remaining.peek().map(|first| **first) else {
+        return;
+    };
+    let mut next = base + Duration::from_secs(1);
+    let mut expires = 0;
+    for left in remaining {
+        if *left > next {
+            base = *left;
+            next = base + Duration::from_secs(1);
+            expires = 1;
+            continue;
         }
+        expires += 1;
+        if expires <= EXPIRIES_PER_SECOND {
+            continue;
+        }
+        let rate = Duration::from_secs(1) * expires / EXPIRIES_PER_SECOND;
+        let delay = rate.saturating_sub(*left - base);
+        next = base + delay;
+        *left += delay;
     }
 }
 
