@@ -35,4 +35,4 @@ pub use files::{Checkpoint, complete_checkpoint, is_file_name};
 pub use layout::{
     FORMAT_VERSION, OpenError, check, clear, exists, owner, record_owner, spare_bytes,
 };
-pub use rocks::{Options, RocksEngine, RocksSnapshot};
+pub use rocks::{MEMTABLE_BYTES, Options, RocksEngine, RocksSnapshot};

@@ -30,8 +30,11 @@ use crate::{
 
 /// The default size of the block cache.
 const DEFAULT_CACHE_BYTES: usize = 64 << 20;
-/// Memtables of all families together; past it RocksDB flushes all families.
-const MEMTABLE_BYTES: usize = 64 << 20;
+/// Bytes of the memtables of all families together; past it RocksDB flushes all families.
+pub const MEMTABLE_BYTES: usize = 64 << 20;
+/// Writes slow down when all but one of this many memtables of a family wait for their flush, and stop at the last. With
+/// RocksDB's two, any flush that begins during another one stops all writes until that has ended.
+const MAX_MEMTABLES: i32 = 4;
 /// More bits would cost more than the reads that they save.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]: ten bits for each of its keys, if they are small.
@@ -374,6 +377,7 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(MEMTABLE_BYTES);
+    options.set_max_write_buffer_number(MAX_MEMTABLES);
     options
 }
 

@@ -36,9 +36,8 @@ use crate::{
 const BATCH_BYTES: usize = 8 << 20;
 /// A batch of this size may be part of a backlog that raft holds back.
 const BACKLOG_BYTES: usize = 256 << 10;
-/// The engine is flushed at this many unflushed bytes. That bounds the replay after a restart.
-pub(crate) const FLUSH_AT_BYTES: u64 = 64 << 20;
-/// Maximum bytes of applied entries between two flushes.
+/// Maximum bytes of applied entries between two flushes. That bounds the replay after a restart. The engine also flushes
+/// by itself when its memtables are full.
 pub(crate) const FLUSH_AT_LOG_BYTES: usize = 32 << 20;
 
 /// A small store is flushed earlier: after entries of its size divided by this, but not below a minimum, and not so often
@@ -46,8 +45,6 @@ pub(crate) const FLUSH_AT_LOG_BYTES: usize = 32 << 20;
 const STORE_PER_FLUSH: usize = 16;
 const MIN_FLUSH_LOG_BYTES: usize = 4 << 20;
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
-/// Bytes of entries between two checks of the engine's unflushed size.
-const FLUSH_CHECK_BYTES: usize = 256 << 10;
 
 /// A message to the apply thread.
 pub(crate) enum ApplyInput {
@@ -86,8 +83,6 @@ pub(crate) struct Applier {
     pub chores: mpsc::UnboundedSender<Chore>,
     /// Entry bytes since the last flush.
     pub log_bytes: usize,
-    /// The value of `log_bytes` at the last check of the engine's unflushed size.
-    pub flush_checked_at: usize,
     /// When the last flush was requested.
     pub flushed_at: Instant,
     pub sweeps: Sender<Job>,
@@ -311,10 +306,9 @@ impl Applier {
     }
 
     fn flush(&mut self) -> Result<(), state::Fatal> {
-        if self.log_bytes >= self.flush_at || self.is_large_for_store() || self.is_full() {
+        if self.log_bytes >= self.flush_at || self.is_large_for_store() {
             self.flushed_at = Instant::now();
             self.log_bytes = 0;
-            self.flush_checked_at = 0;
             self.flush_all(false)?;
         }
         Ok(())
@@ -327,16 +321,6 @@ impl Applier {
         self.log_bytes >= MIN_FLUSH_LOG_BYTES
             && self.log_bytes >= store_bytes() / STORE_PER_FLUSH
             && self.flushed_at.elapsed() >= MIN_FLUSH_INTERVAL
-    }
-
-    /// Whether the engine has enough unflushed data to need a flush. The query sums over all column families, which is
-    /// too expensive for every small batch.
-    fn is_full(&mut self) -> bool {
-        if self.log_bytes < self.flush_checked_at + FLUSH_CHECK_BYTES {
-            return false;
-        }
-        self.flush_checked_at = self.log_bytes;
-        self.machine.engine().unflushed_bytes() >= FLUSH_AT_BYTES
     }
 
     fn flush_all(&self, wait: bool) -> Result<(), state::Fatal> {
@@ -377,7 +361,6 @@ impl Applier {
         installing.store(0, Ordering::Relaxed);
         info!(index, revision, took = ?began.elapsed(), "applied snapshot");
         self.log_bytes = 0;
-        self.flush_checked_at = 0;
         self.sweep.1 = None;
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));

@@ -25,7 +25,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{error, info, warn};
 use wal::{OsVfs, Vfs};
 
-use super::{apply, backend::NodeBackend, bootstrap, shared::Shared};
+use super::{backend::NodeBackend, bootstrap, shared::Shared};
 use crate::database::Engines;
 
 /// How often free space is checked.
@@ -58,7 +58,7 @@ impl Policy {
     pub fn of(config: &Config) -> Self {
         let places = bootstrap::DataPaths::of(config);
         let segment = config.wal_segment_bytes;
-        let flush = apply::FLUSH_AT_BYTES.min(2 * segment);
+        let flush = (engine::MEMTABLE_BYTES as u64).min(2 * segment);
         Self {
             low_bytes: (2 * segment + 2 * flush).max(MIN_LOW_BYTES),
             ballast_bytes: segment.max(MIN_BALLAST_BYTES),

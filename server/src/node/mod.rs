@@ -180,7 +180,6 @@ impl Node {
             flush_at: apply::FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
             chores,
             log_bytes: 0,
-            flush_checked_at: 0,
             flushed_at: Instant::now(),
             sweeps,
             sweep: (0, None),

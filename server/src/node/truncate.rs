@@ -105,9 +105,11 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     }
     wal.save_snapshot_mark(mark, persisted.conf_state)
         .context("could not write a snapshot record to the log")?;
+    let files = wal.hold_oldest();
     let released = wal.release(keep).context("could not shorten the log")?;
     let first = wal.first_index();
     drop(wal);
+    drop(files);
     shared.snapshots.drop_stale_transfers(first);
     failpoint::RAFT_AFTER_WAL_RELEASE.hit();
     info!(

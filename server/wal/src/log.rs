@@ -400,6 +400,13 @@ impl<V: Vfs> Wal<V> {
         })
     }
 
+    /// Keeps the segments that [`Self::release`] may delete open, until the result is dropped. The system frees a file's
+    /// blocks and cached pages when it is closed, and appends need not wait for that.
+    pub fn hold_oldest(&self) -> impl Sized + use<V> {
+        let oldest = self.closed.iter().take(RELEASE_AT_ONCE);
+        oldest.cloned().collect::<Vec<_>>()
+    }
+
     /// Whether [`Self::release`] of `index` would delete a segment, once a snapshot record at or above `index` is
     /// saved.
     pub fn is_releasable(&self, index: u64) -> bool {
