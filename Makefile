@@ -196,7 +196,7 @@ pictures: bench-client ## Draw the pictures of docs/performance.md: the figures 
 SCALE := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores-scale.txt
 .PHONY: scale
 scale: export CAIRN_PROGRAMS = $(RELEASE)
-scale: bench-client ## Measure how Cairn grows up to 10 million keys: start, CPU per request, compaction, a member that catches up (half an hour, 20 GB).
+scale: bench-client ## Measure how Cairn grows up to 10 million keys: start, CPU per request, compaction, a member that catches up; many watches and leases (ten minutes, 20 GB).
 	$(PROGRAMS)/bench --scale $(SCALE)
 
 # Worlds of the simulator; SEED=n is one of them again.
