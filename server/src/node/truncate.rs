@@ -3,7 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 use wal::{OsVfs, SnapshotMark, Wal};
@@ -105,16 +105,25 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     }
     wal.save_snapshot_mark(mark, persisted.conf_state)
         .context("could not write a snapshot record to the log")?;
-    let files = wal.hold_oldest();
-    let released = wal.release(keep).context("could not shorten the log")?;
+    let (mut segments, mut bytes) = (0, 0);
+    loop {
+        let files = wal.hold_oldest();
+        let released = wal.release(keep).context("could not shorten the log")?;
+        segments += released.segments;
+        bytes += released.bytes;
+        // Appends go on while the system frees the files.
+        MutexGuard::unlocked_fair(&mut wal, || drop(files));
+        if !released.more {
+            break;
+        }
+    }
     let first = wal.first_index();
     drop(wal);
-    drop(files);
     shared.snapshots.drop_stale_transfers(first);
     failpoint::RAFT_AFTER_WAL_RELEASE.hit();
     info!(
-        segments = released.segments,
-        bytes = released.bytes,
+        segments,
+        bytes,
         "first-index" = first,
         "snapshot-index" = applied.index,
         "compacted Raft logs"
