@@ -401,7 +401,7 @@ async fn a_compaction_that_dies_between_two_pieces_goes_on() {
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
         let url = server.url().to_owned();
-        let revision = put_many(&url, 13).await;
+        let revision = put_many(&url, 50).await;
         let compact = CompactionRequest {
             revision: revision - 1,
             physical: true,
@@ -427,7 +427,7 @@ async fn a_compaction_that_dies_between_two_pieces_goes_on() {
         };
         let refused = kv.range(old).await.unwrap_err();
         assert_eq!(refused.code(), Code::OutOfRange);
-        assert_eq!(get(&url, "k99", false).await.as_deref(), Some("12"));
+        assert_eq!(get(&url, "k99", false).await.as_deref(), Some("49"));
         assert_eq!(before.1, hash(&server).await.1, "{terms}");
     }
 }

@@ -10,12 +10,13 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use mvcc::Engine;
 use rocksdb::checkpoint;
 
 use crate::{
     Options, RocksEngine,
     layout::{self, OpenError, io_error},
-    rocks::{engine_error, flush},
+    rocks::engine_error,
 };
 
 /// The folder of checkpoints, beside the databases. It is named like a database at an index that no log reaches, so the
@@ -107,7 +108,7 @@ impl RocksEngine {
         let checkpoints = database.parent().unwrap_or(database).join(CHECKPOINTS);
         layout::create_private(&checkpoints)?;
         let folder = checkpoints.join(NUMBER.fetch_add(1, Relaxed).to_string());
-        flush(self.db())?;
+        self.flush_all(true)?;
         let made = checkpoint::Checkpoint::new(self.db()).and_then(|checkpoint| {
             // Keeps RocksDB from flushing again by itself: all flushes must go through `flush`.
             checkpoint.create_checkpoint_with_log_size(&folder, u64::MAX)
@@ -166,14 +167,14 @@ fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use mvcc::{Engine, Family, Read, WriteBatch};
+    use mvcc::{Family, Read, WriteBatch};
 
     use super::*;
 
     fn put(engine: &RocksEngine, key: &'static str, value: &'static str) {
         let mut batch = WriteBatch::default();
         batch.put(Family::Cur, key, value);
-        engine.write(&batch).unwrap();
+        engine.write(batch).unwrap();
     }
 
     fn row(engine: &impl Read, key: &str) -> Option<bytes::Bytes> {

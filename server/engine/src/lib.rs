@@ -20,19 +20,24 @@
 //!
 //! Must never know: what a row means, raft, sockets, flags.
 //!
-//! Start reading in `rocks.rs`. `layout.rs` is the folder, `manifest.rs` the repair after a power cut, `flusher.rs`
-//! background flushes, `files.rs` checkpoints that move an engine to another member.
+//! Start reading in `rocks.rs`, then `queue.rs` for the way of a batch. `layout.rs` is the folder, `manifest.rs` the
+//! repair after a power cut, `files.rs` checkpoints that move an engine to another member.
 
 mod fault;
 mod files;
-mod flusher;
 mod layout;
 mod manifest;
+mod options;
+mod queue;
 mod rocks;
+mod snapshot;
+mod worker;
 
 pub use fault::fault_of;
 pub use files::{Checkpoint, complete_checkpoint, is_file_name};
 pub use layout::{
     FORMAT_VERSION, OpenError, check, clear, exists, owner, record_owner, spare_bytes,
 };
-pub use rocks::{MEMTABLE_BYTES, Options, RocksEngine, RocksSnapshot};
+pub use options::{MEMTABLE_BYTES, Options};
+pub use rocks::RocksEngine;
+pub use snapshot::RocksSnapshot;

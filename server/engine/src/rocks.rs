@@ -1,58 +1,33 @@
-//! The database: options, reads, snapshots, batches, flushes.
+//! The engine: opening the database, writes and flushes.
 
 use std::{
     fs::File,
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use mvcc::{Cursor, Direction, Engine, EngineError, Family, Fault, Op, Read, WriteBatch};
+use mvcc::{Cursor, Direction, Engine, EngineError, Family, Fault, Read, WriteBatch};
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily,
-    ColumnFamilyDescriptor, CompactOptions, DB, DBCompressionType, DBRawIterator, ErrorKind,
-    FlushOptions, ReadOptions, ReadTier, Snapshot, WriteOptions,
+    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, FlushOptions,
+    ReadOptions, ReadTier,
 };
 use rustix::fs::{FlockOperation, fcntl_lock};
-use self_cell::self_cell;
 
 use crate::{
     fault::fault_of_message,
-    flusher::Flusher,
     layout::{self, OpenError},
     manifest,
+    options::{Options, database_options},
+    queue::Queue,
+    snapshot::{RocksSnapshot, get, multi_get, scan},
+    worker::Worker,
 };
-
-/// The default size of the block cache.
-const DEFAULT_CACHE_BYTES: usize = 64 << 20;
-/// Bytes of the memtables of all families together; past it RocksDB flushes all families.
-pub const MEMTABLE_BYTES: usize = 64 << 20;
-/// Writes slow down when all but one of this many memtables of a family wait for their flush, and stop at the last. With
-/// RocksDB's two, any flush that begins during another one stops all writes until that has ended.
-const MAX_MEMTABLES: i32 = 4;
-/// More bits would cost more than the reads that they save.
-const BLOOM_BITS_PER_KEY: f64 = 10.0;
-/// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]: ten bits for each of its keys, if they are small.
-const MEMTABLE_FILTER_RATIO: f64 = 0.005;
-/// Removes a file's blocks from the cache with the file, unless few of them are found there.
-const UNCACHE_DELETED_FILES: &str = "uncache_aggressiveness=300";
-/// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
-/// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
-const SCANNED_BLOCK_BYTES: usize = 16 << 10;
-/// Flush and compaction jobs together: a flush must never wait for a compaction.
-const BACKGROUND_JOBS: i32 = 2;
-/// The ceiling of background writes; RocksDB tunes itself below it by what is queued.
-const BACKGROUND_BYTES_PER_SECOND: i64 = 256 << 20;
-const REFILL_PERIOD_MICROS: i64 = 100_000;
-const FAIRNESS: i32 = 10;
-/// How many of RocksDB's own text logs are kept. They are rarely needed.
-const INFO_LOGS: usize = 2;
-const INFO_LOG_BYTES: usize = 4 << 20;
 
 /// What RocksDB locks in the folder of a database.
 const LOCK: &str = "LOCK";
@@ -62,62 +37,25 @@ const REPLACE: &str = "A file of this member's engine is damaged, so the member 
                        its data directory and add it again, or restore a snapshot if it is the \
                        only member";
 
-/// Resource limits that the caller sets.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
-    /// Bytes of the cache of uncompressed blocks.
-    pub cache_bytes: usize,
-    /// Maximum number of open table files. Without a limit all of them stay open, which is faster.
-    pub max_open_files: Option<i32>,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            cache_bytes: DEFAULT_CACHE_BYTES,
-            max_open_files: None,
-        }
-    }
-}
-
 /// [`mvcc::Engine`] on RocksDB.
 ///
 /// When an engine and all its snapshots are dropped while another database is in use, its database is removed from the
 /// disk: it was replaced, or was built and never switched to.
 pub struct RocksEngine {
-    database: Arc<Database>,
-}
-
-/// An open database. The fields are dropped in this order: the thread ends, the database is closed, its folder may go.
-struct Database {
-    /// Started with the first background flush.
-    flusher: OnceLock<Flusher>,
-    db: Arc<DB>,
-    place: Location,
+    /// Drains the queue.
+    writer: Worker,
+    /// RocksDB's own background flush does not fit: the call waits for the previous flush, and fails with `TryAgain`
+    /// while writes are stopped.
+    flusher: Worker,
+    queue: Arc<Queue>,
     /// Nanoseconds that batches took to write, together.
     write_nanos: AtomicU64,
 }
 
-impl Database {
-    fn flusher(&self) -> Result<&Flusher, EngineError> {
-        if self.flusher.get().is_none() {
-            let started = Flusher::start(&self.db);
-            let started = started.map_err(|cause| EngineError::new("start a thread", cause))?;
-            // If two callers started one, the second is dropped here.
-            let _ = self.flusher.set(started);
-        }
-        let missing = || EngineError::new("start a thread", "it is gone");
-        self.flusher.get().ok_or_else(missing)
-    }
-
-    fn new(db: DB, place: Location) -> Arc<Self> {
-        Arc::new(Self {
-            flusher: OnceLock::new(),
-            db: Arc::new(db),
-            place,
-            write_nanos: AtomicU64::new(0),
-        })
-    }
+/// An open database. The fields are dropped in this order: the database is closed, then its folder may go.
+pub(crate) struct Database {
+    pub db: DB,
+    place: Location,
 }
 
 /// Where a database is on disk.
@@ -147,6 +85,17 @@ impl Drop for Location {
 }
 
 impl RocksEngine {
+    fn new(db: DB, place: Location) -> Self {
+        let queue = Arc::new(Queue::new(Arc::new(Database { db, place })));
+        let (to_drain, to_flush) = (Arc::clone(&queue), Arc::clone(&queue));
+        Self {
+            writer: Worker::new("engine-write", move || to_drain.drain()),
+            flusher: Worker::new("engine-flush", move || flush(&to_flush)),
+            queue,
+            write_nanos: AtomicU64::new(0),
+        }
+    }
+
     /// Opens the engine in `folder`, and creates it if it does not exist.
     ///
     /// # Errors
@@ -184,7 +133,7 @@ impl RocksEngine {
     /// I/O errors. It is then unknown which of the two the next start finds.
     pub fn make_current(&self) -> Result<(), OpenError> {
         self.flush_all(true)?;
-        layout::switch_to(self.database.place.path())
+        layout::switch_to(self.path())
     }
 
     /// Opens the engine in `folder` read-only, and changes nothing on the disk. No process can open it for writing
@@ -220,9 +169,7 @@ impl RocksEngine {
         let db = DB::open_cf_descriptors_read_only(&db, &path, families, false);
         let db = db.map_err(open_error(&path))?;
         let place = Location::Read(path, held);
-        Ok(Self {
-            database: Database::new(db, place),
-        })
+        Ok(Self::new(db, place))
     }
 
     /// Reads every row of the database, so that RocksDB verifies the checksum of every data block. Returns the number
@@ -235,7 +182,14 @@ impl RocksEngine {
         for family in Family::ALL {
             let mut options = ReadOptions::default();
             options.fill_cache(false);
-            let all = scan(self.db(), options, family, b"", None, Direction::Ascending);
+            let all = scan(
+                self.drained_db()?,
+                options,
+                family,
+                b"",
+                None,
+                Direction::Ascending,
+            );
             let mut cursor = all?;
             while cursor.is_valid() {
                 rows += 1;
@@ -256,17 +210,29 @@ impl RocksEngine {
         };
         let db = db.map_err(open_error(&path))?;
         let place = Location::Served(path);
-        Ok(Self {
-            database: Database::new(db, place),
-        })
+        Ok(Self::new(db, place))
     }
 
     pub(crate) fn db(&self) -> &DB {
-        &self.database.db
+        &self.queue.database().db
+    }
+
+    /// RocksDB with all batches that were written so far.
+    fn drained_db(&self) -> Result<&DB, EngineError> {
+        self.drain().map(|()| self.db())
+    }
+
+    /// Waits until RocksDB has all batches that were written so far. Until the next write, a new snapshot then holds
+    /// no batches in memory, and no rows that they replace on the disk.
+    ///
+    /// # Errors
+    /// RocksDB accepts no more writes.
+    pub fn drain(&self) -> Result<(), EngineError> {
+        self.queue.drain()
     }
 
     pub(crate) fn path(&self) -> &Path {
-        self.database.place.path()
+        self.queue.database().place.path()
     }
 
     /// The number of background flushes and compactions that failed since the engine was opened. After one, data is
@@ -279,10 +245,10 @@ impl RocksEngine {
         errors.ok().flatten().unwrap_or_default()
     }
 
-    /// The total time spent writing batches since the engine was opened, including RocksDB's write stalls when its
-    /// flushes fall behind.
+    /// The total time spent writing batches since the engine was opened, including the waits for RocksDB when
+    /// it falls behind.
     pub fn write_time(&self) -> Duration {
-        Duration::from_nanos(self.database.write_nanos.load(Relaxed))
+        Duration::from_nanos(self.write_nanos.load(Relaxed))
     }
 
     /// The number of snapshots that are still held.
@@ -320,78 +286,10 @@ fn open_error(path: &Path) -> impl FnOnce(rocksdb::Error) -> EngineError {
     move |cause| engine_error(action, &cause)
 }
 
-fn database_options(
-    options: &Options,
-    direct: bool,
-) -> (rocksdb::Options, Vec<ColumnFamilyDescriptor>) {
-    let mut db = rocksdb::Options::default();
-    db.set_atomic_flush(true);
-    db.set_max_open_files(options.max_open_files.unwrap_or(-1));
-    db.set_db_write_buffer_size(MEMTABLE_BYTES);
-    db.set_max_background_jobs(BACKGROUND_JOBS);
-    db.set_use_direct_io_for_flush_and_compaction(direct);
-    db.set_bytes_per_sync(1 << 20);
-    db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND, REFILL_PERIOD_MICROS, FAIRNESS);
-    db.set_keep_log_file_num(INFO_LOGS);
-    db.set_max_log_file_size(INFO_LOG_BYTES);
-    let cache = Cache::new_lru_cache(options.cache_bytes);
-    let mut families: Vec<_> = Family::ALL
-        .into_iter()
-        .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family, &cache)))
-        .collect();
-    // RocksDB insists on a family of this name; it stays empty.
-    families.push(ColumnFamilyDescriptor::new(
-        rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
-        rocksdb::Options::default(),
-    ));
-    (db, families)
-}
-
-fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
-    let mut table = BlockBasedOptions::default();
-    table.set_block_cache(cache);
-    // Indexes and filters grow with the keys, so they are kept in the cache and count against its limit. They are
-    // partitioned: the whole filter of a large file exceeds a cache shard, and would be read again for each lookup.
-    table.set_cache_index_and_filter_blocks(true);
-    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
-    table.set_partition_filters(true);
-    table.set_pin_top_level_index_and_filter(true);
-    table.set_format_version(6);
-    if matches!(family, Family::Cur | Family::Key) {
-        table.set_block_size(SCANNED_BLOCK_BYTES);
-    }
-    if family == Family::Cur {
-        // Every put asks whether its key is there.
-        table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
-    }
-    // Blocks of deleted files would otherwise fill the cache, however small the store is. The crate has no setter for
-    // this option, and a test shows that the text is understood.
-    let options = rocksdb::Options::default().get_options_from_string(UNCACHE_DELETED_FILES);
-    let mut options = options.unwrap_or_default();
-    if family == Family::Cur {
-        // Most keys are not in the memtable, and a search of it misses the processor's caches at every step.
-        options.set_memtable_whole_key_filtering(true);
-        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
-    }
-    options.set_block_based_table_factory(&table);
-    options.set_compression_type(DBCompressionType::Lz4);
-    options.set_write_buffer_size(MEMTABLE_BYTES);
-    options.set_max_write_buffer_number(MAX_MEMTABLES);
-    options
-}
-
-fn handle(db: &DB, family: Family) -> Result<&ColumnFamily, EngineError> {
+pub(crate) fn handle(db: &DB, family: Family) -> Result<&ColumnFamily, EngineError> {
     let name = family.name();
     db.cf_handle(name)
         .ok_or_else(|| EngineError::new(format!("find the family {name}"), "it is not open"))
-}
-
-fn family_error(what: &'static str, family: Family) -> impl FnOnce(rocksdb::Error) -> EngineError {
-    move |cause| {
-        let action = format!("{what} of family {}", family.name());
-        engine_error(action, &cause)
-    }
 }
 
 /// An error with RocksDB's message, which names the file. If the data is damaged, it also says what to do.
@@ -412,7 +310,9 @@ pub(crate) fn engine_error(action: impl Into<String>, cause: &rocksdb::Error) ->
 }
 
 /// Flushes all families atomically and waits for it. A crash leaves either the whole flush or none of it.
-pub(crate) fn flush(db: &DB) -> Result<(), EngineError> {
+fn flush(queue: &Queue) -> Result<(), EngineError> {
+    queue.drain()?;
+    let db = &queue.database().db;
     let families = Family::ALL.into_iter().map(|family| handle(db, family));
     let families: Result<Vec<_>, _> = families.collect();
     let mut options = FlushOptions::default();
@@ -423,134 +323,14 @@ pub(crate) fn flush(db: &DB) -> Result<(), EngineError> {
     flushed.map_err(|cause| engine_error("flush all families", &cause))
 }
 
-fn get(
-    db: &DB,
-    family: Family,
-    key: &[u8],
-    options: &ReadOptions,
-) -> Result<Option<Bytes>, EngineError> {
-    let row = db.get_pinned_cf_opt(handle(db, family)?, key, options);
-    let row = row.map_err(family_error("read a row", family))?;
-    Ok(row.map(|row| Bytes::copy_from_slice(&row)))
-}
-
-fn multi_get(
-    db: &DB,
-    family: Family,
-    keys: &[&[u8]],
-    options: &ReadOptions,
-) -> Result<Vec<Option<Bytes>>, EngineError> {
-    let rows = db.batched_multi_get_cf_opt(handle(db, family)?, keys.iter(), false, options);
-    rows.into_iter()
-        .map(|row| {
-            let row = row.map_err(family_error("read rows", family))?;
-            Ok(row.map(|row| Bytes::copy_from_slice(&row)))
-        })
-        .collect()
-}
-
-fn scan<'a>(
-    db: &'a DB,
-    mut options: ReadOptions,
-    family: Family,
-    lower: &[u8],
-    upper: Option<&[u8]>,
-    direction: Direction,
-) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-    if upper.is_some_and(|upper| upper <= lower) {
-        // RocksDB's behaviour for crossed bounds is undefined.
-        return Ok(Box::new(NoRows));
-    }
-    options.set_iterate_lower_bound(lower);
-    if let Some(upper) = upper {
-        options.set_iterate_upper_bound(upper);
-    }
-    let mut rows = db.raw_iterator_cf_opt(handle(db, family)?, options);
-    match direction {
-        Direction::Ascending => rows.seek_to_first(),
-        Direction::Descending => rows.seek_to_last(),
-    }
-    let mut cursor = RocksCursor {
-        rows,
-        family,
-        direction,
-        valid: false,
-    };
-    cursor.update_valid()?;
-    Ok(Box::new(cursor))
-}
-
-struct NoRows;
-
-impl Cursor for NoRows {
-    fn is_valid(&self) -> bool {
-        false
-    }
-    fn key(&self) -> &[u8] {
-        &[]
-    }
-    fn value(&self) -> &[u8] {
-        &[]
-    }
-    fn next(&mut self) -> Result<(), EngineError> {
-        Ok(())
-    }
-}
-
-struct RocksCursor<'a> {
-    rows: DBRawIterator<'a>,
-    family: Family,
-    direction: Direction,
-    /// Cached after each move: asking RocksDB costs a noticeable part of a move.
-    valid: bool,
-}
-
-impl RocksCursor<'_> {
-    /// Updates `valid` after a move. An iterator that hit an error looks like one at its end; only its status differs.
-    fn update_valid(&mut self) -> Result<(), EngineError> {
-        self.valid = self.rows.valid();
-        if self.valid {
-            Ok(())
-        } else {
-            self.rows
-                .status()
-                .map_err(family_error("scan rows", self.family))
-        }
-    }
-}
-
-impl Cursor for RocksCursor<'_> {
-    fn is_valid(&self) -> bool {
-        self.valid
-    }
-
-    fn key(&self) -> &[u8] {
-        self.rows.key().unwrap_or_default()
-    }
-
-    fn value(&self) -> &[u8] {
-        self.rows.value().unwrap_or_default()
-    }
-
-    fn next(&mut self) -> Result<(), EngineError> {
-        if !self.valid {
-            return Ok(());
-        }
-        match self.direction {
-            Direction::Ascending => self.rows.next(),
-            Direction::Descending => self.rows.prev(),
-        }
-        self.update_valid()
-    }
-}
-
+/// These reads wait for RocksDB. Those of a snapshot do not.
 impl Read for RocksEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        get(self.db(), family, key, &ReadOptions::default())
+        get(self.drained_db()?, family, key, &ReadOptions::default())
     }
 
     fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        multi_get(self.db(), family, keys, &ReadOptions::default())
+        multi_get(self.drained_db()?, family, keys, &ReadOptions::default())
     }
 
     fn scan<'a>(
@@ -561,71 +341,7 @@ impl Read for RocksEngine {
         direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
         let options = ReadOptions::default();
-        scan(self.db(), options, family, lower, upper, direction)
-    }
-}
-
-// The macro writes the unsafe code that ties the snapshot to the database it borrows from, so that
-// the two can move together.
-#[allow(unsafe_code)]
-mod held {
-    use super::{Arc, Database, Snapshot, self_cell};
-
-    self_cell! {
-        pub(super) struct Held {
-            owner: Arc<Database>,
-            #[covariant]
-            dependent: Snapshot,
-        }
-    }
-}
-
-/// An immutable state of the database. Clones share it; the last one releases it.
-#[derive(Clone)]
-pub struct RocksSnapshot {
-    held: Arc<held::Held>,
-    fills_cache: bool,
-}
-
-impl RocksSnapshot {
-    /// The same snapshot, but its reads do not fill the block cache. Use it to read everything once.
-    #[must_use]
-    pub fn without_cache_fill(&self) -> Self {
-        Self {
-            held: Arc::clone(&self.held),
-            fills_cache: false,
-        }
-    }
-
-    fn options(&self) -> ReadOptions {
-        let mut options = ReadOptions::default();
-        options.fill_cache(self.fills_cache);
-        options.set_snapshot(self.held.borrow_dependent());
-        options
-    }
-
-    fn db(&self) -> &DB {
-        &self.held.borrow_owner().db
-    }
-}
-
-impl Read for RocksSnapshot {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        get(self.db(), family, key, &self.options())
-    }
-
-    fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        multi_get(self.db(), family, keys, &self.options())
-    }
-
-    fn scan<'a>(
-        &'a self,
-        family: Family,
-        lower: &[u8],
-        upper: Option<&[u8]>,
-        direction: Direction,
-    ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-        scan(self.db(), self.options(), family, lower, upper, direction)
+        scan(self.drained_db()?, options, family, lower, upper, direction)
     }
 }
 
@@ -633,39 +349,25 @@ impl Engine for RocksEngine {
     type Snapshot = RocksSnapshot;
 
     fn snapshot(&self) -> Result<RocksSnapshot, EngineError> {
-        let database = Arc::clone(&self.database);
-        let held = held::Held::new(database, |database| database.db.snapshot());
-        Ok(RocksSnapshot {
-            held: Arc::new(held),
-            fills_cache: true,
-        })
+        Ok(RocksSnapshot(self.queue.rows()))
     }
 
-    fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
-        let mut rows = rocksdb::WriteBatch::default();
-        for op in &batch.ops {
-            match op {
-                Op::Put { family, key, value } => {
-                    rows.put_cf(handle(self.db(), *family)?, key, value);
-                }
-                Op::Delete { family, key } => rows.delete_cf(handle(self.db(), *family)?, key),
-            }
-        }
-        let mut options = WriteOptions::default();
-        // The raft log is the log.
-        options.disable_wal(true);
+    fn write(&self, batch: impl Into<Arc<WriteBatch>>) -> Result<(), EngineError> {
         let began = Instant::now();
-        let written = self.db().write_opt(rows, &options);
+        let is_due = self.queue.push(batch.into())?;
         let took = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        self.database.write_nanos.fetch_add(took, Relaxed);
-        written.map_err(|cause| engine_error("write a batch", &cause))
+        self.write_nanos.fetch_add(took, Relaxed);
+        if is_due {
+            self.writer.request()?;
+        }
+        Ok(())
     }
 
     fn flush_all(&self, wait: bool) -> Result<(), EngineError> {
         if wait {
-            flush(self.db())
+            flush(&self.queue)
         } else {
-            self.database.flusher()?.request_flush()
+            self.flusher.request()
         }
     }
 
@@ -676,7 +378,7 @@ impl Engine for RocksEngine {
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        self.sum_of("rocksdb.cur-size-all-mem-tables")
+        self.sum_of("rocksdb.cur-size-all-mem-tables") + self.queue.bytes() as u64
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -685,6 +387,7 @@ impl Engine for RocksEngine {
 
     fn defragment(&self) -> Result<(), EngineError> {
         failpoint::DEFRAG_BEFORE_COPY.hit();
+        self.drain()?;
         let mut options = CompactOptions::default();
         // A file that holds no deleted row at the last level would be skipped otherwise.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
@@ -703,18 +406,12 @@ impl Engine for RocksEngine {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::{fs, path::PathBuf};
+    use std::{collections::BTreeMap, fs, path::PathBuf};
 
     use mvcc::conformance::{self, Bench};
     use tempfile::TempDir;
 
     use super::*;
-
-    #[test]
-    fn the_option_that_is_set_as_text_exists() {
-        let options = rocksdb::Options::default().get_options_from_string(UNCACHE_DELETED_FILES);
-        assert!(options.is_ok());
-    }
 
     /// Folders of one run, and how many there are yet.
     struct OnDisk {
@@ -729,16 +426,30 @@ mod tests {
         }
     }
 
-    fn copy(from: &Path, to: &Path) {
-        fs::create_dir_all(to).unwrap();
-        for entry in fs::read_dir(from).unwrap() {
-            let entry = entry.unwrap();
-            let target = to.join(entry.file_name());
-            if entry.file_type().unwrap().is_dir() {
-                copy(&entry.path(), &target);
+    /// All files below a folder, with their contents.
+    fn read_all(folder: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
+        let mut files = BTreeMap::new();
+        for entry in fs::read_dir(folder)? {
+            let path = entry?.path();
+            if path.is_dir() {
+                files.append(&mut read_all(&path)?);
             } else {
-                fs::copy(entry.path(), target).unwrap();
+                files.insert(path.clone(), fs::read(path)?);
             }
+        }
+        Ok(files)
+    }
+
+    /// Copies the files of one moment. RocksDB may merge files meanwhile, so it reads until two readings are equal.
+    fn copy(from: &Path, to: &Path) {
+        let steady = || {
+            let first = read_all(from).ok()?;
+            read_all(from).ok().filter(|second| *second == first)
+        };
+        for (path, content) in (0..1000).find_map(|_| steady()).unwrap() {
+            let target = to.join(path.strip_prefix(from).unwrap());
+            fs::create_dir_all(target.parent().unwrap()).unwrap();
+            fs::write(target, content).unwrap();
         }
     }
 
@@ -790,14 +501,48 @@ mod tests {
         assert_eq!(engine.write_time(), Duration::ZERO);
         let mut batch = WriteBatch::default();
         batch.put(Family::Cur, "a", "1");
-        engine.write(&batch).unwrap();
+        engine.write(batch).unwrap();
         assert!(engine.write_time() > Duration::ZERO);
-        assert_eq!(engine.open_snapshots(), 0);
         let snapshot = engine.snapshot().unwrap();
         assert_eq!(engine.open_snapshots(), 1);
+        engine.drain().unwrap();
+        assert_eq!(engine.open_snapshots(), 2);
         drop(engine);
         let row = snapshot.get(Family::Cur, b"a").unwrap();
         assert_eq!(row.as_deref(), Some(&b"1"[..]));
+    }
+
+    /// Each batch moves a row and counts. A reader that saw a batch twice, or in part, would find another row.
+    #[test]
+    fn snapshots_are_whole_while_the_queue_is_drained_and_the_queue_is_bounded() {
+        const BATCHES: u32 = 5000;
+        let mut bench = on_disk();
+        let engine = bench.open();
+        let check = || {
+            let rows = engine.snapshot().unwrap();
+            assert!(rows.0.batches.len() <= 256);
+            let count = rows.get(Family::Meta, b"count").unwrap();
+            let cursor = rows.scan(Family::Cur, b"", None, Direction::Descending);
+            let cursor = cursor.unwrap();
+            assert_eq!(cursor.key(), count.unwrap_or_default());
+        };
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for number in (0..BATCHES).rev() {
+                    let mut batch = WriteBatch::default();
+                    batch.delete(Family::Cur, (number + 1).to_be_bytes());
+                    batch.put(Family::Cur, number.to_be_bytes(), "");
+                    batch.put(Family::Meta, "count", number.to_be_bytes());
+                    engine.write(batch).unwrap();
+                }
+            });
+            while !writer.is_finished() {
+                check();
+            }
+        });
+        check();
+        engine.drain().unwrap();
+        assert_eq!(engine.queue.bytes(), 0);
     }
 
     /// Incompressible bytes.
@@ -819,8 +564,8 @@ mod tests {
             let writer = scope.spawn(|| {
                 for row in 0..ROWS {
                     let mut batch = WriteBatch::default();
-                    batch.put(Family::Key, row.to_be_bytes().to_vec(), value.clone());
-                    engine.write(&batch).unwrap();
+                    batch.put(Family::Key, row.to_be_bytes(), value.clone());
+                    engine.write(batch).unwrap();
                 }
             });
             let mut longest = Duration::ZERO;
@@ -853,7 +598,7 @@ mod tests {
             let engine = RocksEngine::open(&folder, &Options::default()).unwrap();
             let mut batch = WriteBatch::default();
             batch.put(Family::Key, vec![round], noise(1 << 20));
-            engine.write(&batch).unwrap();
+            engine.write(batch).unwrap();
             engine.flush_all(false).unwrap();
         }
         let engine = RocksEngine::open(&folder, &Options::default()).unwrap();
@@ -869,7 +614,7 @@ mod tests {
     fn with_row(engine: RocksEngine, value: &'static str) -> RocksEngine {
         let mut batch = WriteBatch::default();
         batch.put(Family::Cur, "a", value);
-        engine.write(&batch).unwrap();
+        engine.write(batch).unwrap();
         engine
     }
 
@@ -949,7 +694,7 @@ mod tests {
             .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8)
             .collect();
         batch.put(Family::Key, "a", value);
-        engine.write(&batch).unwrap();
+        engine.write(batch).unwrap();
         engine.flush_all(true).unwrap();
         let path = engine.db().path().to_owned();
         drop(engine);

@@ -81,7 +81,7 @@ impl<S: Read> View<S> {
 
     /// Returns how many keys there are, and how many of them are attached to a lease.
     fn check_keys(&self) -> Result<(u64, u64), Error> {
-        let mut buckets = Buckets::new(self.counts.buckets().cloned().collect());
+        let mut buckets = Buckets::new(self.counts.buckets().collect());
         let (mut keys, mut leased) = (0, 0);
         each_batch(&self.snapshot, Family::Cur, |batch| {
             keys += batch.len() as u64;
@@ -414,7 +414,7 @@ mod tests {
         let mut store = Store::open(Arc::clone(&engine)).unwrap();
         let mut writer = store.begin();
         writer
-            .put_row(Family::Lease, rows::lease_key(7), Bytes::from_static(b"x"))
+            .put_row(Family::Lease, &rows::lease_key(7), b"x")
             .unwrap();
         writer.commit().unwrap();
         for n in 0..40_usize {
@@ -480,7 +480,7 @@ mod tests {
                         Some(value) => batch.put(family, key.clone(), value.clone()),
                         None => batch.delete(family, key.clone()),
                     }
-                    engine.write(&batch).unwrap();
+                    engine.write(batch).unwrap();
                     // Some damage is already found when the store is opened.
                     let found = Store::open(Arc::clone(&engine));
                     let found = found.and_then(|store| store.view().check());

@@ -97,13 +97,13 @@ impl<E: Engine> Store<E> {
             }
             batch.put(Family::Meta, rows::FINISHED_COMPACT, finished);
             failpoint::COMPACT_BEFORE_SET_FINISHED.hit();
-        } else if batch.ops.is_empty() {
+        } else if batch.is_empty() {
             return Ok(CompactionProgress::More);
         } else {
             failpoint::COMPACT_BEFORE_COMMIT_BATCH.hit();
         }
         batch.put(Family::Meta, rows::COUNTERS_KEY, counters.encode());
-        self.engine().write(&batch)?;
+        self.engine().write(batch)?;
         let progress = if step.is_last {
             failpoint::COMPACT_AFTER_SET_FINISHED.hit();
             self.compactions.finished = to;

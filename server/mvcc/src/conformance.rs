@@ -13,8 +13,8 @@ use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
-    Import, MemEngine, MemSnapshot, Store, View,
-    engine::{Direction, Engine, Family, Op, Read, WriteBatch},
+    Import, MemEngine, MemSnapshot, Store, View, WriteBatch,
+    engine::{Direction, Engine, Family, Read},
     import::is_own,
 };
 
@@ -56,23 +56,26 @@ pub fn check<B: Bench>(bench: &mut B) {
     an_import_is_the_store_it_came_from(bench);
 }
 
+/// A family, a key, and a value or a delete.
+type Op = (Family, &'static str, Option<&'static str>);
+
 fn put(family: Family, key: &'static str, value: &'static str) -> Op {
-    Op::Put {
-        family,
-        key: key.into(),
-        value: value.into(),
-    }
+    (family, key, Some(value))
 }
 
 fn delete(family: Family, key: &'static str) -> Op {
-    Op::Delete {
-        family,
-        key: key.into(),
-    }
+    (family, key, None)
 }
 
 fn write<E: Engine>(engine: &E, ops: Vec<Op>) {
-    engine.write(&WriteBatch { ops }).unwrap();
+    let mut batch = WriteBatch::default();
+    for (family, key, value) in ops {
+        match value {
+            Some(value) => batch.put(family, key, value),
+            None => batch.delete(family, key),
+        }
+    }
+    engine.write(batch).unwrap();
 }
 
 fn batches_apply_in_order<E: Engine>(engine: &E) {
@@ -169,18 +172,23 @@ fn contents<R: Read>(read: &R) -> Model {
 }
 
 fn apply(model: &mut Model, batch: &WriteBatch) {
-    for op in &batch.ops {
-        match op.clone() {
-            Op::Put { family, key, value } => model.insert((family, key), value),
-            Op::Delete { family, key } => model.remove(&(family, key)),
-        };
+    for family in Family::ALL {
+        for (key, value) in (0..).map_while(|position| batch.nth(family, position)) {
+            let key = (family, Bytes::copy_from_slice(key));
+            match value {
+                Some(value) => model.insert(key, Bytes::copy_from_slice(value)),
+                None => model.remove(&key),
+            };
+        }
     }
 }
 
 fn random_batch(rng: &mut StdRng) -> WriteBatch {
     let mut batch = WriteBatch::default();
-    for _ in 0..rng.random_range(0..6) {
-        let family = Family::ALL[rng.random_range(0..Family::ALL.len())];
+    for _ in 0..rng.random_range(0..12) {
+        // Mostly one family, so that batches in a row change the same rows.
+        let any = Family::ALL[rng.random_range(0..Family::ALL.len())];
+        let family = if rng.random() { Family::Cur } else { any };
         // Few keys, so that rows are overwritten and deleted; zero and 0xff bytes among them.
         let bytes = [0, 1, 0x7f, 0xff];
         let length = rng.random_range(1..4);
@@ -201,7 +209,8 @@ fn random_batches_match_a_model<E: Engine>(engine: &E) {
     for round in 0..RANDOM_BATCHES {
         let batch = random_batch(&mut rng);
         apply(&mut model, &batch);
-        engine.write(&batch).unwrap();
+        engine.write(batch).unwrap();
+        reads_match(&engine.snapshot().unwrap(), &model);
         match round % 50 {
             20 => engine.flush_all(true).unwrap(),
             30 => engine.flush_all(false).unwrap(),
@@ -214,6 +223,25 @@ fn random_batches_match_a_model<E: Engine>(engine: &E) {
     }
     assert_eq!(contents(engine), model);
     assert_eq!(contents(&engine.snapshot().unwrap()), model);
+}
+
+/// Compares each kind of read, in the family with the most changes.
+fn reads_match(read: &impl Read, model: &Model) {
+    let family = Family::Cur;
+    let all = model.iter().filter(|((of, _), _)| *of == family);
+    let all = all.map(|((_, key), value)| (key.clone(), value.clone()));
+    for (lower, upper) in [(&[][..], None), (&[1], Some(&[0x7f, 1][..]))] {
+        let is_within = |key: &Bytes| key >= lower && upper.is_none_or(|upper| key < upper);
+        let mut expected: Vec<_> = all.clone().filter(|(key, _)| is_within(key)).collect();
+        for direction in [Direction::Ascending, Direction::Descending] {
+            assert_eq!(rows(read, family, lower, upper, direction), expected);
+            expected.reverse();
+        }
+    }
+    let keys: [&[u8]; 5] = [&[0xff], &[0], &[2], &[1], &[0x7f]];
+    let expected = keys.map(|key| model.get(&(family, Bytes::copy_from_slice(key))).cloned());
+    assert_eq!(read.multi_get(family, &keys).unwrap(), expected);
+    assert_eq!(keys.map(|key| read.get(family, key).unwrap()), expected);
 }
 
 fn snapshots_stay<E: Engine>(engine: &E) {
@@ -246,7 +274,7 @@ fn snapshots_stay<E: Engine>(engine: &E) {
 fn flushed_bytes_leave_memory<E: Engine>(engine: &E) {
     let mut batch = WriteBatch::default();
     batch.put(Family::Key, "large", vec![7; 1 << 20]);
-    engine.write(&batch).unwrap();
+    engine.write(batch).unwrap();
     let before = engine.unflushed_bytes();
     assert!(before >= 1 << 20, "{before} bytes do not hold a MiB");
     engine.flush_all(true).unwrap();
@@ -264,7 +292,7 @@ fn store_to_import() -> Store<MemEngine> {
         let key = Bytes::from(format!("{}", rng.random_range(0..300)));
         if n == 0 {
             let lease = crate::rows::lease_key(1);
-            writer.put_row(Family::Lease, lease, "1".into()).unwrap();
+            writer.put_row(Family::Lease, &lease, b"1").unwrap();
         } else if rng.random_bool(0.2) {
             let request = DeleteRangeRequest {
                 key,
@@ -369,7 +397,7 @@ fn a_crash_leaves_a_prefix<B: Bench>(bench: &mut B, calls: usize) {
             break;
         }
         let batch = script_batch(n);
-        engine.write(&batch).unwrap();
+        engine.write(batch.clone()).unwrap();
         let mut state = states[usize::from(n) - 1].clone();
         apply(&mut state, &batch);
         states.push(state);
@@ -401,7 +429,7 @@ fn a_crash_leaves_a_prefix<B: Bench>(bench: &mut B, calls: usize) {
         "after {calls} calls a crash left a part of a batch"
     );
 
-    engine.write(&script_batch(9)).unwrap();
+    engine.write(script_batch(9)).unwrap();
     engine.flush_all(true).unwrap();
     let again = bench.crash(engine);
     let marker = again.get(Family::Meta, b"n").unwrap();

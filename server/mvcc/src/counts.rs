@@ -30,7 +30,9 @@ type Bucket = (Bytes, u32);
 
 #[derive(Clone, Debug, Default)]
 struct Chunk {
-    buckets: Vec<Bucket>,
+    /// The first key of each bucket. Most changes copy only the numbers.
+    firsts: Arc<Vec<Bytes>>,
+    counts: Vec<u32>,
     keys: u64,
 }
 
@@ -64,15 +66,22 @@ impl Counts {
             buckets.insert(0, (Bytes::new(), 0));
         }
         let chunks = buckets.chunks(CHUNK_BUCKETS / 2);
-        let chunks = chunks.map(|buckets| Arc::new(Chunk::of(buckets.to_vec())));
+        let chunks = chunks.map(|buckets| Arc::new(Chunk::of(buckets.iter().cloned())));
         Ok(Self {
             chunks: Arc::new(chunks.collect()),
         })
     }
 
     /// The buckets, in order: the first key of each, and how many keys it holds.
-    pub fn buckets(&self) -> impl Iterator<Item = &Bucket> {
-        self.chunks.iter().flat_map(|chunk| &chunk.buckets)
+    pub fn buckets(&self) -> impl Iterator<Item = Bucket> {
+        let chunks = self.chunks.iter();
+        chunks.flat_map(|chunk| {
+            chunk
+                .firsts
+                .iter()
+                .cloned()
+                .zip(chunk.counts.iter().copied())
+        })
     }
 
     /// All live keys.
@@ -116,22 +125,22 @@ impl Counts {
 
     /// The live keys before `key`, whose bucket is at `place`.
     fn rank<R: Read>(&self, rows: &R, place: BucketPosition, key: &[u8]) -> Result<u64, Error> {
-        let first = &self.bucket(place).0;
+        let first = self.bucket(place).0;
         Ok(self.count_before(place) + scan_count(rows, first, key)?)
     }
 
     /// The live keys before the bucket at `place`.
     fn count_before(&self, place: BucketPosition) -> u64 {
         let chunks = self.chunks[..place.chunk].iter().map(|chunk| chunk.keys);
-        let buckets = self.chunks[place.chunk].buckets[..place.bucket].iter();
-        chunks.sum::<u64>() + buckets.map(|(_, keys)| u64::from(*keys)).sum::<u64>()
+        let buckets = self.chunks[place.chunk].counts[..place.bucket].iter();
+        chunks.sum::<u64>() + buckets.map(|keys| u64::from(*keys)).sum::<u64>()
     }
 
     fn find_bucket(&self, key: &[u8]) -> BucketPosition {
-        let after = |chunk: &Arc<Chunk>| chunk.buckets.first().is_some_and(|(at, _)| at <= key);
+        let after = |chunk: &Arc<Chunk>| chunk.firsts.first().is_some_and(|at| at <= key);
         let chunk = self.chunks.partition_point(after).saturating_sub(1);
-        let buckets = &self.chunks[chunk].buckets;
-        let bucket = buckets.partition_point(|(first, _)| first <= key);
+        let firsts = &self.chunks[chunk].firsts;
+        let bucket = firsts.partition_point(|first| first <= key);
         BucketPosition {
             chunk,
             bucket: bucket.saturating_sub(1),
@@ -140,7 +149,7 @@ impl Counts {
 
     /// The place of the next bucket; `None` at the end.
     fn next(&self, place: BucketPosition) -> Option<BucketPosition> {
-        if place.bucket + 1 < self.chunks[place.chunk].buckets.len() {
+        if place.bucket + 1 < self.chunks[place.chunk].counts.len() {
             return Some(BucketPosition {
                 bucket: place.bucket + 1,
                 ..place
@@ -152,8 +161,9 @@ impl Counts {
         })
     }
 
-    fn bucket(&self, place: BucketPosition) -> &Bucket {
-        &self.chunks[place.chunk].buckets[place.bucket]
+    fn bucket(&self, place: BucketPosition) -> (&Bytes, u32) {
+        let chunk = &self.chunks[place.chunk];
+        (&chunk.firsts[place.bucket], chunk.counts[place.bucket])
     }
 
     /// Accounts for a created key. The overlay must already have its row in `cur`.
@@ -205,20 +215,22 @@ impl Counts {
 
     fn set(&mut self, place: BucketPosition, keys: u32, overlay: &mut Overlay) {
         let chunk = self.chunk_mut(place.chunk);
-        let bucket = &mut chunk.buckets[place.bucket];
-        chunk.keys = chunk.keys - u64::from(bucket.1) + u64::from(keys);
-        bucket.1 = keys;
-        let first = bucket.0.clone();
-        overlay.put(Family::Count, first, encode(keys));
+        let before = std::mem::replace(&mut chunk.counts[place.bucket], keys);
+        chunk.keys = chunk.keys - u64::from(before) + u64::from(keys);
+        let first = &chunk.firsts[place.bucket];
+        overlay.batch.put(Family::Count, first, encode(keys));
     }
 
-    fn insert(&mut self, behind: BucketPosition, bucket: Bucket, overlay: &mut Overlay) {
-        overlay.put(Family::Count, bucket.0.clone(), encode(bucket.1));
+    fn insert(&mut self, behind: BucketPosition, (first, keys): Bucket, overlay: &mut Overlay) {
+        overlay.batch.put(Family::Count, &first, encode(keys));
         let chunk = self.chunk_mut(behind.chunk);
-        chunk.keys += u64::from(bucket.1);
-        chunk.buckets.insert(behind.bucket + 1, bucket);
-        if chunk.buckets.len() > CHUNK_BUCKETS {
-            let tail = Chunk::of(chunk.buckets.split_off(CHUNK_BUCKETS / 2));
+        let firsts = Arc::make_mut(&mut chunk.firsts);
+        chunk.keys += u64::from(keys);
+        firsts.insert(behind.bucket + 1, first);
+        chunk.counts.insert(behind.bucket + 1, keys);
+        if firsts.len() > CHUNK_BUCKETS {
+            let half = CHUNK_BUCKETS / 2;
+            let tail = Chunk::of(firsts.drain(half..).zip(chunk.counts.drain(half..)));
             chunk.keys -= tail.keys;
             Arc::make_mut(&mut self.chunks).insert(behind.chunk + 1, Arc::new(tail));
         }
@@ -226,26 +238,29 @@ impl Counts {
 
     fn remove(&mut self, place: BucketPosition, overlay: &mut Overlay) {
         let chunk = self.chunk_mut(place.chunk);
-        let (first, keys) = chunk.buckets.remove(place.bucket);
-        chunk.keys -= u64::from(keys);
-        let empty = chunk.buckets.is_empty();
-        overlay.delete(Family::Count, first);
-        if empty {
+        let first = Arc::make_mut(&mut chunk.firsts).remove(place.bucket);
+        chunk.keys -= u64::from(chunk.counts.remove(place.bucket));
+        overlay.batch.delete(Family::Count, first);
+        if chunk.counts.is_empty() {
             Arc::make_mut(&mut self.chunks).remove(place.chunk);
         }
     }
 }
 
 impl Chunk {
-    fn of(buckets: Vec<Bucket>) -> Self {
-        let keys = buckets.iter().map(|(_, keys)| u64::from(*keys)).sum();
-        Self { buckets, keys }
+    fn of(buckets: impl Iterator<Item = Bucket>) -> Self {
+        let (firsts, counts): (Vec<Bytes>, Vec<u32>) = buckets.unzip();
+        Self {
+            keys: counts.iter().map(|keys| u64::from(*keys)).sum(),
+            firsts: Arc::new(firsts),
+            counts,
+        }
     }
 }
 
 /// The value of a row.
-pub(crate) fn encode(keys: u32) -> Bytes {
-    Bytes::copy_from_slice(&keys.to_be_bytes())
+pub(crate) fn encode(keys: u32) -> [u8; 4] {
+    keys.to_be_bytes()
 }
 
 fn scan_count<R: Read>(rows: &R, lower: &[u8], upper: &[u8]) -> Result<u64, Error> {
@@ -301,15 +316,15 @@ mod tests {
                 let key = key(rng.random_range(0..80_000));
                 if rng.random_bool(grow) {
                     if set.insert(key.clone()) {
-                        overlay.put(Family::Cur, key.clone().into(), Bytes::new());
+                        overlay.batch.put(Family::Cur, &key, "");
                         counts.count_created(&engine, &mut overlay, &key).unwrap();
                     }
                 } else if set.remove(&key) {
-                    overlay.delete(Family::Cur, key.clone().into());
+                    overlay.batch.delete(Family::Cur, &key);
                     counts.count_deleted(&mut overlay, &key).unwrap();
                 }
             }
-            engine.write(&overlay.into_batch()).unwrap();
+            engine.write(overlay.batch).unwrap();
             if round % 7 == 0 {
                 counts = Counts::load(&engine).unwrap();
             }
@@ -332,7 +347,7 @@ mod tests {
             }
         }
         assert!(set.len() < 8000);
-        let buckets: usize = counts.chunks.iter().map(|chunk| chunk.buckets.len()).sum();
+        let buckets = counts.buckets().count();
         assert!(buckets < 200, "{buckets} buckets for {} keys", set.len());
     }
 }

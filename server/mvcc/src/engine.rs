@@ -2,9 +2,11 @@
 //! that readers can share, and a way to read what a crash would leave. RocksDB implements it in crate `engine`, and
 //! [`crate::MemEngine`] here, for tests and the simulator.
 
-use std::fmt;
+use std::{cmp::Ordering, fmt, sync::Arc};
 
 use bytes::Bytes;
+
+use crate::batch::WriteBatch;
 
 /// A family of rows, ordered by key. The layout of each is described where it is written; the
 /// table of `server/README.md` has them side by side.
@@ -89,6 +91,16 @@ pub enum Direction {
     Descending,
 }
 
+impl Direction {
+    /// Which of two keys a scan reaches first.
+    pub(crate) fn compare(self, a: &[u8], b: &[u8]) -> Ordering {
+        match self {
+            Self::Ascending => a.cmp(b),
+            Self::Descending => b.cmp(a),
+        }
+    }
+}
+
 /// An engine operation failed. Whatever the cause, the process exits: a store that cannot read or write its rows cannot
 /// give correct responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,53 +178,6 @@ pub trait Cursor {
     fn next(&mut self) -> Result<(), EngineError>;
 }
 
-/// One change to one row.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Op {
-    /// Sets the row `key` to `value`.
-    Put {
-        /// The family.
-        family: Family,
-        /// The row's key.
-        key: Bytes,
-        /// The new value.
-        value: Bytes,
-    },
-    /// Deletes the row `key`. It is not an error if the row does not exist.
-    Delete {
-        /// The family.
-        family: Family,
-        /// The row's key.
-        key: Bytes,
-    },
-}
-
-/// Changes that are applied atomically. Of two changes to one row, the later wins.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WriteBatch {
-    /// The changes, in order.
-    pub ops: Vec<Op>,
-}
-
-impl WriteBatch {
-    /// Adds a put.
-    pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.ops.push(Op::Put {
-            family,
-            key: key.into(),
-            value: value.into(),
-        });
-    }
-
-    /// Adds a delete.
-    pub fn delete(&mut self, family: Family, key: impl Into<Bytes>) {
-        self.ops.push(Op::Delete {
-            family,
-            key: key.into(),
-        });
-    }
-}
-
 /// A storage engine. It has no log of its own: a written batch is visible at once and durable
 /// after the next flush, and after a crash the raft log replays what was not flushed. So a crash
 /// leaves a prefix of the written batches, never a part of one and never a later one without an
@@ -225,7 +190,7 @@ pub trait Engine: Read + Send + Sync + 'static {
     fn snapshot(&self) -> Result<Self::Snapshot, EngineError>;
 
     /// Applies the batch, atomically over all families.
-    fn write(&self, batch: &WriteBatch) -> Result<(), EngineError>;
+    fn write(&self, batch: impl Into<Arc<WriteBatch>>) -> Result<(), EngineError>;
 
     /// Makes what was written so far durable, all families together. With `wait` it returns when
     /// that is done, without it at once.

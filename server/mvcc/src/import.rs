@@ -13,8 +13,9 @@ use proto::mvccpb::KeyValue;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::{
+    batch::WriteBatch,
     counts::{self, IMPORTED_KEYS},
-    engine::{Direction, Engine, Family, Read, WriteBatch},
+    engine::{Direction, Engine, Family, Read},
     error::Error,
     revision::{Revision, RowKey},
     rows::{self, Counters, Superseded},
@@ -136,7 +137,7 @@ impl<'a, E: Engine> Import<'a, E> {
         self.count_row(&key, &value);
         self.bytes += key.len() + value.len();
         self.small.put(family, key, value);
-        if self.small.ops.len() >= self.batch_rows || self.bytes >= BATCH_BYTES {
+        if self.small.len() >= self.batch_rows || self.bytes >= BATCH_BYTES {
             self.write()?;
         }
         Ok(())
@@ -193,7 +194,7 @@ impl<'a, E: Engine> Import<'a, E> {
         // Freed space is not imported: the size is as after a defragmentation.
         self.counters.size = self.counters.in_use;
         batch.put(Family::Meta, rows::COUNTERS_KEY, self.counters.encode());
-        self.engine.write(&batch)?;
+        self.engine.write(batch)?;
         failpoint::IMPORT_BEFORE_FLUSH.hit();
         self.engine.flush_all(true)?;
         Ok(())
@@ -202,8 +203,8 @@ impl<'a, E: Engine> Import<'a, E> {
     /// Writes the pending rows.
     fn write(&mut self) -> Result<(), Error> {
         let small = std::mem::take(&mut self.small);
-        if !small.ops.is_empty() {
-            self.engine.write(&small)?;
+        if !small.is_empty() {
+            self.engine.write(small)?;
         }
         let versions = std::mem::take(&mut self.versions);
         self.bytes = 0;
@@ -223,7 +224,7 @@ impl<'a, E: Engine> Import<'a, E> {
             batch.put(Family::Key, version.row, version.value);
         }
         derived.write(&mut batch);
-        self.engine.write(&batch)?;
+        self.engine.write(batch)?;
         failpoint::IMPORT_AFTER_BATCH.hit();
         Ok(())
     }
@@ -319,12 +320,12 @@ impl<'a, E: Engine> Import<'a, E> {
             }
             keys += 1;
             cur.next()?;
-            if batch.ops.len() >= BATCH_ROWS {
-                self.engine.write(&std::mem::take(&mut batch))?;
+            if batch.len() >= BATCH_ROWS {
+                self.engine.write(std::mem::take(&mut batch))?;
             }
         }
         batch.put(Family::Count, first, counts::encode(keys));
-        Ok(self.engine.write(&batch)?)
+        Ok(self.engine.write(batch)?)
     }
 }
 
@@ -335,8 +336,8 @@ struct DerivedRows {
     newest: FxHashMap<Bytes, Option<Newest>>,
     /// Those of the batch's leases that exist.
     leases: FxHashSet<i64>,
-    cur: FxHashMap<Bytes, Option<Bytes>>,
-    hist: Vec<(Bytes, Bytes)>,
+    cur: FxHashMap<Bytes, Option<Vec<u8>>>,
+    hist: Vec<(Vec<u8>, [u8; 20])>,
     attached: FxHashMap<Bytes, bool>,
 }
 
@@ -348,24 +349,17 @@ impl DerivedRows {
         }
     }
 
-    /// Adds the changes in key order, which engines write fastest.
     fn write(self, batch: &mut WriteBatch) {
-        let mut cur: Vec<_> = self.cur.into_iter().collect();
-        cur.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        for (key, row) in cur {
+        for (key, row) in self.cur {
             match row {
                 Some(row) => batch.put(Family::Cur, key, row),
                 None => batch.delete(Family::Cur, key),
             }
         }
-        let mut hist = self.hist;
-        hist.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        for (key, row) in hist {
+        for (key, row) in self.hist {
             batch.put(Family::Hist, key, row);
         }
-        let mut attached: Vec<_> = self.attached.into_iter().collect();
-        attached.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        for (key, attached) in attached {
+        for (key, attached) in self.attached {
             if attached {
                 batch.put(Family::LeaseKey, key, Bytes::new())
             } else {

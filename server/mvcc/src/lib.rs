@@ -12,6 +12,8 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod batch;
+mod changes;
 mod check;
 mod compaction;
 #[cfg(any(test, feature = "conformance"))]
@@ -23,7 +25,10 @@ mod event;
 mod hash;
 mod history;
 mod import;
+mod key_value;
+mod layers;
 mod mem;
+mod newest;
 mod overlay;
 mod reader;
 mod revision;
@@ -35,13 +40,16 @@ mod tests;
 mod txn;
 mod write;
 
+pub use batch::{RowChange, WriteBatch};
+pub use changes::Changes;
 pub use check::CheckSummary;
 pub use compaction::{CompactionHash, CompactionProgress};
-pub use engine::{Cursor, Direction, Engine, EngineError, Family, Fault, Op, Read, WriteBatch};
+pub use engine::{Cursor, Direction, Engine, EngineError, Family, Fault, Read};
 pub use error::Error;
 pub use event::{Event, EventKind, RevisionEvents};
 pub use hash::KeyValueHash;
 pub use import::{Import, is_own, read_version};
+pub use layers::{Layered, last_changes};
 pub use mem::{MemEngine, MemSnapshot};
 pub use revision::{Revision, RowKey};
 pub use rows::SCHEDULED_COMPACT;

@@ -6,7 +6,10 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use crate::engine::{Cursor, Direction, Engine, EngineError, Family, Op, Read, WriteBatch};
+use crate::{
+    batch::WriteBatch,
+    engine::{Cursor, Direction, Engine, EngineError, Family, Read},
+};
 
 type Rows = BTreeMap<Bytes, Bytes>;
 type Row = (Bytes, Bytes);
@@ -49,15 +52,13 @@ impl MemSnapshot {
     }
 
     fn apply(&mut self, batch: &WriteBatch) {
-        for op in &batch.ops {
-            match op {
-                Op::Put { family, key, value } => {
-                    let rows = Arc::make_mut(&mut self.families[*family as usize]);
-                    rows.insert(key.clone(), value.clone());
-                }
-                Op::Delete { family, key } => {
-                    Arc::make_mut(&mut self.families[*family as usize]).remove(key);
-                }
+        for (family, rows) in Family::ALL.into_iter().zip(&mut self.families) {
+            for (key, value) in batch.range(family, b"", None) {
+                let (rows, key) = (Arc::make_mut(rows), Bytes::copy_from_slice(key));
+                match value {
+                    Some(value) => rows.insert(key, Bytes::copy_from_slice(value)),
+                    None => rows.remove(&key),
+                };
             }
         }
     }
@@ -123,7 +124,7 @@ struct State {
     now: MemSnapshot,
     durable: MemSnapshot,
     /// The batches since the last flush, in order. A crash may lose any number of them from the end.
-    unflushed: Vec<WriteBatch>,
+    unflushed: Vec<Arc<WriteBatch>>,
 }
 
 /// An [`Engine`] that keeps everything in memory.
@@ -201,10 +202,10 @@ impl Engine for MemEngine {
         Ok(self.state.read().now.clone())
     }
 
-    fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
-        let mut state = self.state.write();
-        state.now.apply(batch);
-        state.unflushed.push(batch.clone());
+    fn write(&self, batch: impl Into<Arc<WriteBatch>>) -> Result<(), EngineError> {
+        let (batch, mut state) = (batch.into(), self.state.write());
+        state.now.apply(&batch);
+        state.unflushed.push(batch);
         Ok(())
     }
 
@@ -221,12 +222,8 @@ impl Engine for MemEngine {
 
     fn unflushed_bytes(&self) -> u64 {
         let state = self.state.read();
-        let ops = state.unflushed.iter().flat_map(|batch| &batch.ops);
-        ops.map(|op| match op {
-            Op::Put { key, value, .. } => (key.len() + value.len()) as u64,
-            Op::Delete { key, .. } => key.len() as u64,
-        })
-        .sum()
+        let batches = state.unflushed.iter();
+        batches.map(|batch| batch.bytes().len() as u64).sum()
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -300,7 +297,11 @@ mod tests {
                 {
                     let mut state = engine.state.write();
                     if let Some(batch) = state.unflushed.last_mut() {
-                        batch.ops.truncate(1);
+                        let mut torn = WriteBatch::default();
+                        if let Some((key, Some(value))) = batch.nth(Family::Meta, 0) {
+                            torn.put(Family::Meta, key, value);
+                        }
+                        *batch = torn.into();
                     }
                 }
                 engine.crash(usize::MAX)

@@ -1,41 +1,44 @@
 //! The changes of an uncommitted batch, laid over the stored rows, so that the batch reads its own writes.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::{
+    cell::{RefCell, RefMut},
+    collections::BTreeMap,
+    ops::Bound,
+};
 
 use bytes::Bytes;
 
-use crate::engine::{Cursor, Direction, EngineError, Family, Read, WriteBatch};
+use crate::{
+    batch::WriteBatch,
+    engine::{Cursor, Direction, EngineError, Family, Read},
+    layers::merge,
+};
 
-/// A changed row: what it becomes, or `None` when it is deleted.
-type Change = Option<Bytes>;
-
-/// The changes of a batch, by family and key.
+/// A batch that can be read while it grows. Changes must only be added to it.
 #[derive(Debug, Default)]
 pub(crate) struct Overlay {
-    families: [BTreeMap<Bytes, Change>; Family::ALL.len()],
+    pub batch: WriteBatch,
+    indexes: [RefCell<Index>; Family::ALL.len()],
+}
+
+/// Finds the changes of a family. It is updated only when it is read, and most batches read few families.
+#[derive(Debug, Default)]
+struct Index {
+    /// The position of the last change of each key.
+    positions: BTreeMap<Box<[u8]>, usize>,
+    /// How many changes it knows.
+    known: usize,
 }
 
 impl Overlay {
-    pub fn put(&mut self, family: Family, key: Bytes, value: Bytes) {
-        self.families[family as usize].insert(key, Some(value));
-    }
-
-    pub fn delete(&mut self, family: Family, key: Bytes) {
-        self.families[family as usize].insert(key, None);
-    }
-
-    /// All changes as one batch, each family in the order of its keys.
-    pub fn into_batch(self) -> WriteBatch {
-        let mut batch = WriteBatch::default();
-        for (family, changes) in Family::ALL.into_iter().zip(self.families) {
-            for (key, change) in changes {
-                match change {
-                    Some(value) => batch.put(family, key, value),
-                    None => batch.delete(family, key),
-                }
-            }
+    fn index(&self, family: Family) -> RefMut<'_, Index> {
+        let mut index = self.indexes[family as usize].borrow_mut();
+        while let Some((key, _)) = self.batch.nth(family, index.known) {
+            let position = index.known;
+            index.positions.insert(key.into(), position);
+            index.known += 1;
         }
-        batch
+        index
     }
 }
 
@@ -47,8 +50,9 @@ pub(crate) struct Overlaid<'a, R> {
 
 impl<R: Read> Read for Overlaid<'_, R> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match self.overlay.families[family as usize].get(key) {
-            Some(change) => Ok(change.clone()),
+        let position = self.overlay.index(family).positions.get(key).copied();
+        match position.and_then(|position| self.overlay.batch.nth(family, position)) {
+            Some((_, value)) => Ok(value.map(Bytes::copy_from_slice)),
             None => self.base.get(family, key),
         }
     }
@@ -65,109 +69,28 @@ impl<R: Read> Read for Overlaid<'_, R> {
         if upper.is_some_and(|upper| upper <= lower) {
             return Ok(base);
         }
-        let bounds = (
-            Bound::Included(lower),
-            upper.map_or(Bound::Unbounded, Bound::Excluded),
-        );
-        let changes = self.overlay.families[family as usize].range::<[u8], _>(bounds);
-        let mut changes: Box<dyn Iterator<Item = (&'a Bytes, &'a Change)> + 'a> = match direction {
-            Direction::Ascending => Box::new(changes),
-            Direction::Descending => Box::new(changes.rev()),
-        };
-        let Some(change) = changes.next() else {
-            return Ok(base);
-        };
-        let mut merged = Merged {
-            base,
-            changes,
-            change: Some(change),
-            direction,
-            at: At::End,
-        };
-        merged.find_next()?;
-        Ok(Box::new(merged))
-    }
-}
-
-/// Which side of a merge the cursor is on.
-#[derive(Clone, Copy)]
-enum At {
-    Base,
-    Change,
-    End,
-}
-
-/// The rows of the state and the changes in one order; a change hides the row of its key.
-struct Merged<'a> {
-    base: Box<dyn Cursor + 'a>,
-    changes: Box<dyn Iterator<Item = (&'a Bytes, &'a Change)> + 'a>,
-    change: Option<(&'a Bytes, &'a Change)>,
-    direction: Direction,
-    at: At,
-}
-
-impl Merged<'_> {
-    /// Finds the side that comes next, past deleted rows.
-    fn find_next(&mut self) -> Result<(), EngineError> {
-        loop {
-            let Some((key, change)) = self.change else {
-                self.at = if self.base.is_valid() {
-                    At::Base
-                } else {
-                    At::End
-                };
-                return Ok(());
+        let (lower, upper) = (lower.to_vec(), upper.map(<[u8]>::to_vec));
+        let mut passed = None;
+        // Each step searches again, so that the index is not borrowed while the caller reads other rows.
+        let changes = std::iter::from_fn(move || {
+            let lower = Bound::Included(&lower[..]);
+            let upper = upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let index = self.overlay.index(family);
+            let (_, position) = match direction {
+                Direction::Ascending => {
+                    let rest = (passed.map_or(lower, Bound::Excluded), upper);
+                    index.positions.range::<[u8], _>(rest).next()?
+                }
+                Direction::Descending => {
+                    let rest = (lower, passed.map_or(upper, Bound::Excluded));
+                    index.positions.range::<[u8], _>(rest).next_back()?
+                }
             };
-            if self.base.is_valid() {
-                let base_first = match self.direction {
-                    Direction::Ascending => self.base.key() < &key[..],
-                    Direction::Descending => self.base.key() > &key[..],
-                };
-                if base_first {
-                    self.at = At::Base;
-                    return Ok(());
-                }
-                if self.base.key() == &key[..] {
-                    self.base.next()?;
-                }
-            }
-            if change.is_some() {
-                self.at = At::Change;
-                return Ok(());
-            }
-            self.change = self.changes.next();
-        }
-    }
-}
-
-impl Cursor for Merged<'_> {
-    fn is_valid(&self) -> bool {
-        !matches!(self.at, At::End)
-    }
-
-    fn key(&self) -> &[u8] {
-        match (self.at, self.change) {
-            (At::Base, _) => self.base.key(),
-            (At::Change, Some((key, _))) => key,
-            _ => &[],
-        }
-    }
-
-    fn value(&self) -> &[u8] {
-        match (self.at, self.change) {
-            (At::Base, _) => self.base.value(),
-            (At::Change, Some((_, Some(value)))) => value,
-            _ => &[],
-        }
-    }
-
-    fn next(&mut self) -> Result<(), EngineError> {
-        match self.at {
-            At::Base => self.base.next()?,
-            At::Change => self.change = self.changes.next(),
-            At::End => return Ok(()),
-        }
-        self.find_next()
+            let change = self.overlay.batch.nth(family, *position)?;
+            passed = Some(change.0);
+            Some(change)
+        });
+        merge(base, changes, direction)
     }
 }
 
@@ -183,13 +106,13 @@ mod tests {
         for key in ["b", "d", "f"] {
             batch.put(Family::Cur, key, "old");
         }
-        engine.write(&batch).unwrap();
+        engine.write(batch).unwrap();
         let mut overlay = Overlay::default();
-        overlay.put(Family::Cur, "a".into(), "new".into());
-        overlay.put(Family::Cur, "d".into(), "new".into());
-        overlay.delete(Family::Cur, "f".into());
-        overlay.delete(Family::Cur, "g".into());
-        overlay.put(Family::Cur, "h".into(), "new".into());
+        overlay.batch.put(Family::Cur, "a", "new");
+        overlay.batch.put(Family::Cur, "d", "new");
+        overlay.batch.delete(Family::Cur, "f");
+        overlay.batch.delete(Family::Cur, "g");
+        overlay.batch.put(Family::Cur, "h", "new");
         let read = Overlaid {
             base: &engine,
             overlay: &overlay,

@@ -23,6 +23,7 @@ use crate::{
     counts::Counts,
     engine::{Cursor, Direction, Family, Read},
     error::Error,
+    newest::NewestCache,
     revision::{Revision, RowKey},
     rows::{self, Current},
 };
@@ -124,6 +125,8 @@ impl Default for Allowance {
 pub(crate) struct Reader<'a, R> {
     pub rows: &'a R,
     pub counts: &'a Counts,
+    /// The writer's cache.
+    pub newest: Option<&'a NewestCache>,
     /// The newest revision in the state.
     pub revision: i64,
     /// The compacted revision; -1 before the first compaction.
@@ -434,7 +437,7 @@ impl<R: Read> Reader<'_, R> {
     }
 
     /// Rows of family `key` that must be there.
-    fn versions(&self, of: impl Iterator<Item = Revision>) -> Result<Vec<Bytes>, Error> {
+    pub fn versions(&self, of: impl Iterator<Item = Revision>) -> Result<Vec<Bytes>, Error> {
         let of: Vec<Revision> = of.collect();
         let mut versions = Vec::with_capacity(of.len());
         let mut rest = &of[..];

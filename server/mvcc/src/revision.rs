@@ -1,6 +1,6 @@
 //! A revision and its bytes, as they are the keys of etcd's `key` bucket.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 /// Bytes of a row key without the mark of a tombstone.
 const ENCODED: usize = 17;
@@ -37,15 +37,15 @@ impl Revision {
     /// Eight bytes of `main`, an underscore, eight bytes of `sub`, big-endian: they sort as
     /// revisions do.
     pub fn encode(self) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(ENCODED + 1);
-        self.write(&mut bytes);
-        bytes.freeze()
+        Bytes::copy_from_slice(&self.to_bytes())
     }
 
-    fn write(self, bytes: &mut BytesMut) {
-        bytes.put_i64(self.main);
-        bytes.put_u8(b'_');
-        bytes.put_i64(self.sub);
+    /// The same without an allocation.
+    pub(crate) fn to_bytes(self) -> [u8; ENCODED] {
+        let mut bytes = [b'_'; ENCODED];
+        bytes[..8].copy_from_slice(&self.main.to_be_bytes());
+        bytes[9..].copy_from_slice(&self.sub.to_be_bytes());
+        bytes
     }
 
     /// Reads 16 bytes without the underscore, as the rows of our own families have them.
@@ -56,22 +56,28 @@ impl Revision {
         })
     }
 
-    /// Writes what [`Revision::from_pair`] reads.
-    pub(crate) fn put_pair(self, bytes: &mut BytesMut) {
-        bytes.put_i64(self.main);
-        bytes.put_i64(self.sub);
+    /// What [`Revision::from_pair`] reads.
+    pub(crate) fn to_pair(self) -> [u8; 16] {
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&self.main.to_be_bytes());
+        bytes[8..].copy_from_slice(&self.sub.to_be_bytes());
+        bytes
     }
 }
 
 impl RowKey {
     /// A tombstone has one byte more.
     pub fn encode(self) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(ENCODED + 1);
-        self.revision.write(&mut bytes);
+        let mut bytes = Vec::with_capacity(ENCODED + 1);
+        self.write(&mut bytes);
+        bytes.into()
+    }
+
+    pub(crate) fn write(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.revision.to_bytes());
         if self.tombstone {
-            bytes.put_u8(TOMBSTONE);
+            out.push(TOMBSTONE);
         }
-        bytes.freeze()
     }
 
     /// `None` when the bytes are no row key.

@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use proto::mvccpb::KeyValue;
 
-use crate::{error::Error, revision::Revision};
+use crate::{error::Error, key_value::KeyValueRef, revision::Revision};
 
 /// An encoded KeyValue of up to this many bytes is also stored in `cur`, so that a list reads one family. A longer one
 /// is stored there without its value, which is read from `key`.
@@ -40,23 +40,23 @@ pub(crate) struct Current {
     pub encoded: Option<Bytes>,
 }
 
+/// What precedes a KeyValue of `length` bytes in its row of family `cur`.
+pub(crate) fn write_cur_head(out: &mut Vec<u8>, revision: Revision, length: usize) {
+    let is_whole = length <= WHOLE_BYTES;
+    out.push(if is_whole { WHOLE } else { WITHOUT_VALUE });
+    out.extend_from_slice(&revision.to_pair());
+}
+
 /// Makes the row of family `cur` for a KeyValue and its encoding.
-pub(crate) fn encode_cur(revision: Revision, kv: &KeyValue, encoded: &[u8]) -> Bytes {
-    let mut row = BytesMut::with_capacity(CUR_HEAD + encoded.len().min(WHOLE_BYTES));
+pub(crate) fn encode_cur(revision: Revision, kv: &KeyValue, encoded: &[u8]) -> Vec<u8> {
+    let mut row = Vec::with_capacity(CUR_HEAD + encoded.len().min(WHOLE_BYTES));
+    write_cur_head(&mut row, revision, encoded.len());
     if encoded.len() <= WHOLE_BYTES {
-        row.put_u8(WHOLE);
-        revision.put_pair(&mut row);
-        row.put_slice(encoded);
-        return row.freeze();
+        row.extend_from_slice(encoded);
+    } else {
+        KeyValueRef::of(kv).without_value().write(&mut row);
     }
-    row.put_u8(WITHOUT_VALUE);
-    revision.put_pair(&mut row);
-    let index = KeyValue {
-        value: Bytes::new(),
-        ..kv.clone()
-    };
-    row.put_slice(&index.encode_to_vec());
-    row.freeze()
+    row
 }
 
 /// Splits a row of family `cur` into its revision and, if the row holds all of it, its KeyValue as family `key` has it.
@@ -101,20 +101,24 @@ const TERMINATOR: [u8; 2] = [0, 1];
 
 /// The user key as the start of a row key: it sorts as the user key does, and no encoded key is
 /// the beginning of another.
-pub(crate) fn hist_prefix(key: &[u8]) -> BytesMut {
-    let mut bytes = BytesMut::with_capacity(key.len() + 20);
-    for &byte in key {
-        match byte {
-            0 => bytes.put_slice(&ESCAPED_ZERO),
-            byte => bytes.put_u8(byte),
-        }
-    }
-    bytes.put_slice(&TERMINATOR);
+pub(crate) fn hist_prefix(key: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(key.len() + TERMINATOR.len());
+    write_hist_prefix(&mut bytes, key);
     bytes
 }
 
+fn write_hist_prefix(out: &mut Vec<u8>, key: &[u8]) {
+    for (number, part) in key.split(|byte| *byte == 0).enumerate() {
+        if number > 0 {
+            out.extend_from_slice(&ESCAPED_ZERO);
+        }
+        out.extend_from_slice(part);
+    }
+    out.extend_from_slice(&TERMINATOR);
+}
+
 /// The first row key after all rows of the user key.
-pub(crate) fn hist_end(key: &[u8]) -> BytesMut {
+pub(crate) fn hist_end(key: &[u8]) -> Vec<u8> {
     let mut bytes = hist_prefix(key);
     if let Some(last) = bytes.last_mut() {
         *last += 1;
@@ -123,10 +127,15 @@ pub(crate) fn hist_end(key: &[u8]) -> BytesMut {
 }
 
 /// The row key of family `hist` for a change of the user key.
-pub(crate) fn hist_key(key: &[u8], superseding: Revision) -> Bytes {
-    let mut bytes = hist_prefix(key);
-    superseding.put_pair(&mut bytes);
-    bytes.freeze()
+pub(crate) fn hist_key(key: &[u8], superseding: Revision) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(key.len() + 20);
+    write_hist_key(&mut bytes, key, superseding);
+    bytes
+}
+
+pub(crate) fn write_hist_key(out: &mut Vec<u8>, key: &[u8], superseding: Revision) {
+    write_hist_prefix(out, key);
+    out.extend_from_slice(&superseding.to_pair());
 }
 
 /// The superseding revision of a row key of family `hist`.
@@ -160,11 +169,11 @@ pub(crate) fn decode_hist_key(row: &[u8]) -> Result<(Vec<u8>, Revision), Error> 
 }
 
 /// Makes the value of a row of family `hist`.
-pub(crate) fn encode_superseded(superseded: Superseded) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(20);
-    superseded.revision.put_pair(&mut bytes);
-    bytes.put_u32(superseded.row_bytes);
-    bytes.freeze()
+pub(crate) fn encode_superseded(superseded: Superseded) -> [u8; 20] {
+    let mut bytes = [0; 20];
+    bytes[..16].copy_from_slice(&superseded.revision.to_pair());
+    bytes[16..].copy_from_slice(&superseded.row_bytes.to_be_bytes());
+    bytes
 }
 
 /// Reads the value of a row of family `hist`.
@@ -278,7 +287,7 @@ mod tests {
             };
             let encoded = kv.encode_to_vec();
             let revision = Revision { main: 3, sub: 1 };
-            let current = decode_cur(encode_cur(revision, &kv, &encoded)).unwrap();
+            let current = decode_cur(encode_cur(revision, &kv, &encoded).into()).unwrap();
             assert_eq!(current.revision, revision);
             assert_eq!(current.kv.lease, 9);
             assert_eq!(current.encoded.is_some(), length <= WHOLE_BYTES);

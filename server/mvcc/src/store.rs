@@ -10,11 +10,13 @@ use proto::{
 };
 
 use crate::{
+    batch::WriteBatch,
     compaction::{CompactionHash, Compactions},
     counts::Counts,
-    engine::{Direction, Engine, Family, Read, WriteBatch},
+    engine::{Direction, Engine, Family, Read},
     error::Error,
     hash::{KEPT_HASHES, KeyValueHash},
+    newest::NewestCache,
     reader::{Allowance, Keys, Reader, decode_row_key},
     rows::{self, Counters},
     txn::Path,
@@ -27,6 +29,8 @@ pub struct Store<E: Engine> {
     engine: Arc<E>,
     view: View<E::Snapshot>,
     pub(crate) compactions: Compactions,
+    /// A batch takes it, and returns it with its commit. So it never has the changes of a batch that was dropped.
+    pub(crate) newest: NewestCache,
 }
 
 /// The store as it was after a batch. It never changes; a clone is cheap and any thread may read.
@@ -73,6 +77,7 @@ impl<E: Engine> Store<E> {
             engine,
             view,
             compactions: Compactions::resume(finished, scheduled),
+            newest: NewestCache::default(),
         })
     }
 
@@ -126,8 +131,16 @@ impl<E: Engine> Store<E> {
         counters.size = counters.in_use;
         let mut batch = WriteBatch::default();
         batch.put(Family::Meta, rows::COUNTERS_KEY, counters.encode());
-        self.engine.write(&batch)?;
+        self.engine.write(batch)?;
         self.republish(counters)
+    }
+
+    /// Takes a new snapshot of the same state, so that the engine can release what only the old one holds.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn renew_snapshot(&mut self) -> Result<(), Error> {
+        self.republish(self.view.counters)
     }
 
     /// Takes over the state after a batch of [`Writer`]'s.
@@ -252,6 +265,7 @@ impl<S: Read> View<S> {
         Reader {
             rows: &self.snapshot,
             counts: &self.counts,
+            newest: None,
             revision: self.counters.revision,
             compacted: self.compacted,
             allowance: Allowance::new(max_bytes),

@@ -10,17 +10,18 @@
 use bytes::Bytes;
 
 use crate::{
-    engine::{Cursor, Direction, Family, Read, WriteBatch},
+    batch::WriteBatch,
+    engine::{Cursor, Direction, Family, Read},
     error::Error,
     reader::decode_row_key,
     revision::Revision,
     rows,
 };
 
-/// Rows that one step deletes: writing them takes about a millisecond.
-const STEP_DELETIONS: usize = if cfg!(test) { 7 } else { 1024 };
+/// Rows that one step deletes: reading and writing them takes about three milliseconds.
+const STEP_DELETIONS: usize = if cfg!(test) { 7 } else { 4096 };
 /// Bytes of rows that one step reads.
-const STEP_BYTES: usize = if cfg!(test) { 1000 } else { 1 << 20 };
+const STEP_BYTES: usize = if cfg!(test) { 1000 } else { 4 << 20 };
 
 /// The progress of one compaction.
 #[derive(Debug)]
@@ -85,23 +86,15 @@ impl Sweep {
             upper.as_deref(),
             Direction::Ascending,
         )?;
-        let (mut bytes, mut superseded) = (0, Vec::new());
-        while cursor.is_valid()
-            && bytes < STEP_BYTES
-            && step.batch.ops.len() + superseded.len() < STEP_DELETIONS
-        {
+        let mut bytes = 0;
+        while cursor.is_valid() && bytes < STEP_BYTES && step.batch.len() < STEP_DELETIONS {
             bytes += cursor.key().len() + cursor.value().len();
             if is_history {
-                superseded.extend(self.take_change(&*cursor, &mut step)?);
+                self.take_change(&*cursor, &mut step)?;
             } else {
                 take_tombstone(&*cursor, &mut step)?;
             }
             cursor.next()?;
-        }
-        // The engine inserts ordered rows faster.
-        superseded.sort_unstable();
-        for revision in superseded {
-            step.batch.delete(Family::Key, revision.encode());
         }
         if cursor.is_valid() {
             self.next = Bytes::copy_from_slice(cursor.key());
@@ -114,24 +107,20 @@ impl Sweep {
         Ok(step)
     }
 
-    /// Deletes a row of the history if it is compacted. Returns the version that must go with it.
-    fn take_change(
-        &self,
-        row: &dyn Cursor,
-        step: &mut SweepStep,
-    ) -> Result<Option<Revision>, Error> {
+    /// Deletes a row of the history if it is compacted, and the version that it superseded.
+    fn take_change(&self, row: &dyn Cursor, step: &mut SweepStep) -> Result<(), Error> {
         if rows::superseding_of(row.key())?.main > self.to {
-            return Ok(None);
+            return Ok(());
         }
-        step.batch
-            .delete(Family::Hist, Bytes::copy_from_slice(row.key()));
+        step.batch.delete(Family::Hist, row.key());
         let superseded = rows::decode_superseded(row.value())?;
-        if superseded.revision == Revision::NONE {
-            return Ok(None);
+        if superseded.revision != Revision::NONE {
+            step.freed += i64::from(superseded.row_bytes);
+            step.rows += 1;
+            step.batch
+                .delete(Family::Key, superseded.revision.to_bytes());
         }
-        step.freed += i64::from(superseded.row_bytes);
-        step.rows += 1;
-        Ok(Some(superseded.revision))
+        Ok(())
     }
 }
 
@@ -139,8 +128,7 @@ fn take_tombstone(row: &dyn Cursor, step: &mut SweepStep) -> Result<(), Error> {
     if decode_row_key(row.key())?.tombstone {
         step.freed += rows::row_bytes(row.key().len(), row.value().len());
         step.rows += 1;
-        step.batch
-            .delete(Family::Key, Bytes::copy_from_slice(row.key()));
+        step.batch.delete(Family::Key, row.key());
     }
     Ok(())
 }

@@ -490,7 +490,7 @@ impl Pair {
                     let lease = self.rng.random_range(1..4);
                     let key = rows::lease_key(lease);
                     if self.model.leases.insert(lease) {
-                        writer.put_row(Family::Lease, key, "lease".into()).unwrap();
+                        writer.put_row(Family::Lease, &key, b"lease").unwrap();
                     } else {
                         let keys = self.model.live(b"", &[0], i64::MAX);
                         let keys = keys.into_iter().filter(|kv| kv.lease == lease);
@@ -501,7 +501,7 @@ impl Pair {
                         self.model.finish();
                         self.model.leases.remove(&lease);
                         assert_eq!(writer.delete_lease_keys(lease).unwrap(), keys.len());
-                        writer.delete_row(Family::Lease, key).unwrap();
+                        writer.delete_row(Family::Lease, &key).unwrap();
                     }
                 }
                 _ => {
@@ -525,7 +525,8 @@ impl Pair {
         }
         let committed = writer.commit().unwrap();
         self.store = store;
-        self.events.extend(committed.events);
+        self.events
+            .extend(committed.changes.events(&committed.view).unwrap());
         self.check_view(&committed.view);
         self.check_history(&committed.view);
     }
@@ -968,7 +969,7 @@ fn a_change_that_supersedes_itself_is_damage() {
     let mut batch = WriteBatch::default();
     let row = rows::encode_superseded(superseded);
     batch.put(Family::Hist, rows::hist_key(b"a", own), row);
-    engine.write(&batch).unwrap();
+    engine.write(batch).unwrap();
     let view = Store::open(engine).unwrap().view();
     let read = view.history(2, usize::MAX);
     assert!(matches!(read, Err(Error::Damaged(_))), "{read:?}");
@@ -1065,4 +1066,55 @@ fn the_store_is_the_model() {
         }
         pair.finish_compaction();
     }
+}
+
+fn put_short(writer: &mut crate::Writer<'_, MemEngine>, value: &'static str) {
+    let request = PutRequest {
+        key: "k".into(),
+        value: value.into(),
+        ..PutRequest::default()
+    };
+    writer.put(&request).unwrap();
+}
+
+#[test]
+fn a_dropped_batch_leaves_nothing_in_the_cache_of_the_writer() {
+    let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
+    for (value, is_committed) in [("1", true), ("dropped", false), ("2", true)] {
+        let mut writer = store.begin();
+        put_short(&mut writer, value);
+        if is_committed {
+            writer.commit().unwrap();
+        }
+    }
+    let view = store.view();
+    assert_eq!(view.reader().current(b"k").unwrap().unwrap().kv.version, 2);
+    view.check().unwrap();
+}
+
+#[test]
+fn previous_values_are_read_on_demand_also_if_the_batch_compacts_them() {
+    let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
+    let mut writer = store.begin();
+    put_short(&mut writer, "1");
+    writer.commit().unwrap();
+    let mut writer = store.begin();
+    put_short(&mut writer, "2");
+    put_short(&mut writer, "3");
+    writer.compact(4).unwrap();
+    let committed = writer.commit().unwrap();
+    while store.compaction_pending() {
+        store.compaction_step().unwrap();
+    }
+    let previous = |revisions: Vec<RevisionEvents>| -> Vec<_> {
+        let events = revisions.into_iter().flat_map(|of| of.events);
+        let value = |kv: Bytes| crate::reader::decode_kv(&kv).unwrap().value;
+        events.map(|event| event.prev.map(value)).collect()
+    };
+    let complete = committed.changes.events(&committed.view).unwrap();
+    assert_eq!(previous(complete), [Some("1".into()), Some("2".into())]);
+    assert_eq!(
+        previous(committed.changes.events_without_previous()),
+        [None, None]
+    );
 }

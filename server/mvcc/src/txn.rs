@@ -18,6 +18,7 @@ use proto::{
 use crate::{
     engine::{Engine, Family, Read},
     error::Error,
+    newest::Newest,
     reader::{Keys, Reader, ScanOutput},
     rows,
     write::Writer,
@@ -184,6 +185,13 @@ fn branch(r: &TxnRequest, succeeded: bool) -> &[RequestOp] {
 fn compare_range<R: Read>(reader: &Reader<'_, R>, compare: &Compare) -> Result<bool, Error> {
     let keys = Keys::new(&compare.key, &compare.range_end);
     let of_value = compare.target == CompareTarget::Value as i32;
+    if keys.single
+        && !of_value
+        && let Some(known) = reader.newest.and_then(|cache| cache.get(keys.lower))
+    {
+        let kv = known.map(Newest::to_key_value).unwrap_or_default();
+        return Ok(compare_key(compare, &kv));
+    }
     let want = if of_value {
         ScanOutput::Values
     } else {

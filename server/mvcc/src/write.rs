@@ -1,5 +1,7 @@
 //! One apply batch: any number of requests, each atomic, and one write to the engine.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost::Message;
 use proto::{
@@ -11,18 +13,27 @@ use proto::{
 };
 
 use crate::{
+    batch::Span,
+    changes::{Change, Changes, Previous},
     compaction::CompactionHash,
     counts::Counts,
     engine::{Direction, Engine, Family, Read},
     error::Error,
-    event::{Event, EventKind, RevisionEvents},
+    event::EventKind,
+    key_value::KeyValueRef,
+    newest::{Newest, NewestCache},
     overlay::{Overlaid, Overlay},
     reader::{Allowance, Keys, Reader, ScanOutput},
     revision::{Revision, RowKey},
-    rows::{self, Counters, Current, Superseded},
+    rows::{self, Counters, Superseded},
     store::{Store, View},
     txn::{self, Path},
 };
+
+/// The bytes that a put adds to a batch besides its request, if its key is short.
+const PUT_BYTES: usize = 160;
+/// The same for the rows that each batch has.
+const BATCH_BYTES: usize = 128;
 
 /// A batch being made. Its reads see its own writes; dropped without [`Writer::commit`] it leaves
 /// nothing behind.
@@ -34,9 +45,10 @@ pub struct Writer<'a, E: Engine> {
     compacted: i64,
     /// Compactions of this batch, in order.
     compactions: Vec<i64>,
-    events: Vec<RevisionEvents>,
-    /// The changes of the request under way; they share one revision.
-    changes: Vec<Event>,
+    newest: NewestCache,
+    changes: Vec<Change>,
+    /// Where the changes of the request under way begin. They share one revision.
+    request_start: usize,
 }
 
 /// What a batch did.
@@ -44,8 +56,8 @@ pub struct Writer<'a, E: Engine> {
 pub struct Committed<S> {
     /// The state after it.
     pub view: View<S>,
-    /// The events for watchers, in revision order.
-    pub events: Vec<RevisionEvents>,
+    /// What it changed, for watchers.
+    pub changes: Changes,
     /// The hash to be computed beside a compaction that the batch scheduled, if etcd would keep
     /// it.
     pub compaction_hash: Option<CompactionHash<S>>,
@@ -53,6 +65,7 @@ pub struct Committed<S> {
 
 impl<'a, E: Engine> Writer<'a, E> {
     pub(crate) fn new(store: &'a mut Store<E>) -> Self {
+        let newest = std::mem::take(&mut store.newest);
         let view = store.view_ref();
         Self {
             counts: view.counts.clone(),
@@ -60,10 +73,18 @@ impl<'a, E: Engine> Writer<'a, E> {
             compacted: view.compacted,
             overlay: Overlay::default(),
             compactions: Vec::new(),
-            events: Vec::new(),
+            newest,
             changes: Vec::new(),
+            request_start: 0,
             store,
         }
+    }
+
+    /// Reserves memory for this many requests, of `bytes` together. Growing in steps would copy the batch again.
+    pub fn reserve(&mut self, requests: usize, bytes: usize) {
+        let bytes = bytes + requests * PUT_BYTES + BATCH_BYTES;
+        self.overlay.batch.reserve(bytes);
+        self.changes.reserve(requests);
     }
 
     /// The revision of the last change.
@@ -81,22 +102,27 @@ impl<'a, E: Engine> Writer<'a, E> {
         self.counters.size
     }
 
-    fn rows(&self) -> Overlaid<'_, E> {
+    fn rows(&self) -> Overlaid<'_, E::Snapshot> {
         Overlaid {
-            base: self.store.engine(),
+            base: self.store.view_ref().snapshot(),
             overlay: &self.overlay,
         }
     }
 
     /// The revision that the current request sees: its own once it has changed something.
     fn visible_revision(&self) -> i64 {
-        self.counters.revision + i64::from(!self.changes.is_empty())
+        self.counters.revision + i64::from(!self.request_changes().is_empty())
     }
 
-    fn reader<'r>(&'r self, rows: &'r Overlaid<'r, E>) -> Reader<'r, Overlaid<'r, E>> {
+    fn request_changes(&self) -> &[Change] {
+        &self.changes[self.request_start..]
+    }
+
+    fn reader<'r, R>(&'r self, rows: &'r R) -> Reader<'r, R> {
         Reader {
             rows,
             counts: &self.counts,
+            newest: Some(&self.newest),
             revision: self.visible_revision(),
             compacted: self.compacted,
             allowance: Allowance::default(),
@@ -167,12 +193,8 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
         self.compacted = revision;
         self.compactions.push(revision);
-        let scheduled = Revision::start(revision).encode();
-        self.put_row(
-            Family::Meta,
-            Bytes::from_static(rows::SCHEDULED_COMPACT),
-            scheduled,
-        )
+        let scheduled = Revision::start(revision).to_bytes();
+        self.put_row(Family::Meta, rows::SCHEDULED_COMPACT, &scheduled)
     }
 
     /// Deletes all keys attached to a lease, in key order and in one revision, and returns their number. The caller
@@ -209,11 +231,11 @@ impl<'a, E: Engine> Writer<'a, E> {
     ///
     /// # Errors
     /// An engine error.
-    pub fn put_row(&mut self, family: Family, key: Bytes, value: Bytes) -> Result<(), Error> {
-        self.delete_row(family, key.clone())?;
+    pub fn put_row(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), Error> {
+        self.uncount_row(family, key)?;
         self.counters
             .count_row(rows::row_bytes(key.len(), value.len()));
-        self.overlay.put(family, key, value);
+        self.overlay.batch.put(family, key, value);
         Ok(())
     }
 
@@ -221,30 +243,37 @@ impl<'a, E: Engine> Writer<'a, E> {
     ///
     /// # Errors
     /// An engine error.
-    pub fn delete_row(&mut self, family: Family, key: Bytes) -> Result<(), Error> {
-        if let Some(old) = self.row(family, &key)? {
-            self.counters
-                .count_row(-rows::row_bytes(key.len(), old.len()));
-            self.overlay.delete(family, key);
+    pub fn delete_row(&mut self, family: Family, key: &[u8]) -> Result<(), Error> {
+        if self.uncount_row(family, key)? {
+            self.overlay.batch.delete(family, key);
         }
         Ok(())
+    }
+
+    /// Subtracts a row from the size of the store. Returns whether the row exists.
+    fn uncount_row(&mut self, family: Family, key: &[u8]) -> Result<bool, Error> {
+        let Some(old) = self.row(family, key)? else {
+            return Ok(false);
+        };
+        self.counters
+            .count_row(-rows::row_bytes(key.len(), old.len()));
+        Ok(true)
     }
 
     /// Writes the batch to the engine atomically.
     ///
     /// # Errors
     /// An engine error. The store must not be used after it.
-    pub fn commit(mut self) -> Result<Committed<E::Snapshot>, Error> {
-        self.overlay.put(
-            Family::Meta,
-            Bytes::from_static(rows::COUNTERS_KEY),
-            self.counters.encode(),
-        );
+    pub fn commit(self) -> Result<Committed<E::Snapshot>, Error> {
+        let mut batch = self.overlay.batch;
+        batch.put(Family::Meta, rows::COUNTERS_KEY, self.counters.encode());
+        let batch = Arc::new(batch);
         let compacts = !self.compactions.is_empty();
         if compacts {
             failpoint::COMPACT_BEFORE_COMMIT_SCHEDULED.hit();
         }
-        self.store.engine().write(&self.overlay.into_batch())?;
+        self.store.engine().write(Arc::clone(&batch))?;
+        self.store.newest = self.newest;
         if compacts {
             failpoint::COMPACT_AFTER_COMMIT_SCHEDULED.hit();
         }
@@ -256,49 +285,43 @@ impl<'a, E: Engine> Writer<'a, E> {
         )?;
         Ok(Committed {
             view: self.store.view(),
-            events: self.events,
+            changes: Changes::new(batch, self.changes),
             compaction_hash,
         })
     }
 
     /// Ends a request: its changes become a revision.
     fn finish(&mut self) {
-        if self.changes.is_empty() {
-            return;
-        }
-        self.counters.revision += 1;
-        self.events.push(RevisionEvents {
-            revision: self.counters.revision,
-            events: std::mem::take(&mut self.changes),
-        });
+        self.counters.revision = self.visible_revision();
+        self.request_start = self.changes.len();
     }
 
     /// A put that is part of a larger request.
     pub(crate) fn put_one(&mut self, r: &PutRequest) -> Result<PutResponse, Error> {
-        let old = self.old_version(&r.key)?;
-        let mut response = PutResponse {
-            header: Some(header(self.counters.revision + 1)),
-            prev_kv: None,
+        let (old, prev) = if r.ignore_value || r.ignore_lease || r.prev_kv {
+            let old = self.read_old_version(&r.key)?;
+            let encoded = old.as_ref().and_then(|old| old.encoded.as_ref());
+            let prev = encoded.map(decode).transpose()?;
+            (old, prev)
+        } else {
+            (self.old_version(&r.key)?, None)
         };
-        let mut value = r.value.clone();
-        let mut lease = r.lease;
-        if r.ignore_value || r.ignore_lease || r.prev_kv {
-            let prev = match &old {
-                Some(old) => Some(decode(&old.encoded)?),
-                None => None,
-            };
-            if r.ignore_value {
-                value = prev.as_ref().ok_or(Error::KeyNotFound)?.value.clone();
-            }
-            if r.ignore_lease {
-                lease = prev.as_ref().ok_or(Error::KeyNotFound)?.lease;
-            }
-            if r.prev_kv {
-                response.prev_kv = prev;
-            }
-        }
-        self.write_version(r.key.clone(), value, lease, old)?;
-        Ok(response)
+        let kept = || prev.as_ref().ok_or(Error::KeyNotFound);
+        let value = if r.ignore_value {
+            &kept()?.value
+        } else {
+            &r.value
+        };
+        let lease = if r.ignore_lease {
+            kept()?.lease
+        } else {
+            r.lease
+        };
+        self.write_version(&r.key, value, lease, old)?;
+        Ok(PutResponse {
+            header: Some(header(self.visible_revision())),
+            prev_kv: prev.filter(|_| r.prev_kv),
+        })
     }
 
     /// A delete that is part of a larger request.
@@ -328,84 +351,106 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     fn old_version(&self, key: &[u8]) -> Result<Option<OldVersion>, Error> {
+        match self.newest.get(key) {
+            Some(known) => Ok(known.map(|newest| OldVersion {
+                newest,
+                encoded: None,
+            })),
+            None => self.read_old_version(key),
+        }
+    }
+
+    /// The same from the rows, with its KeyValue.
+    fn read_old_version(&self, key: &[u8]) -> Result<Option<OldVersion>, Error> {
         let rows = self.rows();
         let reader = self.reader(&rows);
         let Some(current) = reader.current(key)? else {
             return Ok(None);
         };
         let encoded = reader.encoded_key_value(&current)?;
-        Ok(Some(OldVersion { current, encoded }))
+        let kv = KeyValueRef::of(&current.kv);
+        Ok(Some(OldVersion {
+            newest: Newest::of(current.revision, &kv, encoded.len()),
+            encoded: Some(encoded),
+        }))
     }
 
     fn next_revision(&self) -> Revision {
         Revision {
             main: self.counters.revision + 1,
-            sub: self.changes.len() as i64,
+            sub: self.request_changes().len() as i64,
         }
     }
 
     fn write_version(
         &mut self,
-        key: Bytes,
-        value: Bytes,
+        key: &[u8],
+        value: &[u8],
         lease: i64,
         old: Option<OldVersion>,
     ) -> Result<(), Error> {
         let revision = self.next_revision();
-        let before = old.as_ref().map(|old| &old.current.kv);
-        let kv = KeyValue {
-            create_revision: before.map_or(revision.main, |kv| kv.create_revision),
+        let before = old.as_ref().map(|old| old.newest);
+        let kv = KeyValueRef {
+            key,
+            create_revision: before.map_or(revision.main, |old| old.create_revision),
             mod_revision: revision.main,
-            version: before.map_or(1, |kv| kv.version + 1),
-            key: key.clone(),
+            version: before.map_or(1, |old| old.version + 1),
             value,
             lease,
         };
-        let old_lease = before.map_or(0, |kv| kv.lease);
-        let create = before.is_none();
-        let encoded = Bytes::from(kv.encode_to_vec());
-        let row = rows::encode_cur(revision, &kv, &encoded);
-        self.overlay.put(Family::Cur, key.clone(), row);
-        self.write_change(revision, false, &key, encoded.clone(), &old)?;
-        if create {
-            let store = &*self.store;
-            self.counts
-                .count_created(store.engine(), &mut self.overlay, &key)?;
-        }
-        self.move_lease(&key, old_lease, lease);
-        self.changes.push(Event {
-            prev: self.event_prev(&key, old),
-            key,
-            kind: EventKind::Put { create },
-            kv: encoded,
+        let length = kv.encoded_len();
+        let batch = &mut self.overlay.batch;
+        let stored_key = batch.copy(key);
+        // A short KeyValue is stored once, for the rows of both `cur` and `key`.
+        let head = batch.append(|out| {
+            rows::write_cur_head(out, revision, length);
+            if length > rows::WHOLE_BYTES {
+                kv.without_value().write(out);
+            }
         });
+        let encoded = batch.append(|out| kv.write(out));
+        let is_whole = length <= rows::WHOLE_BYTES;
+        let row = if is_whole {
+            head.through(encoded)
+        } else {
+            head
+        };
+        batch.push(Family::Cur, stored_key, Some(row));
+        self.newest
+            .set(key, Some(Newest::of(revision, &kv, length)));
+        self.write_change(revision, false, key, encoded, before)?;
+        let create = before.is_none();
+        if create {
+            let base = self.store.view_ref().snapshot();
+            self.counts.count_created(base, &mut self.overlay, key)?;
+        }
+        self.move_lease(key, before.map_or(0, |old| old.lease), lease);
+        self.record(EventKind::Put { create }, stored_key, encoded, old);
         Ok(())
     }
 
-    fn delete_one(&mut self, key: &Bytes) -> Result<(), Error> {
+    fn delete_one(&mut self, key: &[u8]) -> Result<(), Error> {
         let Some(old) = self.old_version(key)? else {
             return Ok(());
         };
         let revision = self.next_revision();
-        let old_lease = old.current.kv.lease;
-        let mut tombstone = KeyValue {
-            key: key.clone(),
-            ..KeyValue::default()
+        let mut tombstone = KeyValueRef {
+            key,
+            ..KeyValueRef::default()
         };
-        let encoded = Bytes::from(tombstone.encode_to_vec());
-        self.overlay.delete(Family::Cur, key.clone());
-        let old = Some(old);
-        self.write_change(revision, true, key, encoded, &old)?;
-        self.counts.count_deleted(&mut self.overlay, key)?;
-        self.move_lease(key, old_lease, 0);
+        let batch = &mut self.overlay.batch;
+        let stored_key = batch.copy(key);
+        let encoded = batch.append(|out| tombstone.write(out));
         // The event needs the revision. The stored tombstone has it only in its row key.
         tombstone.mod_revision = revision.main;
-        self.changes.push(Event {
-            prev: self.event_prev(key, old),
-            key: key.clone(),
-            kind: EventKind::Delete,
-            kv: tombstone.encode_to_vec().into(),
-        });
+        let for_event = batch.append(|out| tombstone.write(out));
+        batch.push(Family::Cur, stored_key, None);
+        self.newest.set(key, None);
+        self.write_change(revision, true, key, encoded, Some(old.newest))?;
+        self.counts.count_deleted(&mut self.overlay, key)?;
+        self.move_lease(key, old.newest.lease, 0);
+        self.record(EventKind::Delete, stored_key, for_event, Some(old));
         Ok(())
     }
 
@@ -415,35 +460,36 @@ impl<'a, E: Engine> Writer<'a, E> {
         revision: Revision,
         tombstone: bool,
         key: &[u8],
-        encoded: Bytes,
-        old: &Option<OldVersion>,
+        encoded: Span,
+        old: Option<Newest>,
     ) -> Result<(), Error> {
-        let row = RowKey {
-            revision,
-            tombstone,
-        };
-        let row = row.encode();
-        self.counters
-            .count_row(rows::row_bytes(row.len(), encoded.len()));
         let superseded = match old {
-            Some(old) => Superseded {
-                revision: old.current.revision,
-                // The superseded row is never a tombstone, so its key lacks the tombstone byte.
-                row_bytes: u32::try_from(rows::row_bytes(row.len(), 0) - i64::from(tombstone))
-                    .and_then(|head| Ok(head + u32::try_from(old.encoded.len())?))
-                    .map_err(|_| Error::Damaged("a row longer than 4 GiB".to_owned()))?,
-            },
+            Some(old) => {
+                // The superseded row is never a tombstone.
+                let bytes = rows::row_bytes(old.revision.to_bytes().len(), old.length);
+                Superseded {
+                    revision: old.revision,
+                    row_bytes: u32::try_from(bytes)
+                        .map_err(|_| Error::Damaged("a row longer than 4 GiB".to_owned()))?,
+                }
+            }
             None => Superseded {
                 revision: Revision::NONE,
                 row_bytes: 0,
             },
         };
-        self.overlay.put(Family::Key, row, encoded);
-        self.overlay.put(
-            Family::Hist,
-            rows::hist_key(key, revision),
-            rows::encode_superseded(superseded),
-        );
+        let row = RowKey {
+            revision,
+            tombstone,
+        };
+        let batch = &mut self.overlay.batch;
+        let row = batch.append(|out| row.write(out));
+        batch.push(Family::Key, row, Some(encoded));
+        let hist_key = batch.append(|out| rows::write_hist_key(out, key, revision));
+        let superseded = batch.copy(&rows::encode_superseded(superseded));
+        batch.push(Family::Hist, hist_key, Some(superseded));
+        self.counters
+            .count_row(rows::row_bytes(row.len(), encoded.len()));
         Ok(())
     }
 
@@ -451,31 +497,41 @@ impl<'a, E: Engine> Writer<'a, E> {
         if from == to {
             return;
         }
+        let batch = &mut self.overlay.batch;
         if from != 0 {
-            self.overlay
-                .delete(Family::LeaseKey, rows::lease_item(from, key));
+            batch.delete(Family::LeaseKey, rows::lease_item(from, key));
         }
         if to != 0 {
-            self.overlay
-                .put(Family::LeaseKey, rows::lease_item(to, key), Bytes::new());
+            batch.put(Family::LeaseKey, rows::lease_item(to, key), []);
         }
     }
 
-    /// What an event shows as the version before it: the one before the whole request.
-    fn event_prev(&self, key: &Bytes, old: Option<OldVersion>) -> Option<Bytes> {
-        let old = old?;
-        if old.current.revision.main <= self.counters.revision {
-            return Some(old.encoded);
-        }
-        let earlier = self.changes.iter().find(|event| event.key == *key);
-        earlier.and_then(|event| event.prev.clone())
+    /// Records a change for watchers. Its event shows the version before the whole request.
+    fn record(&mut self, kind: EventKind, key: Span, kv: Span, old: Option<OldVersion>) {
+        let previous = old.and_then(|OldVersion { newest, encoded }| {
+            if newest.revision.main <= self.counters.revision {
+                return Some(encoded.map_or(Previous::At(newest.revision), Previous::Read));
+            }
+            let batch = &self.overlay.batch;
+            let mut earlier = self.request_changes().iter();
+            let earlier = earlier.find(|change| batch.read(change.key) == batch.read(key));
+            earlier?.previous.clone()
+        });
+        self.changes.push(Change {
+            revision: self.counters.revision + 1,
+            kind,
+            key,
+            kv,
+            previous,
+        });
     }
 }
 
 /// The version that a change supersedes.
 struct OldVersion {
-    current: Current,
-    encoded: Bytes,
+    newest: Newest,
+    /// Its KeyValue, if that was read.
+    encoded: Option<Bytes>,
 }
 
 /// The keys attached to a lease, in order.

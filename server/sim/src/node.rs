@@ -19,7 +19,7 @@ use proto::{
 };
 use state::{Error, Lessor, Machine, MemberChange, Options, REVOKES_PER_SCAN, Reply, Version};
 use wal::{MemVfs, SnapshotMark, Wal};
-use watch::Hub;
+use watch::{Demand, Hub};
 
 use crate::disk::{Buckets, Disk, LOG, engine_with, wal_options};
 
@@ -582,7 +582,8 @@ impl Node {
             .machine
             .apply(&entries, now, &|id| asked.contains_key(&id))
             .unwrap();
-        self.unreported = Some((entries.clone(), outcome.events.clone()));
+        let events = outcome.changes.events(&outcome.published.view).unwrap();
+        self.unreported = Some((entries.clone(), events.clone()));
         self.crash_point()?;
         if !outcome.conf_changes.is_empty() {
             self.disk.engine.flush_all(true).unwrap();
@@ -591,7 +592,13 @@ impl Node {
         self.unreported = None;
         let applied = outcome.published.applied;
         let revision = outcome.published.view.revision();
-        self.hub.publish(&outcome.events, revision);
+        match self.hub.demand() {
+            Demand::Nothing => self.hub.publish(&[], revision),
+            Demand::Events => {
+                (self.hub).publish(&outcome.changes.events_without_previous(), revision)
+            }
+            Demand::EventsWithPrevious => self.hub.publish(&events, revision),
+        };
         if outcome.term_began && self.leads && applied.term == self.driver.status().term {
             self.with_leases(|leases| leases.promote(now, ELECTION));
         }
@@ -612,7 +619,7 @@ impl Node {
         }
         Ok(Applied {
             entries,
-            events: outcome.events,
+            events,
             replies,
             members,
             hash,

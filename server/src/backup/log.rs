@@ -40,7 +40,7 @@ pub(super) async fn log(
     for found in stretches.filter(|found| !found.objects.is_empty()) {
         let key = Bytes::copy_from_slice(key.as_bytes());
         let show = move |done: &ReplayedEntry<'_>| -> anyhow::Result<()> {
-            for change in find_changes(done, &key) {
+            for change in find_changes(done, &key)? {
                 let line = if json {
                     change.to_json().to_string()
                 } else {
@@ -80,7 +80,7 @@ enum ChangeKind {
     Refused(String),
 }
 
-fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> Vec<Change> {
+fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> anyhow::Result<Vec<Change>> {
     let request = InternalRaftRequest::decode(done.entry.data.clone().unwrap_or_default());
     // Only deeply nested transactions fail to decode here. Their changes are shown without the user.
     let request = request.unwrap_or_default();
@@ -90,7 +90,8 @@ fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> Vec<Change> {
             .unwrap_or_default()
     };
     let with_lease = request.lease_revoke.is_some();
-    let all = done.outcome.events.iter();
+    let all = done.outcome.changes.events(&done.outcome.published.view)?;
+    let all = all.iter();
     let events = all.flat_map(|of| of.events.iter().map(|event| (of.revision, event)));
     let events = events.filter(|(_, event)| event.key == key);
     let mut found: Vec<ChangeKind> = events
@@ -125,7 +126,7 @@ fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> Vec<Change> {
         user: user.clone(),
         what,
     };
-    found.into_iter().map(change).collect()
+    Ok(found.into_iter().map(change).collect())
 }
 
 /// Whether a request would write a key.

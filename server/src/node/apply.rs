@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Context;
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use engine::RocksEngine;
 use mvcc::{CompactionProgress, Engine};
 use parking_lot::Mutex;
@@ -17,7 +17,7 @@ use proto::{
     raftpb::{ConfChange, Entry, SnapshotMetadata},
     text::Text,
 };
-use state::{Machine, Outcome};
+use state::{Machine, Outcome, data_bytes};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
@@ -46,6 +46,9 @@ const STORE_PER_FLUSH: usize = 16;
 const MIN_FLUSH_LOG_BYTES: usize = 4 << 20;
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
+/// After this time without input, the engine's queue is drained.
+const IDLE: Duration = Duration::from_millis(250);
+
 /// A message to the apply thread.
 pub(crate) enum ApplyInput {
     /// Committed entries, in order.
@@ -53,7 +56,7 @@ pub(crate) enum ApplyInput {
     /// Replace the state with a received snapshot.
     Install(SnapshotMetadata),
     /// Rows that a compaction deletes.
-    Swept(Swept),
+    Swept(Box<Swept>),
     /// The engine was defragmented. The sender is notified when the database size is updated.
     Defragmented(oneshot::Sender<()>),
     /// Stop the thread.
@@ -86,8 +89,12 @@ pub(crate) struct Applier {
     /// When the last flush was requested.
     pub flushed_at: Instant,
     pub sweeps: Sender<Job>,
-    /// The number of the last job for the sweeper, and when it began if it still runs.
-    pub sweep: (u64, Option<Instant>),
+    /// The number of the last job for the sweeper.
+    pub sweep_number: u64,
+    /// When that job began, if it still runs.
+    pub sweep_began: Option<Instant>,
+    /// Whether the published state holds no batches that the engine had queued.
+    pub is_drained: bool,
     /// Set during each piece of work, so it stays set after an error or a panic. Neither thread may then use the state.
     pub is_failed: bool,
 }
@@ -105,20 +112,22 @@ fn serve(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) -> anyhow::Res
     let mut next = None;
     applier.lock().begin_sweep();
     loop {
-        let input = next.take().or_else(|| inputs.recv().ok());
+        let input = next.take().map_or_else(|| inputs.recv_timeout(IDLE), Ok);
         let mut applier = applier.lock();
         if std::mem::replace(&mut applier.is_failed, true) {
             return Ok(());
         }
-        match input.unwrap_or(ApplyInput::Stop) {
-            ApplyInput::Entries(mut entries) => {
+        match input {
+            Ok(ApplyInput::Entries(mut entries)) => {
                 next = gather_batch(&mut entries, inputs);
                 applier.apply(&entries)?;
             }
-            ApplyInput::Install(snapshot) => applier.install(&snapshot)?,
-            ApplyInput::Swept(swept) => applier.apply_sweep(swept)?,
-            ApplyInput::Defragmented(done) => applier.finish_defragmentation(done)?,
-            ApplyInput::Stop => return Ok(()),
+            Ok(ApplyInput::Install(snapshot)) => applier.install(&snapshot)?,
+            Ok(ApplyInput::Swept(swept)) => applier.apply_sweep(*swept)?,
+            Ok(ApplyInput::Defragmented(done)) => applier.finish_defragmentation(done)?,
+            Ok(ApplyInput::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            Err(RecvTimeoutError::Timeout) if applier.is_drained => {}
+            Err(RecvTimeoutError::Timeout) => applier.drain()?,
         }
         applier.begin_sweep();
         applier.is_failed = false;
@@ -138,11 +147,6 @@ fn gather_batch(entries: &mut Vec<Entry>, inputs: &Receiver<ApplyInput>) -> Opti
         }
     }
     None
-}
-
-fn data_bytes(entries: &[Entry]) -> usize {
-    let data = entries.iter().filter_map(|entry| entry.data.as_ref());
-    data.map(bytes::Bytes::len).sum()
 }
 
 impl Applier {
@@ -180,6 +184,7 @@ impl Applier {
         }
         let bytes = data_bytes(entries);
         self.log_bytes += bytes;
+        self.is_drained = false;
         if !outcome.conf_changes.is_empty() {
             // Once a removal is acknowledged, the caller may destroy the removed member. So the commit must survive a
             // power cut. Raft writes its commit index without a sync, and a member that restarted without it would wait
@@ -193,7 +198,7 @@ impl Applier {
             self.flush_all(true)?;
         }
         failpoint::BEFORE_WRITEBACK_BUF.hit();
-        self.publish(outcome, bytes);
+        self.publish(outcome, bytes)?;
         failpoint::AFTER_WRITEBACK_BUF.hit();
         self.flush()
     }
@@ -205,12 +210,13 @@ impl Applier {
     }
 
     /// Publishes the outcome of a batch of `bytes`.
-    fn publish(&mut self, outcome: Outcome<Snapshot>, bytes: usize) {
+    fn publish(&mut self, outcome: Outcome<Snapshot>, bytes: usize) -> Result<(), state::Fatal> {
         let shared = &self.shared;
         let applied = outcome.published.applied;
-        let revision = outcome.published.view.revision();
         shared.publish(Arc::clone(&outcome.published));
-        shared.watches.publish(&outcome.events, revision);
+        shared
+            .watches
+            .publish(&outcome.changes, &outcome.published.view)?;
         if outcome.term_began {
             // Check under the lessor's lock. If leadership is lost now, the raft thread takes the lock afterwards and
             // demotes.
@@ -242,6 +248,7 @@ impl Applier {
         if outcome.removed_self {
             let _ = self.chores.send(Chore::Removed);
         }
+        Ok(())
     }
 
     fn report_applied(&self, index: u64, changes: Vec<ConfChange>, is_urgent: bool) {
@@ -254,11 +261,11 @@ impl Applier {
 
     /// Passes the scheduled compactions to the sweeper, unless that is busy.
     fn begin_sweep(&mut self) {
-        if let (last, None) = self.sweep
+        if self.sweep_began.is_none()
             && let Some(sweep) = self.machine.begin_sweep()
         {
-            let number = last + 1;
-            self.sweep = (number, Some(Instant::now()));
+            self.sweep_number += 1;
+            self.sweep_began = Some(Instant::now());
             let rows = self
                 .machine
                 .published()
@@ -269,13 +276,13 @@ impl Applier {
             let _ = self.sweeps.send(Job {
                 sweep,
                 rows,
-                number,
+                number: self.sweep_number,
             });
         }
     }
 
     fn apply_sweep(&mut self, swept: Swept) -> Result<(), state::Fatal> {
-        let Some(since) = self.sweep.1.filter(|_| self.sweep.0 == swept.job) else {
+        let Some(since) = self.sweep_began.filter(|_| self.sweep_number == swept.job) else {
             return Ok(());
         };
         let began = Instant::now();
@@ -285,16 +292,22 @@ impl Applier {
         if !written.is_zero() {
             self.shared.counters.record_commit(written);
         }
-        self.shared.publish(self.machine.published());
         let finished = matches!(progress, CompactionProgress::Finished(_));
+        if finished {
+            // A defragmentation may follow at once. It cannot drop rows that the published state still holds.
+            self.drain()?;
+        } else {
+            self.is_drained = false;
+            self.shared.publish(self.machine.published());
+        }
         let total = finished.then(|| since.elapsed());
         let counters = &self.shared.counters;
         counters.record_compaction_step(began.elapsed(), total);
         let rows = self.machine.compacted_rows();
         counters.compacted_rows.store(rows, Ordering::Relaxed);
-        let _ = swept.done.send(began.elapsed());
+        let _ = swept.done.send(());
         if let CompactionProgress::Finished(revision) = progress {
-            self.sweep.1 = None;
+            self.sweep_began = None;
             info!(
                 "compact-revision" = revision,
                 "finished scheduled compaction"
@@ -302,6 +315,15 @@ impl Applier {
             // Chores run in order, so this follows the compaction's hash, if it has one.
             let _ = self.chores.send(Chore::Compacted(revision));
         }
+        Ok(())
+    }
+
+    /// Publishes the same state from RocksDB alone. That frees the last batches, and reads need not search them.
+    fn drain(&mut self) -> Result<(), state::Fatal> {
+        self.machine.engine().drain()?;
+        self.machine.renew_snapshot()?;
+        self.shared.publish(self.machine.published());
+        self.is_drained = true;
         Ok(())
     }
 
@@ -361,7 +383,7 @@ impl Applier {
         installing.store(0, Ordering::Relaxed);
         info!(index, revision, took = ?began.elapsed(), "applied snapshot");
         self.log_bytes = 0;
-        self.sweep.1 = None;
+        self.sweep_began = None;
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));
         shared.watches.resync_after_snapshot(revision);

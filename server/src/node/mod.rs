@@ -182,7 +182,9 @@ impl Node {
             log_bytes: 0,
             flushed_at: Instant::now(),
             sweeps,
-            sweep: (0, None),
+            sweep_number: 0,
+            sweep_began: None,
+            is_drained: true,
             is_failed: false,
         }));
         let raft = RaftThread {

@@ -1,10 +1,7 @@
-//! The thread that reads what a compaction deletes. The apply thread only writes each step, so clients never wait for
-//! the reads.
+//! The thread that reads what a compaction deletes. The apply thread only queues each step in the engine, so clients
+//! wait neither for the reads nor for RocksDB.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use mvcc::{Sweep, SweepStep};
@@ -27,8 +24,8 @@ pub(crate) struct Job {
 pub(crate) struct Swept {
     pub job: u64,
     pub step: SweepStep,
-    /// Gets the time that the write took. Dropping it cancels the job.
-    pub done: Sender<Duration>,
+    /// Is notified when the step is written. Dropping it cancels the job.
+    pub done: Sender<()>,
 }
 
 /// Runs until the applier is dropped.
@@ -53,10 +50,13 @@ fn sweep(shared: &Shared, mut job: Job) -> Result<(), mvcc::Error> {
             done,
         };
         // After the apply thread has stopped, the step is dropped here or with its queue.
-        let _ = shared.to_apply.send(ApplyInput::Swept(swept));
-        match written.recv() {
-            Ok(written) if !is_last => pace.rest(shared, read + written),
-            _ => return Ok(()),
+        let _ = shared.to_apply.send(ApplyInput::Swept(Box::new(swept)));
+        if written.recv().is_err() || is_last {
+            return Ok(());
         }
+        // Otherwise the steps could fill the engine's queue, and the writes of clients would wait for all of them.
+        let began = Instant::now();
+        shared.engine.load_full().drain()?;
+        pace.rest(shared, read + began.elapsed());
     }
 }

@@ -10,8 +10,8 @@ use std::{
 use api::backend::{PERMISSION_DENIED, WatchPermit};
 use budget::{MIN_COUNTED_BYTES, Reservation};
 use bytes::Bytes;
-use mvcc::RevisionEvents;
-use parking_lot::Mutex;
+use mvcc::{Changes, View};
+use parking_lot::{Mutex, MutexGuard};
 use proto::{etcdserverpb::WatchCreateRequest, framed::WatchResponse};
 use spans::Part;
 use state::AuthInfo;
@@ -19,9 +19,12 @@ use tokio::{
     sync::Notify,
     time::{Instant, Interval, MissedTickBehavior, interval_at},
 };
-use watch::{Gauges, History, Hub, PublishOutcome, StreamId};
+use watch::{Demand, Gauges, History, Hub, PublishOutcome, StreamId};
 
-use super::{parts, shared::Shared};
+use super::{
+    parts,
+    shared::{Shared, Snapshot},
+};
 
 /// Bytes of responses that a stream takes from the hub at once.
 const TAKE_BYTES: usize = 256 << 10;
@@ -75,14 +78,26 @@ impl Watches {
         }
     }
 
-    /// Sends the events of a batch to the watchers.
-    pub fn publish(&self, events: &[RevisionEvents], revision: i64) {
+    /// Sends the changes of a batch to the watchers. `view` is the state after it.
+    ///
+    /// # Errors
+    /// Previous values cannot be read.
+    pub fn publish(&self, changes: &Changes, view: &View<Snapshot>) -> Result<(), mvcc::Error> {
         let mut locked = self.hub.lock();
-        let PublishOutcome { wake, behind } = locked.hub.publish(events, revision);
+        let events = match locked.hub.demand() {
+            Demand::Nothing => Vec::new(),
+            Demand::Events => changes.events_without_previous(),
+            // Streams go on during these reads. The result serves any watcher that is created meanwhile.
+            Demand::EventsWithPrevious => {
+                MutexGuard::unlocked(&mut locked, || changes.events(view))?
+            }
+        };
+        let PublishOutcome { wake, behind } = locked.hub.publish(&events, view.revision());
         locked.wake(wake);
         if behind {
             self.behind.notify_one();
         }
+        Ok(())
     }
 
     /// Wakes all streams to check their watchers' permissions, after a change of users or roles.

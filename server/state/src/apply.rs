@@ -29,7 +29,7 @@ use crate::{
     lessor::Lessor,
     machine::{
         CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, ConfChangeOutcome, DOWNGRADE, Options,
-        Published, Reply, STORAGE_VERSION, TERM, header, lock, store_error,
+        Published, Reply, STORAGE_VERSION, TERM, header, lock,
     },
     members::{self, MemberChange},
     request, v2request,
@@ -122,7 +122,7 @@ impl<E: Engine> Batch<'_, E> {
             }
         });
         match failed.take() {
-            Some(error) => Err(store_error(error)),
+            Some(error) => Err(error.into()),
             None => Ok(refusal.err()),
         }
     }
@@ -278,7 +278,7 @@ impl<E: Engine> Batch<'_, E> {
             return Ok(Err(refusal));
         }
         // As in etcd each of its keys is deleted by itself.
-        let keys = self.writer.delete_lease_keys(id).map_err(store_error)?;
+        let keys = self.writer.delete_lease_keys(id)?;
         self.counts.deletes += keys as u64;
         self.counts.revoked += 1;
         self.delete_row(Family::Lease, &id.to_be_bytes())?;
@@ -375,7 +375,7 @@ impl<E: Engine> Batch<'_, E> {
         // Strings and a flag always have a JSON form.
         let row = serde_json::to_vec(&downgrade).unwrap_or_default();
         self.next.downgrade = Arc::new(downgrade);
-        self.put_row(Family::Cluster, DOWNGRADE, row.into())?;
+        self.put_row(Family::Cluster, DOWNGRADE, row)?;
         Ok(Ok(Reply::Done))
     }
 
@@ -427,7 +427,7 @@ impl<E: Engine> Batch<'_, E> {
 
     /// Writes the auth revision, which etcd stores before there are any users. Every snapshot has this row.
     pub fn write_auth_revision(&mut self) -> Result<(), Fatal> {
-        let first = Bytes::copy_from_slice(&auth::FIRST_REVISION.to_be_bytes());
+        let first = auth::FIRST_REVISION.to_be_bytes();
         self.put_row(Family::Auth, auth::REVISION, first)
     }
 
@@ -435,19 +435,16 @@ impl<E: Engine> Batch<'_, E> {
     /// from exactly here.
     pub fn write_applied(&mut self) -> Result<(), Fatal> {
         let applied = self.next.applied;
-        let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
-        self.put_row(Family::Meta, CONSISTENT_INDEX, number(applied.index))?;
-        self.put_row(Family::Meta, TERM, number(applied.term))
+        self.put_row(Family::Meta, CONSISTENT_INDEX, applied.index.to_be_bytes())?;
+        self.put_row(Family::Meta, TERM, applied.term.to_be_bytes())
     }
 
-    fn put_row(&mut self, family: Family, key: &[u8], row: Bytes) -> Result<(), Fatal> {
-        let key = Bytes::copy_from_slice(key);
-        self.writer.put_row(family, key, row).map_err(store_error)
+    fn put_row(&mut self, family: Family, key: &[u8], row: impl AsRef<[u8]>) -> Result<(), Fatal> {
+        Ok(self.writer.put_row(family, key, row.as_ref())?)
     }
 
     fn delete_row(&mut self, family: Family, key: &[u8]) -> Result<(), Fatal> {
-        let key = Bytes::copy_from_slice(key);
-        self.writer.delete_row(family, key).map_err(store_error)
+        Ok(self.writer.delete_row(family, key)?)
     }
 }
 
@@ -457,7 +454,7 @@ fn split_fatal(result: Result<Reply, mvcc::Error>) -> ApplyResult {
         Ok(reply) => Ok(Ok(reply)),
         Err(error) => match Error::of_store(&error) {
             Some(refusal) => Ok(Err(refusal)),
-            None => Err(store_error(error)),
+            None => Err(error.into()),
         },
     }
 }

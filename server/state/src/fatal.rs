@@ -44,6 +44,15 @@ impl fmt::Display for Fatal {
 
 impl std::error::Error for Fatal {}
 
+impl From<mvcc::Error> for Fatal {
+    fn from(error: mvcc::Error) -> Self {
+        match error {
+            mvcc::Error::Engine(error) => error.into(),
+            error => Self::Store(error.to_string()),
+        }
+    }
+}
+
 impl From<mvcc::EngineError> for Fatal {
     fn from(error: mvcc::EngineError) -> Self {
         Self::Engine(error)

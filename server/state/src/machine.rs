@@ -8,8 +8,8 @@ use std::{
 
 use bytes::Bytes;
 use mvcc::{
-    CompactionHash, CompactionProgress, Engine, Family, Read, RevisionEvents, Store, Sweep,
-    SweepStep, View,
+    Changes, CompactionHash, CompactionProgress, Engine, Family, Read, Store, Sweep, SweepStep,
+    View,
 };
 use prost::Message;
 use proto::{
@@ -110,8 +110,8 @@ pub struct Outcome<S> {
     /// Requests that were applied and left the store beyond its quota. The member raises the alarm, then returns
     /// `NoSpace` to these callers.
     pub beyond_quota: Vec<u64>,
-    /// The events for watchers.
-    pub events: Vec<RevisionEvents>,
+    /// The changes of keys, for watchers.
+    pub changes: Changes,
     /// Conf changes, in order.
     pub conf_changes: Vec<ConfChangeOutcome>,
     /// A hash to be computed beside the compaction that the batch scheduled.
@@ -174,7 +174,7 @@ impl<E: Engine> Machine<E> {
     /// # Errors
     /// An engine error, or damage.
     pub fn open(engine: Arc<E>, options: Options) -> Result<Self, Fatal> {
-        let store = Store::open(engine).map_err(store_error)?;
+        let store = Store::open(engine)?;
         let published = load(store.view())?;
         let mut lessor = Lessor::new(options.min_lease_ttl);
         for row in lease_rows(published.view.snapshot())? {
@@ -203,7 +203,7 @@ impl<E: Engine> Machine<E> {
         engine: Arc<E>,
         now: Duration,
     ) -> Result<Replaced<E::Snapshot>, Fatal> {
-        let store = Store::open(engine).map_err(store_error)?;
+        let store = Store::open(engine)?;
         let next = load(store.view())?;
         let old = Arc::clone(&self.published);
         if next.applied.index < old.applied.index {
@@ -272,8 +272,10 @@ impl<E: Engine> Machine<E> {
         wanted: &dyn Fn(u64) -> bool,
     ) -> Result<Outcome<E::Snapshot>, Fatal> {
         let lessor = Arc::clone(&self.lessor);
+        let mut writer = self.store.begin();
+        writer.reserve(entries.len(), data_bytes(entries));
         let mut batch = Batch {
-            writer: self.store.begin(),
+            writer,
             lessor: lock(&lessor),
             options: &self.options,
             tokens: &self.tokens,
@@ -281,7 +283,7 @@ impl<E: Engine> Machine<E> {
             next: Published::clone(&self.published),
             now,
             wanted,
-            replies: Vec::new(),
+            replies: Vec::with_capacity(entries.len()),
             beyond_quota: Vec::new(),
             conf_changes: Vec::new(),
             counts: Counts::default(),
@@ -322,7 +324,7 @@ impl<E: Engine> Machine<E> {
             ..
         } = batch;
         drop(lessor);
-        let committed = writer.commit().map_err(store_error)?;
+        let committed = writer.commit()?;
         next.view = committed.view;
         self.published = Arc::new(next);
         self.has_auth_revision = true;
@@ -330,7 +332,7 @@ impl<E: Engine> Machine<E> {
             published: Arc::clone(&self.published),
             replies,
             beyond_quota,
-            events: committed.events,
+            changes: committed.changes,
             conf_changes,
             compaction_hash: committed.compaction_hash,
             counts,
@@ -349,7 +351,7 @@ impl<E: Engine> Machine<E> {
     /// # Errors
     /// An engine error.
     pub fn apply_sweep(&mut self, step: SweepStep) -> Result<CompactionProgress, Fatal> {
-        let progress = self.store.apply_sweep(step).map_err(store_error)?;
+        let progress = self.store.apply_sweep(step)?;
         self.republish();
         Ok(progress)
     }
@@ -359,7 +361,7 @@ impl<E: Engine> Machine<E> {
     /// # Errors
     /// An engine error.
     pub fn compaction_step(&mut self) -> Result<CompactionProgress, Fatal> {
-        let progress = self.store.compaction_step().map_err(store_error)?;
+        let progress = self.store.compaction_step()?;
         if progress != CompactionProgress::Idle {
             self.republish();
         }
@@ -381,7 +383,17 @@ impl<E: Engine> Machine<E> {
     /// # Errors
     /// An engine error.
     pub fn record_defragmentation(&mut self) -> Result<(), Fatal> {
-        self.store.record_defragmentation().map_err(store_error)?;
+        self.store.record_defragmentation()?;
+        self.republish();
+        Ok(())
+    }
+
+    /// See [`Store::renew_snapshot`].
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn renew_snapshot(&mut self) -> Result<(), Fatal> {
+        self.store.renew_snapshot()?;
         self.republish();
         Ok(())
     }
@@ -391,6 +403,12 @@ impl<E: Engine> Machine<E> {
         next.view = self.store.view();
         self.published = Arc::new(next);
     }
+}
+
+/// The bytes of the requests in entries.
+pub fn data_bytes(entries: &[Entry]) -> usize {
+    let data = entries.iter().filter_map(|entry| entry.data.as_ref());
+    data.map(Bytes::len).sum()
 }
 
 /// Loads everything except leases from the rows.
@@ -468,13 +486,6 @@ fn apply_entry<E: Engine>(
 /// consistent.
 pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-pub(crate) fn store_error(error: mvcc::Error) -> Fatal {
-    match error {
-        mvcc::Error::Engine(error) => error.into(),
-        error => Fatal::Store(error.to_string()),
-    }
 }
 
 /// The header of a reply. The API layer fills in the other fields.

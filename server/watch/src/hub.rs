@@ -17,7 +17,7 @@ use proto::{
 use rustc_hash::FxHashMap;
 
 use crate::{
-    index::{Index, InterestKey},
+    index::{Demand, Index, InterestKey},
     watcher::{Interest, Keys, Watcher, WatcherKey},
 };
 
@@ -481,6 +481,11 @@ impl Hub {
         for stream in streams {
             self.notify_progress(stream);
         }
+    }
+
+    /// What the next call of [`Hub::publish`] needs, unless the hub changes before it.
+    pub fn demand(&self) -> Demand {
+        self.index.demand()
     }
 
     /// Publishes the events of an applied batch, which must directly follow the last one. `revision` is the revision

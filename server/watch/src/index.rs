@@ -10,6 +10,17 @@ use crate::watcher::{Interest, Keys, WatcherKey};
 /// Identifies an interest of synced watchers; never reused.
 pub(crate) type InterestKey = u64;
 
+/// What the synced watchers need of the next batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Demand {
+    /// There are none.
+    Nothing,
+    /// Its events, but no previous values.
+    Events,
+    /// Its events with their previous values.
+    EventsWithPrevious,
+}
+
 /// Watchers by interest. Any number of watchers with equal interest form one entry. A single key is found in constant
 /// time. For ranges, all that begin before the key are scanned.
 #[derive(Debug, Default)]
@@ -19,6 +30,8 @@ pub(crate) struct Index {
     groups: FxHashMap<InterestKey, Group>,
     keys: FxHashMap<Bytes, Vec<InterestKey>>,
     ranges: BTreeMap<Bytes, Vec<(InterestKey, Option<Bytes>)>>,
+    /// How many interests ask for previous values.
+    with_previous: usize,
 }
 
 /// The watchers of one interest; never empty.
@@ -35,6 +48,7 @@ impl Index {
             return;
         }
         self.next_key += 1;
+        self.with_previous += usize::from(interest.prev_kv);
         let key = self.next_key;
         self.interests.insert(Arc::clone(interest), key);
         let group = Group {
@@ -58,6 +72,16 @@ impl Index {
         group.watchers.remove(&watcher);
         if group.watchers.is_empty() {
             self.remove_interest(interest);
+        }
+    }
+
+    pub fn demand(&self) -> Demand {
+        if self.groups.is_empty() {
+            Demand::Nothing
+        } else if self.with_previous == 0 {
+            Demand::Events
+        } else {
+            Demand::EventsWithPrevious
         }
     }
 
@@ -91,6 +115,7 @@ impl Index {
             return;
         };
         self.groups.remove(&key);
+        self.with_previous -= usize::from(interest.prev_kv);
         match &interest.keys {
             Keys::One(one) => {
                 if let Some(interests) = self.keys.get_mut(one) {

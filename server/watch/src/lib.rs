@@ -18,3 +18,4 @@ mod tests;
 mod watcher;
 
 pub use hub::{Gauges, History, Hub, PublishOutcome, StreamId};
+pub use index::Demand;

@@ -4,7 +4,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
-use mvcc::{EventKind, MemEngine, MemSnapshot, RevisionEvents, Store, View};
+use mvcc::{Committed, EventKind, MemEngine, MemSnapshot, RevisionEvents, Store, View};
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -15,7 +15,7 @@ use proto::{
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use crate::{Hub, PublishOutcome, StreamId};
+use crate::{Demand, Hub, PublishOutcome, StreamId};
 
 struct World {
     store: Store<MemEngine>,
@@ -50,10 +50,23 @@ impl World {
             writer.put(&request).unwrap();
         }
         let committed = writer.commit().unwrap();
-        self.events.extend(committed.events.clone());
-        let revision = committed.view.revision();
-        self.outcome = self.hub.publish(&committed.events, revision);
+        self.outcome = self.publish(&committed);
         self.outcome.wake.clone()
+    }
+
+    /// Gives the hub no more than it demands, as the server does.
+    fn publish(
+        &mut self,
+        Committed { changes, view, .. }: &Committed<MemSnapshot>,
+    ) -> PublishOutcome {
+        let complete = changes.events(view).unwrap();
+        self.events.extend(complete.clone());
+        let events = match self.hub.demand() {
+            Demand::Nothing => Vec::new(),
+            Demand::Events => changes.events_without_previous(),
+            Demand::EventsWithPrevious => complete,
+        };
+        self.hub.publish(&events, view.revision())
     }
 
     fn delete(&mut self, key: &str) {
@@ -64,9 +77,7 @@ impl World {
         };
         writer.delete_range(&request).unwrap();
         let committed = writer.commit().unwrap();
-        self.events.extend(committed.events.clone());
-        self.hub
-            .publish(&committed.events, committed.view.revision());
+        self.publish(&committed);
     }
 
     fn compact(&mut self, revision: i64) {

@@ -30,7 +30,7 @@ pub(crate) enum Keys {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Interest {
     pub keys: Keys,
-    prev_kv: bool,
+    pub prev_kv: bool,
     no_put: bool,
     no_delete: bool,
 }

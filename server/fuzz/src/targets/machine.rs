@@ -112,9 +112,9 @@ pub(super) fn apply(input: &[u8]) {
             return;
         };
         // Events for watchers have gone through the store.
+        let events = outcome.changes.events(&outcome.published.view).unwrap();
         assert!(
-            outcome
-                .events
+            events
                 .iter()
                 .all(|of| of.revision <= outcome.published.view.revision())
         );

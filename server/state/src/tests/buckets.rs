@@ -371,7 +371,7 @@ fn an_older_or_damaged_state_replaces_nothing() {
     let damaged = imported(&whole).unwrap();
     let mut batch = mvcc::WriteBatch::default();
     batch.put(Family::Lease, &b"x"[..], &b"\xff"[..]);
-    damaged.write(&batch).unwrap();
+    damaged.write(batch).unwrap();
     assert!(machine.replace(damaged, NOW).is_err());
     assert_eq!(all_rows(machine.engine()), rows);
     let same = machine.replace(imported(&whole).unwrap(), NOW).unwrap();

@@ -1,0 +1,133 @@
+//! All tuning of RocksDB.
+
+use mvcc::Family;
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
+};
+
+/// The default size of the block cache.
+const DEFAULT_CACHE_BYTES: usize = 64 << 20;
+/// Bytes of the memtables of all families together; past it RocksDB flushes all families.
+pub const MEMTABLE_BYTES: usize = 64 << 20;
+/// Writes slow down when all but one of this many memtables of a family wait for their flush, and stop at the last. With
+/// RocksDB's two, any flush that begins during another one stops all writes until that has ended.
+const MAX_MEMTABLES: i32 = 4;
+/// Family `hist` is merged when it has this many new files, instead of RocksDB's four. Each file has keys from all over,
+/// so a merge rewrites most of the family, and few requests read it.
+const HIST_FILES_PER_MERGE: i32 = 12;
+/// More bits would cost more than the reads that they save.
+const BLOOM_BITS_PER_KEY: f64 = 10.0;
+/// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]: ten bits for each of its keys, if they are small.
+const MEMTABLE_FILTER_RATIO: f64 = 0.005;
+/// The options that the crate has no setter for.
+/// - Blocks of deleted files leave the cache. They would otherwise fill it, however small the store is.
+/// - An insert into a memtable searches from the previous one, because the rows of a write are sorted.
+const OPTIONS_AS_TEXT: &str =
+    "uncache_aggressiveness=300;memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0";
+/// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
+/// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
+const SCANNED_BLOCK_BYTES: usize = 16 << 10;
+/// Flush and compaction jobs together: a flush must never wait for a compaction.
+const BACKGROUND_JOBS: i32 = 2;
+/// The ceiling of background writes; RocksDB tunes itself below it by what is queued.
+const BACKGROUND_BYTES_PER_SECOND: i64 = 256 << 20;
+const REFILL_PERIOD_MICROS: i64 = 100_000;
+const FAIRNESS: i32 = 10;
+/// How many of RocksDB's own text logs are kept. They are rarely needed.
+const INFO_LOGS: usize = 2;
+const INFO_LOG_BYTES: usize = 4 << 20;
+
+/// Resource limits that the caller sets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// Bytes of the cache of uncompressed blocks.
+    pub cache_bytes: usize,
+    /// Maximum number of open table files. Without a limit all of them stay open, which is faster.
+    pub max_open_files: Option<i32>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            cache_bytes: DEFAULT_CACHE_BYTES,
+            max_open_files: None,
+        }
+    }
+}
+
+pub(crate) fn database_options(
+    options: &Options,
+    direct: bool,
+) -> (rocksdb::Options, Vec<ColumnFamilyDescriptor>) {
+    let mut db = rocksdb::Options::default();
+    db.set_atomic_flush(true);
+    db.set_max_open_files(options.max_open_files.unwrap_or(-1));
+    db.set_db_write_buffer_size(MEMTABLE_BYTES);
+    db.set_max_background_jobs(BACKGROUND_JOBS);
+    db.set_use_direct_io_for_flush_and_compaction(direct);
+    db.set_bytes_per_sync(1 << 20);
+    db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND, REFILL_PERIOD_MICROS, FAIRNESS);
+    db.set_keep_log_file_num(INFO_LOGS);
+    db.set_max_log_file_size(INFO_LOG_BYTES);
+    let cache = Cache::new_lru_cache(options.cache_bytes);
+    let mut families: Vec<_> = Family::ALL
+        .into_iter()
+        .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family, &cache)))
+        .collect();
+    // RocksDB insists on a family of this name; it stays empty.
+    families.push(ColumnFamilyDescriptor::new(
+        rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
+        rocksdb::Options::default(),
+    ));
+    (db, families)
+}
+
+fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(cache);
+    // Indexes and filters grow with the keys, so they are kept in the cache and count against its limit. They are
+    // partitioned: the whole filter of a large file exceeds a cache shard, and would be read again for each lookup.
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_pin_top_level_index_and_filter(true);
+    table.set_format_version(6);
+    if matches!(family, Family::Cur | Family::Key) {
+        table.set_block_size(SCANNED_BLOCK_BYTES);
+    }
+    if family == Family::Cur {
+        // Every put asks whether its key is there.
+        table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
+    }
+    // A test shows that the text is understood.
+    let options = rocksdb::Options::default().get_options_from_string(OPTIONS_AS_TEXT);
+    let mut options = options.unwrap_or_default();
+    if family == Family::Cur {
+        // Most keys are not in the memtable, and a search of it misses the processor's caches at every step.
+        options.set_memtable_whole_key_filtering(true);
+        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
+    }
+    if family == Family::Hist {
+        options.set_level_zero_file_num_compaction_trigger(HIST_FILES_PER_MERGE);
+        // As far from the merge as in RocksDB's defaults.
+        options.set_level_zero_slowdown_writes_trigger(HIST_FILES_PER_MERGE + 16);
+        options.set_level_zero_stop_writes_trigger(HIST_FILES_PER_MERGE + 32);
+    }
+    options.set_block_based_table_factory(&table);
+    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_write_buffer_size(MEMTABLE_BYTES);
+    options.set_max_write_buffer_number(MAX_MEMTABLES);
+    options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_options_that_are_set_as_text_exist() {
+        let options = rocksdb::Options::default().get_options_from_string(OPTIONS_AS_TEXT);
+        assert_eq!(options.err(), None);
+    }
+}

@@ -1,0 +1,235 @@
+//! Reads of RocksDB, and the immutable states that readers hold.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mvcc::{Cursor, Direction, EngineError, Family, Layered, Read};
+use rocksdb::{DB, DBRawIterator, ReadOptions, Snapshot};
+use self_cell::self_cell;
+
+use crate::rocks::{Database, engine_error, handle};
+
+/// An immutable state of the engine. Clones share it; the last one releases it.
+#[derive(Clone)]
+pub struct RocksSnapshot(pub(crate) Layered<Stored>);
+
+impl RocksSnapshot {
+    /// The same snapshot, but its reads do not fill the block cache. Use it to read everything once.
+    #[must_use]
+    pub fn without_cache_fill(&self) -> Self {
+        let mut rows = self.0.clone();
+        rows.base.fills_cache = false;
+        Self(rows)
+    }
+}
+
+impl Read for RocksSnapshot {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.0.get(family, key)
+    }
+
+    fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+        self.0.multi_get(family, keys)
+    }
+
+    fn scan<'a>(
+        &'a self,
+        family: Family,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+        direction: Direction,
+    ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
+        self.0.scan(family, lower, upper, direction)
+    }
+}
+
+// The macro writes the unsafe code that ties the snapshot to the database it borrows from, so that
+// the two can move together.
+#[allow(unsafe_code)]
+mod held {
+    use super::{Arc, Database, Snapshot, self_cell};
+
+    self_cell! {
+        pub(super) struct Held {
+            owner: Arc<Database>,
+            #[covariant]
+            dependent: Snapshot,
+        }
+    }
+}
+
+/// A snapshot of RocksDB. It keeps the database open.
+#[derive(Clone)]
+pub(crate) struct Stored {
+    held: Arc<held::Held>,
+    fills_cache: bool,
+}
+
+impl Stored {
+    pub fn of(database: &Arc<Database>) -> Self {
+        let held = held::Held::new(Arc::clone(database), |database| database.db.snapshot());
+        Self {
+            held: Arc::new(held),
+            fills_cache: true,
+        }
+    }
+
+    fn options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.fill_cache(self.fills_cache);
+        options.set_snapshot(self.held.borrow_dependent());
+        options
+    }
+
+    fn db(&self) -> &DB {
+        &self.held.borrow_owner().db
+    }
+}
+
+impl Read for Stored {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        get(self.db(), family, key, &self.options())
+    }
+
+    fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+        multi_get(self.db(), family, keys, &self.options())
+    }
+
+    fn scan<'a>(
+        &'a self,
+        family: Family,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+        direction: Direction,
+    ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
+        scan(self.db(), self.options(), family, lower, upper, direction)
+    }
+}
+
+fn family_error(what: &'static str, family: Family) -> impl FnOnce(rocksdb::Error) -> EngineError {
+    move |cause| {
+        let action = format!("{what} of family {}", family.name());
+        engine_error(action, &cause)
+    }
+}
+
+pub(crate) fn get(
+    db: &DB,
+    family: Family,
+    key: &[u8],
+    options: &ReadOptions,
+) -> Result<Option<Bytes>, EngineError> {
+    let row = db.get_pinned_cf_opt(handle(db, family)?, key, options);
+    let row = row.map_err(family_error("read a row", family))?;
+    Ok(row.map(|row| Bytes::copy_from_slice(&row)))
+}
+
+pub(crate) fn multi_get(
+    db: &DB,
+    family: Family,
+    keys: &[&[u8]],
+    options: &ReadOptions,
+) -> Result<Vec<Option<Bytes>>, EngineError> {
+    let rows = db.batched_multi_get_cf_opt(handle(db, family)?, keys.iter(), false, options);
+    rows.into_iter()
+        .map(|row| {
+            let row = row.map_err(family_error("read rows", family))?;
+            Ok(row.map(|row| Bytes::copy_from_slice(&row)))
+        })
+        .collect()
+}
+
+pub(crate) fn scan<'a>(
+    db: &'a DB,
+    mut options: ReadOptions,
+    family: Family,
+    lower: &[u8],
+    upper: Option<&[u8]>,
+    direction: Direction,
+) -> Result<Box<dyn Cursor + 'a>, EngineError> {
+    if upper.is_some_and(|upper| upper <= lower) {
+        // RocksDB's behaviour for crossed bounds is undefined.
+        return Ok(Box::new(NoRows));
+    }
+    options.set_iterate_lower_bound(lower);
+    if let Some(upper) = upper {
+        options.set_iterate_upper_bound(upper);
+    }
+    let mut rows = db.raw_iterator_cf_opt(handle(db, family)?, options);
+    match direction {
+        Direction::Ascending => rows.seek_to_first(),
+        Direction::Descending => rows.seek_to_last(),
+    }
+    let mut cursor = RocksCursor {
+        rows,
+        family,
+        direction,
+        valid: false,
+    };
+    cursor.update_valid()?;
+    Ok(Box::new(cursor))
+}
+
+struct NoRows;
+
+impl Cursor for NoRows {
+    fn is_valid(&self) -> bool {
+        false
+    }
+    fn key(&self) -> &[u8] {
+        &[]
+    }
+    fn value(&self) -> &[u8] {
+        &[]
+    }
+    fn next(&mut self) -> Result<(), EngineError> {
+        Ok(())
+    }
+}
+
+struct RocksCursor<'a> {
+    rows: DBRawIterator<'a>,
+    family: Family,
+    direction: Direction,
+    /// Cached after each move: asking RocksDB costs a noticeable part of a move.
+    valid: bool,
+}
+
+impl RocksCursor<'_> {
+    /// Updates `valid` after a move. An iterator that hit an error looks like one at its end; only its status differs.
+    fn update_valid(&mut self) -> Result<(), EngineError> {
+        self.valid = self.rows.valid();
+        if self.valid {
+            Ok(())
+        } else {
+            self.rows
+                .status()
+                .map_err(family_error("scan rows", self.family))
+        }
+    }
+}
+
+impl Cursor for RocksCursor<'_> {
+    fn is_valid(&self) -> bool {
+        self.valid
+    }
+
+    fn key(&self) -> &[u8] {
+        self.rows.key().unwrap_or_default()
+    }
+
+    fn value(&self) -> &[u8] {
+        self.rows.value().unwrap_or_default()
+    }
+
+    fn next(&mut self) -> Result<(), EngineError> {
+        if !self.valid {
+            return Ok(());
+        }
+        match self.direction {
+            Direction::Ascending => self.rows.next(),
+            Direction::Descending => self.rows.prev(),
+        }
+        self.update_valid()
+    }
+}

@@ -1,0 +1,234 @@
+//! Changes that an engine writes together. All their bytes are in one buffer, so a row costs no allocation.
+
+use std::{hash::BuildHasher, ops::Range, sync::OnceLock};
+
+use rustc_hash::FxBuildHasher;
+
+use crate::engine::Family;
+
+/// The key of a row, and what the row becomes: `None` when it is deleted.
+pub type RowChange<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// Changes that are applied atomically. Of two changes to one row, the later wins.
+#[derive(Clone, Debug, Default)]
+pub struct WriteBatch {
+    bytes: Vec<u8>,
+    families: [Rows; Family::ALL.len()],
+}
+
+/// The changes of one family.
+#[derive(Clone, Debug, Default)]
+struct Rows {
+    written: Vec<Row>,
+    /// The last change of each key, in the order of keys. The first reader sorts, and that is rarely the writer.
+    sorted: OnceLock<Vec<Row>>,
+    /// A Bloom filter of the keys, with one hash. Most lookups are for other keys, and then need no order.
+    filter: OnceLock<Vec<u64>>,
+}
+
+/// Rows for each word of a filter: about one lookup in thirty passes it in vain.
+const ROWS_PER_WORD: usize = 2;
+/// So few rows are searched faster than a filter is made.
+const MAX_UNFILTERED_ROWS: usize = 3;
+
+/// A key with its hash, to look it up in many batches.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Lookup<'a> {
+    key: &'a [u8],
+    hash: usize,
+}
+
+impl<'a> Lookup<'a> {
+    pub fn of(key: &'a [u8]) -> Self {
+        let hash = FxBuildHasher.hash_one(key) as usize;
+        Self { key, hash }
+    }
+
+    /// Its word and its bit in a filter, whose length is a power of two.
+    fn place(self, words: usize) -> (usize, u64) {
+        ((self.hash / 64) & (words - 1), 1 << (self.hash % 64))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Row {
+    key: Span,
+    value: Option<Span>,
+}
+
+/// A part of the bytes of a batch. Several rows may use the same part.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Span {
+    start: usize,
+    end: usize,
+}
+
+impl Span {
+    pub fn len(self) -> usize {
+        self.end - self.start
+    }
+
+    pub fn range(self) -> Range<usize> {
+        self.start..self.end
+    }
+
+    /// This part, and all bytes up to the end of a later one.
+    pub fn through(self, later: Self) -> Self {
+        Self {
+            end: later.end,
+            ..self
+        }
+    }
+}
+
+impl WriteBatch {
+    /// Adds a put.
+    pub fn put(&mut self, family: Family, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        let (key, value) = (self.copy(key.as_ref()), self.copy(value.as_ref()));
+        self.push(family, key, Some(value));
+    }
+
+    /// Adds a delete. It is not an error if the row does not exist.
+    pub fn delete(&mut self, family: Family, key: impl AsRef<[u8]>) {
+        let key = self.copy(key.as_ref());
+        self.push(family, key, None);
+    }
+
+    /// The number of changes.
+    pub fn len(&self) -> usize {
+        self.families.iter().map(|rows| rows.written.len()).sum()
+    }
+
+    /// Whether it changes nothing.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The bytes of memory that its changes take.
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes.capacity() + self.len() * 2 * size_of::<Row>()
+    }
+
+    /// The last change of a row; `None` if there is none.
+    pub(crate) fn find(&self, family: Family, lookup: Lookup<'_>) -> Option<Option<&[u8]>> {
+        if !self.may_have(family, lookup) {
+            return None;
+        }
+        let rows = self.sorted(family);
+        let at = rows.binary_search_by(|row| self.read(row.key).cmp(lookup.key));
+        Some(self.change(rows[at.ok()?]).1)
+    }
+
+    fn may_have(&self, family: Family, lookup: Lookup<'_>) -> bool {
+        let rows = &self.families[family as usize];
+        if rows.written.len() <= MAX_UNFILTERED_ROWS {
+            return true;
+        }
+        let filter = rows.filter.get_or_init(|| {
+            let mut filter = vec![0; (rows.written.len() / ROWS_PER_WORD).next_power_of_two()];
+            for row in &rows.written {
+                let (word, bit) = Lookup::of(self.read(row.key)).place(filter.len());
+                filter[word] |= bit;
+            }
+            filter
+        });
+        let (word, bit) = lookup.place(filter.len());
+        filter[word] & bit != 0
+    }
+
+    /// The last change of each row with `lower <= key < upper`, in the order of keys.
+    pub(crate) fn range<'a>(
+        &'a self,
+        family: Family,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+    ) -> impl DoubleEndedIterator<Item = RowChange<'a>> + ExactSizeIterator + use<'a> {
+        let rows = self.sorted(family);
+        let rows = &rows[rows.partition_point(|row| self.read(row.key) < lower)..];
+        let is_before = |row: &Row| upper.is_none_or(|upper| self.read(row.key) < upper);
+        let rows = &rows[..rows.partition_point(is_before)];
+        rows.iter().map(|row| self.change(*row))
+    }
+
+    /// The change of a family that was added as number `position`, counted from 0.
+    pub(crate) fn nth(&self, family: Family, position: usize) -> Option<RowChange<'_>> {
+        let row = self.families[family as usize].written.get(position)?;
+        Some(self.change(*row))
+    }
+
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
+    }
+
+    /// Stores the bytes that `write` appends.
+    pub(crate) fn append(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Span {
+        let start = self.bytes.len();
+        write(&mut self.bytes);
+        let end = self.bytes.len();
+        Span { start, end }
+    }
+
+    pub(crate) fn copy(&mut self, bytes: &[u8]) -> Span {
+        self.append(|out| out.extend_from_slice(bytes))
+    }
+
+    /// Adds a change whose bytes are stored already.
+    pub(crate) fn push(&mut self, family: Family, key: Span, value: Option<Span>) {
+        let rows = &mut self.families[family as usize];
+        rows.written.push(Row { key, value });
+        rows.sorted.take();
+        rows.filter.take();
+    }
+
+    /// The bytes that spans refer to.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(crate) fn read(&self, span: Span) -> &[u8] {
+        &self.bytes[span.range()]
+    }
+
+    fn change(&self, row: Row) -> RowChange<'_> {
+        (self.read(row.key), row.value.map(|value| self.read(value)))
+    }
+
+    fn sorted(&self, family: Family) -> &[Row] {
+        let rows = &self.families[family as usize];
+        if rows.written.len() <= 1 {
+            return &rows.written;
+        }
+        rows.sorted.get_or_init(|| {
+            // The sort is stable, so the last change of a key comes first, and stays.
+            let mut sorted: Vec<Row> = rows.written.iter().rev().copied().collect();
+            sorted.sort_by(|a, b| self.read(a.key).cmp(self.read(b.key)));
+            sorted.dedup_by(|a, b| self.read(a.key) == self.read(b.key));
+            sorted
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_change_of_a_row_counts_also_after_a_read() {
+        let mut batch = WriteBatch::default();
+        batch.put(Family::Cur, "b", "1");
+        batch.put(Family::Cur, "a", "1");
+        batch.put(Family::Cur, "a", "1");
+        batch.put(Family::Cur, "b", "2");
+        assert_eq!(
+            batch.find(Family::Cur, Lookup::of(b"b")),
+            Some(Some(&b"2"[..]))
+        );
+        assert_eq!(batch.find(Family::Key, Lookup::of(b"b")), None);
+        batch.delete(Family::Cur, "b");
+        let rows: Vec<_> = batch.range(Family::Cur, b"", None).collect();
+        assert_eq!(rows, [(&b"a"[..], Some(&b"1"[..])), (b"b", None)]);
+        assert_eq!(batch.range(Family::Cur, b"b", Some(b"a")).len(), 0);
+        batch.delete(Family::Cur, "c");
+        assert_eq!(batch.find(Family::Cur, Lookup::of(b"c")), Some(None));
+    }
+}

@@ -1,0 +1,95 @@
+//! What a batch changed. It becomes events only when there are watchers.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::{
+    batch::{Span, WriteBatch},
+    engine::Read,
+    error::Error,
+    event::{Event, EventKind, RevisionEvents},
+    revision::Revision,
+    store::View,
+};
+
+/// The changes of keys in one batch, in order.
+#[derive(Debug)]
+pub struct Changes {
+    batch: Arc<WriteBatch>,
+    changes: Vec<Change>,
+}
+
+/// An [`Event`] whose bytes are in the batch.
+#[derive(Debug)]
+pub(crate) struct Change {
+    pub revision: i64,
+    pub kind: EventKind,
+    pub key: Span,
+    pub kv: Span,
+    pub previous: Option<Previous>,
+}
+
+/// The version before a change.
+#[derive(Clone, Debug)]
+pub(crate) enum Previous {
+    /// Its KeyValue.
+    Read(Bytes),
+    /// Its place in family `key`.
+    At(Revision),
+}
+
+struct BatchBytes(Arc<WriteBatch>);
+
+impl AsRef<[u8]> for BatchBytes {
+    fn as_ref(&self) -> &[u8] {
+        self.0.bytes()
+    }
+}
+
+impl Changes {
+    pub(crate) fn new(batch: Arc<WriteBatch>, changes: Vec<Change>) -> Self {
+        Self { batch, changes }
+    }
+
+    /// The events. `view` is the state after the batch. Each event keeps the whole batch in memory.
+    ///
+    /// # Errors
+    /// An engine error, or damage.
+    pub fn events<S: Read>(&self, view: &View<S>) -> Result<Vec<RevisionEvents>, Error> {
+        let unread = self
+            .changes
+            .iter()
+            .filter_map(|change| match change.previous {
+                Some(Previous::At(revision)) => Some(revision),
+                _ => None,
+            });
+        let mut read = view.reader().versions(unread)?.into_iter();
+        Ok(self.to_events(|previous| match previous {
+            Previous::Read(kv) => Some(kv.clone()),
+            Previous::At(_) => read.next(),
+        }))
+    }
+
+    /// The same without [`Event::prev`]. It reads no rows.
+    pub fn events_without_previous(&self) -> Vec<RevisionEvents> {
+        self.to_events(|_| None)
+    }
+
+    fn to_events(&self, mut read: impl FnMut(&Previous) -> Option<Bytes>) -> Vec<RevisionEvents> {
+        let bytes = Bytes::from_owner(BatchBytes(Arc::clone(&self.batch)));
+        let mut to_event = |change: &Change| Event {
+            key: bytes.slice(change.key.range()),
+            kind: change.kind,
+            kv: bytes.slice(change.kv.range()),
+            prev: change.previous.as_ref().and_then(&mut read),
+        };
+        let revisions = self.changes.chunk_by(|a, b| a.revision == b.revision);
+        revisions
+            .map(|changes| RevisionEvents {
+                revision: changes[0].revision,
+                events: changes.iter().map(&mut to_event).collect(),
+            })
+            .collect()
+    }
+}

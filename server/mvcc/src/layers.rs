@@ -1,0 +1,154 @@
+//! Reads a state together with later changes. A change hides the row of its key.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use itertools::Itertools;
+
+use crate::{
+    batch::{Lookup, RowChange, WriteBatch},
+    engine::{Cursor, Direction, EngineError, Family, Read},
+};
+
+/// A state, and the batches that follow it. With it, an engine can show a batch before it has stored its rows.
+#[derive(Clone, Debug)]
+pub struct Layered<S> {
+    /// The state before the batches.
+    pub base: S,
+    /// The batches, the oldest first.
+    pub batches: Arc<[Arc<WriteBatch>]>,
+}
+
+impl<S> Layered<S> {
+    fn find(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
+        let (mut newest_first, lookup) = (self.batches.iter().rev(), Lookup::of(key));
+        let row = newest_first.find_map(|batch| batch.find(family, lookup))?;
+        Some(row.map(Bytes::copy_from_slice))
+    }
+}
+
+impl<S: Read> Read for Layered<S> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let changed = self.find(family, key);
+        changed.map_or_else(|| self.base.get(family, key), Ok)
+    }
+
+    fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+        let changed: Vec<_> = keys.iter().map(|key| self.find(family, key)).collect();
+        let unchanged = keys.iter().zip(&changed).filter(|(_, row)| row.is_none());
+        let unchanged: Vec<&[u8]> = unchanged.map(|(key, _)| *key).collect();
+        let mut stored = self.base.multi_get(family, &unchanged)?.into_iter();
+        let rows = changed.into_iter();
+        Ok(rows.map(|row| row.or_else(|| stored.next())?).collect())
+    }
+
+    fn scan<'a>(
+        &'a self,
+        family: Family,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+        direction: Direction,
+    ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
+        let base = self.base.scan(family, lower, upper, direction)?;
+        let changes = last_changes(&self.batches, family, lower, upper, direction);
+        merge(base, changes, direction)
+    }
+}
+
+/// The last change of each row with `lower <= key < upper` in `batches`, of which the oldest comes first.
+pub fn last_changes<'a>(
+    batches: &'a [Arc<WriteBatch>],
+    family: Family,
+    lower: &[u8],
+    upper: Option<&[u8]>,
+    direction: Direction,
+) -> impl Iterator<Item = RowChange<'a>> + use<'a> {
+    let runs = batches.iter().enumerate().filter_map(|(number, batch)| {
+        let mut rows = batch.range(family, lower, upper);
+        (rows.len() > 0).then_some(std::iter::from_fn(move || match direction {
+            Direction::Ascending => Some((rows.next()?, number)),
+            Direction::Descending => Some((rows.next_back()?, number)),
+        }))
+    });
+    // Collected, because the result must not borrow the bounds.
+    let runs: Vec<_> = runs.collect();
+    let merged = runs.into_iter().kmerge_by(move |(a, of_a), (b, of_b)| {
+        direction.compare(a.0, b.0).then(of_b.cmp(of_a)).is_lt()
+    });
+    merged.map(|(row, _)| row).dedup_by(|a, b| a.0 == b.0)
+}
+
+/// The rows of `base` with `changes`. Both have the order of `direction`.
+pub(crate) fn merge<'a>(
+    base: Box<dyn Cursor + 'a>,
+    mut changes: impl Iterator<Item = RowChange<'a>> + 'a,
+    direction: Direction,
+) -> Result<Box<dyn Cursor + 'a>, EngineError> {
+    let Some(change) = changes.next() else {
+        return Ok(base);
+    };
+    let mut merged = Merged {
+        base,
+        changes,
+        change: Some(change),
+        direction,
+        changed_row: None,
+    };
+    merged.find_next()?;
+    Ok(Box::new(merged))
+}
+
+struct Merged<'a, C> {
+    base: Box<dyn Cursor + 'a>,
+    changes: C,
+    /// The next change that the cursor has not reached.
+    change: Option<RowChange<'a>>,
+    direction: Direction,
+    /// The row that the cursor is on, unless that is the row of `base`.
+    changed_row: Option<(&'a [u8], &'a [u8])>,
+}
+
+impl<'a, C: Iterator<Item = RowChange<'a>>> Merged<'a, C> {
+    /// Finds the side that comes next, past deleted rows.
+    fn find_next(&mut self) -> Result<(), EngineError> {
+        while let Some((key, value)) = self.change {
+            if self.base.is_valid() {
+                let order = self.direction.compare(self.base.key(), key);
+                if order.is_lt() {
+                    break;
+                } else if order.is_eq() {
+                    self.base.next()?;
+                }
+            }
+            self.change = self.changes.next();
+            if let Some(value) = value {
+                self.changed_row = Some((key, value));
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<'a, C: Iterator<Item = RowChange<'a>>> Cursor for Merged<'a, C> {
+    fn is_valid(&self) -> bool {
+        self.changed_row.is_some() || self.base.is_valid()
+    }
+
+    fn key(&self) -> &[u8] {
+        self.changed_row
+            .map_or_else(|| self.base.key(), |(key, _)| key)
+    }
+
+    fn value(&self) -> &[u8] {
+        self.changed_row
+            .map_or_else(|| self.base.value(), |(_, value)| value)
+    }
+
+    fn next(&mut self) -> Result<(), EngineError> {
+        if self.changed_row.take().is_none() {
+            self.base.next()?;
+        }
+        self.find_next()
+    }
+}

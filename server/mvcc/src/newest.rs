@@ -1,0 +1,215 @@
+//! The writer's cache of the keys that it changed. A put needs a few numbers of the version that it supersedes, and
+//! reading them from the engine costs as much as the rest of the put.
+//!
+//! The cache holds no values. Its records lie in one buffer, so a lookup touches two places in memory. When that buffer
+//! is full, the cache begins again.
+
+use std::hash::BuildHasher;
+
+use proto::mvccpb::KeyValue;
+use rustc_hash::FxBuildHasher;
+
+use crate::{key_value::KeyValueRef, revision::Revision};
+
+/// The bits of a slot that hold the position of a record. The others hold a part of the key's hash.
+const POSITION_BITS: u32 = 24;
+/// Maximum bytes of all records: 230,000 keys of 20 bytes, or 110,000 of 100 bytes. The table adds up to an eighth.
+const MAX_BYTES: usize = if cfg!(test) { 2000 } else { 1 << POSITION_BITS };
+/// Longer keys are not cached.
+const MAX_KEY_BYTES: usize = if cfg!(test) { 3 } else { 512 };
+const MIN_SLOTS: usize = if cfg!(test) { 4 } else { 256 };
+/// A key is in one of this many slots in a row. So keys that are chosen to collide only evict each other.
+const PROBES: usize = if cfg!(test) { 2 } else { 16 };
+
+/// A record has these numbers, two bytes with the length of its key, and the key.
+const NUMBERS: usize = 6;
+const KEY_AT: usize = NUMBERS * 8 + 2;
+/// A slot without a record. No record begins at the last byte.
+const EMPTY: u32 = u32::MAX;
+
+/// The newest version of a key, without key and value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Newest {
+    pub revision: Revision,
+    pub create_revision: i64,
+    pub version: i64,
+    pub lease: i64,
+    /// The length of its encoded KeyValue.
+    pub length: usize,
+}
+
+impl Newest {
+    pub fn of(revision: Revision, kv: &KeyValueRef<'_>, length: usize) -> Self {
+        Self {
+            revision,
+            create_revision: kv.create_revision,
+            version: kv.version,
+            lease: kv.lease,
+            length,
+        }
+    }
+
+    pub fn to_key_value(self) -> KeyValue {
+        KeyValue {
+            create_revision: self.create_revision,
+            mod_revision: self.revision.main,
+            version: self.version,
+            lease: self.lease,
+            ..KeyValue::default()
+        }
+    }
+}
+
+/// Every change of a key must be passed to [`NewestCache::set`].
+#[derive(Debug, Default)]
+pub(crate) struct NewestCache {
+    records: Vec<u8>,
+    count: usize,
+    /// Its length is a power of two, and at least twice `count`.
+    slots: Vec<u32>,
+}
+
+impl NewestCache {
+    /// `None` if the key is not cached, and `Some(None)` if it was deleted.
+    pub fn get(&self, key: &[u8]) -> Option<Option<Newest>> {
+        let record = &self.records[self.find(key).ok()?..];
+        let (numbers, _) = record.as_chunks();
+        let [main, sub, create_revision, version, lease, length] =
+            std::array::from_fn(|at| i64::from_ne_bytes(numbers[at]));
+        let revision = Revision { main, sub };
+        Some((revision != Revision::NONE).then_some(Newest {
+            revision,
+            create_revision,
+            version,
+            lease,
+            length: length as usize,
+        }))
+    }
+
+    /// Records the newest version of a key, or that it was deleted.
+    pub fn set(&mut self, key: &[u8], newest: Option<Newest>) {
+        let position = match self.find(key) {
+            Ok(position) => position,
+            // Most deleted keys do not come back.
+            Err(_) if newest.is_none() || key.len() > MAX_KEY_BYTES => return,
+            Err(_) => self.add(key),
+        };
+        let numbers = newest.map_or([0; NUMBERS], |of| {
+            let Revision { main, sub } = of.revision;
+            let length = of.length as i64;
+            [main, sub, of.create_revision, of.version, of.lease, length]
+        });
+        let bytes = numbers.map(i64::to_ne_bytes);
+        self.records[position..][..NUMBERS * 8].copy_from_slice(bytes.as_flattened());
+    }
+
+    /// The position of a key's record, or else the slot for it.
+    fn find(&self, key: &[u8]) -> Result<usize, usize> {
+        let (hash, tag) = hash_and_tag(key);
+        let slot_at = |probe: usize| hash.wrapping_add(probe) & (self.slots.len() - 1);
+        if self.slots.is_empty() {
+            return Err(0);
+        }
+        for at in (0..PROBES).map(slot_at) {
+            let slot = self.slots[at];
+            let position = position_of(slot);
+            if slot == EMPTY {
+                return Err(at);
+            } else if slot >> POSITION_BITS == tag && self.key_at(position) == key {
+                return Ok(position);
+            }
+        }
+        Err(slot_at(0))
+    }
+
+    fn key_at(&self, position: usize) -> &[u8] {
+        let record = &self.records[position..];
+        let length = u16::from_ne_bytes([record[KEY_AT - 2], record[KEY_AT - 1]]);
+        &record[KEY_AT..][..usize::from(length)]
+    }
+
+    /// Adds a record, and returns its position.
+    fn add(&mut self, key: &[u8]) -> usize {
+        if self.records.len() + KEY_AT + key.len() > MAX_BYTES {
+            self.records.clear();
+            self.slots.fill(EMPTY);
+            self.count = 0;
+        }
+        self.count += 1;
+        if self.count * 2 > self.slots.len() {
+            self.grow();
+        }
+        let position = self.records.len();
+        self.records.extend_from_slice(&[0; NUMBERS * 8]);
+        let length = key.len() as u16;
+        self.records.extend_from_slice(&length.to_ne_bytes());
+        self.records.extend_from_slice(key);
+        self.link(position);
+        position
+    }
+
+    /// Doubles the table. Only linked records move: the record of an evicted key misses its later changes.
+    fn grow(&mut self) {
+        let slots = vec![EMPTY; (self.slots.len() * 2).max(MIN_SLOTS)];
+        let before = std::mem::replace(&mut self.slots, slots);
+        for slot in before.into_iter().filter(|slot| *slot != EMPTY) {
+            self.link(position_of(slot));
+        }
+    }
+
+    /// Gives a slot to a record whose key has none.
+    fn link(&mut self, position: usize) {
+        let key = self.key_at(position);
+        if let Err(at) = self.find(key) {
+            self.slots[at] = hash_and_tag(key).1 << POSITION_BITS | position as u32;
+        }
+    }
+}
+
+fn position_of(slot: u32) -> usize {
+    slot as usize & ((1 << POSITION_BITS) - 1)
+}
+
+fn hash_and_tag(key: &[u8]) -> (usize, u32) {
+    let hash = FxBuildHasher.hash_one(key);
+    (hash as usize, (hash >> (32 + POSITION_BITS)) as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use rand::{Rng, SeedableRng, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn what_is_cached_is_never_stale() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let (mut hits, mut misses) = (0, 0);
+        for _ in 0..200 {
+            let (mut cache, mut model) = (NewestCache::default(), HashMap::new());
+            for main in 1..300 {
+                let key = vec![rng.random_range(0..15); rng.random_range(0..5)];
+                match cache.get(&key) {
+                    Some(known) => {
+                        assert_eq!(known, model[&key]);
+                        hits += 1;
+                    }
+                    None => misses += 1,
+                }
+                let newest = rng.random_bool(0.8).then(|| Newest {
+                    revision: Revision { main, sub: 3 },
+                    create_revision: rng.random(),
+                    version: rng.random(),
+                    lease: rng.random(),
+                    length: rng.random_range(0..1 << 30),
+                });
+                cache.set(&key, newest);
+                model.insert(key, newest);
+                assert!(cache.records.len() <= MAX_BYTES);
+            }
+        }
+        assert!(hits > 10_000 && misses > 10_000, "{hits}, {misses}");
+    }
+}
