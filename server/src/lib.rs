@@ -402,14 +402,8 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Stop
             info!(address = display_address(url), "serving peer traffic");
         }
         let (router, stop) = (node.peer_router(), stopped.clone());
-        servers.spawn(listen::serve(
-            bound,
-            listen::PEER,
-            tls_mode,
-            router,
-            peer_options,
-            stop,
-        ));
+        let served = listen::serve(bound, listen::PEER, tls_mode, router, peer_options, stop);
+        servers.spawn_on(served, node.peer_runtime());
     }
     let served = json!(settings::select(&effective, &settings::SERVED));
     let id = node.member_id();

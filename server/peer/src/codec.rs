@@ -58,13 +58,13 @@ impl Stream {
     /// A message as a frame.
     pub fn encode(self, message: &Message) -> Bytes {
         let length = message.encoded_len();
-        let mut frame = BytesMut::with_capacity(1 + LENGTH + length);
+        let mut frame = Vec::with_capacity(1 + LENGTH + length);
         if self == Self::Append {
             frame.put_u8(WHOLE);
         }
         frame.put_u64(length as u64);
-        frame.put_slice(&message.encode_to_vec());
-        frame.freeze()
+        message.encode_raw(&mut frame);
+        frame.into()
     }
 
     /// What keeps an idle stream alive.

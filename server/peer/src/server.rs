@@ -5,7 +5,8 @@ use std::sync::Arc;
 use axum::{
     Router,
     body::Body,
-    extract::{DefaultBodyLimit, Path, State},
+    extract::{DefaultBodyLimit, Path, Request, State},
+    middleware::{Next, from_fn_with_state},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
@@ -19,6 +20,7 @@ use proto::{
 };
 use serde_json::json;
 use state::{Error, Version, ids};
+use tokio::task::JoinSet;
 
 use crate::{
     Transport,
@@ -51,7 +53,19 @@ pub(crate) fn router(transport: Arc<Transport>) -> Router {
         .route("/version", get(version))
         .route("/downgrade/enabled", get(downgrade))
         .layer(DefaultBodyLimit::max(MAX_POST_BYTES))
+        .layer(from_fn_with_state(Arc::clone(&transport), run_elsewhere))
         .with_state(transport)
+}
+
+/// Runs a handler outside of the runtime of its connection, where it cannot delay heartbeats.
+async fn run_elsewhere(State(transport): Shared, request: Request, next: Next) -> Response {
+    // Dropping the set ends the handler, when the other member has gone.
+    let mut handler = JoinSet::new();
+    handler.spawn_on(next.run(request), &transport.runtime);
+    match handler.join_next().await {
+        Some(Ok(response)) => response,
+        _ => transport.error_response(StatusCode::INTERNAL_SERVER_ERROR, "the request was aborted"),
+    }
 }
 
 fn text(headers: &HeaderMap, name: &str) -> String {

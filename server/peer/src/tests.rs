@@ -225,7 +225,7 @@ async fn start_with_format(member_id: u64, cluster_id: u64, engine_format: u32) 
     let tls = Tls::load("peer", tls::Options::default()).unwrap();
     let client = Client::new(tls, Duration::from_secs(5), None);
     let handler = Arc::clone(&node) as Arc<dyn Handler>;
-    let transport = Transport::new(config, client, handler);
+    let transport = Transport::new(config, client, handler, tokio::runtime::Handle::current());
     let app = router(Arc::clone(&transport));
     let server = tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
     Running {

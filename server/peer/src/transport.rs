@@ -43,7 +43,9 @@ pub struct Transport {
     pub(crate) handler: Arc<dyn Handler>,
     client: Client,
     /// Members are added from threads of the node, outside of the runtime.
-    runtime: Handle,
+    pub(crate) runtime: Handle,
+    /// Where the streams from other members are read.
+    streams: Handle,
     peers: Mutex<HashMap<u64, Arc<Peer>>>,
 }
 
@@ -153,14 +155,21 @@ impl Peer {
 }
 
 impl Transport {
-    /// A transport without members, which calls them by `client`. Its tasks run on the runtime that
-    /// this is called on.
-    pub fn new(config: Config, client: Client, handler: Arc<dyn Handler>) -> Arc<Self> {
+    /// A transport without members, which calls them by `client`. It reads streams on `streams`, which
+    /// should serve the peer port too. All other work, which may wait for a disk, runs on the runtime that this is called
+    /// on.
+    pub fn new(
+        config: Config,
+        client: Client,
+        handler: Arc<dyn Handler>,
+        streams: Handle,
+    ) -> Arc<Self> {
         Arc::new(Self {
             config,
             handler,
             client,
             runtime: Handle::current(),
+            streams,
             peers: Mutex::default(),
         })
     }
@@ -203,7 +212,7 @@ impl Transport {
         let mut tasks = peer.tasks.lock();
         for stream in Stream::BOTH {
             let read = read(Arc::downgrade(self), Arc::clone(&peer), stream);
-            tasks.spawn_on(read, &self.runtime);
+            tasks.spawn_on(read, &self.streams);
         }
         let post = post_messages(Arc::downgrade(self), Arc::downgrade(&peer), piped);
         tasks.spawn_on(post, &self.runtime);

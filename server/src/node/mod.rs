@@ -27,6 +27,7 @@ mod log;
 mod membership;
 mod pace;
 mod parts;
+mod peer_runtime;
 mod peers;
 mod probes;
 mod raft;
@@ -58,6 +59,7 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use self::{
     apply::{Applier, ApplyInput},
+    peer_runtime::PeerRuntime,
     raft::{Outbox, Pending, RaftInput, RaftThread},
     shared::{Settings, Shared, SharedParts},
 };
@@ -80,6 +82,7 @@ pub(crate) struct Node {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     tasks: JoinSet<()>,
+    peer_runtime: PeerRuntime,
 }
 
 impl Node {
@@ -166,7 +169,8 @@ impl Node {
             to_raft: to_raft.clone(),
             to_apply,
         }));
-        let transport = peers::start(&shared, client, &parts.members);
+        let peer_runtime = PeerRuntime::start().context("could not start the peer thread")?;
+        let transport = peers::start(&shared, client, &parts.members, &peer_runtime);
         let sender = Arc::clone(&transport);
         let outbox: Outbox = Arc::new(move |messages| sender.send(messages));
         let reader = parts.wal.reader();
@@ -251,6 +255,7 @@ impl Node {
             shared,
             threads,
             tasks,
+            peer_runtime,
         })
     }
 
@@ -293,6 +298,11 @@ impl Node {
                 "applied": shared.applied.load(Ordering::Acquire),
             })
         }
+    }
+
+    /// Where the peer port must be served.
+    pub fn peer_runtime(&self) -> &tokio::runtime::Handle {
+        self.peer_runtime.handle()
     }
 
     /// The router of the peer port.

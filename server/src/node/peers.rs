@@ -22,6 +22,7 @@ use tracing::{info, warn};
 use super::{
     backend::NodeBackend,
     membership,
+    peer_runtime::PeerRuntime,
     raft::RaftInput,
     shared::{STEP_BYTES, STEP_UNIT, Shared, StopReason},
     snapshots,
@@ -33,7 +34,12 @@ const SETTLED: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Creates the transport and connects to the known members.
-pub(crate) fn start(shared: &Arc<Shared>, client: Client, members: &[Member]) -> Arc<Transport> {
+pub(crate) fn start(
+    shared: &Arc<Shared>,
+    client: Client,
+    members: &[Member],
+    runtime: &PeerRuntime,
+) -> Arc<Transport> {
     let settings = &shared.settings;
     let config = Config {
         member_id: settings.member_id,
@@ -47,7 +53,7 @@ pub(crate) fn start(shared: &Arc<Shared>, client: Client, members: &[Member]) ->
     let handler = Arc::new(NodeHandler {
         shared: Arc::clone(shared),
     });
-    let transport = Transport::new(config, client, handler);
+    let transport = Transport::new(config, client, handler, runtime.handle().clone());
     for member in members {
         transport.add_peer(member.id, member.peer_urls.clone());
     }

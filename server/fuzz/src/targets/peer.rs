@@ -250,7 +250,12 @@ pub(super) fn requests(input: &[u8]) {
             engine_format: 1,
         };
         let tls = ::tls::Tls::load("fuzz", ::tls::Options::default()).unwrap();
-        let transport = Transport::new(config, Client::new(tls, TIMEOUT, None), Arc::new(Taking));
+        let transport = Transport::new(
+            config,
+            Client::new(tls, TIMEOUT, None),
+            Arc::new(Taking),
+            tokio::runtime::Handle::current(),
+        );
         let response = router(transport).oneshot(request).await;
         let response = response.unwrap_or_else(|never| match never {});
         assert_ne!(response.status().as_u16(), 500, "{:?}", response.status());
