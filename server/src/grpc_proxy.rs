@@ -34,10 +34,6 @@ use crate::{
     systemd,
 };
 
-/// Keepalive interval and timeout when the flags are 0. They are the defaults of gRPC in Go.
-const KEEPALIVE: Duration = Duration::from_secs(2 * 60 * 60);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-
 /// Runs the proxy until a signal stops it.
 pub(crate) fn start(proxy: &GrpcProxy) -> ExitCode {
     run_command(proxy.debug, || run(proxy))
@@ -52,8 +48,8 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
     };
     let options = listen::Options {
         max_concurrent_streams: proxy.max_concurrent_streams,
-        keepalive_interval: or_default(proxy.keepalive_interval, KEEPALIVE),
-        keepalive_timeout: or_default(proxy.keepalive_timeout, KEEPALIVE_TIMEOUT),
+        keepalive_interval: or_default(proxy.keepalive_interval, listen::KEEPALIVE_INTERVAL),
+        keepalive_timeout: or_default(proxy.keepalive_timeout, listen::KEEPALIVE_TIMEOUT),
         reuse_port: false,
         names_local: false,
         write_timeout: None,
@@ -277,7 +273,7 @@ async fn call_settings(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
         secure,
         tls: Tls::load("members", options)?,
         keepalive_time: (!calls.keepalive_time.is_zero()).then_some(calls.keepalive_time),
-        keepalive_timeout: or_default(calls.keepalive_timeout, KEEPALIVE_TIMEOUT),
+        keepalive_timeout: or_default(calls.keepalive_timeout, listen::KEEPALIVE_TIMEOUT),
         keepalive_while_idle: calls.permit_without_stream,
         max_send_bytes: calls.max_send_bytes,
         max_recv_bytes: calls.max_recv_bytes,

@@ -32,7 +32,7 @@ use tokio_util::{
 use tracing::{debug, warn};
 
 pub(crate) use self::{
-    options::{Options, PingRule},
+    options::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Options, PingRule},
     service::Routes,
     socket::{BoundSockets, bind, bind_tcp},
 };

@@ -15,7 +15,7 @@ use proto::etcdserverpb::{
 use state::{AuthReply, Error};
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, backend::AuthRequest, caller::Caller, gate, status};
+use crate::{Permissions, backend::AuthRequest, caller::Caller, gate, status};
 
 pub(crate) struct AuthService<B>(pub B);
 
@@ -23,7 +23,7 @@ pub(crate) struct AuthService<B>(pub B);
 macro_rules! calls {
     ($($method:ident, $request:ident, $response:ident, $of:expr, $reply:expr;)*) => {
         #[tonic::async_trait]
-        impl<B: Backend> Auth for AuthService<B> {
+        impl<B: Permissions> Auth for AuthService<B> {
             $(async fn $method(
                 &self,
                 request: Request<$request>,

@@ -1,5 +1,8 @@
 //! The interface between the API layer and the server runtime. Requests and responses are the protobuf types. The API
 //! layer completes a response header that the backend omits or leaves at zero.
+//!
+//! Each trait has one implementation. They exist so that this crate, with its tests and fuzz targets, builds without
+//! raft and RocksDB. A service names only the traits that it calls.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -151,14 +154,11 @@ pub enum AuthRequest {
     RoleRevokePermission(AuthRoleRevokePermissionRequest),
 }
 
-/// The server as the API layer sees it. Clones are cheap and refer to the same server.
+/// The state of the server that every service needs. Clones are cheap and refer to the same server.
 ///
 /// The API layer validates requests before it calls. The backend handles semantic errors, backpressure and the request
 /// timeout: every future ends in bounded time.
 pub trait Backend: Clone + Send + Sync + 'static {
-    /// One client's watch stream.
-    type Watch: WatchHandle;
-
     /// The IDs of this member and its cluster.
     fn identity(&self) -> Identity;
     /// This member's current raft state and revision.
@@ -173,17 +173,20 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn meter(&self) -> &Arc<Meter>;
     /// The memory budget for clients.
     fn budget(&self) -> &Budget;
-    /// Counts a read that took longer than [`Limits::slow`] allows.
-    fn count_slow_read(&self);
     /// The metrics in Prometheus' text format.
     fn metrics(&self) -> String;
-
     /// Whether load balancers should send clients to this member.
     fn is_serving(&self) -> bool;
     /// Whether calls must identify their user, because authentication is enabled. Cheap to read.
     fn needs_credentials(&self) -> bool;
+    /// Waits until this member has applied all that was committed when the call began.
+    fn wait_linearizable(&self) -> impl Future<Output = Result<(), Error>> + Send;
+}
+
+/// Users and what they may do.
+pub trait Permissions: Backend {
     /// Checks that a caller may read `[key, range_end)` now. An empty end means the single key. Pass the result to
-    /// [`Backend::recheck_permit`].
+    /// [`Permissions::recheck_permit`].
     fn permit_read(
         &self,
         caller: &Caller,
@@ -212,10 +215,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
         caller: &Caller,
         r: AuthRequest,
     ) -> impl Future<Output = Result<AuthReply, Error>> + Send;
+}
 
-    /// Waits until this member has applied all that was committed when the call began.
-    fn wait_linearizable(&self) -> impl Future<Output = Result<(), Error>> + Send;
-
+/// Reads, writes and watches.
+pub trait Keys: Permissions {
+    /// One client's watch stream.
+    type Watch: WatchHandle;
     /// Reads a range: linearizable, unless the request is serializable.
     fn range(
         &self,
@@ -224,6 +229,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<framed::RangeResponse, Error>> + Send;
     /// Reads a range from this member's applied state, even if the request is linearizable.
     fn read(&self, r: RangeRequest) -> impl Future<Output = Result<RangeResponse, Error>> + Send;
+    /// Counts a read that took longer than [`Limits::slow`] allows.
+    fn count_slow_read(&self);
     /// Writes one key.
     fn put(
         &self,
@@ -248,7 +255,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
         caller: &Caller,
         r: CompactionRequest,
     ) -> impl Future<Output = Result<CompactionResponse, Error>> + Send;
+    /// Opens a watch stream; dropping the handle closes it.
+    fn watch(&self) -> Self::Watch;
+}
 
+/// Leases. The leader manages their deadlines, and other members forward to it.
+pub trait Leases: Permissions {
     /// Grants a lease; ID 0 lets the server choose.
     fn lease_grant(
         &self,
@@ -278,7 +290,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
         &self,
         caller: &Caller,
     ) -> impl Future<Output = Result<LeaseLeasesResponse, Error>> + Send;
+}
 
+/// The members of the cluster.
+pub trait Membership: Permissions {
     /// Adds a member; returns it and all members after the change.
     fn member_add(
         &self,
@@ -303,7 +318,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
         caller: &Caller,
         linearizable: bool,
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
+}
 
+/// What the services Maintenance and Journal need.
+pub trait Upkeep: Permissions {
     /// Lists, raises or clears alarms.
     fn alarm(
         &self,
@@ -315,9 +333,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The last durable entry of this member's log, committed or not; `None` if it is unknown. Reading it does no I/O.
     fn last_entry(&self) -> Option<LogEntry>;
     /// Space on this member's disk for a snapshot; `None` before the first disk check. Reading it does no I/O.
-    fn snapshot_room(&self) -> Option<SnapshotRoom> {
-        None
-    }
+    fn snapshot_room(&self) -> Option<SnapshotRoom>;
     /// The hash of the whole state, with the revision at which it was computed.
     fn hash(&self) -> impl Future<Output = Result<HashResponse, Error>> + Send;
     /// The hash over the keys at a revision; 0 is the current one.
@@ -341,10 +357,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn downgrade(&self, r: DowngradeRequest) -> impl Future<Output = Result<String, Error>> + Send;
     /// Transfers leadership to `target`; `NotLeader` if this member is not the leader.
     fn move_leader(&self, target: u64) -> impl Future<Output = Result<(), Error>> + Send;
-
-    /// Opens a watch stream; dropping the handle closes it.
-    fn watch(&self) -> Self::Watch;
 }
+
+/// All that a client port needs.
+pub trait Services: Keys + Leases + Membership + Upkeep {}
+
+impl<B: Keys + Leases + Membership + Upkeep> Services for B {}
 
 /// One watch stream. Responses need no cluster ID, member ID or term in their headers.
 pub trait WatchHandle: Send + 'static {

@@ -10,7 +10,7 @@ use proto::etcdserverpb::{
 use state::Error;
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, caller::Caller, gate, status};
+use crate::{Membership, caller::Caller, gate, status};
 
 /// Characters allowed in the host of a URL besides letters and digits.
 const HOST_MARKS: &str = "-_.~!$&'()*+,;=<>\"";
@@ -20,7 +20,7 @@ const USER_MARKS: &str = "-_.~!$&'()*+,;=:%@";
 pub(crate) struct ClusterService<B>(pub B);
 
 #[tonic::async_trait]
-impl<B: Backend> Cluster for ClusterService<B> {
+impl<B: Membership> Cluster for ClusterService<B> {
     async fn member_add(
         &self,
         request: Request<MemberAddRequest>,

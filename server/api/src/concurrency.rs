@@ -2,7 +2,7 @@
 //! with the lowest create revision is first in the queue.
 //!
 //! The keys and the order of writes are those of etcd's Go package `concurrency`, so its clients share the same queue.
-//! All requests go through the [`Backend`] with the caller's permissions.
+//! All requests go through the backend with the caller's permissions.
 
 use bytes::Bytes;
 use prost::Message;
@@ -20,7 +20,7 @@ use state::Error;
 use tonic::Status;
 
 use crate::{
-    Backend, Caller,
+    Caller, Keys, Leases,
     backend::{PERMISSION_DENIED, WatchHandle},
     checks, status,
 };
@@ -143,7 +143,7 @@ pub(crate) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-impl<B: Backend> Client<B> {
+impl<B: Keys + Leases> Client<B> {
     /// The caller's lease, or a new one.
     pub async fn lease(&self, given: i64) -> Result<i64, Error> {
         if given != 0 {
@@ -246,12 +246,12 @@ pub(crate) struct Change {
 }
 
 /// A watch of one caller.
-pub(crate) struct Changes<B: Backend> {
+pub(crate) struct Changes<B: Keys + Leases> {
     backend: B,
     watch: B::Watch,
 }
 
-impl<B: Backend> Changes<B> {
+impl<B: Keys + Leases> Changes<B> {
     /// The next events; the list may be empty.
     ///
     /// # Errors
@@ -284,7 +284,7 @@ impl<B: Backend> Changes<B> {
 }
 
 /// A place in a queue. Dropping it while it waits deletes its key, so a disconnected client never gets the lock.
-pub(crate) struct QueueEntry<B: Backend> {
+pub(crate) struct QueueEntry<B: Keys + Leases> {
     client: Client<B>,
     prefix: Bytes,
     key: Bytes,
@@ -292,7 +292,7 @@ pub(crate) struct QueueEntry<B: Backend> {
     waiting: bool,
 }
 
-impl<B: Backend> QueueEntry<B> {
+impl<B: Keys + Leases> QueueEntry<B> {
     pub fn new(client: Client<B>, prefix: Bytes, key: Bytes, created: i64) -> Self {
         Self {
             client,
@@ -323,7 +323,7 @@ impl<B: Backend> QueueEntry<B> {
     }
 }
 
-impl<B: Backend> Drop for QueueEntry<B> {
+impl<B: Keys + Leases> Drop for QueueEntry<B> {
     fn drop(&mut self) {
         if !self.waiting {
             return;

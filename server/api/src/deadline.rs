@@ -1,8 +1,8 @@
 //! The deadline that a client sends with a call.
 
-use std::time::Duration;
+use std::{pin::Pin, time::Duration};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 /// The header with the client's timeout.
@@ -22,6 +22,17 @@ pub(crate) fn parse(timeout: &[u8]) -> Option<Instant> {
         _ => return None,
     };
     Instant::now().checked_add(limit)
+}
+
+/// Waits for a call until its deadline. A request that is already in the log is then still applied, but gets no response.
+pub(crate) async fn limit<F: Future>(
+    deadline: Option<Instant>,
+    call: Pin<&mut F>,
+) -> Result<F::Output, Status> {
+    match deadline {
+        None => Ok(call.await),
+        Some(deadline) => timeout_at(deadline, call).await.map_err(|_| exceeded()),
+    }
 }
 
 /// The status of a call whose deadline has passed.

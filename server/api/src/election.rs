@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    Backend,
+    Keys, Leases,
     caller::Caller,
     concurrency::{
         Change, Client, QueueEntry, first, get, get_op, key_of, prefix_of, put_op, range_of,
@@ -36,7 +36,7 @@ type Leaders = mpsc::Sender<Result<LeaderResponse, Status>>;
 
 pub(crate) struct ElectionService<B>(pub B);
 
-impl<B: Backend> ElectionService<B> {
+impl<B: Keys + Leases> ElectionService<B> {
     async fn client<T: Sync>(&self, request: &Request<T>) -> Result<Client<B>, Status> {
         gate::admit_call(&self.0, request.metadata(), false).await?;
         Ok(Client {
@@ -48,7 +48,7 @@ impl<B: Backend> ElectionService<B> {
 }
 
 #[tonic::async_trait]
-impl<B: Backend> Election for ElectionService<B> {
+impl<B: Keys + Leases> Election for ElectionService<B> {
     async fn campaign(
         &self,
         request: Request<CampaignRequest>,
@@ -169,7 +169,7 @@ impl<B: Backend> Election for ElectionService<B> {
 }
 
 /// Updates the value of a leader or candidate.
-async fn proclaim<B: Backend>(
+async fn proclaim<B: Keys + Leases>(
     client: &Client<B>,
     leader: &LeaderKey,
     value: Bytes,
@@ -187,7 +187,7 @@ async fn proclaim<B: Backend>(
 
 /// Streams each leader and each of its values, until the client disconnects or the backend fails. As in etcd, the
 /// stream then ends without an error.
-async fn observe<B: Backend>(client: Client<B>, prefix: Bytes, leaders: Leaders) {
+async fn observe<B: Keys + Leases>(client: Client<B>, prefix: Bytes, leaders: Leaders) {
     let send_leader = async |header: Option<ResponseHeader>, kv: KeyValue| {
         let leader = LeaderResponse {
             header,
@@ -238,7 +238,7 @@ impl From<state::Error> for Gone {
 }
 
 /// Waits for the first key of a prefix.
-async fn first_put<B: Backend>(
+async fn first_put<B: Keys + Leases>(
     client: &Client<B>,
     prefix: &Bytes,
     since: i64,

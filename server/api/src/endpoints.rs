@@ -15,7 +15,7 @@ use proto::etcdserverpb::{AlarmType, RangeRequest};
 use serde_json::json;
 use tracing::warn;
 
-use crate::{Backend, caller::Caller};
+use crate::{Keys, caller::Caller};
 
 /// The content type of Prometheus' text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -23,7 +23,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 
 /// The endpoints of a listener for metrics: health and metrics, nothing else.
-pub(crate) fn metrics<B: Backend>(backend: B) -> Router {
+pub(crate) fn metrics<B: Keys>(backend: B) -> Router {
     let mut router = Router::new()
         .route("/health", get(health::<B>))
         .route("/metrics", any(show_metrics::<B>));
@@ -45,7 +45,7 @@ pub(crate) fn metrics<B: Backend>(backend: B) -> Router {
 }
 
 /// The endpoints of a client port.
-pub(crate) fn client<B: Backend>(backend: B) -> Router {
+pub(crate) fn client<B: Keys>(backend: B) -> Router {
     let version = Router::new()
         .route("/version", get(version::<B>))
         .with_state(backend.clone());
@@ -84,18 +84,18 @@ pub(crate) fn not_found() -> Response {
     error_response(StatusCode::NOT_FOUND, "404 page not found".to_owned())
 }
 
-async fn show_metrics<B: Backend>(State(backend): State<B>) -> Response {
+async fn show_metrics<B: Keys>(State(backend): State<B>) -> Response {
     let metrics = backend.metrics();
     ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics).into_response()
 }
 
-async fn version<B: Backend>(State(backend): State<B>) -> Response {
+async fn version<B: Keys>(State(backend): State<B>) -> Response {
     let json = versions_json(&backend);
     ([(header::CONTENT_TYPE, "application/json")], json).into_response()
 }
 
 /// The body of `/version`, on both client and peer ports.
-pub fn versions_json<B: Backend>(backend: &B) -> String {
+pub fn versions_json<B: Keys>(backend: &B) -> String {
     let versions = backend.versions();
     let cluster = versions.cluster.as_deref().unwrap_or("not_decided");
     // Keep etcd's field order: some scripts parse the body as text.
@@ -136,7 +136,7 @@ impl Query {
     }
 }
 
-async fn health<B: Backend>(State(backend): State<B>, query: RawQuery) -> Response {
+async fn health<B: Keys>(State(backend): State<B>, query: RawQuery) -> Response {
     let query = Query::of(query);
     let serializable = query.0.iter().find(|(name, _)| name == "serializable");
     let serializable = serializable.is_some_and(|(_, value)| value == "true");
@@ -158,7 +158,7 @@ async fn health<B: Backend>(State(backend): State<B>, query: RawQuery) -> Respon
     }
 }
 
-async fn find_health_problem<B: Backend>(
+async fn find_health_problem<B: Keys>(
     backend: &B,
     excluded: &HashSet<&str>,
     serializable: bool,
@@ -177,7 +177,7 @@ async fn find_health_problem<B: Backend>(
 }
 
 /// The cheapest possible read.
-async fn read<B: Backend>(backend: &B, serializable: bool) -> Result<(), state::Error> {
+async fn read<B: Keys>(backend: &B, serializable: bool) -> Result<(), state::Error> {
     let request = RangeRequest {
         keys_only: true,
         limit: 1,
@@ -214,7 +214,7 @@ impl Check {
         }
     }
 
-    async fn run<B: Backend>(self, backend: &B) -> Result<(), String> {
+    async fn run<B: Keys>(self, backend: &B) -> Result<(), String> {
         match self {
             Self::DataCorruption => {
                 let corrupt = AlarmType::Corrupt as i32;
@@ -237,7 +237,7 @@ impl Check {
     }
 }
 
-async fn probe<B: Backend>(
+async fn probe<B: Keys>(
     backend: &B,
     kind: &'static str,
     checks: &[Check],

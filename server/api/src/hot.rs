@@ -13,11 +13,10 @@ use proto::{
     },
     framed::RangeResponse,
 };
-use tokio::time::timeout_at;
 use tonic::Status;
 
 use crate::{
-    Backend, Caller, CommonName, MAX_RESPONSE_BYTES, Remote, deadline,
+    Caller, CommonName, Keys, MAX_RESPONSE_BYTES, Remote, deadline,
     gate::{API_VERSION, HAS_LEADER, Requirements},
     kv::{KvCall, KvRequest, KvService},
     messages::PREFIX,
@@ -49,7 +48,7 @@ pub trait HotCalls: Send + Sync {
 
 type Start<B> = fn(&B, &Head, &Bytes, Origin<'_>) -> Option<HotCall>;
 
-impl<B: Backend> HotCalls for KvService<B> {
+impl<B: Keys> HotCalls for KvService<B> {
     fn is_hot(&self, head: &Head) -> bool {
         find_method::<B>(head).is_some()
     }
@@ -59,7 +58,7 @@ impl<B: Backend> HotCalls for KvService<B> {
     }
 }
 
-fn find_method<B: Backend>(head: &Head) -> Option<Start<B>> {
+fn find_method<B: Keys>(head: &Head) -> Option<Start<B>> {
     match head.path().strip_prefix(SERVICE_PATH)? {
         _ if head.method() != b"POST" => None,
         b"Range" => Some(start::<B, RangeRequest>),
@@ -72,7 +71,7 @@ fn find_method<B: Backend>(head: &Head) -> Option<Start<B>> {
 
 fn start<B, Q>(backend: &B, head: &Head, body: &Bytes, origin: Origin<'_>) -> Option<HotCall>
 where
-    B: Backend,
+    B: Keys,
     Q: KvRequest<Reply: Reply> + Message + Default,
 {
     let [encoding, timeout, has_leader, version] =
@@ -100,14 +99,7 @@ where
     let backend = backend.clone();
     Some(Box::pin(async move {
         let reply = std::pin::pin!(call.serve(&backend, request));
-        let reply = match deadline {
-            None => reply.await,
-            // On a timeout, a request that is already in the log is still applied, but gets no response.
-            Some(deadline) => {
-                let in_time = timeout_at(deadline, reply).await;
-                in_time.unwrap_or_else(|_| Err(deadline::exceeded()))
-            }
-        };
+        let reply = deadline::limit(deadline, reply).await.flatten();
         match reply.and_then(measure) {
             Ok((reply, length)) => {
                 metered.count_sent(1, length as u64);

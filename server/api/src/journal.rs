@@ -6,7 +6,7 @@ use proto::cairnpb::{FollowRequest, FollowResponse, journal_server::Journal};
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, backend::JournalError, caller::Caller, gate, status};
+use crate::{Upkeep, backend::JournalError, caller::Caller, gate, status};
 
 /// The metadata key that gives the log's first index to a reader that is too far behind.
 const FIRST_INDEX: &str = "cairn-first-index";
@@ -16,7 +16,7 @@ pub(crate) struct JournalService<B>(pub B);
 type Responses = Pin<Box<dyn Stream<Item = Result<FollowResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl<B: Backend> Journal for JournalService<B> {
+impl<B: Upkeep> Journal for JournalService<B> {
     type FollowStream = Responses;
 
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<Responses>, Status> {

@@ -11,7 +11,7 @@ use state::Error;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    Backend, Remote,
+    Keys, Remote,
     caller::Caller,
     checks,
     gate::{self, Requirements},
@@ -32,7 +32,7 @@ pub(crate) const SELF_LOGGING: [usize; 4] = [
 pub(crate) struct KvService<B>(pub B);
 
 #[tonic::async_trait]
-impl<B: Backend> Kv for KvService<B> {
+impl<B: Keys> Kv for KvService<B> {
     async fn range(
         &self,
         request: Request<RangeRequest>,
@@ -78,7 +78,7 @@ impl<B: Backend> Kv for KvService<B> {
     }
 }
 
-impl<B: Backend> KvService<B> {
+impl<B: Keys> KvService<B> {
     async fn serve<Q: KvRequest>(&self, request: Request<Q>) -> Result<Response<Q::Reply>, Status> {
         let call = KvCall {
             requirements: Requirements::of(request.metadata()),
@@ -99,7 +99,7 @@ pub(crate) struct KvCall {
 
 impl KvCall {
     /// Admits and executes a request, and logs it if it was slow.
-    pub async fn serve<B: Backend, Q: KvRequest>(
+    pub async fn serve<B: Keys, Q: KvRequest>(
         &self,
         backend: &B,
         request: Q,
@@ -135,7 +135,7 @@ pub(crate) trait KvRequest: LoggedRequest + Clone + Send + Sync + 'static {
     }
 
     /// Validates the request and passes it to the backend.
-    fn execute<B: Backend>(
+    fn execute<B: Keys>(
         self,
         backend: &B,
         caller: &Caller,
@@ -151,7 +151,7 @@ impl KvRequest for RangeRequest {
         self.serializable
     }
 
-    async fn execute<B: Backend>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
+    async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
         checks::range(&self)?;
         backend.range(caller, self).await
     }
@@ -164,7 +164,7 @@ impl KvRequest for RangeRequest {
 impl KvRequest for PutRequest {
     const POSITION: usize = methods::position(SERVICE, "Put");
 
-    async fn execute<B: Backend>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
+    async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
         checks::put(&self)?;
         backend.put(caller, self).await
     }
@@ -177,7 +177,7 @@ impl KvRequest for PutRequest {
 impl KvRequest for DeleteRangeRequest {
     const POSITION: usize = methods::position(SERVICE, "DeleteRange");
 
-    async fn execute<B: Backend>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
+    async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
         checks::delete_range(&self)?;
         backend.delete_range(caller, self).await
     }
@@ -190,7 +190,7 @@ impl KvRequest for DeleteRangeRequest {
 impl KvRequest for TxnRequest {
     const POSITION: usize = methods::position(SERVICE, "Txn");
 
-    async fn execute<B: Backend>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
+    async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
         checks::txn(&self, backend.limits().max_txn_ops)?;
         backend.txn(caller, self).await
     }

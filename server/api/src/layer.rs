@@ -2,7 +2,7 @@
 //! deadline, and the log of slow calls. `hot.rs` does the same for the calls that bypass it.
 
 use std::{
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll},
 };
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response, Version};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use spans::Tracer;
-use tokio::time::{Sleep, sleep_until, timeout_at};
+use tokio::time::{Sleep, sleep_until};
 use tonic::Status;
 
 use crate::{
@@ -69,7 +69,6 @@ pub(crate) async fn run(
     // Created before the call, so that it is dropped and counted if the client disconnects.
     let mut call = Call {
         metered: MeteredCall::begin(meter, method, version, deadline),
-        method,
         clock: logs_slow.then(|| Clock::of(layer.slow, remote)),
         traced: layer.tracer.and_then(|tracer| tracer.call(&request)),
     };
@@ -77,14 +76,8 @@ pub(crate) async fn run(
     let request =
         request.map(|body| Body::new(RequestBody::new(body, layer.meter, method, &layer.budget)));
     let answered = span.unwrap_or_default().run(next.run(request));
-    let response = match deadline {
-        None => answered.await,
-        // On a timeout, a request that is already in the log is still applied, but gets no response.
-        Some(deadline) => match timeout_at(deadline, answered).await {
-            Ok(response) => response,
-            Err(_) => deadline::exceeded().into_http(),
-        },
-    };
+    let response = deadline::limit(deadline, pin!(answered)).await;
+    let response = response.unwrap_or_else(Status::into_http);
     let response = refusals::use_go_error_text(response);
     call.record_outcome(response.headers());
     response.map(|body| {
@@ -101,8 +94,7 @@ pub(crate) async fn run(
 
 /// A call in progress.
 struct Call {
-    metered: MeteredCall<Arc<Meter>>,
-    method: usize,
+    metered: MeteredCall,
     /// Set if this layer logs the call when it is slow.
     clock: Option<Clock>,
     /// Its span, if it is sampled.
@@ -128,7 +120,7 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         if let Some(clock) = &self.clock {
-            let (service, method, _) = METHODS[self.method];
+            let (service, method, _) = METHODS[self.metered.method()];
             clock.end_of(format_args!("/{service}/{method}"));
         }
         if let Some(traced) = &self.traced {

@@ -14,7 +14,7 @@ use state::Error;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    Backend, Meter,
+    Leases, Meter,
     caller::Caller,
     gate, status,
     stream::{self, Leaderless},
@@ -23,7 +23,7 @@ use crate::{
 pub(crate) struct LeaseService<B>(pub B);
 
 #[tonic::async_trait]
-impl<B: Backend> Lease for LeaseService<B> {
+impl<B: Leases> Lease for LeaseService<B> {
     async fn lease_grant(
         &self,
         request: Request<LeaseGrantRequest>,
@@ -116,7 +116,7 @@ struct Renewals<B> {
     leaderless: BoxFuture<'static, Status>,
 }
 
-impl<B: Backend> Renewals<B> {
+impl<B: Leases> Renewals<B> {
     /// Renews the next lease; `None` after the last. A lease that does not exist gets a response with TTL 0.
     async fn next(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
         let (backend, caller, requests) = (&self.backend, &self.caller, &mut self.requests);

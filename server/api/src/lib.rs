@@ -1,7 +1,7 @@
 //! The API layer: gRPC services and HTTP endpoints.
 //!
 //! Owns: what clients see of the server: request validation, etcd's errors as gRPC statuses, response headers, streams,
-//! health and metrics over HTTP. It calls the [`Backend`] for everything else.
+//! health and metrics over HTTP. It calls the traits of [`backend`] for everything else.
 //!
 //! Must never know: raft, the engine, how the store keeps its rows, or sockets.
 //!
@@ -63,7 +63,7 @@ use spans::Tracer;
 use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
 pub use access::{Access, OverTls};
-pub use backend::Backend;
+pub use backend::{Backend, Keys, Leases, Membership, Permissions, Services, Upkeep};
 pub use caller::{Caller, CommonName};
 pub use endpoints::{error_response, get, versions_json};
 pub use hot::{HotCalls, Origin};
@@ -105,7 +105,11 @@ impl Edge {
     ///
     /// # Errors
     /// The gateway cannot be built, which is a bug.
-    pub fn router<B: Backend>(&self, backend: B, serves: Serves) -> Result<Router, gateway::Error> {
+    pub fn router<B: Services>(
+        &self,
+        backend: B,
+        serves: Serves,
+    ) -> Result<Router, gateway::Error> {
         let services = services(backend.clone(), self.tracer.clone());
         if serves == Serves::Grpc {
             return Ok(services.fallback(respond_unknown));
@@ -129,7 +133,7 @@ impl Edge {
     }
 
     /// The calls of a client port that bypass its router. There are none while calls are traced.
-    pub fn hot_calls<B: Backend>(&self, backend: B, serves: Serves) -> Option<Arc<dyn HotCalls>> {
+    pub fn hot_calls<B: Keys>(&self, backend: B, serves: Serves) -> Option<Arc<dyn HotCalls>> {
         if serves == Serves::Http || self.tracer.is_some() {
             return None;
         }
@@ -138,7 +142,7 @@ impl Edge {
 }
 
 /// All gRPC services, wrapped in metrics and tracing.
-fn services<B: Backend>(backend: B, tracer: Option<Tracer>) -> Router {
+fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
     let decoding = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
     macro_rules! limited {
         ($server:ident, $service:expr) => {
@@ -198,7 +202,7 @@ pub fn with_metrics(
 }
 
 /// The endpoints of a port for metrics and probes.
-pub fn metrics_router<B: Backend>(backend: B) -> Router {
+pub fn metrics_router<B: Keys>(backend: B) -> Router {
     endpoints::metrics(backend).fallback(respond_unknown)
 }
 

@@ -8,7 +8,7 @@ use proto::{
 use tonic::{Request, Response, Status};
 
 use crate::{
-    Backend,
+    Keys, Leases,
     caller::Caller,
     checks,
     concurrency::{
@@ -24,7 +24,7 @@ const SESSION_EXPIRED: &str = "mutex: session is expired";
 pub(crate) struct LockService<B>(pub B);
 
 #[tonic::async_trait]
-impl<B: Backend> Lock for LockService<B> {
+impl<B: Keys + Leases> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         gate::admit_call(&self.0, request.metadata(), false).await?;
         let client = Client {

@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, caller::Caller, gate, snapshot, status};
+use crate::{Upkeep, caller::Caller, gate, snapshot, status};
 
 /// etcd's error text.
 const UNKNOWN_METHOD: &str = "etcdserver: unknown method";
@@ -23,7 +23,7 @@ const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
 
 pub(crate) struct MaintenanceService<B>(pub B);
 
-impl<B: Backend> MaintenanceService<B> {
+impl<B: Upkeep> MaintenanceService<B> {
     async fn require_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = Caller::of(&self.0, request);
         self.0.require_root(&caller).await.map_err(status::of)
@@ -31,7 +31,7 @@ impl<B: Backend> MaintenanceService<B> {
 }
 
 #[tonic::async_trait]
-impl<B: Backend> Maintenance for MaintenanceService<B> {
+impl<B: Upkeep> Maintenance for MaintenanceService<B> {
     async fn alarm(
         &self,
         request: Request<AlarmRequest>,

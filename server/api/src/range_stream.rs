@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, caller::Caller, checks, gate, status, stream::Leaderless};
+use crate::{Keys, caller::Caller, checks, gate, status, stream::Leaderless};
 
 /// Number of keys in the first piece. Later pieces grow or shrink toward the maximum request size.
 const FIRST_KEYS: i64 = 10;
@@ -24,7 +24,7 @@ pub(crate) type Pieces = ReceiverStream<Result<RangeStreamResponse, Status>>;
 type Sender = mpsc::Sender<Result<RangeStreamResponse, Status>>;
 
 /// Starts the stream. Validation errors are returned at once, all other errors in the stream.
-pub(crate) async fn open<B: Backend>(
+pub(crate) async fn open<B: Keys>(
     backend: &B,
     request: Request<RangeRequest>,
 ) -> Result<Response<Pieces>, Status> {
@@ -96,7 +96,7 @@ fn check(r: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-async fn serve<B: Backend>(backend: B, mut r: RangeRequest, pieces: Sender) -> Result<(), Status> {
+async fn serve<B: Keys>(backend: B, mut r: RangeRequest, pieces: Sender) -> Result<(), Status> {
     let wanted = match r.limit {
         0 => i64::MAX,
         limit => limit,
@@ -142,7 +142,7 @@ async fn serve<B: Backend>(backend: B, mut r: RangeRequest, pieces: Sender) -> R
 }
 
 /// The header of the stream's first read. A request without a revision is pinned to that read's revision.
-fn first_header<B: Backend>(
+fn first_header<B: Keys>(
     backend: &B,
     r: &mut RangeRequest,
     read: &RangeResponse,

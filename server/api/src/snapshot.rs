@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 use tracing::info;
 
-use crate::{Backend, status};
+use crate::{Upkeep, status};
 
 /// Bytes of the file in one response, as in etcd. Clients may limit the message size.
 const BLOB_BYTES: usize = 32 << 10;
@@ -32,7 +32,7 @@ pub(crate) type Blobs = ReceiverStream<Result<SnapshotResponse, Status>>;
 type Sender = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
 /// Starts the stream.
-pub(crate) async fn open<B: Backend>(backend: &B) -> Result<Response<Blobs>, Status> {
+pub(crate) async fn open<B: Upkeep>(backend: &B) -> Result<Response<Blobs>, Status> {
     let file = backend.snapshot().await.map_err(status::of)?;
     let (blobs, receiver) = mpsc::channel(WAITING);
     tokio::spawn(async move {

@@ -18,7 +18,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    Backend, Meter,
+    Keys, Meter,
     backend::{PERMISSION_DENIED, WatchHandle, WatchPermit},
     caller::Caller,
     gate, status,
@@ -39,7 +39,7 @@ type Batch = Result<Vec<WatchResponse>, Status>;
 pub(crate) struct WatchService<B>(pub B);
 
 #[tonic::async_trait]
-impl<B: Backend> Watch for WatchService<B> {
+impl<B: Keys> Watch for WatchService<B> {
     type WatchStream = Responses;
 
     async fn watch(
@@ -99,7 +99,7 @@ impl Stream for Responses {
 
 /// Serves a stream until the client or the server ends it. Requests are read even while the client does not read
 /// responses: unread requests would use up the connection's flow-control window.
-async fn serve<B: Backend>(
+async fn serve<B: Keys>(
     backend: B,
     caller: Caller,
     mut requests: Streaming<WatchRequest>,
@@ -139,7 +139,7 @@ async fn serve<B: Backend>(
 }
 
 /// A request of an unknown type is ignored, as in etcd.
-async fn handle<B: Backend>(
+async fn handle<B: Keys>(
     backend: &B,
     caller: &Caller,
     watch: &mut B::Watch,
@@ -168,7 +168,7 @@ async fn handle<B: Backend>(
 }
 
 /// The user whose permissions allow the watcher, or the cancel reason, formatted as a Go gRPC error.
-async fn check_permission<B: Backend>(
+async fn check_permission<B: Keys>(
     backend: &B,
     caller: &Caller,
     r: &WatchCreateRequest,

@@ -6,7 +6,8 @@ use api::Serves;
 use config::Config;
 
 /// The default keepalive interval and timeout of Go's gRPC server.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2 * 60 * 60), Duration::from_secs(20));
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
+pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The minimum ping interval of Go's gRPC server when the flag is 0.
 const DEFAULT_MIN_PING_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
@@ -33,8 +34,8 @@ impl Options {
     /// Options for a port that serves only short pages.
     pub const PAGES: Self = Self {
         max_concurrent_streams: 16,
-        keepalive_interval: KEEPALIVE.0,
-        keepalive_timeout: KEEPALIVE.1,
+        keepalive_interval: KEEPALIVE_INTERVAL,
+        keepalive_timeout: KEEPALIVE_TIMEOUT,
         reuse_port: false,
         names_local: false,
         write_timeout: Some(Duration::from_secs(30)),
@@ -46,7 +47,7 @@ impl Options {
         // As in etcd, if either flag is zero, Go's defaults apply to both.
         let (interval, answer) = (config.keepalive_interval, config.keepalive_timeout);
         let (interval, answer) = if interval.is_zero() || answer.is_zero() {
-            KEEPALIVE
+            (KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT)
         } else {
             (interval, answer)
         };

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context;
 use api::{
-    Caller,
+    Backend, Caller, Permissions,
     backend::{AuthRequest, ReadPermit, WatchPermit},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -237,62 +237,6 @@ impl NodeBackend {
         Ok(published)
     }
 
-    pub(super) async fn permit_range(
-        &self,
-        caller: &Caller,
-        key: &[u8],
-        range_end: &[u8],
-    ) -> Result<ReadPermit, Error> {
-        if !self.is_auth_enabled() {
-            return Ok(ReadPermit(None));
-        }
-        let check = |published: &Published<Snapshot>, by: &AuthInfo| {
-            published.auth.check_read(by, key, range_end)
-        };
-        let published = self.check_permission(caller, check).await?;
-        Ok(ReadPermit(Some(published.auth.revision())))
-    }
-
-    /// Checks that a caller may watch a range. Returns the user whose permissions apply.
-    pub(super) async fn permit_watcher(
-        &self,
-        caller: &Caller,
-        key: &[u8],
-        range_end: &[u8],
-    ) -> Result<WatchPermit, Error> {
-        let mut watching = WatchPermit::default();
-        let check = |published: &Published<Snapshot>, by: &AuthInfo| {
-            let auth = &published.auth;
-            auth.check_read(by, key, range_end)?;
-            watching.0 = auth.is_enabled().then(|| by.username.as_str().into());
-            Ok(())
-        };
-        self.check_permission(caller, check).await?;
-        Ok(watching)
-    }
-
-    pub(super) fn recheck_permit(&self, permit: ReadPermit) -> Result<(), Error> {
-        match permit.0 {
-            Some(revision) if revision != auth_of(self.shared()).revision() => {
-                Err(Error::AuthOldRevision)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    pub(super) async fn require_known_user(&self, caller: &Caller) -> Result<(), Error> {
-        if !self.is_auth_enabled() {
-            return Ok(());
-        }
-        let by = self.identify(caller).await?;
-        by.map(|_| ()).ok_or(Error::UserEmpty)
-    }
-
-    pub(super) async fn root(&self, caller: &Caller) -> Result<(), Error> {
-        let check = |published: &Published<Snapshot>, by: &AuthInfo| published.auth.check_admin(by);
-        self.check_permission(caller, check).await.map(|_| ())
-    }
-
     /// Checks a caller's permission for each key of the leases. Root needs none. The returned permit has the auth
     /// revision of the check.
     pub(super) async fn permit_lease(
@@ -304,7 +248,7 @@ impl NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(ReadPermit(None));
         }
-        self.require_known_user(caller).await?;
+        self.require_user(caller).await?;
         let check = |published: &Published<Snapshot>, by: &AuthInfo| {
             let auth = &published.auth;
             if auth.check_admin(by).is_ok() {
@@ -332,41 +276,6 @@ impl NodeBackend {
             let by = self.identify(caller).await?;
             self.propose_by(by.unwrap_or_default(), request).await
         }
-    }
-
-    /// Executes a request of the Auth service.
-    pub(super) async fn change_auth(
-        &self,
-        caller: &Caller,
-        request: AuthRequest,
-    ) -> Result<AuthReply, Error> {
-        let mut r = InternalRaftRequest::default();
-        match request {
-            AuthRequest::Authenticate(request) => return self.authenticate(request).await,
-            AuthRequest::UserAdd(request) => r.auth_user_add = Some(self.hash_new(request).await?),
-            AuthRequest::UserChangePassword(request) => {
-                r.auth_user_change_password = Some(self.hash_changed(request).await?);
-            }
-            AuthRequest::Enable => r.auth_enable = Some(Default::default()),
-            AuthRequest::Disable => r.auth_disable = Some(Default::default()),
-            AuthRequest::Status => r.auth_status = Some(Default::default()),
-            AuthRequest::UserGet(request) => r.auth_user_get = Some(request),
-            AuthRequest::UserList => r.auth_user_list = Some(Default::default()),
-            AuthRequest::UserDelete(request) => r.auth_user_delete = Some(request),
-            AuthRequest::UserGrantRole(request) => r.auth_user_grant_role = Some(request),
-            AuthRequest::UserRevokeRole(request) => r.auth_user_revoke_role = Some(request),
-            AuthRequest::RoleAdd(request) => r.auth_role_add = Some(request),
-            AuthRequest::RoleGet(request) => r.auth_role_get = Some(request),
-            AuthRequest::RoleList => r.auth_role_list = Some(Default::default()),
-            AuthRequest::RoleDelete(request) => r.auth_role_delete = Some(request),
-            AuthRequest::RoleGrantPermission(request) => {
-                r.auth_role_grant_permission = Some(request);
-            }
-            AuthRequest::RoleRevokePermission(request) => {
-                r.auth_role_revoke_permission = Some(request);
-            }
-        }
-        auth_reply(self.propose_for(caller, r).await?)
     }
 
     /// Only the hash of a password goes into the log.
@@ -462,6 +371,93 @@ impl NodeBackend {
             warn!(user = r.name, "invalid authentication was requested");
         }
         checked
+    }
+}
+
+impl Permissions for NodeBackend {
+    async fn permit_read(
+        &self,
+        caller: &Caller,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<ReadPermit, Error> {
+        if !self.is_auth_enabled() {
+            return Ok(ReadPermit(None));
+        }
+        let check = |published: &Published<Snapshot>, by: &AuthInfo| {
+            published.auth.check_read(by, key, range_end)
+        };
+        let published = self.check_permission(caller, check).await?;
+        Ok(ReadPermit(Some(published.auth.revision())))
+    }
+
+    async fn permit_watch(
+        &self,
+        caller: &Caller,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<WatchPermit, Error> {
+        let mut watching = WatchPermit::default();
+        let check = |published: &Published<Snapshot>, by: &AuthInfo| {
+            let auth = &published.auth;
+            auth.check_read(by, key, range_end)?;
+            watching.0 = auth.is_enabled().then(|| by.username.as_str().into());
+            Ok(())
+        };
+        self.check_permission(caller, check).await?;
+        Ok(watching)
+    }
+
+    fn recheck_permit(&self, permit: ReadPermit) -> Result<(), Error> {
+        match permit.0 {
+            Some(revision) if revision != auth_of(self.shared()).revision() => {
+                Err(Error::AuthOldRevision)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn require_user(&self, caller: &Caller) -> Result<(), Error> {
+        if !self.is_auth_enabled() {
+            return Ok(());
+        }
+        let by = self.identify(caller).await?;
+        by.map(|_| ()).ok_or(Error::UserEmpty)
+    }
+
+    async fn require_root(&self, caller: &Caller) -> Result<(), Error> {
+        let check = |published: &Published<Snapshot>, by: &AuthInfo| published.auth.check_admin(by);
+        self.check_permission(caller, check).await.map(|_| ())
+    }
+
+    async fn auth(&self, caller: &Caller, request: AuthRequest) -> Result<AuthReply, Error> {
+        let mut r = InternalRaftRequest::default();
+        match request {
+            AuthRequest::Authenticate(request) => return self.authenticate(request).await,
+            AuthRequest::UserAdd(request) => r.auth_user_add = Some(self.hash_new(request).await?),
+            AuthRequest::UserChangePassword(request) => {
+                r.auth_user_change_password = Some(self.hash_changed(request).await?);
+            }
+            AuthRequest::Enable => r.auth_enable = Some(Default::default()),
+            AuthRequest::Disable => r.auth_disable = Some(Default::default()),
+            AuthRequest::Status => r.auth_status = Some(Default::default()),
+            AuthRequest::UserGet(request) => r.auth_user_get = Some(request),
+            AuthRequest::UserList => r.auth_user_list = Some(Default::default()),
+            AuthRequest::UserDelete(request) => r.auth_user_delete = Some(request),
+            AuthRequest::UserGrantRole(request) => r.auth_user_grant_role = Some(request),
+            AuthRequest::UserRevokeRole(request) => r.auth_user_revoke_role = Some(request),
+            AuthRequest::RoleAdd(request) => r.auth_role_add = Some(request),
+            AuthRequest::RoleGet(request) => r.auth_role_get = Some(request),
+            AuthRequest::RoleList => r.auth_role_list = Some(Default::default()),
+            AuthRequest::RoleDelete(request) => r.auth_role_delete = Some(request),
+            AuthRequest::RoleGrantPermission(request) => {
+                r.auth_role_grant_permission = Some(request);
+            }
+            AuthRequest::RoleRevokePermission(request) => {
+                r.auth_role_revoke_permission = Some(request);
+            }
+        }
+        auth_reply(self.propose_for(caller, r).await?)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use api::{Backend, Caller};
+use api::{Caller, Keys};
 use config::AutoCompaction;
 use proto::etcdserverpb::CompactionRequest;
 use state::Error;

@@ -9,6 +9,7 @@ mod judge;
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{bail, ensure};
+use api::Backend;
 use mvcc::{KeyValueHash, Read, View};
 use peer::Client;
 use proto::etcdserverpb::{

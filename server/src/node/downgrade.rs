@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use api::Backend;
 use proto::{
     etcdserverpb::{DowngradeRequest, InternalRaftRequest, downgrade_request::DowngradeAction},
     membershippb::DowngradeInfoSetRequest,

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use api::backend::JournalError;
+use api::{Backend, backend::JournalError};
 use archive::timeline::MAX_STEP_MS;
 use parking_lot::Mutex;
 use proto::{

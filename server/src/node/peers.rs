@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use api::Caller;
+use api::{Caller, Permissions};
 use peer::{
     Client, Config, Handler, HandlerFuture, MemberHash, OutgoingSnapshot, SnapshotBody,
     SnapshotForm, Transport,
@@ -301,7 +301,7 @@ impl Handler for NodeHandler {
     ) -> HandlerFuture<'_, Result<Vec<Member>, Error>> {
         Box::pin(async move {
             let caller = token.map_or_else(Caller::default, |token| Caller::with_token(&token));
-            self.backend().root(&caller).await?;
+            self.backend().require_root(&caller).await?;
             if !self.shared.is_leader() {
                 return Err(Error::NotLeader);
             }

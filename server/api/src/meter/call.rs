@@ -1,8 +1,7 @@
 //! Counts one call from its start to its outcome.
 
 use std::{
-    ops::Deref,
-    sync::atomic::Ordering::Relaxed,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -15,8 +14,8 @@ use crate::methods::{CANCELED, CODES, DEADLINE_EXCEEDED, METHODS, UNARY, UNKNOWN
 const DEADLINE_SLACK: Duration = Duration::from_millis(5);
 
 /// A call in progress. Its outcome is counted when it is dropped.
-pub(crate) struct MeteredCall<M: Deref<Target = Meter>> {
-    meter: M,
+pub(crate) struct MeteredCall {
+    meter: Arc<Meter>,
     method: usize,
     /// The client's deadline, if it sent one.
     deadline: Option<time::Instant>,
@@ -26,10 +25,10 @@ pub(crate) struct MeteredCall<M: Deref<Target = Meter>> {
     began: Option<Instant>,
 }
 
-impl<M: Deref<Target = Meter>> MeteredCall<M> {
+impl MeteredCall {
     /// Counts the start of a call. `method` is a position in [`METHODS`], and `version` the client's API version.
     pub fn begin(
-        meter: M,
+        meter: Arc<Meter>,
         method: usize,
         version: Option<&[u8]>,
         deadline: Option<time::Instant>,
@@ -43,6 +42,11 @@ impl<M: Deref<Target = Meter>> MeteredCall<M> {
             deadline,
             code: None,
         }
+    }
+
+    /// The position of its method in [`METHODS`].
+    pub fn method(&self) -> usize {
+        self.method
     }
 
     /// Counts messages of the response.
@@ -70,7 +74,7 @@ impl<M: Deref<Target = Meter>> MeteredCall<M> {
     }
 }
 
-impl<M: Deref<Target = Meter>> Drop for MeteredCall<M> {
+impl Drop for MeteredCall {
     fn drop(&mut self) {
         self.meter.methods[self.method].handled[self.code()].fetch_add(1, Relaxed);
         if let (Some(began), Some(handling)) = (self.began, &self.meter.handling) {
@@ -85,12 +89,12 @@ mod tests {
 
     #[test]
     fn a_call_without_an_end_was_given_up() {
-        let meter = Meter::default();
+        let meter = Arc::new(Meter::default());
         let watch = meter.method_of("/etcdserverpb.Watch/Watch").unwrap();
         let now = time::Instant::now();
-        drop(MeteredCall::begin(&meter, watch, None, None));
-        drop(MeteredCall::begin(&meter, watch, None, Some(now)));
-        MeteredCall::begin(&meter, watch, None, Some(now)).set_code(0);
+        drop(MeteredCall::begin(meter.clone(), watch, None, None));
+        drop(MeteredCall::begin(meter.clone(), watch, None, Some(now)));
+        MeteredCall::begin(meter.clone(), watch, None, Some(now)).set_code(0);
         let mut text = String::new();
         meter.write(&mut text);
         for code in ["OK", "Canceled", "DeadlineExceeded"] {

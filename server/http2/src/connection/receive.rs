@@ -209,9 +209,7 @@ impl Connection {
         if std::mem::replace(&mut stream.request, Incoming::Ended) == Incoming::Open {
             notify(id, Event::End);
         }
-        if stream.is_response_ended {
-            self.remove(id);
-        }
+        self.close_if_done(id);
     }
 
     fn receive_headers(

@@ -6,7 +6,7 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 
-use super::{Connection, Incoming, Stream};
+use super::{Connection, Stream};
 use crate::{
     Output, Receipt,
     frame::{DEFAULT_MAX_PAYLOAD, Header, flag, kind},
@@ -200,11 +200,7 @@ impl Connection {
             return;
         };
         stream.is_response_ended = true;
-        if stream.request == Incoming::Ended {
-            self.remove(id);
-        } else {
-            self.close_if_done(id);
-        }
+        self.close_if_done(id);
     }
 
     /// Sends the header block that `encode` writes.

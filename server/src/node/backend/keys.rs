@@ -1,0 +1,137 @@
+//! Reads, writes and watches.
+
+use api::{Backend, Caller};
+use prost::Message;
+use proto::{
+    etcdserverpb::{
+        CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
+        InternalRaftRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
+        TxnResponse,
+    },
+    framed,
+};
+use state::{Error, Reply};
+
+use super::{NodeBackend, expect_reply};
+use crate::node::{parts, telemetry, watches};
+
+impl api::Keys for NodeBackend {
+    type Watch = watches::Handle;
+
+    async fn range(
+        &self,
+        caller: &Caller,
+        r: RangeRequest,
+    ) -> Result<framed::RangeResponse, Error> {
+        let _part = parts::range(&r);
+        let began = self.shared.now();
+        if !r.serializable {
+            let _counted = self
+                .shared
+                .budget
+                .hold_request(r.key.len() + r.range_end.len());
+            self.wait_linearizable().await?;
+        }
+        let waited = self.shared.now();
+        let answer = self.read_for(caller, r).await;
+        let ended = self.shared.now();
+        let counters = &self.shared.counters;
+        counters.record_range(ended.saturating_sub(waited), answer.is_ok());
+        let took = ended.saturating_sub(began);
+        counters.record_request(state::RANGE, took, answer.is_ok());
+        answer
+    }
+
+    async fn read(&self, r: RangeRequest) -> Result<RangeResponse, Error> {
+        // The response is counted only when it is sent. If the budget is full, reserve an estimate until then, so that
+        // others wait.
+        let estimate = self.shared.settings.max_request_bytes;
+        let _held = self.shared.budget.wait_for_responses(estimate).await;
+        let began = self.shared.now();
+        let read = self.read_blocking(self.published(), move |published| published.view.range(&r));
+        let answer = read.await;
+        let took = self.shared.now().saturating_sub(began);
+        self.shared.counters.record_range(took, answer.is_ok());
+        answer
+    }
+
+    fn count_slow_read(&self) {
+        self.shared.counters.applied_slowly();
+    }
+
+    async fn put(&self, caller: &Caller, r: PutRequest) -> Result<PutResponse, Error> {
+        self.admit_size(state::cost::put(&r)).await?;
+        let part = parts::put(&r);
+        let request = InternalRaftRequest {
+            put: Some(r),
+            ..InternalRaftRequest::default()
+        };
+        let proposed = part.run(self.propose_for(caller, request));
+        expect_reply!(proposed.await?, Put)
+    }
+
+    async fn delete_range(
+        &self,
+        caller: &Caller,
+        r: DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, Error> {
+        let part = parts::delete_range(&r);
+        let request = InternalRaftRequest {
+            delete_range: Some(r),
+            ..InternalRaftRequest::default()
+        };
+        let proposed = part.run(self.propose_for(caller, request));
+        expect_reply!(proposed.await?, DeleteRange)
+    }
+
+    async fn txn(&self, caller: &Caller, r: TxnRequest) -> Result<TxnResponse, Error> {
+        if mvcc::is_read_only(&r) {
+            let _part = parts::txn(&r);
+            if !mvcc::is_serializable(&r) {
+                let _counted = self.shared.budget.hold_request(r.encoded_len());
+                self.wait_linearizable().await?;
+            }
+            let began = self.shared.now();
+            let answer = self.read_for(caller, r).await;
+            let counters = &self.shared.counters;
+            let took = self.shared.now().saturating_sub(began);
+            counters.record_request(telemetry::READONLY_TXN, took, answer.is_ok());
+            return answer.map(|(response, ranges)| {
+                counters.read_txn(ranges);
+                response
+            });
+        }
+        self.admit_size(state::cost::txn(&r)).await?;
+        let part = parts::txn(&r);
+        let request = InternalRaftRequest {
+            txn: Some(r),
+            ..InternalRaftRequest::default()
+        };
+        let proposed = part.run(self.propose_for(caller, request));
+        expect_reply!(proposed.await?, Txn)
+    }
+
+    async fn compact(
+        &self,
+        caller: &Caller,
+        r: CompactionRequest,
+    ) -> Result<CompactionResponse, Error> {
+        let part = parts::compact(&r);
+        let mut compacted = self.shared.compacted.subscribe();
+        let request = InternalRaftRequest {
+            compaction: Some(r),
+            ..InternalRaftRequest::default()
+        };
+        let proposed = part.clone().run(self.propose_for(caller, request));
+        let response = expect_reply!(proposed.await?, Compaction)?;
+        if r.physical {
+            let done = compacted.wait_for(|done| *done >= r.revision).await;
+            done.map_err(|_| Error::Stopped)?;
+        }
+        Ok(response)
+    }
+
+    fn watch(&self) -> watches::Handle {
+        watches::Handle::open(&self.shared)
+    }
+}

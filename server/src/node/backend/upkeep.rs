@@ -1,0 +1,225 @@
+//! Alarms, status, hashes, snapshots, defragmentation and leadership transfers.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
+
+use api::{
+    Backend, Caller, SnapshotFile,
+    backend::{JournalError, LogEntry, SnapshotRoom},
+};
+use mvcc::Engine;
+use peer::MemberHash;
+use proto::{
+    cairnpb::{FollowResponse, Position},
+    etcdserverpb::{
+        AlarmRequest, AlarmResponse, AlarmType, DowngradeInfo, DowngradeRequest, HashKvRequest,
+        HashKvResponse, HashResponse, InternalRaftRequest, ResponseHeader, StatusResponse,
+    },
+};
+use state::{Error, Published, Reply, version};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{sleep, timeout},
+};
+use tracing::info;
+
+use super::{NodeBackend, POLL_INTERVAL, expect_reply};
+use crate::node::{
+    apply::ApplyInput,
+    journal,
+    raft::RaftInput,
+    shared::{Shared, Snapshot},
+    snapshots,
+};
+
+impl NodeBackend {
+    /// The hash of this member's keys at a revision; 0 is the current one.
+    pub async fn hash_at(&self, revision: i64) -> Result<MemberHash, Error> {
+        let began = Instant::now();
+        let hash = move |published: &Published<Snapshot>| {
+            let view = &published.view;
+            view.hash_kv(revision).map(|hash| (hash, view.revision()))
+        };
+        let (hash, current) = self.read_blocking(self.published(), hash).await?;
+        self.shared.counters.record_hash(began.elapsed());
+        Ok(MemberHash {
+            current,
+            hash: hash.hash,
+            compact_revision: hash.compact_revision,
+            revision: hash.revision,
+        })
+    }
+}
+
+/// Rewrites the engine's files, and subtracts the reclaimed space from the database size.
+async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
+    let engine = shared.engine.load_full();
+    let counters = &shared.counters;
+    let began = Instant::now();
+    info!("starting defragment");
+    counters.defragmenting.fetch_add(1, Ordering::Relaxed);
+    let done = tokio::task::spawn_blocking(move || engine.defragment()).await;
+    counters.defragmenting.fetch_sub(1, Ordering::Relaxed);
+    counters.record_defragmentation(began.elapsed());
+    if let Err(error) = done.map_err(|_| Error::Stopped)? {
+        shared.fail_node(error);
+        return Err(Error::Stopped);
+    }
+    let (done, accounted) = oneshot::channel();
+    let input = ApplyInput::Defragmented(done);
+    shared.to_apply.send(input).map_err(|_| Error::Stopped)?;
+    accounted.await.map_err(|_| Error::Stopped)?;
+    info!(took = ?began.elapsed(), "finished defragment");
+    Ok(())
+}
+
+impl api::Upkeep for NodeBackend {
+    async fn alarm(&self, caller: &Caller, r: AlarmRequest) -> Result<AlarmResponse, Error> {
+        let request = InternalRaftRequest {
+            alarm: Some(r),
+            ..InternalRaftRequest::default()
+        };
+        expect_reply!(self.propose_for(caller, request).await?, Alarm)
+    }
+
+    async fn status(&self) -> Result<StatusResponse, Error> {
+        let shared = &self.shared;
+        let published = self.published();
+        let standing = self.member_state();
+        let mut errors = Vec::new();
+        if standing.leader == 0 {
+            errors.push(Error::NoLeader.text().to_owned());
+        }
+        for alarm in published.alarms.of(AlarmType::None) {
+            let name = state::alarm_name(alarm.alarm);
+            errors.push(format!("memberID:{}  alarm:{name}", alarm.member_id));
+        }
+        Ok(StatusResponse {
+            header: Some(ResponseHeader {
+                revision: standing.revision,
+                ..ResponseHeader::default()
+            }),
+            version: version::SERVER.to_string(),
+            db_size: published.view.size(),
+            leader: standing.leader,
+            raft_index: shared.raft.committed.load(Ordering::Acquire),
+            raft_term: standing.term,
+            raft_applied_index: published.applied.index,
+            errors,
+            db_size_in_use: published.view.size_in_use(),
+            is_learner: standing.is_learner,
+            storage_version: published
+                .storage_version
+                .map(|version| version.to_string())
+                .unwrap_or_default(),
+            db_size_quota: state::cost::quota(shared.settings.quota_bytes)
+                .unwrap_or(shared.settings.quota_bytes),
+            downgrade_info: Some(DowngradeInfo {
+                enabled: published.downgrade.enabled,
+                target_version: published.downgrade.target_version.clone(),
+            }),
+        })
+    }
+
+    fn last_entry(&self) -> Option<LogEntry> {
+        let (term, index) = self.shared.log.last_synced()?;
+        Some(LogEntry { term, index })
+    }
+
+    fn snapshot_room(&self) -> Option<SnapshotRoom> {
+        self.shared.snapshots.recorded_space()
+    }
+
+    async fn hash(&self) -> Result<HashResponse, Error> {
+        let began = Instant::now();
+        let read = move |published: &Published<Snapshot>| {
+            let header = ResponseHeader {
+                revision: published.view.revision(),
+                ..ResponseHeader::default()
+            };
+            state::hash(&published.view.snapshot().without_cache_fill()).map(|hash| HashResponse {
+                header: Some(header),
+                hash,
+            })
+        };
+        let response = self.read_blocking(self.published(), read).await?;
+        self.shared.counters.hashed_all(began.elapsed());
+        Ok(response)
+    }
+
+    async fn hash_kv(&self, r: HashKvRequest) -> Result<HashKvResponse, Error> {
+        let hash = self.hash_at(r.revision).await?;
+        Ok(HashKvResponse {
+            header: None,
+            hash: hash.hash,
+            compact_revision: hash.compact_revision,
+            hash_revision: hash.revision,
+        })
+    }
+
+    async fn snapshot(&self) -> Result<SnapshotFile, Error> {
+        let turn = self.shared.snapshots.turn_of_client().await;
+        let published = self.published();
+        let version = published.storage_version;
+        let made = snapshots::stream_database(&self.shared, published, turn)
+            .await
+            .map_err(|error| {
+                self.shared.fail_node(error);
+                Error::Stopped
+            })?;
+        Ok(SnapshotFile {
+            bytes: made.bytes,
+            version: version
+                .map(|version| version.to_string())
+                .unwrap_or_default(),
+            pieces: made.pieces,
+        })
+    }
+
+    async fn journal(
+        &self,
+        after: Option<Position>,
+    ) -> Result<mpsc::Receiver<Result<FollowResponse, JournalError>>, JournalError> {
+        journal::stream_entries(&self.shared, after).await
+    }
+
+    async fn defragment(&self) -> Result<(), Error> {
+        // The client may disconnect early. As in etcd the defragmentation continues, and the reclaimed space must still
+        // be accounted for.
+        let done = tokio::spawn(defragment(self.shared.clone())).await;
+        done.map_err(|_| Error::Stopped)?
+    }
+
+    async fn downgrade(&self, r: DowngradeRequest) -> Result<String, Error> {
+        Ok(self.change_downgrade(&r).await?.major_minor())
+    }
+
+    async fn move_leader(&self, target: u64) -> Result<(), Error> {
+        let shared = &self.shared;
+        if !shared.is_leader() {
+            return Err(Error::NotLeader);
+        }
+        let voter = {
+            let published = shared.published.load();
+            let target = published.members.get(target);
+            target.is_some_and(|member| !member.is_learner)
+        };
+        if !voter {
+            return Err(Error::BadLeaderTransferee);
+        }
+        if target == shared.settings.member_id {
+            return Ok(());
+        }
+        let input = RaftInput::Transfer(target);
+        shared.to_raft.send(input).map_err(|_| Error::Stopped)?;
+        let moved = async {
+            while shared.leader() != target {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let limit = shared.settings.request_timeout();
+        timeout(limit, moved).await.map_err(|_| Error::Timeout)
+    }
+}
