@@ -106,15 +106,35 @@ build: deps $(ROCKSDB)/librocksdb.a ## Build all programs, quickly; the last lin
 	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bins
 	@echo $(PROGRAMS)/cairn
 
+# Profile-guided optimization needs clang of rustc's LLVM, and a server that runs on this machine. PGO=no leaves it out.
+export LLVM := $(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+PGO_PACKAGES := clang-$(LLVM) lld-$(LLVM) llvm-$(LLVM)
+PGO ?= $(if $(RUST_TARGET),no,$(shell apt-cache show $(PGO_PACKAGES) 2>/dev/null | grep -q '^Package: clang' && echo yes || echo no))
+# $(call split,built,name): the program without symbols, and its symbols beside it.
+split = $(CROSS_COMPILE)objcopy --only-keep-debug $(1) $(RELEASE)/$(2).debug && \
+	$(CROSS_COMPILE)objcopy --strip-all --add-gnu-debuglink=$(RELEASE)/$(2).debug $(1) $(RELEASE)/$(2) && echo $(RELEASE)/$(2)
+
 .PHONY: release
-release: deps $(ROCKSDB)/librocksdb.a ## Build server and operator as people run them: fast and small, their symbols in files beside them (ten minutes and more).
-	cargo build --locked --release $(CROSS_FLAGS) -p cairn -p operator --bins
+release: release-server ## Build server and operator as people run them: fast and small, their symbols in files beside them (40 minutes; 15 with PGO=no).
+	cargo build --locked --release $(CROSS_FLAGS) -p operator --bins
+	@$(call split,$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/cairn-operator,cairn-operator)
+
+.PHONY: release-server
+release-server: deps $(ROCKSDB)/librocksdb.a
 	@mkdir -p $(RELEASE)
-	@for program in cairn cairn-operator; do \
-		built=$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/$$program; \
-		$(CROSS_COMPILE)objcopy --only-keep-debug $$built $(RELEASE)/$$program.debug; \
-		$(CROSS_COMPILE)objcopy --strip-all --add-gnu-debuglink=$(RELEASE)/$$program.debug $$built $(RELEASE)/$$program; \
-		echo $(RELEASE)/$$program; done
+	@$(MAKE) --no-print-directory release-server-$(if $(filter yes,$(PGO)),trained,plain)
+
+.PHONY: release-server-plain
+release-server-plain:
+	@echo "building the server without profile-guided optimization, which needs $(PGO_PACKAGES) and this machine's architecture"
+	cargo build --locked --release $(CROSS_FLAGS) -p cairn --bins
+	@$(call split,$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/cairn,cairn)
+
+.PHONY: release-server-trained
+release-server-trained: bench-client
+	@$(MAKE) --no-print-directory deps DEBIAN_PACKAGES='$(PGO_PACKAGES)'
+	.ci/pgo $(CACHE)/pgo $(PROGRAMS)/bench --train
+	@$(call split,$(CACHE)/pgo/cairn,cairn)
 
 .PHONY: run
 run: build ## Start a server on port 2379 with its data in default.etcd.
@@ -172,23 +192,28 @@ e2e: build ## Run the tests of the tree whose names contain ONLY, as in: make e2
 BENCH := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt
 # The client must not be what is measured.
 .PHONY: bench-client
-bench-client: build release
+bench-client: deps $(ROCKSDB)/librocksdb.a
 	@mkdir -p e2e/bench/results
 	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin bench --config profile.dev.package.e2e.opt-level=3
+
+# Earlier commits are built without a profile, so the server that is compared with them is too.
+ifneq ($(filter --before,$(BENCH)),)
+PGO := no
+endif
 
 .PHONY: bench
 bench bench-foreign: export CAIRN_PROGRAMS = $(RELEASE)
 bench bench-foreign: export CAIRN_ETCD ?= newest
-bench: bench-client ## Measure Cairn beside the newest etcd, with its load generator and ours (a quarter of an hour); fails when a rule is broken.
+bench: release-server bench-client ## Measure Cairn beside the newest etcd, with its load generator and ours (a quarter of an hour); fails when a rule is broken.
 	$(PROGRAMS)/bench $(BENCH)
 
 .PHONY: bench-foreign
-bench-foreign: bench-client ## Only the lines of etcd's load generator (about five minutes).
+bench-foreign: release-server bench-client ## Only the lines of etcd's load generator (about five minutes).
 	$(PROGRAMS)/bench --foreign $(if $(filter file,$(origin BENCH)),,$(BENCH))
 
 .PHONY: pictures
 pictures: export CAIRN_PROGRAMS = $(RELEASE)
-pictures: bench-client ## Draw the pictures of docs/performance.md: the figures of `make bench`, a failover and a rolling restart (needs gnuplot).
+pictures: release-server bench-client ## Draw the pictures of docs/performance.md: the figures of `make bench`, a failover and a rolling restart (needs gnuplot).
 	$(PROGRAMS)/bench --timelines $(CACHE)/timelines
 	gnuplot -e 'timelines = "$(CACHE)/timelines"; figures = "e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt"' docs/pictures/draw.gnuplot
 
@@ -196,7 +221,7 @@ pictures: bench-client ## Draw the pictures of docs/performance.md: the figures 
 SCALE := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores-scale.txt
 .PHONY: scale
 scale: export CAIRN_PROGRAMS = $(RELEASE)
-scale: bench-client ## Measure how Cairn grows up to 10 million keys: start, CPU per request, compaction, a member that catches up; many watches and leases (ten minutes, 20 GB).
+scale: release-server bench-client ## Measure how Cairn grows up to 10 million keys and 20 GB: start, CPU per request, compaction, a member that catches up; many watches and leases (twenty minutes, 30 GB).
 	$(PROGRAMS)/bench --scale $(SCALE)
 
 # Worlds of the simulator; SEED=n is one of them again.

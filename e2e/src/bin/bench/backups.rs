@@ -9,14 +9,13 @@ use std::{
 };
 
 use e2e::{Kind, Process, program, tool};
-use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
-use rand::RngCore;
+use proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 use tokio::{task::JoinSet, time::Interval};
 
 use crate::{
     Figure,
     report::{Report, median},
-    side::{self, Side, VALUE},
+    side::{Side, VALUE, half_random_put},
     work::{self, Work},
 };
 
@@ -91,16 +90,6 @@ impl Workspace {
             fs::remove_dir_all(restored).unwrap();
         }
         (seconds, peak)
-    }
-}
-
-/// A put whose value compresses to half of its size.
-fn half_random_put(prefix: &str, key: u64, bytes: usize) -> PutRequest {
-    let mut value = vec![b'v'; bytes];
-    rand::rng().fill_bytes(&mut value[..bytes / 2]);
-    PutRequest {
-        value: value.into(),
-        ..side::put(prefix, key, 0)
     }
 }
 

@@ -7,6 +7,7 @@
 //! thread. `scale.rs` measures how
 //! Cairn scales: `bench --scale`. `backups.rs` measures backups and restores: `bench --backups 1000`.
 //! `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
+//! `train.rs` is the training of profile-guided optimization: `bench --train`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -17,6 +18,7 @@ mod scale;
 mod side;
 mod threads;
 mod timelines;
+mod train;
 mod work;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
@@ -78,6 +80,9 @@ struct Arguments {
     /// Record the latencies of one client during a failover and a rolling restart instead, into this folder
     #[arg(long, value_name = "FOLDER", exclusive = true)]
     timelines: Option<PathBuf>,
+    /// Measure nothing, and run each workload once on Cairn, for profile-guided optimization
+    #[arg(long, exclusive = true)]
+    train: bool,
     /// Save the report to this file
     #[arg(long)]
     keep: Option<PathBuf>,
@@ -209,7 +214,7 @@ impl Bench {
         if lines.is_empty() && !restarts {
             return;
         }
-        let members = if stage == Stage::Three { 3 } else { 1 };
+        let members = stage.members();
         let mut cairn = Side::start(Kind::Cairn, members, VALUE).await;
         let mut other = Side::start(self.arguments.other().kind(), members, VALUE).await;
         self.memory(stage, "empty", &cairn, &other);
@@ -307,6 +312,10 @@ impl Bench {
 }
 
 impl Stage {
+    fn members(self) -> usize {
+        if self == Self::Three { 3 } else { 1 }
+    }
+
     fn name(self) -> &'static str {
         match self {
             Self::One => "one member",
@@ -332,6 +341,10 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Some(folder) = &arguments.timelines {
         timelines::record_all(folder).await;
+        return ExitCode::SUCCESS;
+    }
+    if arguments.train {
+        train::run().await;
         return ExitCode::SUCCESS;
     }
     let own = LINES.iter().map(|line| line.name).chain([RESTART]);

@@ -4,11 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::CompactionRequest;
-
 use crate::{
     report::{Report, Turn, median},
-    side::{Side, VALUE},
+    side::{Side, VALUE, half_random_put},
     work::{self, Watched, Work},
 };
 
@@ -53,9 +51,10 @@ const BASE: [Store; 2] = [
     store("10k x 128 B", 10_000, 128),
     store("10k x 2 KiB", 10_000, 2048),
 ];
+/// The second one is a database of 21 GB, more than any cloud offers.
 const LARGE: [Store; 2] = [
     store("10M x 128 B", 10_000_000, 128),
-    store("1M x 2 KiB", 1_000_000, 2048),
+    store("10M x 2 KiB", 10_000_000, 2048),
 ];
 /// With `--quick`.
 const QUICK: [Store; 2] = [
@@ -167,7 +166,8 @@ fn print(report: &mut Report, store: &str, line: &str, turn: &Turn, ratio: f64) 
 
 async fn fill(report: &mut Report, side: &Side, store: &Store) {
     let (began, before) = (Instant::now(), side.cpu());
-    side.fill("many/", store.keys).await;
+    // Values of one byte would leave almost nothing on the disk.
+    side.fill_with("many/", store.keys, half_random_put).await;
     let seconds = began.elapsed().as_secs_f64();
     report.print(&format!(
         "{:<14} filled in {seconds:.1} s, {:.1} us of CPU for a key, rss {:.0} MiB",
@@ -217,19 +217,9 @@ async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Durat
     for _ in 0..COMPACTION_TURNS {
         before.push(p99().await);
     }
-    let mut kv = side.kv(0);
-    let none = proto::etcdserverpb::RangeRequest {
-        key: "none".into(),
-        ..Default::default()
-    };
-    let read = kv.range(none).await.unwrap().into_inner();
-    let request = CompactionRequest {
-        revision: read.header.unwrap().revision,
-        physical: true,
-    };
+    let (began, compacted) = (Instant::now(), side.compact());
     let compaction = tokio::spawn(async move {
-        let began = Instant::now();
-        kv.compact(request).await.unwrap();
+        compacted.await;
         began.elapsed()
     });
     let mut beside = Vec::new();

@@ -10,10 +10,11 @@ use std::{
 
 use e2e::{Kind, Member, Server};
 use proto::etcdserverpb::{
-    MemberAddRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
-    cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
-    request_op::Request,
+    CompactionRequest, MemberAddRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
+    TxnRequest, cluster_client::ClusterClient, kv_client::KvClient,
+    maintenance_client::MaintenanceClient, request_op::Request,
 };
+use rand::RngCore;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::threads::Threads;
@@ -158,11 +159,33 @@ impl Side {
         used.join(",")
     }
 
-    /// Restarts the member. Returns the seconds from its start to the first response.
-    pub async fn restart(&mut self) -> f64 {
+    /// Compacts all history, and waits until its rows are deleted.
+    pub fn compact(&self) -> impl Future<Output = ()> + use<> {
+        let mut kv = self.kv(0);
+        async move {
+            let none = RangeRequest {
+                key: "none".into(),
+                ..RangeRequest::default()
+            };
+            let read = kv.range(none).await.unwrap().into_inner();
+            let request = CompactionRequest {
+                revision: read.header.unwrap().revision,
+                physical: true,
+            };
+            kv.compact(request).await.unwrap();
+        }
+    }
+
+    /// Stops the members with SIGTERM.
+    pub fn stop(&mut self) {
         for server in &mut self.servers {
             server.stop();
         }
+    }
+
+    /// Restarts the member. Returns the seconds from its start to the first response.
+    pub async fn restart(&mut self) -> f64 {
+        self.stop();
         let began = Instant::now();
         for server in &mut self.servers {
             server.restart();
@@ -229,5 +252,15 @@ pub fn put(prefix: &str, key: u64, value: usize) -> PutRequest {
         key: format!("{prefix}{key:08}").into(),
         value: vec![b'v'; value].into(),
         ..PutRequest::default()
+    }
+}
+
+/// A put whose value compresses to half of its size.
+pub fn half_random_put(prefix: &str, key: u64, bytes: usize) -> PutRequest {
+    let mut value = vec![b'v'; bytes];
+    rand::rng().fill_bytes(&mut value[..bytes / 2]);
+    PutRequest {
+        value: value.into(),
+        ..put(prefix, key, 0)
     }
 }
