@@ -289,7 +289,8 @@ async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
         while !lag.needs_snapshot(&others) {
             assert!(began.elapsed() < LIMIT, "the log is not shortened");
             revision = write(others[0].url(), rng).await;
-            tokio::time::sleep(10 * POLL).await;
+            // Earlier releases delete only eight segments a second. The writes slow down, or they would never catch up.
+            tokio::time::sleep(10 * POLL + began.elapsed() / 4).await;
         }
         for _ in 0..rng.random_range(1..=IN_A_ROW) {
             // The start, the body, the log, the import, the switch.
