@@ -55,13 +55,11 @@ impl Outbound {
             frames,
             waiting: Arc::clone(&waiting),
         });
-        let mut heartbeat = interval(HEARTBEAT);
-        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Frames {
             stream: self.stream,
             receiver,
             waiting,
-            heartbeat,
+            heartbeat: None,
         }
     }
 
@@ -102,7 +100,19 @@ pub(crate) struct Frames {
     stream: Stream,
     receiver: mpsc::UnboundedReceiver<Bytes>,
     waiting: Arc<AtomicUsize>,
-    heartbeat: Interval,
+    /// Created by the first poll, on the runtime of the connection. That of the handler may shut down earlier, and its
+    /// timers then panic.
+    heartbeat: Option<Interval>,
+}
+
+impl Frames {
+    fn heartbeat(&mut self) -> &mut Interval {
+        self.heartbeat.get_or_insert_with(|| {
+            let mut heartbeat = interval(HEARTBEAT);
+            heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            heartbeat
+        })
+    }
 }
 
 impl tokio_stream::Stream for Frames {
@@ -112,14 +122,31 @@ impl tokio_stream::Stream for Frames {
         match self.receiver.poll_recv(cx) {
             Poll::Ready(Some(frame)) => {
                 self.waiting.fetch_sub(frame.len(), Ordering::Relaxed);
-                self.heartbeat.reset();
+                self.heartbeat().reset();
                 Poll::Ready(Some(Ok(frame)))
             }
             Poll::Ready(None) => Poll::Ready(None),
-            Poll::Pending => match self.heartbeat.poll_tick(cx) {
+            Poll::Pending => match self.heartbeat().poll_tick(cx) {
                 Poll::Ready(_) => Poll::Ready(Some(Ok(self.stream.heartbeat()))),
                 Poll::Pending => Poll::Pending,
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Builder;
+    use tokio_stream::StreamExt;
+
+    use super::*;
+
+    #[test]
+    fn a_stream_outlives_the_runtime_of_its_handler() {
+        let runtime = || Builder::new_current_thread().enable_time().build().unwrap();
+        let outbound = Outbound::new(Stream::Append);
+        let mut frames = runtime().block_on(async { outbound.attach() });
+        let first = runtime().block_on(frames.next());
+        assert_eq!(first, Some(Ok(Stream::Append.heartbeat())));
     }
 }

@@ -59,7 +59,6 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use self::{
     apply::{Applier, ApplyInput},
-    peer_runtime::PeerRuntime,
     raft::{Outbox, Pending, RaftInput, RaftThread},
     shared::{Settings, Shared, SharedParts},
 };
@@ -82,7 +81,7 @@ pub(crate) struct Node {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     tasks: JoinSet<()>,
-    peer_runtime: PeerRuntime,
+    peer_runtime: tokio::runtime::Handle,
 }
 
 impl Node {
@@ -169,7 +168,7 @@ impl Node {
             to_raft: to_raft.clone(),
             to_apply,
         }));
-        let peer_runtime = PeerRuntime::start().context("could not start the peer thread")?;
+        let peer_runtime = peer_runtime::start().context("could not start the peer thread")?;
         let transport = peers::start(&shared, client, &parts.members, &peer_runtime);
         let sender = Arc::clone(&transport);
         let outbox: Outbox = Arc::new(move |messages| sender.send(messages));
@@ -302,7 +301,7 @@ impl Node {
 
     /// Where the peer port must be served.
     pub fn peer_runtime(&self) -> &tokio::runtime::Handle {
-        self.peer_runtime.handle()
+        &self.peer_runtime
     }
 
     /// The router of the peer port.

@@ -5,39 +5,14 @@
 
 use std::io;
 
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Builder, Handle};
 
-/// A runtime with one worker. Its tasks must not wait for a disk.
-pub(super) struct PeerRuntime {
-    handle: Handle,
-    /// `None` only during the drop.
-    runtime: Option<Runtime>,
-}
-
-impl PeerRuntime {
-    pub fn start() -> io::Result<Self> {
-        let mut builder = Builder::new_multi_thread();
-        let runtime = builder
-            .worker_threads(1)
-            .thread_name("peer")
-            .enable_all()
-            .build()?;
-        Ok(Self {
-            handle: runtime.handle().clone(),
-            runtime: Some(runtime),
-        })
-    }
-
-    pub fn handle(&self) -> &Handle {
-        &self.handle
-    }
-}
-
-impl Drop for PeerRuntime {
-    /// A plain drop would block, which is not allowed in a task.
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
-    }
+/// Starts a runtime with one worker. Its tasks must not wait for a disk.
+///
+/// It lasts until the process exits. The other runtime uses its connections to the end, and no order of shutting
+/// them down would be safe in both directions.
+pub(super) fn start() -> io::Result<Handle> {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(1).thread_name("peer").enable_all();
+    Ok(Box::leak(Box::new(builder.build()?)).handle().clone())
 }

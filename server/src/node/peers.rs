@@ -22,7 +22,6 @@ use tracing::{info, warn};
 use super::{
     backend::NodeBackend,
     membership,
-    peer_runtime::PeerRuntime,
     raft::RaftInput,
     shared::{STEP_BYTES, STEP_UNIT, Shared, StopReason},
     snapshots,
@@ -38,7 +37,7 @@ pub(crate) fn start(
     shared: &Arc<Shared>,
     client: Client,
     members: &[Member],
-    runtime: &PeerRuntime,
+    runtime: &tokio::runtime::Handle,
 ) -> Arc<Transport> {
     let settings = &shared.settings;
     let config = Config {
@@ -53,7 +52,7 @@ pub(crate) fn start(
     let handler = Arc::new(NodeHandler {
         shared: Arc::clone(shared),
     });
-    let transport = Transport::new(config, client, handler, runtime.handle().clone());
+    let transport = Transport::new(config, client, handler, runtime.clone());
     for member in members {
         transport.add_peer(member.id, member.peer_urls.clone());
     }
