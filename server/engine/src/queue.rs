@@ -23,7 +23,7 @@ const DUE: Size = Size {
 /// From here on a write waits for RocksDB.
 const FULL: Size = Size {
     batches: 256,
-    bytes: 16 << 20,
+    bytes: 8 << 20,
 };
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -44,7 +44,7 @@ pub(crate) const FLUSH_AT_LOG_BYTES: usize = 32 << 20;
 /// that the engine cannot merge the files. Memtables take about 2.5 times the size of their entries.
 const STORE_PER_FLUSH: usize = 16;
 const MIN_FLUSH_LOG_BYTES: usize = 4 << 20;
-const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(150);
 
 /// After this time without input, the engine's queue is drained.
 const IDLE: Duration = Duration::from_millis(250);
