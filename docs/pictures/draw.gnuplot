@@ -10,7 +10,7 @@ set title "Operations per second: Cairn as a multiple of etcd"
 rows = "< awk '$5 == \"|\" && $4 + 0 > 0 && $1 !~ /^foreign-/ { print $1, $4 }' " . figures
 set key left
 set logscale y
-set yrange [0.5:2000]
+set yrange [0.5:5000]
 set xtics rotate by -35 noenhanced
 set rmargin 10
 set style fill solid
