@@ -7,6 +7,7 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
@@ -186,15 +187,11 @@ pub(crate) fn fetched(sources: &Path, pins: &[&str], fetch: impl Fn(&Path)) -> P
     folder
 }
 
-#[test]
-fn go_with_all_its_packages() {
-    let binary = tool("clients/go");
-    same(|| Command::new(&binary), 100);
-}
+// The tests of `recipes` use these folders at the same time, so each one is filled only once.
 
-#[test]
-fn python() {
-    let folder = fetched(&sources("python"), &["requirements.txt"], |folder| {
+/// The folder with the virtual environment of the Python client.
+pub(crate) static PYTHON: LazyLock<PathBuf> = LazyLock::new(|| {
+    fetched(&sources("python"), &["requirements.txt"], |folder| {
         let mut make = Command::new("python3");
         make.args(["-m", "venv"]).arg(folder.join("venv"));
         run(make, folder, FETCH);
@@ -203,7 +200,45 @@ fn python() {
             .args(["install", "--disable-pip-version-check", "--no-deps", "-r"])
             .arg(folder.join("requirements.txt"));
         run(install, folder, FETCH);
-    });
+    })
+});
+
+/// The folder with the `node_modules` of the Node client.
+pub(crate) static NODE: LazyLock<PathBuf> = LazyLock::new(|| {
+    fetched(
+        &sources("node"),
+        &["package.json", "package-lock.json"],
+        |folder| {
+            let mut install = Command::new("npm");
+            install
+                .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+                .current_dir(folder);
+            run(install, folder, FETCH);
+        },
+    )
+});
+
+/// The folder with the Java program and the client's libraries.
+pub(crate) static JAVA: LazyLock<PathBuf> = LazyLock::new(|| {
+    fetched(&sources("java"), &["pom.xml", "Main.java"], |folder| {
+        let mut build = Command::new("mvn");
+        build
+            .args(["--batch-mode", "--quiet"])
+            .args(["compiler:compile", "dependency:copy-dependencies"])
+            .current_dir(folder);
+        run(build, folder, FETCH);
+    })
+});
+
+#[test]
+fn go_with_all_its_packages() {
+    let binary = tool("clients/go");
+    same(|| Command::new(&binary), 100);
+}
+
+#[test]
+fn python() {
+    let folder = &*PYTHON;
     let program = || {
         let mut command = Command::new(folder.join("venv/bin/python"));
         command.arg(sources("python").join("main.py"));
@@ -214,17 +249,7 @@ fn python() {
 
 #[test]
 fn node() {
-    let folder = fetched(
-        &sources("node"),
-        &["package.json", "package-lock.json"],
-        |folder| {
-            let mut install = Command::new("npm");
-            install
-                .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
-                .current_dir(folder);
-            run(install, folder, FETCH);
-        },
-    );
+    let folder = &*NODE;
     let program = || {
         // Packages are looked for beside the program.
         fs::copy(sources("node").join("main.js"), folder.join("main.js")).unwrap();
@@ -237,14 +262,7 @@ fn node() {
 
 #[test]
 fn java() {
-    let folder = fetched(&sources("java"), &["pom.xml", "Main.java"], |folder| {
-        let mut build = Command::new("mvn");
-        build
-            .args(["--batch-mode", "--quiet"])
-            .args(["compiler:compile", "dependency:copy-dependencies"])
-            .current_dir(folder);
-        run(build, folder, FETCH);
-    });
+    let folder = &*JAVA;
     let classes = folder.join("target/classes");
     let packages = folder.join("target/dependency/*");
     let program = || {
