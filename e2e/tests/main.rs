@@ -50,6 +50,7 @@ mod power_moves;
 mod protos;
 mod quota;
 mod range_stream;
+mod recipes;
 mod snapshot_files;
 mod snapshots;
 mod tcp_gateway;
