@@ -1,22 +1,20 @@
 package recipes;
 
+import static io.etcd.jetcd.common.exception.EtcdExceptionFactory.toEtcdException;
 import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import io.etcd.jetcd.ByteSequence;
 import io.etcd.jetcd.Client;
 import io.etcd.jetcd.KeyValue;
 import io.etcd.jetcd.Watch;
 import io.etcd.jetcd.common.exception.ErrorCode;
-import io.etcd.jetcd.common.exception.EtcdException;
-import io.etcd.jetcd.lease.LeaseKeepAliveResponse;
 import io.etcd.jetcd.op.Cmp;
 import io.etcd.jetcd.op.CmpTarget;
 import io.etcd.jetcd.op.Op;
 import io.etcd.jetcd.options.GetOption;
 import io.etcd.jetcd.options.PutOption;
 import io.etcd.jetcd.options.WatchOption;
-import io.etcd.jetcd.support.CloseableClient;
-import io.etcd.jetcd.support.Observers;
 import io.grpc.Context;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -45,20 +43,39 @@ public final class Core {
         /** Opens when the lease may be lost. */
         final CountDownLatch lost = new CountDownLatch(1);
         private final Client client;
-        private final CloseableClient renewals;
 
         Session(Client client, long ttl) throws Exception {
             this.client = client;
-            lease = await(client.getLeaseClient().grant(ttl)).getID();
-            // After other errors the client reconnects. It completes when a TTL passes without a renewal.
-            var observer = Observers.<LeaseKeepAliveResponse>builder()
-                    .onError(error -> {
-                        if (error instanceof EtcdException e && e.getErrorCode() == ErrorCode.NOT_FOUND) {
-                            lost.countDown();
+            long sent = System.nanoTime();
+            var granted = await(client.getLeaseClient().grant(ttl));
+            lease = granted.getID();
+            var renewer = new Thread(() -> keepAlive(TimeUnit.SECONDS.toNanos(granted.getTTL()), sent));
+            renewer.setDaemon(true);
+            renewer.start();
+        }
+
+        // The client's own keepAlive waits ten seconds for its first response, whatever the TTL is.
+        private void keepAlive(long ttl, long renewed) {
+            try {
+                for (long delay = ttl / 3; !lost.await(delay, NANOSECONDS); ) {
+                    long sent = System.nanoTime();
+                    try {
+                        client.getLeaseClient().keepAliveOnce(lease).get(renewed + ttl - sent, NANOSECONDS);
+                        renewed = sent;
+                        delay = ttl / 3;
+                    } catch (ExecutionException error) {
+                        boolean isGone = toEtcdException(error.getCause()).getErrorCode() == ErrorCode.NOT_FOUND;
+                        if (isGone || sent - renewed > ttl) {
+                            return;
                         }
-                    })
-                    .onCompleted(lost::countDown);
-            renewals = client.getLeaseClient().keepAlive(lease, observer.build());
+                        delay = TimeUnit.SECONDS.toNanos(RETRY_DELAY_SECONDS);
+                    }
+                }
+            } catch (InterruptedException | TimeoutException expired) {
+                // The lease was not renewed in time.
+            } finally {
+                lost.countDown();
+            }
         }
 
         /** The option that attaches a key to this lease. */
@@ -69,7 +86,6 @@ public final class Core {
         @Override
         public void close() throws InterruptedException {
             lost.countDown();
-            renewals.close();
             try {
                 await(client.getLeaseClient().revoke(lease));
             } catch (ExecutionException | TimeoutException ignored) {

@@ -23,26 +23,31 @@ def connect(host, port):
 @contextlib.contextmanager
 def session(client, ttl):
     """Yields a lease that is kept alive, and an event that is set when it may be lost."""
-    lease, lost = client.lease(ttl), threading.Event()
-
-    def keep_alive():
-        deadline, delay = time.monotonic() + lease.ttl, lease.ttl / 3
-        while not lost.wait(delay) and (sent := time.monotonic()) < deadline:
-            try:
-                deadline, delay = sent + lease.refresh()[0].TTL, lease.ttl / 3
-            except ERRORS:
-                delay = RETRY_DELAY
-            if deadline <= time.monotonic():
-                break
-        lost.set()
-
-    threading.Thread(target=keep_alive, daemon=True).start()
+    sent, lease, lost = time.monotonic(), client.lease(ttl), threading.Event()
+    threading.Thread(target=keep_alive, args=(client, lease, sent, lost), daemon=True).start()
     try:
         yield lease, lost
     finally:
         lost.set()
         with contextlib.suppress(*ERRORS):  # If this fails, the lease expires.
             lease.revoke()
+
+
+def keep_alive(client, lease, sent, lost):
+    deadline, delay = sent + lease.ttl, lease.ttl / 3
+    while not lost.wait(delay) and (sent := time.monotonic()) < deadline:
+        try:
+            # Unlike `lease.refresh()`, the stub can give up when the lease expires.
+            [renewal] = client.leasestub.LeaseKeepAlive(
+                iter([etcdrpc.LeaseKeepAliveRequest(ID=lease.id)]),
+                timeout=deadline - sent,
+                credentials=client.call_credentials,
+                metadata=client.metadata,
+            )
+            deadline, delay = sent + renewal.TTL, renewal.TTL / 3  # 0 if the lease is gone
+        except grpc.RpcError:
+            delay = min(RETRY_DELAY, deadline - time.monotonic())
+    lost.set()
 
 
 @dataclasses.dataclass
