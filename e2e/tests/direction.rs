@@ -59,6 +59,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
         ],
     ),
     ("proxy", Edge, &["address", "proto", "tls"]),
+    ("mcp", Edge, &["proto"]),
     ("discovery", Edge, &["address", "proto", "tls"]),
     ("archive", Edge, &["address", "proto", "tls"]),
     (
@@ -76,6 +77,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
             "engine",
             "failpoint",
             "http2",
+            "mcp",
             "mvcc",
             "peer",
             "proto",
@@ -114,6 +116,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
             "consensus",
             "gateway",
             "http2",
+            "mcp",
             "mvcc",
             "peer",
             "proto",

@@ -24,6 +24,7 @@ mod http2_debug;
 mod journal;
 mod listen;
 mod logging;
+mod mcp_server;
 mod node;
 mod profile;
 mod records;
@@ -93,6 +94,7 @@ pub fn main() -> ExitCode {
         Ok(Command::GrpcProxy(proxy)) => grpc_proxy::start(&proxy),
         Ok(Command::Backup(backup)) => backup::start(&backup),
         Ok(Command::Snapshot(snapshot)) => snapshot::start(*snapshot),
+        Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
         Ok(Command::Say(text)) => {
             print!("{text}");
             ExitCode::SUCCESS

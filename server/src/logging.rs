@@ -14,7 +14,7 @@ use tracing::{
 };
 use tracing_subscriber::{
     Layer,
-    filter::LevelFilter,
+    filter::{LevelFilter, Targets},
     fmt::{FmtContext, FormatEvent, FormatFields, format::Writer, writer::BoxMakeWriter},
     layer::SubscriberExt,
     registry::LookupSpan,
@@ -35,9 +35,13 @@ pub(crate) fn init_default(details: bool) -> anyhow::Result<()> {
     } else {
         LevelFilter::INFO
     };
+    // The MCP library logs each request and each mistake of a client, some with their arguments.
+    let filter = Targets::new()
+        .with_default(level)
+        .with_target("rmcp", LevelFilter::ERROR);
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     tracing_subscriber::registry()
-        .with(layer.event_format(Form::new(true)).with_filter(level))
+        .with(layer.event_format(Form::new(true)).with_filter(filter))
         .try_init()
         .context("could not set up logging")?;
     log_panics();

@@ -17,6 +17,7 @@ mod discovery;
 mod flags;
 mod grpc_proxy;
 mod logging;
+mod mcp;
 mod pflags;
 mod security;
 mod snapshot;
@@ -44,6 +45,7 @@ pub use discovery::{Discovery, Registry, Secret, Srv};
 pub use flags::{Effect, FLAGS, Flag, Kind, OWN};
 pub use grpc_proxy::{Calls, GrpcProxy, ListenTls};
 pub use logging::{JOURNAL, Log, LogRotation};
+pub use mcp::{Mcp, McpHttp};
 pub use security::{KeyPair, Security, TlsLimits, is_secure};
 pub use snapshot::{Snapshot, SnapshotRestore, SnapshotTask};
 pub use tcp_gateway::TcpGateway;
@@ -101,6 +103,8 @@ pub enum Command {
     Backup(Box<Backup>),
     /// Save a member's snapshot, or use a snapshot file.
     Snapshot(Box<Snapshot>),
+    /// Serve the Model Context Protocol.
+    Mcp(Box<Mcp>),
     /// Print a sub-command's help.
     Say(String),
     /// Print the version.
@@ -340,6 +344,7 @@ pub fn parse(
         Some(tcp_gateway::GATEWAY) => return tcp_gateway::parse(&args[1..]),
         Some(grpc_proxy::GRPC_PROXY) => return grpc_proxy::parse(&args[1..]),
         Some(backup::BACKUP) => return backup::parse(&args[1..], &env.collect()),
+        Some(mcp::MCP) => return mcp::parse(&args[1..], &env.collect()),
         Some(snapshot::SNAPSHOT) => return snapshot::parse(&args[1..], &env.collect()),
         _ => {}
     }
@@ -473,7 +478,9 @@ pub fn help() -> String {
          cairn snapshot save|status|verify|restore [--help]\n    \
          Save, inspect, check and restore snapshots of a cluster.\n\n  \
          cairn backup run|now|list|verify|log|restore [--help]\n    \
-         Back up a cluster, and restore it to any point in time.\n",
+         Back up a cluster, and restore it to any point in time.\n\n  \
+         cairn mcp [--help]\n    \
+         Serve claims, keys and services to agents, over the Model Context Protocol.\n",
     );
     let mut section = "";
     for flag in flags::all_flags() {

@@ -70,7 +70,7 @@ pub(crate) struct PGroup {
 /// A sub-command: the group's name, then its own.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PCommand {
-    /// The group's name, such as `gateway`.
+    /// The group's name, such as `gateway`; empty for a command without a group.
     pub group: &'static str,
     /// The command's name, such as `start`.
     pub name: &'static str,
@@ -106,9 +106,6 @@ impl PGroup {
         &self,
         args: &[String],
     ) -> Result<Result<(&'static PCommand, PValues), Command>, Error> {
-        let refused = |problem: &str, usage: &str| {
-            Err(Error::Command(format!("Error: {problem}\n\n{usage}")))
-        };
         let (word, args) = match args.split_first() {
             Some((word, args)) if !matches!(word.as_str(), "-h" | "--help" | "help") => {
                 (word, args)
@@ -117,17 +114,9 @@ impl PGroup {
         };
         let Some(command) = self.commands.iter().find(|command| command.name == word) else {
             let problem = format!("cairn {} has no command {word:?}", self.name);
-            return refused(&problem, &self.usage());
+            return Err(refusal(&problem, &self.usage()));
         };
-        match parse(args, command.flags) {
-            Ok(Parsed::Help) => Ok(Err(Command::Say(command.help()))),
-            Ok(Parsed::Values(values)) if command.words.is_empty() && !values.words.is_empty() => {
-                let problem = format!("unexpected argument {:?}", values.words[0]);
-                refused(&problem, &command.usage())
-            }
-            Ok(Parsed::Values(values)) => Ok(Ok((command, values))),
-            Err(problem) => refused(&problem, &command.usage()),
-        }
+        Ok(command.parse(args)?.map(|values| (command, values)))
     }
 
     fn usage(&self) -> String {
@@ -147,7 +136,27 @@ impl PGroup {
     }
 }
 
+fn refusal(problem: &str, usage: &str) -> Error {
+    Error::Command(format!("Error: {problem}\n\n{usage}"))
+}
+
 impl PCommand {
+    /// Parses the arguments after the command's name. Returns its values, or the help to print.
+    ///
+    /// # Errors
+    /// An invalid flag, with the usage.
+    pub fn parse(&self, args: &[String]) -> Result<Result<PValues, Command>, Error> {
+        match parse(args, self.flags) {
+            Ok(Parsed::Help) => Ok(Err(Command::Say(self.help()))),
+            Ok(Parsed::Values(values)) if self.words.is_empty() && !values.words.is_empty() => {
+                let problem = format!("unexpected argument {:?}", values.words[0]);
+                Err(refusal(&problem, &self.usage()))
+            }
+            Ok(Parsed::Values(values)) => Ok(Ok(values)),
+            Err(problem) => Err(refusal(&problem, &self.usage())),
+        }
+    }
+
     /// Parses the arguments after the group's name. Returns this command's values, or the help to print.
     ///
     /// # Errors
@@ -227,10 +236,9 @@ impl PCommand {
             "" => String::new(),
             words => format!(" {words}"),
         };
-        let mut text = format!(
-            "Usage:\n  cairn {} {}{words} [flags]\n\nFlags:\n",
-            self.group, self.name
-        );
+        let path = format!("{} {}", self.group, self.name);
+        let path = path.trim_start();
+        let mut text = format!("Usage:\n  cairn {path}{words} [flags]\n\nFlags:\n");
         for (left, right) in lines {
             text += &format!("{left:width$}   {right}\n");
         }

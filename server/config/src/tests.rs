@@ -864,3 +864,35 @@ fn deprecated_flags_get_etcds_warnings() {
         ]
     );
 }
+
+#[test]
+fn an_mcp_listener_beyond_loopback_needs_tls_and_an_identity() {
+    let parse = |line: &str| {
+        let args: Vec<&str> = ["mcp"].into_iter().chain(line.split(' ')).collect();
+        run(&args, &[], "").map_err(|error| error.to_string())
+    };
+    for host in ["127.0.0.2", "localhost", "[::1]", "[::ffff:127.0.0.1]"] {
+        parse(&format!("--listen-addr={host}:1")).unwrap();
+    }
+    let tls = "--cert-file=c --key-file=k";
+    for host in ["", "0.0.0.0", "[::]", "192.0.2.1"] {
+        let listen = format!("--listen-addr={host}:1 --allowed-hosts=h");
+        for more in ["--user=a:b", "--require-user", tls] {
+            let error = parse(&format!("{listen} {more}")).unwrap_err();
+            assert!(error.contains("need TLS and an identity"), "{error}");
+        }
+        parse(&format!("{listen} --trusted-ca-file=t")).unwrap_err();
+        for identity in ["--require-user", "--trusted-ca-file=t"] {
+            parse(&format!("{listen} {tls} {identity}")).unwrap();
+        }
+    }
+    for wrong in [
+        "hosts=*",
+        "hosts=https://h",
+        "origins=*",
+        "origins=https://*.a",
+        "origins=a",
+    ] {
+        parse(&format!("--listen-addr=localhost:1 --allowed-{wrong}")).unwrap_err();
+    }
+}

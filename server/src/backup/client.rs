@@ -159,6 +159,12 @@ impl Members {
         self
     }
 
+    /// The configured endpoints with their channels, for a client that sends its own requests.
+    pub fn channels(&self) -> Vec<(String, Channel)> {
+        let pair = |member: &Member| (member.endpoint.clone(), member.channel.clone());
+        self.endpoints.iter().map(pair).collect()
+    }
+
     /// The members to use now.
     async fn current(&self) -> Vec<Member> {
         let Some(discovered) = &self.discovered else {

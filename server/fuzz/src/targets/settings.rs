@@ -40,6 +40,7 @@ pub(super) fn command_line_seeds() -> Vec<Vec<u8>> {
         "--cairn-bootstrap-record=/r\n--cairn-bootstrap-marks=/m\n--cairn-pod-uid=u\n\
          --cairn-cluster-uid=c\n--cairn-wal-segment-bytes=65536\n--heartbeat-interval=100\n\
          --election-timeout=1000\n--host-whitelist=a,b\n--log-outputs=stderr,/x",
+        "mcp\n--listen-addr=[::1]:1\n--prefix=a/\n--allowed-origins=https://a,http://b:1\n--allowed-hosts=c",
         "--version",
     ];
     seeds.map(|seed| seed.as_bytes().to_vec()).into()
@@ -98,6 +99,7 @@ pub(super) fn record_seeds() -> Vec<Vec<u8>> {
 pub(super) fn texts(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let _ = auth::token_index(&text);
+    mcp::check_parsers(input);
     let _ = Version::of_release(&text);
     if let Ok(version) = text.parse::<Version>() {
         assert_eq!(version.to_string().parse(), Ok(version));
@@ -117,6 +119,9 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "3.7.3",
         "3.6.0-rc.1+git",
         "3.6",
+        "claims:1f2e3d:42:jobs/1",
+        "42:YQA",
+        "Basic YTpi",
         r#"{"id":1,"peerURLs":["http://a:1"],"isLearner":true,"name":"m","clientURLs":["http://b:2"]}"#,
     ];
     seeds.map(|seed| seed.as_bytes().to_vec()).into()

@@ -1,0 +1,134 @@
+//! Collects the events of a watch into one answer. An answer has only whole revisions, because the caller continues
+//! after the last one: the rest of a split revision would be lost.
+
+use proto::mvccpb::{Event, event::EventType};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::{
+    entry::{Entry, json_bytes},
+    error::{Error, Result},
+    limits::MAX_ANSWER_BYTES,
+};
+
+/// A change of one key.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub(crate) struct Changed {
+    #[serde(flatten)]
+    pub entry: Entry,
+    /// Whether the key was deleted, was released or has expired.
+    pub deleted: bool,
+}
+
+/// The answer so far.
+pub(crate) struct Batch {
+    folder_bytes: usize,
+    /// All changes up to this revision are in `changes`, or were reported earlier.
+    pub revision: i64,
+    pub changes: Vec<Changed>,
+    bytes: usize,
+    /// Whether a revision did not fit. Later events are ignored.
+    pub is_full: bool,
+    open: OpenRevision,
+}
+
+/// The revision whose events are still arriving.
+#[derive(Default)]
+struct OpenRevision {
+    revision: i64,
+    /// The changes with their values. No more are added once they exceed the limit.
+    whole: Measured,
+    /// The same changes without values.
+    brief: Measured,
+}
+
+#[derive(Default)]
+struct Measured {
+    changes: Vec<Changed>,
+    bytes: usize,
+}
+
+impl Measured {
+    fn push(&mut self, changed: impl FnOnce() -> Changed) {
+        if self.bytes <= MAX_ANSWER_BYTES {
+            let changed = changed();
+            self.bytes += json_bytes(&changed);
+            self.changes.push(changed);
+        }
+    }
+}
+
+impl Batch {
+    pub fn new(after_revision: i64, folder_bytes: usize) -> Self {
+        Self {
+            folder_bytes,
+            revision: after_revision,
+            changes: Vec::new(),
+            bytes: 0,
+            is_full: false,
+            open: OpenRevision::default(),
+        }
+    }
+
+    /// Adds the next event of a stream.
+    pub fn push(&mut self, event: &Event) -> Result<()> {
+        let Some(found) = &event.kv else {
+            return Ok(());
+        };
+        if found.mod_revision != self.open.revision {
+            self.close_revision()?;
+        }
+        if self.is_full || found.mod_revision <= self.revision {
+            return Ok(());
+        }
+        let deleted = event.r#type() == EventType::Delete;
+        let brief = || {
+            let mut entry = Entry::without_value(found, self.folder_bytes);
+            entry.omitted_bytes = (!deleted).then_some(found.value.len());
+            Changed { entry, deleted }
+        };
+        self.open.revision = found.mod_revision;
+        self.open.brief.push(brief);
+        self.open.whole.push(|| {
+            if deleted {
+                return brief();
+            }
+            let entry = Entry::new(found, self.folder_bytes);
+            Changed { entry, deleted }
+        });
+        Ok(())
+    }
+
+    /// Notes that the open revision has no more events.
+    ///
+    /// # Errors
+    /// The keys of this revision alone do not fit in an answer.
+    pub fn close_revision(&mut self) -> Result<()> {
+        let open = std::mem::take(&mut self.open);
+        if open.whole.changes.is_empty() {
+            return Ok(());
+        }
+        let fitting = if self.bytes + open.whole.bytes <= MAX_ANSWER_BYTES {
+            open.whole
+        } else if !self.changes.is_empty() {
+            self.is_full = true;
+            return Ok(());
+        } else if open.brief.bytes <= MAX_ANSWER_BYTES {
+            open.brief
+        } else {
+            return Err(Error::resync(format!(
+                "revision {} changed more keys than fit in an answer",
+                open.revision
+            )));
+        };
+        self.bytes += fitting.bytes;
+        self.changes.extend(fitting.changes);
+        self.revision = open.revision;
+        Ok(())
+    }
+
+    /// Forgets the open revision after its stream broke. The next stream sends it again from its first event.
+    pub fn discard_open_revision(&mut self) {
+        self.open = OpenRevision::default();
+    }
+}

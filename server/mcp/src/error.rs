@@ -1,0 +1,160 @@
+//! The errors of tools. Each has a code for programs, and says what to do next and when.
+
+use std::{fmt::Display, ops::RangeInclusive, time::Duration};
+
+use serde::Serialize;
+use tonic::Status;
+
+/// The delay before a retry when the store or this server is temporarily unable to answer.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The kind of an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Code {
+    InvalidArgument,
+    /// The name has another holder.
+    Held,
+    /// The handle holds nothing any more.
+    Lost,
+    /// The key has another revision.
+    Conflict,
+    /// The fencing token is not the current one.
+    Fenced,
+    /// The changes after a revision cannot be reported.
+    Resync,
+    IdempotencyKeyReused,
+    /// A connection broke, and the change may have been applied.
+    OutcomeUnknown,
+    Unauthenticated,
+    PermissionDenied,
+    Busy,
+    Unavailable,
+    StoreFull,
+    /// Any other error of the store.
+    StoreError,
+}
+
+/// A failed call, as the caller sees it.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Error {
+    #[serde(rename = "error")]
+    pub code: Code,
+    /// What happened.
+    pub message: String,
+    /// What to do next.
+    pub next: &'static str,
+    /// When the same call can succeed. Without it, repeating the call does not help.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_after_ms: Option<u64>,
+    /// The current holder of the name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
+    /// The current revision of the key or the claim.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision: Option<i64>,
+}
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+impl Error {
+    pub fn new(code: Code, message: impl Into<String>, next: &'static str) -> Self {
+        Self {
+            code,
+            message: message.into(),
+            next,
+            retry_after_ms: None,
+            holder: None,
+            revision: None,
+        }
+    }
+
+    pub fn retry_after(mut self, delay: Duration) -> Self {
+        self.retry_after_ms = delay.as_millis().try_into().ok();
+        self
+    }
+
+    pub fn with_revision(mut self, revision: i64) -> Self {
+        self.revision = Some(revision);
+        self
+    }
+
+    pub fn invalid(message: impl Into<String>) -> Self {
+        let next = "Correct the arguments, and call again.";
+        Self::new(Code::InvalidArgument, message, next)
+    }
+
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        let next = "Repeat the call. A change may have been applied: use the same idempotency_key to get its answer.";
+        Self::new(Code::Unavailable, message, next).retry_after(RETRY_AFTER)
+    }
+
+    pub fn busy(message: impl Into<String>) -> Self {
+        Self::new(Code::Busy, message, "Back off, then repeat the call.").retry_after(RETRY_AFTER)
+    }
+
+    pub fn resync(message: impl Into<String>) -> Self {
+        let next = "Call list (or read, or find) from the start, replace what you have cached, \
+                    and continue to wait after its store_revision.";
+        Self::new(Code::Resync, message, next)
+    }
+
+    pub fn compacted() -> Self {
+        Self::resync("the store has compacted the history at this revision")
+    }
+
+    pub fn future_revision() -> Self {
+        Self::resync(
+            "the store has not reached this revision; it may have been restored from a backup",
+        )
+    }
+}
+
+/// etcd uses one gRPC code for several errors, so its clients tell them apart by their texts.
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        let message = status.message();
+        let has = |text: &str| message.contains(text);
+        if has("has been compacted") {
+            Self::compacted()
+        } else if has("future revision") {
+            Self::future_revision()
+        } else if has("database space exceeded") {
+            let next = "Ask the administrator to compact and defragment the store, and to disarm its NOSPACE alarm.";
+            Self::new(Code::StoreFull, message, next)
+        } else if has("permission denied") {
+            let next = "Ask the administrator to grant your etcd user readwrite on the prefix of this server.";
+            Self::new(Code::PermissionDenied, message, next)
+        } else if has("user name is empty") {
+            let next =
+                "The store requires a user: start cairn mcp with --user, or log in over HTTP.";
+            Self::new(Code::Unauthenticated, message, next)
+        } else if has("authentication failed") {
+            let next = "Check the name and password of the etcd user.";
+            Self::new(Code::Unauthenticated, message, next)
+        } else if status.code() == tonic::Code::ResourceExhausted {
+            Self::busy(message)
+        } else if status.code() == tonic::Code::Unavailable || has("lease not found") {
+            // A new lease can expire before its transaction, during a leader election.
+            Self::unavailable(message)
+        } else {
+            let next = "Report this error to the administrator of the store.";
+            Self::new(Code::StoreError, message, next)
+        }
+    }
+}
+
+/// Checks that an argument is within its limits.
+pub(crate) fn check_range<N: PartialOrd + Display>(
+    argument: &str,
+    value: N,
+    range: RangeInclusive<N>,
+) -> Result<N> {
+    if range.contains(&value) {
+        return Ok(value);
+    }
+    let (min, max) = (range.start(), range.end());
+    Err(Error::invalid(format!(
+        "{argument} is {value}; it must be between {min} and {max}"
+    )))
+}

@@ -1,0 +1,86 @@
+//! Handles: all that any instance needs to renew, release or hand over a claim or a registration.
+
+use std::{fmt, str::FromStr};
+
+use proto::{etcdserverpb::Compare, mvccpb::KeyValue};
+
+use crate::{
+    error::{Code, Error, Result},
+    layout::{Layout, Space, Span},
+    txn,
+};
+
+/// A key with its lease and mod revision. It is valid only while the store has that key with both. The lease ID is
+/// random and no tool shows it, so a handle cannot be derived from a name and its token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Handle {
+    pub space: Space,
+    pub lease: i64,
+    pub revision: i64,
+    pub name: String,
+}
+
+impl Handle {
+    pub fn key(&self, layout: &Layout) -> Result<Span> {
+        layout.key(self.space, "the name in the handle", &self.name)
+    }
+
+    pub fn holds(&self, found: &KeyValue) -> bool {
+        found.lease == self.lease && found.mod_revision == self.revision
+    }
+
+    /// [`Handle::holds`], as the conditions of a transaction.
+    pub fn conditions(&self, key: &Span) -> Vec<Compare> {
+        vec![
+            txn::has_revision(&key.start, self.revision),
+            txn::has_lease(&key.start, self.lease),
+        ]
+    }
+
+    /// The error for a handle that holds nothing.
+    pub fn lost(&self) -> Error {
+        let next = match self.space {
+            Space::Services => "Call register again.",
+            _ => "Stop the work that needs this claim. Call claim to get a new handle and token.",
+        };
+        let message = format!(
+            "the handle no longer holds {:?}: it expired, or was released or replaced",
+            self.name
+        );
+        Error::new(Code::Lost, message, next)
+    }
+}
+
+impl fmt::Display for Handle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let space = self.space.name();
+        write!(
+            f,
+            "{space}:{:x}:{}:{}",
+            self.lease, self.revision, self.name
+        )
+    }
+}
+
+impl FromStr for Handle {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let parse = || {
+            let mut parts = text.splitn(4, ':');
+            let space = parts.next()?;
+            let mut spaces = [Space::Claims, Space::Services].into_iter();
+            let handle = Self {
+                space: spaces.find(|known| known.name() == space)?,
+                lease: i64::from_str_radix(parts.next()?, 16).ok()?,
+                revision: parts.next()?.parse().ok()?,
+                name: parts.next()?.to_owned(),
+            };
+            // A missing key compares equal to lease 0 and revision 0.
+            (handle.lease > 0 && handle.revision > 0).then_some(handle)
+        };
+        parse().ok_or_else(|| {
+            Error::invalid("the handle is malformed: pass it exactly as claim, hand_over or register returned it")
+        })
+    }
+}

@@ -1,0 +1,163 @@
+//! The only place where a request gets its identity, and with it the etcd user that its calls run as.
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use http::{HeaderMap, header::AUTHORIZATION};
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+use tokio::sync::Semaphore;
+use tonic::Status;
+use tracing::warn;
+
+use crate::{
+    error::{Code, Error, Result},
+    limits::{MAX_LOGINS, MAX_PASSWORD_CHECKS},
+    store::{Login, Store},
+};
+
+/// How long a password counts as checked. The store checks the auth token of each call regardless.
+const LOGIN_LIFETIME: Duration = Duration::from_secs(60);
+/// Maximum length of a user name in the log.
+const MAX_LOGGED_CHARS: usize = 100;
+
+/// The identity that an HTTP request needs at least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Required {
+    /// None. Only for a listener on loopback.
+    Nothing,
+    /// A verified client certificate, or an etcd user.
+    Certificate,
+    /// The name and password of an etcd user.
+    User,
+}
+
+/// The sender of a request.
+#[derive(Clone)]
+pub(crate) struct Identity {
+    /// Separates the idempotency keys of different callers.
+    pub scope: String,
+    /// The etcd user that calls run as.
+    pub login: Option<Arc<Login>>,
+}
+
+/// Logins by the SHA-256 of their credentials, with the time of the check.
+type Logins = HashMap<[u8; 32], (Instant, Arc<Login>)>;
+
+/// Identifies callers.
+pub(crate) struct Identities {
+    own: Option<Arc<Login>>,
+    logins: Mutex<Logins>,
+    checks: Semaphore,
+}
+
+impl Identities {
+    /// `own` is the user for callers that name none.
+    pub fn new(own: Option<Login>) -> Self {
+        Self {
+            own: own.map(Arc::new),
+            logins: Mutex::default(),
+            checks: Semaphore::new(MAX_PASSWORD_CHECKS),
+        }
+    }
+
+    /// The identity of a caller on this machine: over stdio, or on loopback.
+    pub fn local(&self) -> Identity {
+        Identity {
+            scope: "local".to_owned(),
+            login: self.own.clone(),
+        }
+    }
+
+    /// Identifies an HTTP request. `certificate` is the common name of its verified client certificate. Wrong
+    /// credentials are refused even where none are required.
+    pub async fn identify(
+        &self,
+        store: &Store,
+        required: Required,
+        headers: &HeaderMap,
+        certificate: Option<String>,
+    ) -> Result<Identity> {
+        let refused = |message| {
+            let next = "Send the name and password of an etcd user: 'Authorization: Basic' and NAME:PASSWORD in base64.";
+            Error::new(Code::Unauthenticated, message, next)
+        };
+        if let Some(header) = headers.get(AUTHORIZATION) {
+            let (name, password) = parse_basic(header.as_bytes())
+                .ok_or_else(|| refused("the Authorization header has no Basic credentials"))?;
+            return Ok(Identity {
+                scope: format!("user:{name}"),
+                login: Some(self.log_in(store, name, password).await?),
+            });
+        }
+        match (required, certificate) {
+            (Required::User, _) | (Required::Certificate, None) => {
+                Err(refused("the request has no credentials"))
+            }
+            (_, Some(name)) => Ok(Identity {
+                scope: format!("certificate:{name}"),
+                login: self.own.clone(),
+            }),
+            (Required::Nothing, None) => Ok(self.local()),
+        }
+    }
+
+    async fn log_in(&self, store: &Store, name: String, password: String) -> Result<Arc<Login>> {
+        // A name from Basic credentials has no colon.
+        let digest: [u8; 32] = Sha256::digest(format!("{name}:{password}")).into();
+        let cached = || {
+            let (checked, login) = self.logins.lock().get(&digest).cloned()?;
+            (checked.elapsed() < LOGIN_LIFETIME).then_some(login)
+        };
+        if let Some(login) = cached() {
+            return Ok(login);
+        }
+        let _turn = self.checks.acquire().await;
+        // A concurrent request may have checked the same password meanwhile.
+        if let Some(login) = cached() {
+            return Ok(login);
+        }
+        let login = Arc::new(Login::of_caller(name.clone(), password));
+        if let Err(status) = store.log_in(&login).await {
+            return Err(refuse_login(&name, &status));
+        }
+        let mut logins = self.logins.lock();
+        logins.retain(|_, (checked, _)| checked.elapsed() < LOGIN_LIFETIME);
+        if logins.len() < MAX_LOGINS {
+            logins.insert(digest, (Instant::now(), Arc::clone(&login)));
+        }
+        Ok(login)
+    }
+}
+
+/// Logs why a login failed. The caller is not identified yet, so it learns neither the store's endpoints nor whether
+/// the store has authentication enabled.
+fn refuse_login(name: &str, status: &Status) -> Error {
+    let user: String = name.chars().take(MAX_LOGGED_CHARS).collect();
+    warn!(user, error = status.message(), "a login failed");
+    match status.code() {
+        tonic::Code::Unavailable | tonic::Code::ResourceExhausted => {
+            Error::busy("the store cannot check the password now")
+        }
+        _ => Error::new(
+            Code::Unauthenticated,
+            "authentication failed",
+            "Check the name and password of the etcd user. The log of this server has the reason.",
+        ),
+    }
+}
+
+/// The name and password in an `Authorization` header (RFC 7617).
+pub(crate) fn parse_basic(header: &[u8]) -> Option<(String, String)> {
+    let (scheme, encoded) = str::from_utf8(header).ok()?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    let (name, password) = decoded.split_once(':')?;
+    Some((name.to_owned(), password.to_owned()))
+}

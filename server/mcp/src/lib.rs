@@ -1,0 +1,40 @@
+//! `cairn mcp`: claims, keys and services as tools of the Model Context Protocol, on etcd's gRPC API.
+//!
+//! Owns: the tools and their errors, the key layout below the prefix, handles, idempotency records, the identity of a
+//! request, and both transports.
+//!
+//! Must never know: flags, how connections are made or accepted, or whether the store is Cairn or etcd. It keeps nothing
+//! between calls but connections and auth tokens, so any instance answers any call.
+//!
+//! Start reading in `tools/claims.rs`, then `change.rs` and `watch.rs`.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod batch;
+mod call;
+mod change;
+mod entry;
+mod error;
+mod handle;
+mod http;
+mod identity;
+mod layout;
+mod limits;
+mod page;
+mod parsers;
+mod record;
+mod server;
+mod stdio;
+mod store;
+#[cfg(test)]
+mod tests;
+mod tools;
+mod txn;
+mod watch;
+
+pub use identity::Required;
+pub use parsers::check_parsers;
+pub use server::{Options, Server};
+pub use store::{Login, Store};
+
+pub use self::http::{HttpOptions, PATH};

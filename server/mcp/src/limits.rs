@@ -1,0 +1,46 @@
+//! The limits of requests, answers, waits and concurrency. `docs/mcp.md` lists them.
+
+use std::ops::RangeInclusive;
+
+/// Maximum size of a JSON-RPC message. A value of the maximum size fits even if each byte is escaped.
+pub const MAX_REQUEST_BYTES: usize = 512 << 10;
+/// Maximum size of a value that is written or shown.
+pub const MAX_VALUE_BYTES: usize = 64 << 10;
+/// Maximum size of a key, a name, a holder or an address.
+pub const MAX_NAME_BYTES: usize = 512;
+/// Maximum size of the metadata of a service instance, as JSON.
+pub const MAX_METADATA_BYTES: usize = 4 << 10;
+/// Maximum size of the entries of one answer, as JSON. A page always has at least one entry.
+pub const MAX_ANSWER_BYTES: usize = 256 << 10;
+/// Maximum size of a response of the store. Other clients can write larger values than the tools can.
+pub const MAX_STORE_RESPONSE_BYTES: usize = 16 << 20;
+
+/// The number of entries in a page.
+pub const PAGE_ENTRIES: RangeInclusive<i64> = 1..=1000;
+/// The number of entries in a page, unless the call sets it.
+pub const DEFAULT_PAGE_ENTRIES: i64 = 100;
+
+/// The time to live of a claim or a registration. With its default timeouts, etcd grants no shorter lease.
+pub const TTL_SECONDS: RangeInclusive<i64> = 2..=86_400;
+/// The time to live, unless the call sets it.
+pub const DEFAULT_TTL_SECONDS: i64 = 60;
+/// How long one call can wait.
+pub const WAIT_SECONDS: RangeInclusive<i64> = 0..=300;
+/// How long `wait` waits, unless the call sets it. Many clients abandon a call after 30 or 60 seconds.
+pub const DEFAULT_WAIT_SECONDS: i64 = 25;
+
+/// The size of an idempotency key. The minimum keeps two agents from both choosing "1".
+pub const IDEMPOTENCY_KEY_BYTES: RangeInclusive<usize> = 8..=128;
+/// How long the answer for an idempotency key is kept.
+pub const RECORD_TTL_SECONDS: i64 = 600;
+
+/// Maximum number of concurrent calls that do not wait.
+pub const MAX_CALLS: usize = 128;
+/// Maximum number of concurrent calls that wait. They are counted separately, so that they cannot block a renewal.
+pub const MAX_WAITS: usize = 1024;
+/// Maximum number of concurrent HTTP requests, including those whose body is still arriving.
+pub const MAX_HTTP_REQUESTS: usize = 2 * MAX_WAITS;
+/// Maximum number of concurrent password checks. Each one costs the store a bcrypt hash.
+pub const MAX_PASSWORD_CHECKS: usize = 4;
+/// Maximum number of cached logins of callers.
+pub const MAX_LOGINS: usize = 1024;

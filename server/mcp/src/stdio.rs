@@ -1,0 +1,48 @@
+//! The stdio transport: one client, which has started this process.
+
+use std::{io, os::fd::AsFd, sync::Arc, time::Duration};
+
+use rmcp::{ServiceExt, service::ServerInitializeError, transport::async_rw::AsyncRwTransport};
+use tokio::{fs::File, time::sleep};
+use tokio_util::io::InspectReader;
+
+use crate::{Server, limits::MAX_REQUEST_BYTES, server::Handler};
+
+/// How long calls may continue after a signal.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Server {
+    /// Serves standard input and output until the input ends or `signalled` completes. A blocking thread may still
+    /// be reading afterwards, so do not wait for the runtime's threads.
+    ///
+    /// # Errors
+    /// The streams are unusable, or the client does not speak MCP.
+    pub async fn serve_stdio(&self, signalled: impl Future<Output = ()>) -> io::Result<()> {
+        let input = File::from_std(io::stdin().as_fd().try_clone_to_owned()?.into());
+        let output = File::from_std(io::stdout().as_fd().try_clone_to_owned()?.into());
+        let server = self.clone();
+        // Without this, a waiting call would outlive the client, and could claim a name for it.
+        let input = InspectReader::new(input, move |read: &[u8]| {
+            if read.is_empty() {
+                server.stop();
+            }
+        });
+        let transport =
+            AsyncRwTransport::new_server(input, output).with_max_line_length(MAX_REQUEST_BYTES);
+        let handler = Handler {
+            shared: Arc::clone(&self.shared),
+            identity: Some(self.shared.identities.local()),
+        };
+        let serving = async {
+            match handler.serve(transport).await {
+                Ok(running) => running.waiting().await.map(drop).map_err(io::Error::other),
+                Err(ServerInitializeError::ConnectionClosed(_)) => Ok(()),
+                Err(error) => Err(io::Error::other(error.to_string())),
+            }
+        };
+        tokio::select! {
+            ended = serving => ended,
+            () = async { signalled.await; self.stop(); sleep(DRAIN_TIMEOUT).await } => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Sends requests to the members of the store, with failover and login.
+
+use std::{
+    error::Error as _,
+    iter::successors,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{
+    Code, ConnectError, Request, Status,
+    metadata::{Ascii, MetadataValue},
+    transport::Channel,
+};
+use tracing::warn;
+
+/// The delay after all members have failed once.
+const ROUND_BACKOFF: Duration = Duration::from_millis(200);
+
+type Token = MetadataValue<Ascii>;
+
+/// An etcd user, and its current auth token.
+pub struct Login {
+    name: String,
+    password: String,
+    /// Whether requests continue without a token while the store has authentication disabled.
+    is_optional: bool,
+    token: Mutex<Option<Token>>,
+}
+
+impl Login {
+    /// The server's own user. It is not used while the store has authentication disabled.
+    pub fn of_server(name: String, password: String) -> Self {
+        Self {
+            is_optional: true,
+            ..Self::of_caller(name, password)
+        }
+    }
+
+    /// A caller's user. A store with authentication disabled cannot check the password, so the login fails there.
+    pub(crate) fn of_caller(name: String, password: String) -> Self {
+        Self {
+            name,
+            password,
+            is_optional: false,
+            token: Mutex::default(),
+        }
+    }
+
+    async fn fetch_token(&self, channel: Channel) -> Result<Option<Token>, Status> {
+        let request = AuthenticateRequest {
+            name: self.name.clone(),
+            password: self.password.clone(),
+        };
+        let mut client = AuthClient::new(channel);
+        let token = match client.authenticate(with_metadata(request, None)).await {
+            Ok(response) => {
+                let token = response.into_inner().token.parse();
+                Some(token.map_err(|_| Status::data_loss("the auth token is not ASCII"))?)
+            }
+            Err(status) if self.is_optional && status.message().contains("is not enabled") => None,
+            Err(status) => return Err(status),
+        };
+        self.token.lock().clone_from(&token);
+        Ok(token)
+    }
+}
+
+/// The members of a Cairn or etcd cluster.
+pub struct Store {
+    members: Vec<(String, Channel)>,
+    /// The index of the member that is tried first.
+    preferred: AtomicUsize,
+    attempt_timeout: Duration,
+    retry_period: Duration,
+}
+
+/// A response of the store.
+pub(crate) struct Reply<T> {
+    pub response: T,
+    /// The index of the member that sent it.
+    pub member: usize,
+    /// Whether an earlier attempt may have been applied too.
+    pub is_repeat: bool,
+}
+
+impl Store {
+    /// `members` are endpoints with their channels. A request is retried until each member has been tried and
+    /// `command_timeout` has passed.
+    pub fn new(
+        members: Vec<(String, Channel)>,
+        dial_timeout: Duration,
+        command_timeout: Duration,
+    ) -> Self {
+        Self {
+            members,
+            preferred: AtomicUsize::new(0),
+            attempt_timeout: dial_timeout + command_timeout,
+            retry_period: command_timeout,
+        }
+    }
+
+    /// Makes later requests begin with the next member.
+    pub(crate) fn avoid(&self, member: usize) {
+        let next = (member + 1) % self.members.len();
+        // Another request may have moved on already.
+        let _ = self
+            .preferred
+            .compare_exchange(member, next, Relaxed, Relaxed);
+    }
+
+    /// Checks a password.
+    pub(crate) async fn log_in(&self, login: &Login) -> Result<(), Status> {
+        let sent = self.send(None, (), |channel, _| login.fetch_token(channel));
+        sent.await.map(drop)
+    }
+
+    /// Sends a request until a member answers it. The request must be safe to apply twice.
+    ///
+    /// # Errors
+    /// The store's refusal, or `Unavailable` with the last error of each member.
+    pub(crate) async fn send<Q: Clone, T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        login: Option<&Login>,
+        request: Q,
+        rpc: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<Reply<T>, Status> {
+        let began = Instant::now();
+        let mut is_repeat = false;
+        loop {
+            let mut failures = Vec::new();
+            let first = self.preferred.load(Relaxed);
+            for member in (first..self.members.len()).chain(0..first) {
+                let (endpoint, channel) = &self.members[member];
+                let attempt = send_as(login, channel, request.clone(), &rpc);
+                let status = match timeout(self.attempt_timeout, attempt).await {
+                    Ok(Ok(response)) => {
+                        return Ok(Reply {
+                            response,
+                            member,
+                            is_repeat,
+                        });
+                    }
+                    Ok(Err(status)) if !is_transient(&status) => return Err(status),
+                    Ok(Err(status)) => status,
+                    Err(_) => Status::deadline_exceeded("no answer in time"),
+                };
+                let causes = || successors(status.source(), |error| (**error).source());
+                is_repeat |= !causes().any(|cause| cause.is::<ConnectError>());
+                // The operating system's error is the last in the chain.
+                let cause = causes().last().map(ToString::to_string);
+                let cause = cause.as_deref().unwrap_or(status.message());
+                failures.push(format!("{endpoint}: {cause}"));
+                self.avoid(member);
+            }
+            if began.elapsed() >= self.retry_period {
+                let error = failures.join("; ");
+                warn!(error, "no member of the store answers");
+                return Err(Status::unavailable(format!(
+                    "no member of the store answers: {error}"
+                )));
+            }
+            sleep(ROUND_BACKOFF).await;
+        }
+    }
+}
+
+/// Sends a request to one member. A token that is missing or expired is replaced once.
+async fn send_as<Q: Clone, T, F: Future<Output = Result<T, Status>>>(
+    login: Option<&Login>,
+    channel: &Channel,
+    request: Q,
+    rpc: &impl Fn(Channel, Request<Q>) -> F,
+) -> Result<T, Status> {
+    let Some(login) = login else {
+        return rpc(channel.clone(), with_metadata(request, None)).await;
+    };
+    let cached = login.token.lock().clone();
+    if cached.is_some() {
+        match rpc(channel.clone(), with_metadata(request.clone(), cached)).await {
+            Err(status) if is_token_stale(&status) => {}
+            answer => return answer,
+        }
+    }
+    let token = login.fetch_token(channel.clone()).await?;
+    rpc(channel.clone(), with_metadata(request, token)).await
+}
+
+fn with_metadata<Q>(request: Q, token: Option<Token>) -> Request<Q> {
+    let mut request = Request::new(request);
+    let metadata = request.metadata_mut();
+    // A member in a network partition then refuses calls and ends watches, instead of staying silent.
+    metadata.insert("hasleader", MetadataValue::from_static("true"));
+    if let Some(token) = token {
+        metadata.insert("token", token);
+    }
+    request
+}
+
+/// Watches report these errors as text, without a code.
+fn is_token_stale(status: &Status) -> bool {
+    ["invalid auth token", "revision of auth store is old"]
+        .iter()
+        .any(|text| status.message().contains(text))
+}
+
+/// Whether another member, or the same one later, may answer. tonic reports broken connections with several codes.
+fn is_transient(status: &Status) -> bool {
+    match status.code() {
+        Code::Unavailable
+        | Code::DeadlineExceeded
+        | Code::Cancelled
+        | Code::Unknown
+        | Code::Internal => true,
+        _ => ["not leader", "not supported for learner"]
+            .iter()
+            .any(|text| status.message().contains(text)),
+    }
+}

@@ -1,0 +1,155 @@
+//! The parts that need no store. `e2e/tests/mcp` has the rest.
+
+use proto::mvccpb::{Event, KeyValue};
+use serde_json::json;
+use tonic::Status;
+
+use crate::{
+    batch::Batch,
+    entry::json_bytes,
+    error::{Code, Error},
+    handle::Handle,
+    identity::parse_basic,
+    layout::{Layout, Space},
+    limits::{MAX_ANSWER_BYTES, MAX_VALUE_BYTES},
+    tools,
+};
+
+fn put(key: &str, revision: i64, value_bytes: usize) -> Event {
+    let found = KeyValue {
+        key: key.to_owned().into(),
+        mod_revision: revision,
+        value: vec![b'v'; value_bytes].into(),
+        ..KeyValue::default()
+    };
+    Event {
+        kv: Some(found),
+        ..Event::default()
+    }
+}
+
+fn collect(after: i64, events: impl IntoIterator<Item = Event>) -> Result<Batch, Error> {
+    let mut batch = Batch::new(after, 0);
+    for event in events {
+        batch.push(&event)?;
+    }
+    batch.close_revision()?;
+    Ok(batch)
+}
+
+fn keys(batch: &Batch) -> Vec<&str> {
+    let changes = batch.changes.iter();
+    changes.map(|changed| changed.entry.key.as_str()).collect()
+}
+
+#[test]
+fn a_revision_that_does_not_fit_is_left_whole_for_the_next_answer() {
+    let large = |key, revision| put(key, revision, MAX_VALUE_BYTES);
+    let events = || {
+        let large = [large("a", 2), large("b", 2), large("c", 3), large("d", 3)];
+        large.into_iter().chain([put("e", 4, 1)])
+    };
+    let first = collect(1, events()).unwrap();
+    assert_eq!((keys(&first), first.revision), (vec!["a", "b"], 2));
+    let second = collect(first.revision, events()).unwrap();
+    assert_eq!((keys(&second), second.revision), (vec!["c", "d", "e"], 4));
+}
+
+#[test]
+fn a_revision_that_is_too_large_loses_its_values_and_then_needs_a_resync() {
+    let events = |count, bytes| (0..count).map(move |n| put(&format!("{n}"), 2, bytes));
+    let batch = collect(1, events(10, MAX_VALUE_BYTES)).unwrap();
+    assert_eq!((batch.changes.len(), batch.revision), (10, 2));
+    assert_eq!(batch.changes[0].entry.omitted_bytes, Some(MAX_VALUE_BYTES));
+    assert!(json_bytes(&batch.changes) < MAX_ANSWER_BYTES);
+    let error = collect(1, events(20_000, 0)).err().unwrap();
+    assert_eq!(error.code, Code::Resync);
+}
+
+#[test]
+fn half_a_revision_is_not_reported_after_a_stream_broke() {
+    let mut batch = Batch::new(1, 0);
+    batch.push(&put("a", 2, 1)).unwrap();
+    batch.push(&put("b", 3, 1)).unwrap();
+    batch.discard_open_revision();
+    assert_eq!((keys(&batch), batch.revision), (vec!["a"], 2));
+    for event in [put("a", 2, 1), put("b", 3, 1), put("c", 3, 1)] {
+        batch.push(&event).unwrap();
+    }
+    batch.close_revision().unwrap();
+    assert_eq!((keys(&batch), batch.revision), (vec!["a", "b", "c"], 3));
+}
+
+#[test]
+fn keys_and_ranges_stay_in_their_folder() {
+    let layout = Layout::new("p/".to_owned());
+    let key = layout.key(Space::Keys, "key", "../claims/a").unwrap();
+    assert_eq!(key.start, "p/keys/../claims/a");
+    let all = layout.range(Space::Claims, "").unwrap();
+    assert_eq!(
+        (all.start, all.end),
+        ("p/claims/".into(), "p/claims0".into())
+    );
+    let last = layout.range(Space::Keys, "\u{10ffff}").unwrap();
+    assert!(last.start < last.end && last.end.starts_with(b"p/keys/"));
+    for name in ["", "a\0", &"a".repeat(513)] {
+        assert!(layout.key(Space::Keys, "key", name).is_err(), "{name:?}");
+    }
+}
+
+#[test]
+fn a_handle_names_a_leased_claim_or_registration() {
+    let handle: Handle = "claims:ff:7:a:b".parse().unwrap();
+    assert_eq!((handle.lease, handle.revision), (255, 7));
+    assert_eq!(handle.name, "a:b");
+    for text in [
+        "",
+        "claims:0:7:a",
+        "claims:1:0:a",
+        "claims:-1:7:a",
+        "keys:1:7:a",
+    ] {
+        assert!(text.parse::<Handle>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn only_basic_credentials_are_read() {
+    let expected = Some(("a".to_owned(), "b:c".to_owned()));
+    assert_eq!(parse_basic(b"basic YTpiOmM="), expected);
+    for header in ["Bearer YTpiOmM=", "Basic YQ==", "Basic !", "Basic"] {
+        assert_eq!(parse_basic(header.as_bytes()), None, "{header}");
+    }
+}
+
+#[test]
+fn only_errors_that_pass_have_a_retry_delay() {
+    let full = Status::resource_exhausted("etcdserver: mvcc: database space exceeded");
+    let busy = Status::resource_exhausted("etcdserver: too many requests");
+    let denied = Status::permission_denied("etcdserver: permission denied");
+    for (status, code, is_retried) in [
+        (full, Code::StoreFull, false),
+        (busy, Code::Busy, true),
+        (denied, Code::PermissionDenied, false),
+        (Status::unavailable("away"), Code::Unavailable, true),
+    ] {
+        let error = Error::from(status);
+        let found = (error.code, error.retry_after_ms.is_some());
+        assert_eq!(found, (code, is_retried));
+    }
+}
+
+#[test]
+fn each_tool_has_plain_schemas_and_describes_each_argument() {
+    for tool in tools::all(true) {
+        let tool = json!(tool.definition);
+        assert_eq!(tool["inputSchema"]["additionalProperties"], false, "{tool}");
+        assert_eq!(tool["outputSchema"]["type"], "object", "{tool}");
+        for (name, argument) in tool["inputSchema"]["properties"].as_object().unwrap() {
+            assert!(argument["description"].is_string(), "{name} of {tool}");
+        }
+        for word in ["$ref", "anyOf", "oneOf", "null", "\"format\""] {
+            assert!(!tool.to_string().contains(word), "{word} in {tool}");
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! `claim` and `hand_over`. A claim is one key with a lease. Its value is the holder, and its mod revision is the
+//! fencing token, so each new holder has a larger token.
+
+use std::time::Duration;
+
+use proto::{etcdserverpb::TxnRequest, mvccpb::KeyValue};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::{Access, Tool, default_ttl};
+use crate::{
+    call::Call,
+    change::{Change, Effect, Receipt},
+    entry::Entry,
+    error::{Code, Error, Result, check_range},
+    handle::Handle,
+    layout::{Space, Span, check_name},
+    limits::{TTL_SECONDS, WAIT_SECONDS},
+    record::Record,
+    txn, watch,
+};
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Claim {
+    /// What to claim, such as "leader" or "jobs/42".
+    name: String,
+    /// Your name, which other callers see.
+    holder: String,
+    /// The claim expires after this time, unless you renew it.
+    #[serde(default = "default_ttl")]
+    #[schemars(range(min = *TTL_SECONDS.start(), max = *TTL_SECONDS.end()))]
+    ttl_seconds: i64,
+    /// How long to wait if the name is held.
+    #[serde(default)]
+    #[schemars(range(min = *WAIT_SECONDS.start(), max = *WAIT_SECONDS.end()))]
+    wait_seconds: i64,
+    /// A unique string, such as a UUID. A repeated call with the same key gets the same answer.
+    idempotency_key: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Claimed {
+    name: String,
+    holder: String,
+    /// Pass it to renew, release and hand_over. Keep it secret.
+    handle: String,
+    /// The fencing token. It is larger than that of every earlier holder.
+    token: i64,
+    /// Renew the claim well before this time has passed.
+    ttl_seconds: i64,
+}
+
+impl Claimed {
+    fn new(name: String, holder: String, receipt: Receipt) -> Self {
+        let handle = Handle {
+            space: Space::Claims,
+            lease: receipt.lease.id,
+            revision: receipt.revision,
+            name,
+        };
+        Self {
+            handle: handle.to_string(),
+            name: handle.name,
+            holder,
+            token: receipt.revision,
+            ttl_seconds: receipt.lease.ttl_seconds,
+        }
+    }
+}
+
+impl Tool for Claim {
+    const NAME: &'static str = "claim";
+    const TITLE: &'static str = "Claim a name";
+    const DESCRIPTION: &'static str = "Become the only holder of a name: a lock, a leadership or a job. \
+        Returns a handle and a fencing token. Renew the claim before ttl_seconds pass, and release it when you are done. \
+        Fails with \"held\" if the name has a holder, even if that is you.";
+    const ACCESS: Access = Access::Coordinates;
+    const IS_IDEMPOTENT: bool = false;
+
+    type Answer = Claimed;
+
+    fn is_waiting(&self) -> bool {
+        self.wait_seconds > 0
+    }
+
+    async fn run(self, call: &Call) -> Result<Claimed> {
+        let key = call.layout().key(Space::Claims, "name", &self.name)?;
+        check_name("holder", &self.holder)?;
+        check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
+        let wait = check_range("wait_seconds", self.wait_seconds, WAIT_SECONDS)?;
+        let deadline = Instant::now() + Duration::from_secs(wait.unsigned_abs());
+        // A retry may wait for less, so the wait is not part of the record.
+        let arguments = (&self.name, &self.holder, self.ttl_seconds);
+        let record = Record::of(
+            call,
+            Self::NAME,
+            self.idempotency_key.as_deref(),
+            &arguments,
+        )?;
+        let receipt = self.acquire(call, &key, record.as_ref(), deadline).await?;
+        if call.cancelled.is_cancelled() && record.is_none() {
+            // The caller will never get this handle.
+            call.revoke(receipt.lease.id).await;
+        }
+        Ok(Claimed::new(self.name, self.holder, receipt))
+    }
+}
+
+impl Claim {
+    async fn acquire(
+        &self,
+        call: &Call,
+        key: &Span,
+        record: Option<&Record>,
+        deadline: Instant,
+    ) -> Result<Receipt> {
+        loop {
+            // Read first: a held name then costs no lease and no write.
+            let mut reads = vec![txn::get(&key.start)];
+            reads.extend(record.map(|record| txn::get(&record.key)));
+            let request = TxnRequest {
+                success: reads,
+                ..TxnRequest::default()
+            };
+            let response = call.txn(request).await?.response;
+            let revision = txn::revision_of(response.header.as_ref());
+            let mut found = response.responses.into_iter().map(txn::found);
+            let mut current = found.next().flatten();
+            if let Some((record, recorded)) = record.zip(found.next().flatten()) {
+                return record.replay(&recorded);
+            }
+            if current.is_none() {
+                let change = Change {
+                    key: &key.start,
+                    effect: Effect::PutLeased(self.holder.clone().into(), self.ttl_seconds),
+                    conditions: vec![txn::has_revision(&key.start, 0)],
+                    guard: None,
+                    record,
+                };
+                match change.commit(call).await? {
+                    Ok(receipt) => return Ok(receipt),
+                    Err(refusal) => current = refusal.current,
+                }
+            }
+            if let Some(current) = current.filter(|_| Instant::now() >= deadline) {
+                return Err(self.held(call, &current).await);
+            }
+            let changed = watch::next_changes(call, key, revision, deadline);
+            let changed = async {
+                match changed.await {
+                    // The next read replaces the compacted history.
+                    Err(error) if error.code != Code::Resync => Err(error),
+                    _ => Ok(()),
+                }
+            };
+            call.interruptible(changed).await?;
+        }
+    }
+
+    async fn held(&self, call: &Call, current: &KeyValue) -> Error {
+        let lease = call.inspect_lease(current.lease).await;
+        // The store rounds the remaining time down.
+        let seconds = lease.map_or(0, |lease| lease.ttl.max(0)) + 1;
+        let mut error = Error::new(
+            Code::Held,
+            format!("{:?} is held", self.name),
+            "Call claim with wait_seconds to get the name when it is free, or do other work.",
+        );
+        error.holder = Entry::new(current, 0).value;
+        error
+            .with_revision(current.mod_revision)
+            .retry_after(Duration::from_secs(seconds.unsigned_abs()))
+    }
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct HandOver {
+    /// Your handle of the claim.
+    handle: String,
+    /// The name of the new holder.
+    to: String,
+    /// The claim expires after this time, unless the new holder renews it.
+    #[serde(default = "default_ttl")]
+    #[schemars(range(min = *TTL_SECONDS.start(), max = *TTL_SECONDS.end()))]
+    ttl_seconds: i64,
+    /// A unique string, such as a UUID. A repeated call with the same key gets the same answer.
+    idempotency_key: Option<String>,
+}
+
+impl Tool for HandOver {
+    const NAME: &'static str = "hand_over";
+    const TITLE: &'static str = "Hand a claim over";
+    const DESCRIPTION: &'static str = "Transfer your claim to another holder. The name is never free in between. \
+        Your handle and token stop working. Give the returned handle and token to the new holder.";
+    const ACCESS: Access = Access::Coordinates;
+
+    type Answer = Claimed;
+
+    async fn run(self, call: &Call) -> Result<Claimed> {
+        let handle: Handle = self.handle.parse()?;
+        if handle.space != Space::Claims {
+            return Err(Error::invalid(
+                "the handle is of a registration; only a claim can be handed over",
+            ));
+        }
+        let key = handle.key(call.layout())?;
+        check_name("to", &self.to)?;
+        check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
+        let record = Record::of(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let change = Change {
+            key: &key.start,
+            // With a new lease, a late renewal by the old holder cannot keep the claim alive.
+            effect: Effect::PutLeased(self.to.clone().into(), self.ttl_seconds),
+            conditions: handle.conditions(&key),
+            guard: None,
+            record: record.as_ref(),
+        };
+        let receipt = change.commit(call).await?.map_err(|_| handle.lost())?;
+        call.revoke_if_unused(handle.lease).await;
+        Ok(Claimed::new(handle.name, self.to, receipt))
+    }
+}

@@ -1,0 +1,100 @@
+//! `renew` and `release`, for claims and registrations. Both touch a lease only after the store has confirmed that it
+//! belongs to the handle's key, so an invented handle reaches no other lease.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Access, Tool};
+use crate::{
+    call::Call,
+    change::{Change, Effect},
+    error::{Code, Error, Result},
+    handle::Handle,
+    record::Record,
+};
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Renew {
+    /// The handle from claim, hand_over or register.
+    handle: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Renewed {
+    /// Renew again well before this time has passed.
+    ttl_seconds: i64,
+}
+
+impl Tool for Renew {
+    const NAME: &'static str = "renew";
+    const TITLE: &'static str = "Renew a claim or a registration";
+    const DESCRIPTION: &'static str = "Restart the time to live of a claim or a registration. \
+        The handle and the token stay the same. Fails with \"lost\" if you no longer hold it: then stop the work.";
+    const ACCESS: Access = Access::Coordinates;
+
+    type Answer = Renewed;
+
+    async fn run(self, call: &Call) -> Result<Renewed> {
+        let handle: Handle = self.handle.parse()?;
+        let (found, _) = call.get(&handle.key(call.layout())?.start).await?;
+        if !found.is_some_and(|found| handle.holds(&found)) {
+            return Err(handle.lost());
+        }
+        let lease = call.inspect_lease(handle.lease).await?;
+        if !lease.keys.iter().all(|key| call.layout().contains(key)) {
+            return Err(Error::new(
+                Code::PermissionDenied,
+                "another client has attached keys outside the prefix to the lease of this handle",
+                "Release the handle, and get a new one.",
+            ));
+        }
+        match call.keep_alive(handle.lease).await? {
+            ..=0 => Err(handle.lost()),
+            ttl_seconds => Ok(Renewed { ttl_seconds }),
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Release {
+    /// The handle from claim, hand_over or register.
+    handle: String,
+    /// A unique string, such as a UUID. A repeated call with the same key gets the same answer.
+    idempotency_key: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Released {
+    /// False if the handle held nothing any more. In both cases it holds nothing now.
+    released: bool,
+}
+
+impl Tool for Release {
+    const NAME: &'static str = "release";
+    const TITLE: &'static str = "Release a claim or a registration";
+    const DESCRIPTION: &'static str = "End your claim or registration now, instead of letting it expire. \
+        It never affects a later holder, so it is safe to repeat.";
+    const ACCESS: Access = Access::Coordinates;
+
+    type Answer = Released;
+
+    async fn run(self, call: &Call) -> Result<Released> {
+        let handle: Handle = self.handle.parse()?;
+        let key = handle.key(call.layout())?;
+        let record = Record::of(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let change = Change {
+            key: &key.start,
+            effect: Effect::Delete,
+            conditions: handle.conditions(&key),
+            guard: None,
+            record: record.as_ref(),
+        };
+        let released = change.commit(call).await?.is_ok();
+        if released {
+            call.revoke_if_unused(handle.lease).await;
+        }
+        Ok(Released { released })
+    }
+}

@@ -1,0 +1,138 @@
+//! The table of tools. A tool is the type of its arguments. Doc comments of fields are the descriptions that clients see.
+
+mod claims;
+mod handles;
+mod keys;
+mod services;
+mod wait;
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use rmcp::model::{self, JsonObject, ToolAnnotations};
+use schemars::{JsonSchema, Schema, generate::SchemaSettings, transform::RecursiveTransform};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+use crate::{
+    call::Call,
+    error::{Error, Result},
+    limits::{DEFAULT_PAGE_ENTRIES, DEFAULT_TTL_SECONDS},
+};
+
+/// What a tool does to the store, for its annotations.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Reads,
+    /// It changes only claims and registrations, which expire anyway.
+    Coordinates,
+    /// It replaces or deletes a value.
+    Overwrites,
+}
+
+trait Tool: DeserializeOwned + JsonSchema + Send + 'static {
+    const NAME: &'static str;
+    const TITLE: &'static str;
+    const DESCRIPTION: &'static str;
+    const ACCESS: Access;
+    /// Whether a repeated call has no further effect even without an idempotency key.
+    const IS_IDEMPOTENT: bool = true;
+
+    type Answer: Serialize + JsonSchema;
+
+    /// Whether this call may wait for other clients.
+    fn is_waiting(&self) -> bool {
+        false
+    }
+
+    fn run(self, call: &Call) -> impl Future<Output = Result<Self::Answer>> + Send;
+}
+
+/// A tool in the table.
+pub(crate) struct Listed {
+    pub definition: model::Tool,
+    pub run: fn(Call, JsonObject) -> BoxFuture<'static, Result<Value>>,
+}
+
+/// All tools, in the order in which clients list them.
+pub(crate) fn all(allow_delete: bool) -> Vec<Listed> {
+    let mut tools = vec![
+        listed::<claims::Claim>(),
+        listed::<handles::Renew>(),
+        listed::<handles::Release>(),
+        listed::<claims::HandOver>(),
+        listed::<keys::Read>(),
+        listed::<keys::Write>(),
+        listed::<keys::List>(),
+        listed::<wait::Wait>(),
+        listed::<services::Register>(),
+        listed::<services::Find>(),
+    ];
+    if allow_delete {
+        tools.push(listed::<keys::Delete>());
+    }
+    tools
+}
+
+fn listed<T: Tool>() -> Listed {
+    let settings = SchemaSettings::draft2020_12;
+    let annotations = ToolAnnotations::new()
+        .read_only(T::ACCESS == Access::Reads)
+        .destructive(T::ACCESS == Access::Overwrites)
+        .idempotent(T::IS_IDEMPOTENT)
+        .open_world(false);
+    let definition = model::Tool::new(T::NAME, T::DESCRIPTION, schema::<T>(settings()))
+        .with_title(T::TITLE)
+        .with_raw_output_schema(schema::<T::Answer>(settings().for_serialize()))
+        .with_annotations(annotations);
+    Listed {
+        definition,
+        run: |call, arguments| Box::pin(run::<T>(call, arguments)),
+    }
+}
+
+async fn run<T: Tool>(call: Call, arguments: JsonObject) -> Result<Value> {
+    let tool: T = serde_json::from_value(Value::Object(arguments))
+        .map_err(|error| Error::invalid(error.to_string()))?;
+    let slots = if tool.is_waiting() {
+        &call.shared.waits
+    } else {
+        &call.shared.calls
+    };
+    let _slot = slots
+        .try_acquire()
+        .map_err(|_| Error::busy("this server has too many concurrent calls"))?;
+    let answer = tool.run(&call).await?;
+    Ok(json!(answer))
+}
+
+/// A schema that the tool interfaces of all common models accept: no references, no number formats, no type lists.
+fn schema<T: JsonSchema>(mut settings: SchemaSettings) -> Arc<JsonObject> {
+    settings.inline_subschemas = true;
+    let simplify = RecursiveTransform(|schema: &mut Schema| {
+        schema.remove("format");
+        if let Some(Value::Array(types)) = schema.get("type") {
+            let kind = types.iter().find(|kind| *kind != "null").cloned();
+            schema.insert("type".to_owned(), kind.unwrap_or_default());
+        }
+        if let Some(Value::Array(values)) = schema.get_mut("enum") {
+            values.retain(|value| !value.is_null());
+        }
+        if schema.get("default") == Some(&Value::Null) {
+            schema.remove("default");
+        }
+    });
+    let generator = settings.with_transform(simplify).into_generator();
+    let mut schema = generator.into_root_schema_for::<T>();
+    schema.remove("title");
+    schema.remove("description");
+    Arc::new(schema.as_object().cloned().unwrap_or_default())
+}
+
+fn default_ttl() -> i64 {
+    DEFAULT_TTL_SECONDS
+}
+
+fn default_limit() -> i64 {
+    DEFAULT_PAGE_ENTRIES
+}

@@ -1,0 +1,154 @@
+//! `register` and `find`. An instance is the key SERVICE/ADDRESS with a lease. Its value is its metadata as JSON.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{Access, Tool, default_limit, default_ttl};
+use crate::{
+    call::Call,
+    change::{Change, Effect},
+    error::{Error, Result, check_range},
+    handle::Handle,
+    layout::{Space, check_name},
+    limits::{MAX_METADATA_BYTES, PAGE_ENTRIES, TTL_SECONDS},
+    page,
+    record::Record,
+};
+
+type Metadata = BTreeMap<String, String>;
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Register {
+    /// The name of the service, without a slash.
+    service: String,
+    /// Where callers reach this instance, such as a URL. It identifies the instance.
+    address: String,
+    /// Labels that find returns, such as a version or skills.
+    #[serde(default)]
+    metadata: Metadata,
+    /// The registration expires after this time, unless you renew it.
+    #[serde(default = "default_ttl")]
+    #[schemars(range(min = *TTL_SECONDS.start(), max = *TTL_SECONDS.end()))]
+    ttl_seconds: i64,
+    /// A unique string, such as a UUID. A repeated call with the same key gets the same answer.
+    idempotency_key: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Registered {
+    /// Pass it to renew and release. Keep it secret.
+    handle: String,
+    /// Renew the registration well before this time has passed.
+    ttl_seconds: i64,
+}
+
+impl Tool for Register {
+    const NAME: &'static str = "register";
+    const TITLE: &'static str = "Register a service instance";
+    const DESCRIPTION: &'static str = "Announce that an instance of a service is available at an address. \
+        Renew the handle before ttl_seconds pass, and release it on shutdown. \
+        Registering the same address again replaces its metadata and its handle.";
+    const ACCESS: Access = Access::Coordinates;
+    const IS_IDEMPOTENT: bool = false;
+
+    type Answer = Registered;
+
+    async fn run(self, call: &Call) -> Result<Registered> {
+        check_name("address", &self.address)?;
+        let name = prefix_of(&self.service)? + &self.address;
+        let key = call.layout().key(Space::Services, "address", &name)?;
+        check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
+        let value = json!(self.metadata).to_string();
+        check_range("the size of metadata", value.len(), 0..=MAX_METADATA_BYTES)?;
+        let record = Record::of(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let change = Change {
+            key: &key.start,
+            effect: Effect::PutLeased(value.into(), self.ttl_seconds),
+            conditions: Vec::new(),
+            guard: None,
+            record: record.as_ref(),
+        };
+        let refused = |_| Error::unavailable("the store did not apply the registration");
+        let receipt = change.commit(call).await?.map_err(refused)?;
+        let handle = Handle {
+            space: Space::Services,
+            lease: receipt.lease.id,
+            revision: receipt.revision,
+            name,
+        };
+        Ok(Registered {
+            handle: handle.to_string(),
+            ttl_seconds: receipt.lease.ttl_seconds,
+        })
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Find {
+    /// The name of the service.
+    service: String,
+    /// Maximum number of instances.
+    #[serde(default = "default_limit")]
+    #[schemars(range(min = *PAGE_ENTRIES.start(), max = *PAGE_ENTRIES.end()))]
+    limit: i64,
+    /// The next_cursor of the previous page.
+    cursor: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Instance {
+    address: String,
+    metadata: Metadata,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Instances {
+    instances: Vec<Instance>,
+    /// To follow the service, pass it to wait as after_revision, with space "services" and prefix "SERVICE/".
+    store_revision: i64,
+    /// Set if there is another page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_cursor: Option<String>,
+}
+
+impl Tool for Find {
+    const NAME: &'static str = "find";
+    const TITLE: &'static str = "Find the instances of a service";
+    const DESCRIPTION: &'static str =
+        "Get the address and metadata of each registered instance of a service.";
+    const ACCESS: Access = Access::Reads;
+
+    type Answer = Instances;
+
+    async fn run(self, call: &Call) -> Result<Instances> {
+        let prefix = prefix_of(&self.service)?;
+        let mut span = call.layout().range(Space::Services, &prefix)?;
+        span.folder_bytes += prefix.len();
+        let page = page::read(call, &span, self.cursor.as_deref(), self.limit).await?;
+        let instances = page.entries.into_iter().map(|entry| Instance {
+            address: entry.key,
+            // Another client may have written a value of another form.
+            metadata: serde_json::from_str(&entry.value.unwrap_or_default()).unwrap_or_default(),
+        });
+        Ok(Instances {
+            instances: instances.collect(),
+            store_revision: page.revision,
+            next_cursor: page.next_cursor,
+        })
+    }
+}
+
+fn prefix_of(service: &str) -> Result<String> {
+    check_name("service", service)?;
+    if service.contains('/') {
+        return Err(Error::invalid(
+            "service has a slash: use a name without one",
+        ));
+    }
+    Ok(format!("{service}/"))
+}

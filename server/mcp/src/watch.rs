@@ -1,0 +1,141 @@
+//! Waits for changes after a revision. A broken stream is reopened on another member, at the same revision.
+
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use proto::etcdserverpb::{
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    watch_client::WatchClient, watch_request::RequestUnion,
+};
+use tokio::time::{Instant, interval_at, sleep, timeout_at};
+use tokio_stream::wrappers::IntervalStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Status, Streaming};
+
+use crate::{
+    batch::Batch,
+    call::Call,
+    error::{Error, Result},
+    layout::Span,
+    limits::MAX_STORE_RESPONSE_BYTES,
+    store::Reply,
+    txn,
+};
+
+/// How often progress is requested after the deadline. etcd ignores the request while a watcher catches up.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// How long after the deadline a member may take to catch up and report its progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before a broken stream is reopened.
+const REOPEN_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Returns the next changes. At the deadline it returns none, with the revision up to which there are none. So a
+/// caller that waits on a quiet key stays ahead of compaction.
+pub(crate) async fn next_changes(
+    call: &Call,
+    span: &Span,
+    after_revision: i64,
+    deadline: Instant,
+) -> Result<Batch> {
+    let mut batch = Batch::new(after_revision, span.folder_bytes);
+    loop {
+        // Dropping the responses does not end a stream: the member keeps the watcher until the requests end too.
+        let ended = CancellationToken::new();
+        let _end = ended.clone().drop_guard();
+        let reply = open(call, span, batch.revision, deadline, &ended).await?;
+        let limit = deadline.max(Instant::now()) + PROGRESS_TIMEOUT;
+        if let Ok(end) = timeout_at(limit, read(reply.response, &mut batch)).await
+            && end? == StreamEnd::Answered
+        {
+            return Ok(batch);
+        }
+        call.shared.store.avoid(reply.member);
+        batch.discard_open_revision();
+        if !batch.changes.is_empty() {
+            return Ok(batch);
+        }
+        if Instant::now() >= deadline {
+            // An empty answer would claim that nothing has changed.
+            return Err(Error::unavailable("the watch on the store was interrupted"));
+        }
+        sleep(REOPEN_BACKOFF).await;
+    }
+}
+
+#[derive(PartialEq, Eq)]
+enum StreamEnd {
+    Answered,
+    Broken,
+}
+
+async fn read(mut responses: Streaming<WatchResponse>, batch: &mut Batch) -> Result<StreamEnd> {
+    while let Ok(Some(response)) = responses.message().await {
+        if response.compact_revision != 0 {
+            return Err(Error::compacted());
+        }
+        if response.canceled {
+            // The next attempt gets the reason as an error, if it lasts.
+            break;
+        }
+        if response.events.is_empty() {
+            let progress = txn::revision_of(response.header.as_ref());
+            batch.revision = batch.revision.max(progress);
+            return Ok(StreamEnd::Answered);
+        }
+        for event in &response.events {
+            batch.push(event)?;
+        }
+        if !response.fragment {
+            batch.close_revision()?;
+        }
+        if batch.is_full || !response.fragment && !batch.changes.is_empty() {
+            return Ok(StreamEnd::Answered);
+        }
+    }
+    Ok(StreamEnd::Broken)
+}
+
+/// Opens a stream with one watcher, which requests progress from the deadline on. Its requests last until `ended`.
+async fn open(
+    call: &Call,
+    span: &Span,
+    after_revision: i64,
+    deadline: Instant,
+    ended: &CancellationToken,
+) -> Result<Reply<Streaming<WatchResponse>>> {
+    let create = WatchCreateRequest {
+        key: span.start.clone(),
+        range_end: span.end.clone(),
+        // One revision early: etcd reports no progress to a watcher that starts in the future. 0 would mean "now".
+        start_revision: after_revision.max(1),
+        // Without fragments, one response can have a thousand revisions.
+        fragment: true,
+        ..WatchCreateRequest::default()
+    };
+    let sent = call.send(create, |channel, request| async move {
+        let request = request.map(|create| {
+            let ticks = IntervalStream::new(interval_at(deadline, PROGRESS_INTERVAL));
+            let progress = ticks.map(|_| RequestUnion::ProgressRequest(WatchProgressRequest {}));
+            let requests = stream::iter([RequestUnion::CreateRequest(create)]).chain(progress);
+            let requests = requests.take_until(ended.clone().cancelled_owned());
+            requests.map(|request| WatchRequest {
+                request_union: Some(request),
+            })
+        });
+        let mut client =
+            WatchClient::new(channel).max_decoding_message_size(MAX_STORE_RESPONSE_BYTES);
+        let mut responses = client.watch(request).await?.into_inner();
+        loop {
+            match responses.message().await? {
+                Some(first) if first.canceled => {
+                    return Err(Status::failed_precondition(first.cancel_reason));
+                }
+                Some(first) if first.created => return Ok(responses),
+                // Progress from before the watcher exists says nothing about it.
+                Some(_) => {}
+                None => return Err(Status::unavailable("the member closed the stream")),
+            }
+        }
+    });
+    Ok(sent.await?)
+}

@@ -1,0 +1,139 @@
+//! `cairn mcp`: connects the crate `mcp` to the store, and to stdio or an HTTP listener.
+
+use std::{net::SocketAddr, process::ExitCode, sync::Arc};
+
+use anyhow::Context;
+use api::CommonName;
+use config::{Mcp, McpHttp};
+use mcp::{HttpOptions, Login, Required, Server, Store};
+use tls::{Acceptor, Pair, Tls};
+use tokio::sync::watch;
+use tracing::{error, info};
+
+use crate::{
+    FAILED,
+    backup::Members,
+    failure,
+    listen::{self, BoundSockets, TlsMode},
+    logging,
+    snapshot::wait_for_signal,
+    systemd,
+};
+
+/// Maximum number of requests on one HTTP/2 connection.
+const MAX_STREAMS: u32 = 1024;
+
+/// Runs the server until a signal, or until standard input ends. Logs and errors go to standard error.
+pub(crate) fn start(settings: &Mcp) -> ExitCode {
+    let ended = logging::init_default(false).and_then(|()| {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .context("could not start the runtime")?;
+        let ended = runtime.block_on(run(settings));
+        // A thread may be blocked in a read of standard input.
+        runtime.shutdown_background();
+        ended
+    });
+    match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("Error: {}", failure::describe(&error));
+            ExitCode::from(FAILED)
+        }
+    }
+}
+
+async fn run(settings: &Mcp) -> anyhow::Result<()> {
+    let client = &settings.client;
+    let channels = Members::new(client)?.channels();
+    let user = client.user.clone();
+    let server = Server::new(mcp::Options {
+        store: Store::new(channels, client.dial_timeout, client.command_timeout),
+        login: user.map(|(name, password)| Login::of_server(name, password)),
+        prefix: settings.prefix.clone(),
+        allow_delete: settings.allow_delete,
+    });
+    let signalled = async {
+        if let Err(error) = wait_for_signal().await {
+            error!(error = failure::describe(&error), "stopping the MCP server");
+        }
+    };
+    info!(endpoints = ?client.endpoints, prefix = settings.prefix, "starting an MCP server");
+    match &settings.http {
+        Some(http) => serve_http(&server, http, signalled).await,
+        None => {
+            let served = server.serve_stdio(signalled).await;
+            served.context("could not serve MCP on standard input and output")
+        }
+    }
+}
+
+async fn serve_http(
+    server: &Server,
+    http: &McpHttp,
+    signalled: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    let tls_mode = load_tls(http)?;
+    let listener = listen::bind_tcp(http.address, false).with_context(|| {
+        let address = http.address;
+        format!("could not listen on {address}; is another server running on that port?")
+    })?;
+    let address = SocketAddr::new(http.address.ip(), listener.local_addr()?.port());
+    let scheme = http.certificate.as_ref().map_or("http", |_| "https");
+    let mut options = HttpOptions {
+        required: if http.require_user {
+            Required::User
+        } else if http.trusted_ca.is_none() && address.ip().is_loopback() {
+            Required::Nothing
+        } else {
+            Required::Certificate
+        },
+        certificate_name: |extensions| Some(extensions.get::<CommonName>()?.0.to_string()),
+        hosts: http.hosts.clone(),
+        origins: http.origins.clone(),
+    };
+    if !address.ip().is_unspecified() {
+        options.hosts.push(address.ip().to_string());
+        // The server's own origin. It serves no pages, so no script has that origin.
+        options.origins.push(format!("{scheme}://{address}"));
+    }
+    let limits = listen::Options {
+        max_concurrent_streams: MAX_STREAMS,
+        ..listen::Options::PAGES
+    };
+    let (stop, stopped) = watch::channel(false);
+    let (bound, router) = (BoundSockets::Tcp(listener), server.router(options));
+    let stopping = async {
+        signalled.await;
+        server.stop();
+        stop.send_replace(true);
+    };
+    // `join` polls in order, so the signal handlers exist before the server reports that it is ready.
+    let serving = async {
+        let url = format!("{scheme}://{address}{}", mcp::PATH);
+        info!(url, "serving MCP over HTTP");
+        systemd::notify_ready();
+        listen::serve(bound, listen::CLIENT, tls_mode, router, limits, stopped).await;
+    };
+    futures::future::join(stopping, serving).await;
+    Ok(())
+}
+
+fn load_tls(http: &McpHttp) -> anyhow::Result<TlsMode> {
+    let Some(pair) = &http.certificate else {
+        return Ok(TlsMode::Plain);
+    };
+    let options = tls::Options {
+        certificate: Some(Pair {
+            certificate: pair.certificate.clone(),
+            key: pair.key.clone(),
+        }),
+        trusted_ca: http.trusted_ca.clone(),
+        ..tls::Options::default()
+    };
+    let tls = Tls::load("mcp", options)?;
+    tokio::spawn(Arc::clone(&tls).reload_on_change());
+    let acceptor = Acceptor::new(tls, false).naming_users(http.trusted_ca.is_some());
+    Ok(TlsMode::Tls(acceptor))
+}
