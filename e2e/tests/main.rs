@@ -41,6 +41,7 @@ mod listen;
 mod locks;
 mod log_outputs;
 mod logs;
+mod mcp;
 mod metrics;
 mod migration;
 mod operator;

@@ -1,0 +1,201 @@
+//! A store that is away, members that fail, and responses that are lost.
+
+use std::{
+    io::{Read, Write},
+    net::{Shutdown, TcpListener, TcpStream},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+};
+
+use e2e::{Kind, Member, Server};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::{
+    harness::{Instance, Site, finish, on_both, until},
+    store::Direct,
+};
+
+#[test]
+fn a_store_that_is_away_is_an_error_until_it_returns() {
+    let mut site = Site::start(Kind::Cairn, &[]);
+    site.server.kill();
+    let mcp = site.add_instance(&["--command-timeout=1s"]);
+    let error = mcp.fails("unavailable", "read", json!({"key": "k"}));
+    assert_eq!(error["retry_after_ms"], 1000);
+    assert!(
+        error["message"]
+            .as_str()
+            .unwrap()
+            .contains(site.server.url()),
+        "{error}"
+    );
+    site.server.restart();
+    until("the store answers", || {
+        mcp.try_call("read", json!({"key": "k"})).unwrap().is_ok()
+    });
+}
+
+#[test]
+fn a_wait_continues_on_another_member() {
+    for kind in [Kind::Etcd, Kind::Cairn] {
+        let folder = tempfile::tempdir().unwrap();
+        let members = ["a", "b", "c"].map(|name| Member::new(kind, name));
+        let mut servers = Server::found(folder.path(), &members);
+        let endpoints: Vec<&str> = servers.iter().map(Server::url).collect();
+        // Long enough for a leader election on a busy machine.
+        let mcp = Instance::start(
+            folder.path(),
+            &endpoints.join(","),
+            &["--command-timeout=50s"],
+        );
+        let claim = mcp.ok(
+            "claim",
+            json!({"name": "n", "holder": "a", "ttl_seconds": 600}),
+        );
+        let waiting = mcp.begin(
+            "wait",
+            json!({"after_revision": claim["token"], "wait_seconds": 100}),
+        );
+        let watchers = |server: &Server| Direct::new(server.url()).count_watchers();
+        until("the call waits", || {
+            servers.iter().map(watchers).sum::<usize>() == 1
+        });
+        servers
+            .iter_mut()
+            .find(|server| watchers(server) == 1)
+            .unwrap()
+            .kill();
+        mcp.ok("renew", json!({"handle": claim["handle"]}));
+        let write =
+            json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "only-once"});
+        let written = mcp.ok("write", write);
+        assert_eq!(
+            finish(waiting).unwrap()["changes"][0]["revision"],
+            written["revision"]
+        );
+    }
+}
+
+/// Forwards connections to the store. After a request with [`LOSE`] in it, it drops all responses until it is cut.
+struct Relay {
+    url: String,
+    is_armed: Arc<AtomicBool>,
+    connections: Arc<Mutex<Vec<TcpStream>>>,
+}
+
+const LOSE: &str = "lose-the-response";
+
+impl Relay {
+    fn start(store: &str) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let relay = Self {
+            url: format!("http://{}", listener.local_addr().unwrap()),
+            is_armed: Arc::default(),
+            connections: Arc::default(),
+        };
+        let store = store.trim_start_matches("http://").to_owned();
+        let (is_armed, connections) = (relay.is_armed.clone(), relay.connections.clone());
+        thread::spawn(move || {
+            for client in listener.incoming().map_while(Result::ok) {
+                // The relay has been dropped.
+                if Arc::strong_count(&connections) == 1 {
+                    return;
+                }
+                let server = TcpStream::connect(&store).unwrap();
+                connections.lock().push(client.try_clone().unwrap());
+                let is_losing = Arc::new(AtomicBool::new(false));
+                let (is_armed, begins_losing) = (is_armed.clone(), is_losing.clone());
+                forward(&client, &server, move |bytes| {
+                    let is_marked = bytes
+                        .windows(LOSE.len())
+                        .any(|part| part == LOSE.as_bytes());
+                    if is_marked && is_armed.swap(false, SeqCst) {
+                        begins_losing.store(true, SeqCst);
+                    }
+                    true
+                });
+                forward(&server, &client, move |_| !is_losing.load(SeqCst));
+            }
+        });
+        relay
+    }
+
+    fn cut(&self) {
+        let connections = std::mem::take(&mut *self.connections.lock());
+        for connection in connections {
+            let _ = connection.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.cut();
+        self.connections = Arc::default();
+        // Wakes the thread that accepts.
+        let _ = TcpStream::connect(self.url.trim_start_matches("http://"));
+    }
+}
+
+fn forward(from: &TcpStream, to: &TcpStream, passes: impl Fn(&[u8]) -> bool + Send + 'static) {
+    let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+    to.set_nodelay(true).unwrap();
+    thread::spawn(move || {
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(count @ 1..) = from.read(&mut buffer) {
+            if passes(&buffer[..count]) && to.write_all(&buffer[..count]).is_err() {
+                break;
+            }
+        }
+        let _ = to.shutdown(Shutdown::Both);
+    });
+}
+
+#[test]
+fn a_change_whose_response_is_lost_is_applied_once() {
+    on_both(&[], |site| {
+        let relay = Relay::start(site.server.url());
+        let mcp = Instance::start(site.folder.path(), &relay.url, &["--command-timeout=50s"]);
+        // Returns the result, and the revision at which the first attempt was applied.
+        let lose = |tool: &str, key: &str, arguments: Value| {
+            let applied = || {
+                site.store
+                    .list(key)
+                    .first()
+                    .map(|found| found.mod_revision())
+            };
+            let before = applied();
+            relay.is_armed.store(true, SeqCst);
+            let call = mcp.begin(tool, arguments);
+            until("the change is applied", || applied() != before);
+            let revision = applied();
+            relay.cut();
+            let result = finish(call);
+            assert_eq!(applied(), revision, "{tool}");
+            (result, json!(revision))
+        };
+        let claim = json!({"name": "n", "holder": LOSE, "ttl_seconds": 600});
+        let (claimed, revision) = lose("claim", "mcp/claims/n", claim);
+        let claimed = claimed.unwrap();
+        assert_eq!(claimed["token"], revision);
+        let hand_over = json!({"handle": claimed["handle"], "to": LOSE});
+        let (handed, revision) = lose("hand_over", "mcp/claims/n", hand_over);
+        assert_eq!(handed.as_ref().unwrap()["token"], revision);
+        mcp.ok("renew", json!({"handle": handed.unwrap()["handle"]}));
+        let register = json!({"service": "s", "address": LOSE});
+        let (registered, _) = lose("register", "mcp/services/", register);
+        mcp.ok("renew", json!({"handle": registered.unwrap()["handle"]}));
+
+        let write =
+            json!({"key": "a", "value": LOSE, "if_revision": 0, "idempotency_key": "only-once"});
+        let (written, revision) = lose("write", "mcp/keys/a", write);
+        assert_eq!(written.unwrap()["revision"], revision);
+        let write = json!({"key": "b", "value": LOSE, "if_revision": 0});
+        let (written, _) = lose("write", "mcp/keys/b", write);
+        assert_eq!(written.unwrap_err()["error"], "outcome_unknown");
+    });
+}

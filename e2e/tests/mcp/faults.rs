@@ -1,0 +1,294 @@
+//! Agents compete for one name while they pause beyond their time to live, and members and instances are killed. The
+//! store's own history is then compared with the answers that the agents got.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    thread::{self, sleep},
+    time::{Duration, Instant},
+};
+
+use e2e::{Kind, Member, Server, client::LIMIT, setting};
+use etcd_client::{Event, EventType};
+use parking_lot::Mutex;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use serde_json::{Value, json};
+
+use super::{
+    harness::{Client, Instance, until},
+    store::Direct,
+};
+
+const NAME: &str = "lock";
+const TTL_SECONDS: u64 = 2;
+const AGENTS: u64 = 4;
+
+/// What the agents saw.
+#[derive(Default)]
+struct Seen {
+    /// The holder of each token.
+    holders: BTreeMap<i64, String>,
+    /// The revision of each acknowledged write, by its key. `None` if it was refused.
+    writes: BTreeMap<String, Option<i64>>,
+    /// Writes that were refused after a pause.
+    late_writes: usize,
+    /// The changes of the claim that `wait` reported: their revisions, and whether they were deletions.
+    changes: Vec<(i64, bool)>,
+}
+
+struct Agent<'a> {
+    id: u64,
+    calls: u64,
+    random: StdRng,
+    instances: [Client; 2],
+    seen: &'a Mutex<Seen>,
+}
+
+impl Agent<'_> {
+    /// A name that no other call has.
+    fn unique(&mut self) -> String {
+        self.calls += 1;
+        format!("agent-{}-{}", self.id, self.calls)
+    }
+
+    /// Repeats a call on random instances until it has a definite result.
+    fn call(&mut self, tool: &str, arguments: &Value) -> Result<Value, String> {
+        let began = Instant::now();
+        loop {
+            let instance = self.instances[self.random.random_range(0..2)];
+            match instance.try_call(tool, arguments.clone()) {
+                Some(Ok(answer)) => return Ok(answer),
+                Some(Err(error)) if error["error"] != "unavailable" => {
+                    return Err(error["error"].as_str().unwrap().to_owned());
+                }
+                failed => assert!(began.elapsed() < 2 * LIMIT, "{tool}: {failed:?}"),
+            }
+            sleep(Duration::from_millis(50));
+        }
+    }
+
+    fn change(&mut self, tool: &str, mut arguments: Value) -> Result<Value, String> {
+        arguments["idempotency_key"] = json!(self.unique());
+        self.call(tool, &arguments)
+    }
+
+    /// Calls `claim` or `hand_over`.
+    fn acquire(&mut self, tool: &str, mut arguments: Value, refusal: &str) -> Option<Value> {
+        arguments["ttl_seconds"] = json!(TTL_SECONDS);
+        let earlier = self.seen.lock().holders.keys().max().copied();
+        let claim = self.change(tool, arguments);
+        let claim = claim.inspect_err(|code| assert_eq!(code, refusal)).ok()?;
+        let token = claim["token"].as_i64().unwrap();
+        assert!(Some(token) > earlier, "token {token} after {earlier:?}");
+        let holder = claim["holder"].as_str().unwrap().to_owned();
+        let other = self.seen.lock().holders.insert(token, holder);
+        assert_eq!(other, None, "two holders got token {token}");
+        Some(claim)
+    }
+
+    /// Writes a new key with the token as its value. Returns whether it was accepted.
+    fn write(&mut self, claim: &Value) -> bool {
+        let (key, token) = (self.unique(), &claim["token"]);
+        let fence = json!({"name": NAME, "token": token});
+        let write =
+            json!({"key": key, "value": token.to_string(), "if_revision": 0, "fence": fence});
+        let written = self.change("write", write);
+        let written = written.inspect_err(|code| assert_eq!(code, "fenced")).ok();
+        let revision = written.map(|answer| answer["revision"].as_i64().unwrap());
+        self.seen.lock().writes.insert(key, revision);
+        revision.is_some()
+    }
+
+    fn take_turn(&mut self) {
+        let arguments = json!({"name": NAME, "holder": self.unique(), "wait_seconds": 1});
+        let Some(mut claim) = self.acquire("claim", arguments, "held") else {
+            return;
+        };
+        self.write(&claim);
+        match self.random.random_range(0..12) {
+            0 => {
+                // The pause lasts until the store has ended the claim. A leader election extends leases.
+                let read = json!({"space": "claims", "key": NAME});
+                while self.call("read", &read).unwrap()["revision"] == claim["token"] {
+                    sleep(Duration::from_millis(300));
+                }
+                assert!(!self.write(&claim), "a write with the expired {claim}");
+                let renewed = self.call("renew", &json!({"handle": claim["handle"]}));
+                assert_eq!(renewed.unwrap_err(), "lost");
+                self.seen.lock().late_writes += 1;
+            }
+            1..4 => {
+                let to = format!("{} from {}", self.unique(), claim["token"]);
+                let arguments = json!({"handle": claim["handle"], "to": to});
+                if let Some(next) = self.acquire("hand_over", arguments, "lost") {
+                    assert!(!self.write(&claim), "a write with the replaced {claim}");
+                    claim = next;
+                }
+            }
+            _ => {
+                let renewed = self.call("renew", &json!({"handle": claim["handle"]}));
+                assert!(renewed.err().is_none_or(|code| code == "lost"));
+            }
+        }
+        self.write(&claim);
+        self.change("release", json!({"handle": claim["handle"]}))
+            .unwrap();
+        sleep(Duration::from_millis(20));
+    }
+
+    fn observe(&mut self, after: &mut Value) {
+        let wait = json!({"space": "claims", "after_revision": after, "wait_seconds": 1});
+        let answer = self.call("wait", &wait).unwrap();
+        let changes = answer["changes"].as_array().unwrap().iter();
+        let changes = changes.map(|change| {
+            (
+                change["revision"].as_i64().unwrap(),
+                change["deleted"] == true,
+            )
+        });
+        self.seen.lock().changes.extend(changes);
+        *after = answer["store_revision"].clone();
+    }
+}
+
+/// Replays the store's history.
+fn check(history: &[Event], seen: &Seen) {
+    let (mut holders, mut writes, mut changes) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    let mut token = None;
+    for event in history {
+        let found = event.kv().unwrap();
+        let (key, value) = (found.key_str().unwrap(), found.value_str().unwrap());
+        let revision = found.mod_revision();
+        if key.starts_with("mcp/claims/") {
+            let is_deleted = event.event_type() == EventType::Delete;
+            changes.push((revision, is_deleted));
+            if !is_deleted {
+                let from = value
+                    .split_once(" from ")
+                    .map(|(_, from)| from.parse().unwrap());
+                assert_eq!(from, token, "{value} became a second holder at {revision}");
+                holders.insert(revision, value.to_owned());
+            }
+            token = (!is_deleted).then_some(revision);
+        } else if let Some(key) = key.strip_prefix("mcp/keys/") {
+            assert_eq!(
+                value.parse().ok(),
+                token,
+                "{key} was written with an old token"
+            );
+            assert_eq!(
+                writes.insert(key, revision),
+                None,
+                "{key} was written twice"
+            );
+        }
+    }
+    // No answer is missing either, because the agents repeat each call until they have one.
+    assert_eq!(holders, seen.holders);
+    for (key, revision) in &seen.writes {
+        assert_eq!(writes.get(key.as_str()), revision.as_ref(), "{key}");
+    }
+    assert!(
+        changes.starts_with(&seen.changes),
+        "wait lost or repeated a change"
+    );
+    println!(
+        "{} holders, {} writes, {} refused, {} of them after a pause; wait saw {} of {} changes",
+        holders.len(),
+        writes.len(),
+        seen.writes.len() - writes.len(),
+        seen.late_writes,
+        seen.changes.len(),
+        changes.len()
+    );
+}
+
+/// Stops the agents also when the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
+    }
+}
+
+fn run(kind: Kind, rounds: u64) {
+    let seed = setting("CAIRN_SEED", 1);
+    println!("CAIRN_SEED={seed}");
+    let folder = tempfile::tempdir().unwrap();
+    let members = ["a", "b", "c"].map(|name| Member::new(kind, name));
+    let mut servers = Server::found(folder.path(), &members);
+    let mut urls: Vec<&str> = servers.iter().map(Server::url).collect();
+    let mut instances = [(); 2].map(|()| {
+        urls.rotate_left(1);
+        Instance::start(
+            folder.path(),
+            &urls.join(","),
+            &["--dial-timeout=1s", "--command-timeout=2s"],
+        )
+    });
+    let clients = instances.each_ref().map(|instance| instance.client);
+    let (seen, is_over) = (Mutex::new(Seen::default()), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_over);
+        for id in 0..=AGENTS {
+            let mut agent = Agent {
+                id,
+                calls: 0,
+                random: StdRng::seed_from_u64(seed * 100 + id),
+                instances: clients,
+                seen: &seen,
+            };
+            let (is_over, mut after) = (&is_over, json!(0));
+            scope.spawn(move || {
+                while !is_over.load(SeqCst) {
+                    match id {
+                        AGENTS => agent.observe(&mut after),
+                        _ => agent.take_turn(),
+                    }
+                }
+            });
+        }
+        let progress = || {
+            let before = seen.lock().holders.len();
+            until("the name has new holders", || {
+                seen.lock().holders.len() >= before + 3
+            });
+        };
+        let mut random = StdRng::seed_from_u64(seed);
+        for round in 0..rounds {
+            progress();
+            instances[random.random_range(0..2)].restart();
+            // Each member has its turn, so the leader has one too.
+            let server = &mut servers[round as usize % 3];
+            if round % 4 == 3 {
+                server.signal("STOP");
+                progress();
+                server.signal("CONT");
+            } else {
+                server.kill();
+                progress();
+                server.restart();
+            }
+        }
+        until("a paused agent has written", || seen.lock().late_writes > 0);
+        let newest = *seen.lock().holders.keys().max().unwrap();
+        until("wait has caught up", || {
+            seen.lock().changes.contains(&(newest, false))
+        });
+    });
+    check(&Direct::new(servers[0].url()).history("mcp/"), &seen.lock());
+}
+
+#[test]
+fn fencing_holds_under_faults() {
+    run(Kind::Cairn, 3);
+}
+
+#[test]
+#[ignore = "takes minutes: make full SHARD=mcp"]
+fn fencing_holds_under_many_faults_on_both_stores() {
+    for kind in [Kind::Etcd, Kind::Cairn] {
+        run(kind, setting("CAIRN_ROUNDS", 40));
+    }
+}
