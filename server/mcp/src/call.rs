@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How long an answer is delayed to revoke an unused lease. The lease expires by itself otherwise.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a tool works with.
 pub(crate) struct Call {
