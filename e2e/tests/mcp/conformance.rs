@@ -13,7 +13,7 @@ use super::{
 use crate::clients::{FETCH, fetched, run};
 
 /// Scenarios that do not apply, with the reason.
-const EXCUSED: [(&str, &[&str]); 3] = [
+const EXCUSED: [(&str, &[&str]); 4] = [
     (
         "they call a tool of the suite's own fixture server",
         &[
@@ -52,15 +52,16 @@ const EXCUSED: [(&str, &[&str]); 3] = [
         "the server declares no completions and no logging",
         &["completion-complete", "logging-set-level"],
     ),
+    (
+        "they warn that the server has no sessions, which are optional",
+        &["server-sse-multiple-streams", "server-sse-polling"],
+    ),
 ];
 
-/// The two scenarios of SSE only find that the server has no sessions.
-const PASSED: [&str; 6] = [
+const PASSED: [&str; 4] = [
     "dns-rebinding-protection",
     "ping",
     "server-initialize",
-    "server-sse-multiple-streams",
-    "server-sse-polling",
     "tools-list",
 ];
 
@@ -103,17 +104,10 @@ fn the_suite_passes_but_for_the_excused_scenarios() {
         "--expected-failures=excused.yml",
     ];
     let output = run_package(&site, "conformance", &arguments);
-    let marked = |mark: &str| -> BTreeSet<&str> {
-        let lines = output.lines().filter_map(|line| line.strip_prefix(mark));
-        lines
-            .filter_map(|line| Some(line.split_once(':')?.0))
-            .collect()
-    };
-    assert_eq!(
-        (marked("✓ "), marked("✗ ")),
-        (PASSED.into(), excused),
-        "{output}"
-    );
+    // The suite fails if an excused scenario passes, or another one fails.
+    for scenario in PASSED {
+        assert!(output.contains(&format!("✓ {scenario}:")), "{output}");
+    }
 }
 
 #[test]
