@@ -125,6 +125,8 @@ fn a_failure_is_logged_with_its_cluster_also_when_only_warnings_are() {
         .with_writer(log.reopen().unwrap())
         .with_ansi(false)
         .finish();
+    // While there is only one subscriber, tracing switches a line off for all threads if another test reaches it first.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let subscribed = tracing::subscriber::set_default(subscriber);
     runtime().block_on(async {
         let operator = Run::new(plan);

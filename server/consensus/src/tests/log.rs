@@ -7,9 +7,10 @@ use std::{
 
 use proto::raftpb::ConfChangeType as Kind;
 use tracing::{
-    Event, Metadata, Subscriber,
+    Dispatch, Event, Metadata, Subscriber,
     field::{Field, Visit},
     span,
+    subscriber::{NoSubscriber, with_default},
 };
 
 use super::cluster::*;
@@ -47,6 +48,16 @@ impl Subscriber for Lines {
     fn exit(&self, _: &span::Id) {}
 }
 
+/// The lines that `work` logs on this thread.
+fn lines_of(work: impl FnOnce()) -> Vec<String> {
+    // While there is only one subscriber, tracing switches a line off for all threads if a thread without a subscriber
+    // reaches it first. Other tests are such threads.
+    let _second = Dispatch::new(NoSubscriber::new());
+    let lines = Lines::default();
+    with_default(lines.clone(), work);
+    lines.0.lock().unwrap().clone()
+}
+
 /// As etcd makes them.
 const LEARNER: u64 = 0xf0e1_d2c3_b4a5_9687;
 /// As etcd makes them.
@@ -57,9 +68,18 @@ const IDS: [u64; 3] = [
 ];
 
 #[test]
+fn a_line_is_seen_although_another_thread_reached_it_first() {
+    let log = || tracing::info!("the line");
+    let lines = lines_of(|| {
+        std::thread::spawn(log).join().unwrap();
+        log();
+    });
+    assert_eq!(lines, ["the line"]);
+}
+
+#[test]
 fn members_are_named_as_everywhere_and_nothing_is_dumped() {
-    let lines = Lines::default();
-    tracing::subscriber::with_default(lines.clone(), || {
+    let lines = lines_of(|| {
         let mut cluster = Cluster::started(&IDS);
         let leader = cluster.leader();
         let other = IDS.into_iter().find(|id| *id != leader).unwrap();
@@ -70,7 +90,6 @@ fn members_are_named_as_everywhere_and_nothing_is_dumped() {
         cluster.change(Kind::ConfChangeRemoveNode, leader);
         cluster.ticks(AN_ELECTION);
     });
-    let lines = lines.0.lock().unwrap();
     let text = lines.join("\n");
     for id in IDS {
         assert!(!text.contains(&id.to_string()), "{id} is decimal:\n{text}");
@@ -84,8 +103,7 @@ fn members_are_named_as_everywhere_and_nothing_is_dumped() {
 
 #[test]
 fn proposals_that_wait_for_a_leader_are_not_logged_with_each_attempt() {
-    let lines = Lines::default();
-    tracing::subscriber::with_default(lines.clone(), || {
+    let lines = lines_of(|| {
         let mut cluster = Cluster::started(&IDS);
         let alone = IDS[0];
         cluster.cut_off.extend(IDS);
@@ -100,7 +118,6 @@ fn proposals_that_wait_for_a_leader_are_not_logged_with_each_attempt() {
         }
         assert_eq!(cluster.node(alone).driver.status().leader, 0);
     });
-    let lines = lines.0.lock().unwrap();
     let dropped = lines.iter().filter(|line| line.contains("dropping"));
     assert_eq!(dropped.count(), 0, "{lines:#?}");
 }
