@@ -81,10 +81,16 @@ fn assert_holds(file: &Path, content: &Content) {
     assert!(&read(file).unwrap() == content, "we found other rows");
 }
 
-/// Writes what `content` holds as one of our files.
+/// Writes what `content` holds as one of our files. Long buckets with short keys are reserved, as `key` is in a snapshot.
 fn write(file: &Path, content: &Content) {
     let mut planner = Planner::new();
     for (name, rows) in content {
+        if rows.len() > 10_000 && rows.keys().all(|key| key.len() <= 18) {
+            let bytes = rows.iter().map(|(key, value)| 16 + key.len() + value.len());
+            let bytes = bytes.sum::<usize>() as u64;
+            planner.reserve_bucket(name, bytes, 18).unwrap();
+            continue;
+        }
         planner.bucket(name).unwrap();
         for (key, value) in rows {
             planner.row(key, value.len()).unwrap();

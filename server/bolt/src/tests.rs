@@ -3,6 +3,7 @@
 
 mod damage;
 mod refusals;
+mod reserved;
 mod round_trip;
 
 use std::collections::BTreeMap;

@@ -4,6 +4,9 @@
 //! Rows fill a leaf. A full leaf is emitted, gets the next page number, and becomes a row (first key, page) of the
 //! branch above, which fills up in turn. So one page of each level is in memory.
 //!
+//! A leaf takes further pages until its bucket wastes little enough. So the bytes of a bucket's rows bound its pages,
+//! whatever the length of each row: [`max_pages`].
+//!
 //! Every branch gets at least two children: bbolt panics when an only child becomes small enough to be merged with its
 //! neighbour. A full branch therefore holds back its last child, so that the next branch has two.
 
@@ -14,12 +17,37 @@ use bytes::BufMut;
 use crate::{
     Error,
     format::{
-        BRANCH_PAGE, ELEMENT, HEADER, LEAF_PAGE, MAX_FILE_BYTES, META_PAGES, PAGE_BYTES, PageHeader,
+        BRANCH_PAGE, ELEMENT, HEADER, LEAF_PAGE, MAX_FILE_BYTES, MAX_ROW_BYTES, META_PAGES,
+        PAGE_BYTES, PageHeader,
     },
 };
 
 /// Fewest children of a branch.
 const MIN_CHILDREN: usize = 2;
+/// The leaves of a bucket have at most one byte of headers and padding for this many bytes of rows. A leaf therefore ends
+/// after about this many pages at the latest.
+const ROW_BYTES_PER_WASTED_BYTE: u64 = 32;
+/// Longest key for which [`max_pages`] holds: a branch of one page has room for four.
+pub(crate) const MAX_SHORT_KEY_BYTES: usize = 1000;
+
+/// The bytes that leaves may take for `row_bytes` of elements, keys and values.
+fn leaf_budget(row_bytes: u64) -> u64 {
+    row_bytes.saturating_add(row_bytes / ROW_BYTES_PER_WASTED_BYTE)
+}
+
+/// The most pages that a tree takes for `row_bytes` of elements, keys and values, if no key is longer than `key_bytes`.
+pub(crate) fn max_pages(row_bytes: u64, key_bytes: usize) -> u64 {
+    // The last leaf ends with the rows, and not when the budget allows it.
+    let leaves = leaf_budget(row_bytes) / PAGE_BYTES as u64 + 2;
+    // A full branch holds back its last child.
+    let children = ((PAGE_BYTES - HEADER) / (ELEMENT + key_bytes) - 1) as u64;
+    let (mut level, mut pages) = (leaves, leaves);
+    while level > 1 {
+        level = level.div_ceil(children);
+        pages += level;
+    }
+    pages
+}
 
 /// What differs between the passes.
 pub(crate) trait Pass {
@@ -32,6 +60,8 @@ pub(crate) trait Pass {
     fn read_text(kept: &[u8], range: Range<usize>) -> Self::Text<'_>;
     /// Takes a page that is complete.
     fn page(&mut self, id: u64, draft: &Draft) -> Result<(), Error>;
+    /// Takes pages that stay free.
+    fn free_pages(&mut self, count: u64) -> Result<(), Error>;
 }
 
 /// One element, and where its key and value begin in what the page keeps.
@@ -125,13 +155,23 @@ impl Draft {
         self.data = 0;
     }
 
-    /// All pages of it, as they lie in the file. Only for the second pass.
-    pub(crate) fn put(&self, id: u64, out: &mut Vec<u8>) {
+    /// The keys and values, which follow the elements. Only for the second pass.
+    pub(crate) fn texts(&self) -> &[u8] {
+        &self.kept
+    }
+
+    /// The number of zeros that fill its last page.
+    pub(crate) fn padding(&self) -> usize {
+        self.pages() as usize * PAGE_BYTES - self.bytes()
+    }
+
+    /// The header and the elements, as they lie in the file.
+    pub(crate) fn put_head(&self, id: u64, out: &mut Vec<u8>) {
         let count = self.elements.len();
         let header = PageHeader {
             id,
             kind: self.kind,
-            // At most a page full of elements, or three of a branch with long keys.
+            // The longest leaf of short rows has under 10,000 elements.
             count: count as u16,
             overflow: (self.pages() - 1) as u32,
         };
@@ -149,9 +189,6 @@ impl Draft {
                 out.put_u64_le(element.child);
             }
         }
-        out.extend_from_slice(&self.kept);
-        let padding = self.pages() as usize * PAGE_BYTES - self.bytes();
-        out.put_bytes(0, padding);
     }
 }
 
@@ -179,22 +216,44 @@ impl<P: Pass> Pages<P> {
 
     /// Emits a page and returns its number. After an error no further page is accepted: that page's content is lost.
     pub(crate) fn emit(&mut self, draft: &Draft) -> Result<u64, Error> {
+        let id = self.next;
+        self.advance(id + draft.pages(), |pass| pass.page(id, draft))?;
+        Ok(id)
+    }
+
+    /// Leaves the pages before page `end` free.
+    pub(crate) fn skip_to(&mut self, end: u64) -> Result<(), Error> {
+        let count = end.checked_sub(self.next).ok_or_else(|| overrun(end));
+        self.advance(end, |pass| pass.free_pages(count?))
+    }
+
+    fn advance(
+        &mut self,
+        end: u64,
+        write: impl FnOnce(&mut P) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         if self.failed {
             return Err(Error::Failed);
         }
-        let (id, end) = (self.next, self.next + draft.pages());
         let emitted = if end > MAX_FILE_BYTES / PAGE_BYTES as u64 {
             Err(Error::Refused(format!(
                 "the file would be longer than {MAX_FILE_BYTES} bytes"
             )))
         } else {
-            self.pass.page(id, draft)
+            write(&mut self.pass)
         };
         self.failed = emitted.is_err();
         emitted?;
         self.next = end;
-        Ok(id)
+        Ok(())
     }
+}
+
+/// The error for rows that do not end before page `end`.
+pub(crate) fn overrun(end: u64) -> Error {
+    Error::PlanDiffers(format!(
+        "they take more than the {end} pages that were planned for them"
+    ))
 }
 
 /// The rows of one bucket.
@@ -202,6 +261,9 @@ pub(crate) struct Tree {
     leaf: Draft,
     /// One for each level, starting right above the leaves.
     branches: Vec<Draft>,
+    /// The bytes of all rows with their elements, and the pages of the emitted leaves.
+    row_bytes: u64,
+    leaf_pages: u64,
 }
 
 impl Tree {
@@ -209,6 +271,8 @@ impl Tree {
         Self {
             leaf: Draft::new(LEAF_PAGE),
             branches: Vec::new(),
+            row_bytes: 0,
+            leaf_pages: 0,
         }
     }
 
@@ -216,7 +280,7 @@ impl Tree {
         self.leaf.elements.is_empty()
     }
 
-    /// Adds a row. What is longer than a page gets pages of its own.
+    /// Adds a row.
     pub(crate) fn row<P: Pass>(
         &mut self,
         pages: &mut Pages<P>,
@@ -225,15 +289,26 @@ impl Tree {
         value: P::Text<'_>,
     ) -> Result<(), Error> {
         let row = ELEMENT + P::bytes(key) + P::bytes(value);
-        if !self.is_empty() && self.leaf.bytes() + row > PAGE_BYTES {
+        if !self.is_empty() && self.ends_leaf(row) {
             let mut full = mem::replace(&mut self.leaf, Draft::new(LEAF_PAGE));
+            self.leaf_pages += full.pages();
             let id = pages.emit(&full)?;
             self.add_child(pages, 0, full.first::<P>(), id)?;
             full.clear();
             self.leaf = full;
         }
         self.leaf.push::<P>(flags, key, value);
+        self.row_bytes += row as u64;
         Ok(())
+    }
+
+    /// Whether a row of `row` bytes begins the next leaf.
+    fn ends_leaf(&self, row: usize) -> bool {
+        let (pages, longer) = (self.leaf.pages(), self.leaf.bytes() + row);
+        let is_full = longer as u64 > pages * PAGE_BYTES as u64;
+        let taken = (self.leaf_pages + pages) * PAGE_BYTES as u64;
+        // The budget of a row that long pays for this leaf too.
+        is_full && (taken <= leaf_budget(self.row_bytes) || longer > MAX_ROW_BYTES)
     }
 
     /// Adds a page to the branch above it.

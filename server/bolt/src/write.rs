@@ -1,7 +1,10 @@
 //! The two passes. The file consists of both meta pages, an empty freelist, the pages of all buckets in the order in
 //! which they fill, and last the root of the tree of buckets.
+//!
+//! The first pass may reserve pages for a bucket instead of reading its rows. Those that the rows leave are zeros. Such
+//! a file names no freelist, like etcd's own: bbolt then takes all pages that no tree uses as free.
 
-use std::{io::Write, ops::Range};
+use std::{collections::BTreeMap, io::Write, ops::Range};
 
 use crate::{
     Error,
@@ -9,10 +12,12 @@ use crate::{
     format::{
         BUCKET, BUCKET_HEADER, BucketHeader, ELEMENT, FREELIST_PAGE, HEADER, LEAF_PAGE,
         MAX_BUCKETS, MAX_KEY_BYTES, MAX_ROW_BYTES, MAX_VALUE_BYTES, META_PAGE, META_PAGES, Meta,
-        PAGE_BYTES, PageHeader,
+        NO_FREELIST, PAGE_BYTES, PageHeader,
     },
-    tree::{Draft, Pages, Pass, Tree},
+    tree::{Draft, MAX_SHORT_KEY_BYTES, Pages, Pass, Tree, max_pages, overrun},
 };
+
+static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 /// The first pass: finds how long the file will be and where its root lies.
 ///
@@ -26,13 +31,30 @@ impl Planner {
     /// Of an empty file.
     pub fn new() -> Self {
         Self {
-            layout: Layout::new(Lengths),
+            layout: Layout::new(Lengths, Reserved::new()),
         }
     }
 
     /// Begins a bucket. A name that is too short or long, or one bucket too many, is refused.
     pub fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         self.layout.bucket(name.len())
+    }
+
+    /// Adds a whole bucket without its rows. They take at most `row_bytes`, with 16 bytes for each row besides its key and
+    /// value. Their keys have at most `key_bytes`, which is at most 1000. The bucket takes 3 to 5 % more than that, if
+    /// keys are as short as etcd's revisions.
+    pub fn reserve_bucket(
+        &mut self,
+        name: &[u8],
+        row_bytes: u64,
+        key_bytes: usize,
+    ) -> Result<(), Error> {
+        check_range("a key's length", key_bytes, 1, MAX_SHORT_KEY_BYTES)?;
+        let layout = &mut self.layout;
+        layout.bucket(name.len())?;
+        let end = layout.pages.next() + max_pages(row_bytes, key_bytes);
+        layout.reserved.insert(layout.tally.buckets, end);
+        layout.end_bucket()
     }
 
     /// Adds a row to the bucket. A key or value that is too short or long is refused.
@@ -49,6 +71,7 @@ impl Planner {
             root,
             high_water: layout.pages.next(),
             tally: layout.tally,
+            reserved: layout.reserved,
         })
     }
 }
@@ -65,7 +88,11 @@ pub struct Plan {
     root: u64,
     high_water: u64,
     tally: Tally,
+    reserved: Reserved,
 }
+
+/// For each reserved bucket, by its number from 1, the first page behind it.
+type Reserved = BTreeMap<usize, u64>;
 
 impl Plan {
     /// Length of the file.
@@ -74,8 +101,8 @@ impl Plan {
     }
 }
 
-/// The second pass: writes the file to `sink`, front to back, one page (with what belongs to it) for
-/// each call of `write_all`. Holds one page for each level of the tree, and the longest row twice.
+/// The second pass: writes the file to `sink`, front to back, in small writes. Holds one page for each level of
+/// the tree, and a leaf: up to 132 KiB and the longest row.
 ///
 /// After an error the file is of no use, and all further calls fail.
 pub struct Writer<W> {
@@ -96,11 +123,11 @@ impl<W: Write> Writer<W> {
             .map_err(Error::io("write the meta pages"))?;
         let stream = Stream {
             sink,
-            page: Vec::new(),
+            head: Vec::new(),
             end: plan.root,
         };
         Ok(Self {
-            layout: Layout::new(stream),
+            layout: Layout::new(stream, plan.reserved.clone()),
             plan,
             last: None,
             last_bucket: None,
@@ -126,7 +153,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes what is left, flushes the sink and returns it. Refuses, before the last page is
-    /// written, when the rows differ from the plan in number or in any length.
+    /// written, when the rows that were planned differ in number or in any length.
     pub fn finish(mut self) -> Result<W, Error> {
         if self.failed {
             return Err(Error::Failed);
@@ -206,7 +233,11 @@ fn put_front(plan: &Plan, out: &mut Vec<u8>) {
                 root: plan.root,
                 sequence: 0,
             },
-            freelist,
+            freelist: if plan.reserved.is_empty() {
+                freelist
+            } else {
+                NO_FREELIST
+            },
             high_water: plan.high_water,
             transaction: id,
         };
@@ -234,7 +265,9 @@ struct Layout<P> {
     /// The buckets that are complete.
     root: Tree,
     bucket: Option<Bucket>,
+    /// Of all rows but those of reserved buckets.
     tally: Tally,
+    reserved: Reserved,
 }
 
 /// The bucket that is being filled.
@@ -245,12 +278,13 @@ struct Bucket {
 }
 
 impl<P: Pass> Layout<P> {
-    fn new(pass: P) -> Self {
+    fn new(pass: P, reserved: Reserved) -> Self {
         Self {
             pages: Pages::new(pass),
             root: Tree::new(),
             bucket: None,
             tally: Tally::new(),
+            reserved,
         }
     }
 
@@ -284,18 +318,21 @@ impl<P: Pass> Layout<P> {
         let Some(bucket) = &mut self.bucket else {
             return Err(Error::Refused("a row comes before any bucket".to_owned()));
         };
-        self.tally.row(key_bytes, value_bytes);
+        if !self.reserved.contains_key(&self.tally.buckets) {
+            self.tally.row(key_bytes, value_bytes);
+        }
         bucket.tree.row(&mut self.pages, 0, key, value)
     }
 
-    /// Completes the bucket and names it in the root. One without rows gets no page: an empty leaf
-    /// lies in its value.
+    /// Completes the bucket and names it in the root. One without rows gets no page, unless it is reserved: an empty
+    /// leaf lies in its value.
     fn end_bucket(&mut self) -> Result<(), Error> {
         let Some(bucket) = self.bucket.take() else {
             return Ok(());
         };
         let mut value = Vec::with_capacity(BUCKET_HEADER + HEADER);
-        if bucket.tree.is_empty() {
+        let reserved = self.reserved.get(&self.tally.buckets).copied();
+        if bucket.tree.is_empty() && reserved.is_none() {
             let inline = BucketHeader {
                 root: 0,
                 sequence: 0,
@@ -306,6 +343,9 @@ impl<P: Pass> Layout<P> {
             let top = bucket.tree.close(&mut self.pages)?;
             let root = self.pages.emit(&top)?;
             BucketHeader { root, sequence: 0 }.put(&mut value);
+        }
+        if let Some(end) = reserved {
+            self.pages.skip_to(end)?;
         }
         let name = P::read_text(&bucket.name, 0..bucket.name_bytes);
         let value = P::read_text(&value, 0..value.len());
@@ -385,13 +425,17 @@ impl Pass for Lengths {
     fn page(&mut self, _: u64, _: &Draft) -> Result<(), Error> {
         Ok(())
     }
+
+    fn free_pages(&mut self, _: u64) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 /// The second pass.
 struct Stream<W> {
     sink: W,
-    /// The page that is being written.
-    page: Vec<u8>,
+    /// The header and the elements of the page that is being written.
+    head: Vec<u8>,
     /// No page may reach beyond this one. It is the root's page, and only for the root itself the high-water mark.
     end: u64,
 }
@@ -413,15 +457,19 @@ impl<W: Write> Pass for Stream<W> {
 
     fn page(&mut self, id: u64, draft: &Draft) -> Result<(), Error> {
         if id + draft.pages() > self.end {
-            return Err(Error::PlanDiffers(format!(
-                "they take more than the {} pages that were planned for them",
-                self.end
-            )));
+            return Err(overrun(self.end));
         }
-        self.page.clear();
-        draft.put(id, &mut self.page);
-        self.sink
-            .write_all(&self.page)
+        self.head.clear();
+        draft.put_head(id, &mut self.head);
+        [&self.head, draft.texts(), &ZEROS[..draft.padding()]]
+            .into_iter()
+            .try_for_each(|part| self.sink.write_all(part))
             .map_err(Error::io("write a page"))
+    }
+
+    fn free_pages(&mut self, count: u64) -> Result<(), Error> {
+        (0..count)
+            .try_for_each(|_| self.sink.write_all(&ZEROS))
+            .map_err(Error::io("write a free page"))
     }
 }

@@ -7,17 +7,18 @@ use crate::{
     engine::{Direction, Family, Read},
     error::Error,
     hash::KeyValueHash,
-    import::is_own,
     reader::{decode_kv, decode_row_key},
     revision::{Revision, RowKey},
     rows::{self, Counters, Current, Superseded},
+    size::sum_row_bytes,
     store::View,
 };
 
 /// Rows that are looked up together.
 const BATCH_ROWS: usize = 512;
 /// The families that are derived from others and that etcd does not have.
-const DERIVED: [Family; 4] = [Family::Cur, Family::Hist, Family::Count, Family::LeaseKey];
+pub(crate) const DERIVED: [Family; 4] =
+    [Family::Cur, Family::Hist, Family::Count, Family::LeaseKey];
 
 /// A summary of a store that passed the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -262,19 +263,7 @@ impl<S: Read> View<S> {
     }
 
     fn check_bytes(&self) -> Result<(), Error> {
-        let mut bytes = Counters::EMPTY.in_use;
-        let etcds = |family: &Family| !DERIVED.contains(family);
-        for family in Family::ALL.into_iter().filter(etcds) {
-            let mut cursor = self
-                .snapshot
-                .scan(family, b"", None, Direction::Ascending)?;
-            while cursor.is_valid() {
-                if !is_own(family, cursor.key()) {
-                    bytes += rows::row_bytes(cursor.key().len(), cursor.value().len());
-                }
-                cursor.next()?;
-            }
-        }
+        let bytes = Counters::EMPTY.in_use + sum_row_bytes(&self.snapshot, |_| true)?;
         let counted = self.size_in_use();
         if counted == bytes && self.size() >= bytes {
             Ok(())

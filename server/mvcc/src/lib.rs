@@ -33,6 +33,7 @@ mod overlay;
 mod reader;
 mod revision;
 mod rows;
+mod size;
 mod store;
 mod sweep;
 #[cfg(test)]

@@ -3,8 +3,11 @@
 use std::io::{self, Write};
 
 use bolt::{Plan, Planner, Writer};
-use mvcc::Read;
+use mvcc::{Family, Read, View};
 use state::{BucketSink, CopyError};
+
+/// The longest key of bucket `key`: a revision with the mark of a tombstone.
+const MAX_REVISION_BYTES: usize = 18;
 
 /// A state that can be read repeatedly, and yields the same rows each time.
 pub trait Rows {
@@ -33,8 +36,22 @@ impl<S: Read> Rows for State<'_, S> {
 /// # Errors
 /// Errors of the state, and rows that such a file cannot hold.
 pub fn plan<R: Rows>(rows: &R) -> io::Result<Plan> {
-    let mut sink = Planning(Planner::new());
+    let mut sink = Planning::begin();
     rows.copy_to(&mut sink).map_err(io::Error::other)?;
+    sink.finish()
+}
+
+/// Lays out the database file of a store without reading its keys, from the size that the store has counted. Up to 5 % of
+/// the file are free pages.
+///
+/// # Errors
+/// See [`plan`].
+pub fn plan_by_size<S: Read>(view: &View<S>) -> io::Result<Plan> {
+    let mut sink = Planning {
+        version_bytes: Some(view.max_version_bytes().map_err(io::Error::other)?),
+        ..Planning::begin()
+    };
+    state::export(view.snapshot(), &mut sink).map_err(io::Error::other)?;
     sink.finish()
 }
 
@@ -48,15 +65,26 @@ pub fn write<R: Rows>(rows: &R, plan: Plan, file: impl Write) -> io::Result<()> 
     sink.finish()
 }
 
-pub(crate) struct Planning(Planner);
+pub(crate) struct Planning {
+    planner: Planner,
+    /// The bytes to reserve for bucket `key`, instead of taking its rows.
+    version_bytes: Option<u64>,
+}
 
 impl Planning {
     pub fn begin() -> Self {
-        Self(Planner::new())
+        Self {
+            planner: Planner::new(),
+            version_bytes: None,
+        }
     }
 
     pub fn finish(self) -> io::Result<Plan> {
-        self.0.finish().map_err(io::Error::other)
+        self.planner.finish().map_err(io::Error::other)
+    }
+
+    fn reserved_bytes(&self, bucket: &str) -> Option<u64> {
+        self.version_bytes.filter(|_| bucket == Family::Key.name())
     }
 }
 
@@ -64,11 +92,20 @@ impl BucketSink for Planning {
     type Error = bolt::Error;
 
     fn bucket(&mut self, name: &str) -> Result<(), bolt::Error> {
-        self.0.bucket(name.as_bytes())
+        match self.reserved_bytes(name) {
+            Some(bytes) => self
+                .planner
+                .reserve_bucket(name.as_bytes(), bytes, MAX_REVISION_BYTES),
+            None => self.planner.bucket(name.as_bytes()),
+        }
     }
 
     fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), bolt::Error> {
-        self.0.row(key, value.len())
+        self.planner.row(key, value.len())
+    }
+
+    fn needs_rows(&self, bucket: &str) -> bool {
+        self.reserved_bytes(bucket).is_none()
     }
 }
 

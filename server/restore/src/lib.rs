@@ -21,7 +21,7 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-pub use database::{Rows, State, plan, write};
+pub use database::{Rows, State, plan, plan_by_size, write};
 pub use error::Error;
 pub use snapshot::{Snapshot, has_intact_sum};
 use state::{Applied, Member, Members, NewCluster, ids};

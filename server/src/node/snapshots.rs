@@ -383,7 +383,7 @@ pub(crate) async fn stream_database(
         let _turn = turn;
         let began = Instant::now();
         let rows = published.view.snapshot().without_cache_fill();
-        let layout = match database::plan(&rows) {
+        let layout = match restore::plan_by_size(&published.view) {
             Ok(layout) => layout,
             Err(error) => {
                 let _ = planned.send(Err(error));

@@ -52,6 +52,11 @@ pub trait BucketSink {
     /// # Errors
     /// An error of the sink.
     fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error>;
+
+    /// Whether the sink needs the rows of a bucket. If not, [`export`] does not read them.
+    fn needs_rows(&self, _bucket: &str) -> bool {
+        true
+    }
 }
 
 /// A row of a bucket as key and value, or an error.
@@ -146,6 +151,9 @@ pub fn export<S: Read, K: BucketSink>(
 ) -> Result<(), CopyError<K::Error>> {
     for family in BUCKETS {
         sink.bucket(family.name()).map_err(CopyError::Outside)?;
+        if !sink.needs_rows(family.name()) {
+            continue;
+        }
         let mut from = Vec::new();
         while let Some(next) = export_chunk(snapshot, sink, family, &from, MAX_CURSOR_BYTES)? {
             from = next;

@@ -30,8 +30,9 @@ impl ReadAt for Counted<'_> {
 
 /// Branch, leaves, a value of several pages, short buckets, an empty one: all that a file has.
 fn content() -> Content {
-    let mut rows = many(24, 300);
-    rows.insert(b"key000010".to_vec(), vec![3; 9000]);
+    // Twelve of these fill a page.
+    let mut rows = many(36, 310);
+    rows.insert(b"key000012".to_vec(), vec![3; 9000]);
     Content::from([
         (b"alarm".to_vec(), Bucket::new()),
         (b"key".to_vec(), rows),

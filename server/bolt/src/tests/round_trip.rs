@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Reads a file, and looks at the shape of its trees.
-fn check(file: &[u8], content: &Content) {
+pub(super) fn check(file: &[u8], content: &Content) {
     let database = Database::open(file).unwrap();
     database.check().unwrap();
     assert_eq!(&read(&database).unwrap(), content);
@@ -91,10 +91,7 @@ fn a_leaf_takes_a_whole_page() {
     // Header, two elements, two keys of one byte.
     let room = PAGE_BYTES - 16 - 2 * 16 - 2;
     for (more, leaves) in [(0, 1), (1, 2)] {
-        let rows = [
-            ("a", "x".repeat(1000)),
-            ("b", "y".repeat(room - 1000 + more)),
-        ];
+        let rows = [("a", "x".repeat(room - 10)), ("b", "y".repeat(10 + more))];
         let rows = rows.map(|(key, value)| (key.into(), value.into()));
         let content = Content::from([(b"key".to_vec(), Bucket::from(rows))]);
         let file = write(&content);
@@ -105,7 +102,7 @@ fn a_leaf_takes_a_whole_page() {
 
 /// Values of several pages, up to the last byte of one, between short ones.
 #[test]
-fn long_values_take_pages_of_their_own() {
+fn long_values_lie_between_short_ones() {
     let mut rows = many(40, 50);
     for more in 0..4 {
         // Header, element, a key of nine bytes.

@@ -1,0 +1,41 @@
+//! The bytes that rows take in etcd's database.
+
+use crate::{
+    check::DERIVED,
+    engine::{Direction, Family, Read},
+    error::Error,
+    import::is_own,
+    rows,
+    store::View,
+};
+
+impl<S: Read> View<S> {
+    /// An upper bound of the bytes that the rows of family `key` take in etcd's database, 20 KiB above the exact figure.
+    /// It reads only the other families, which are small.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn max_version_bytes(&self) -> Result<u64, Error> {
+        let others = sum_row_bytes(&self.snapshot, |family| family != Family::Key)?;
+        Ok(u64::try_from(self.size_in_use() - others).unwrap_or_default())
+    }
+}
+
+/// Reads those of etcd's families that are `wanted`, and adds up their rows as [`View::size_in_use`] counts them.
+pub(crate) fn sum_row_bytes(
+    snapshot: &impl Read,
+    wanted: impl Fn(Family) -> bool,
+) -> Result<i64, Error> {
+    let mut bytes = 0;
+    let is_counted = |family: &Family| !DERIVED.contains(family) && wanted(*family);
+    for family in Family::ALL.into_iter().filter(is_counted) {
+        let mut cursor = snapshot.scan(family, b"", None, Direction::Ascending)?;
+        while cursor.is_valid() {
+            if !is_own(family, cursor.key()) {
+                bytes += rows::row_bytes(cursor.key().len(), cursor.value().len());
+            }
+            cursor.next()?;
+        }
+    }
+    Ok(bytes)
+}
