@@ -148,7 +148,7 @@ impl<S: Read> CompactionHash<S> {
     pub fn compute(self) -> Result<KeyValueHash, Error> {
         let rows = &self.view.snapshot;
         let upper = Revision::start(self.revision + 1).encode();
-        let gone = superseded_until(rows, self.revision, |_, old| old.main <= self.previous)?;
+        let gone = superseded_until(rows, self.revision, self.previous)?;
         let keeps_any = self.keeps_any()?;
         let mut hasher = Hasher::new(self.previous, self.revision);
         let mut cursor = rows.scan(Family::Key, b"", Some(&upper), Direction::Ascending)?;
@@ -190,20 +190,22 @@ impl<S: Read> CompactionHash<S> {
     }
 }
 
-/// The versions superseded by changes up to a revision, for which `wanted(superseding, superseded)` is true.
+/// The versions up to revision `compacted` that changes up to revision `until` have superseded.
 pub(crate) fn superseded_until<R: Read>(
     rows: &R,
     until: i64,
-    wanted: impl Fn(Revision, Revision) -> bool,
+    compacted: i64,
 ) -> Result<FxHashSet<Revision>, Error> {
     let mut found = FxHashSet::default();
+    if compacted < 0 {
+        // Before the first compaction, when the history is at its longest.
+        return Ok(found);
+    }
     let mut cursor = rows.scan(Family::Hist, b"", None, Direction::Ascending)?;
     while cursor.is_valid() {
         let superseding = rows::superseding_of(cursor.key())?;
         let superseded = rows::decode_superseded(cursor.value())?.revision;
-        if superseding.main <= until
-            && superseded != Revision::NONE
-            && wanted(superseding, superseded)
+        if superseding.main <= until && superseded != Revision::NONE && superseded.main <= compacted
         {
             found.insert(superseded);
         }

@@ -13,7 +13,7 @@ use crate::{key_value::KeyValueRef, revision::Revision};
 
 /// The bits of a slot that hold the position of a record. The others hold a part of the key's hash.
 const POSITION_BITS: u32 = 24;
-/// Maximum bytes of all records: 230,000 keys of 20 bytes, or 110,000 of 100 bytes. The table adds up to an eighth.
+/// Maximum bytes of all records: 230,000 keys of 20 bytes, or 110,000 of 100 bytes. The table adds up to a quarter.
 const MAX_BYTES: usize = if cfg!(test) { 2000 } else { 1 << POSITION_BITS };
 /// Longer keys are not cached.
 const MAX_KEY_BYTES: usize = if cfg!(test) { 3 } else { 512 };

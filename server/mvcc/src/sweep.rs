@@ -18,7 +18,7 @@ use crate::{
     rows,
 };
 
-/// Rows that one step deletes: reading and writing them takes about three milliseconds.
+/// Rows that one step deletes. The writes of clients queue behind at most one step.
 const STEP_DELETIONS: usize = if cfg!(test) { 7 } else { 4096 };
 /// Bytes of rows that one step reads.
 const STEP_BYTES: usize = if cfg!(test) { 1000 } else { 4 << 20 };

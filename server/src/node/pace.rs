@@ -11,7 +11,7 @@ const WINDOW: Duration = Duration::from_millis(50);
 const SLOW_CLIENTS: Duration = Duration::from_millis(10);
 /// The pause for each unit of work, while clients are fast and while they are slow. Even the smaller share compacts
 /// faster than clients can write.
-const PAUSES: [u32; 2] = [1, 3];
+const PAUSES: [f64; 2] = [0.5, 3.0];
 /// Shorter pauses are collected, because each costs a wake-up.
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 /// A step that waited for the disk has used no CPU meanwhile, so a pause has a limit.
@@ -23,7 +23,7 @@ pub(super) struct Pace {
     /// When the window began, and the number and total seconds of requests until then.
     window: (Instant, (u64, f64)),
     /// The pause for each unit of work.
-    factor: u32,
+    factor: f64,
     owed: Duration,
 }
 
@@ -41,7 +41,7 @@ impl Pace {
     fn at(now: Instant, totals: (u64, f64)) -> Self {
         Self {
             window: (now, totals),
-            factor: 0,
+            factor: 0.0,
             owed: Duration::ZERO,
         }
     }
@@ -57,14 +57,14 @@ impl Pace {
             let (count, seconds) = totals();
             self.window = (now, (count, seconds));
             self.factor = match count - count_before {
-                0 => 0,
+                0 => 0.0,
                 count => {
                     let average = (seconds - seconds_before) / count as f64;
                     PAUSES[usize::from(average > SLOW_CLIENTS.as_secs_f64())]
                 }
             };
         }
-        self.owed += worked * self.factor;
+        self.owed += worked.mul_f64(self.factor);
         if self.owed < MIN_PAUSE {
             return Duration::ZERO;
         }
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn the_pauses_follow_the_latency_of_clients() {
-        const STEP: Duration = Duration::from_millis(1);
+        const STEP: Duration = Duration::from_millis(2);
         let (mut now, mut totals) = (Instant::now(), (500, 9.0));
         let mut pace = Pace::at(now, totals);
         // The pauses of ten steps after a window with these requests.
@@ -91,7 +91,7 @@ mod tests {
             (0..10).map(|_| pace.pause(STEP, now, || totals)).sum()
         };
         assert_eq!(paused(0, 0.0), Duration::ZERO);
-        assert_eq!(paused(100, 0.002), 10 * STEP);
+        assert_eq!(paused(100, 0.002), 5 * STEP);
         assert_eq!(paused(100, 0.020), 30 * STEP);
         assert_eq!(paused(0, 0.0), Duration::ZERO);
     }
