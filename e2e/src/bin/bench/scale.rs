@@ -28,6 +28,11 @@ const COMPACTION_TURNS: usize = 20;
 /// Timeout for a learner to catch up.
 const CATCH_UP: Duration = Duration::from_secs(900);
 
+/// A server is idle when it uses less than this share of a core for this long.
+const IDLE: (f64, Duration) = (0.1, Duration::from_millis(500));
+/// Timeout for a server to become idle.
+const SETTLE: Duration = Duration::from_secs(300);
+
 /// The number of watch streams and of leases. `--quick` has a tenth of each.
 const WATCH_STREAMS: usize = 10_000;
 const LEASES: usize = 1_000_000;
@@ -169,16 +174,32 @@ async fn fill(report: &mut Report, side: &Side, store: &Store) {
     // Values of one byte would leave almost nothing on the disk.
     side.fill_with("many/", store.keys, half_random_put).await;
     let seconds = began.elapsed().as_secs_f64();
+    settle(side).await;
     report.print(&format!(
-        "{:<14} filled in {seconds:.1} s, {:.1} us of CPU for a key, rss {:.0} MiB",
+        "{:<14} filled in {seconds:.1} s, idle after {:.1} s, {:.1} us of CPU for a key, rss {:.0} MiB",
         store.name,
+        began.elapsed().as_secs_f64(),
         (side.cpu() - before) * 1e6 / store.keys as f64,
         side.rss_mib()
     ));
 }
 
-/// Runs several turns and returns their medians.
+/// Waits until the engine has merged the files of earlier writes, whose CPU would count for the next requests.
+async fn settle(side: &Side) {
+    let (began, (share, time)) = (Instant::now(), IDLE);
+    loop {
+        let before = side.cpu();
+        tokio::time::sleep(time).await;
+        if side.cpu() - before < share * time.as_secs_f64() {
+            return;
+        }
+        assert!(began.elapsed() < SETTLE, "the server does not become idle");
+    }
+}
+
+/// Runs several turns on an idle server, and returns their medians.
 async fn measure(side: &Side, work: Work, clients: usize, turns: usize, time: Duration) -> Turn {
+    settle(side).await;
     work::turn(side, work, clients, time / 4).await;
     let mut all = Vec::new();
     for _ in 0..turns {
