@@ -2,12 +2,15 @@
 //! state is then published, and watchers, callers and raft are notified.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::Ordering,
+        mpsc::{Receiver, RecvTimeoutError, Sender},
+    },
     time::{Duration, Instant},
 };
 
 use anyhow::Context;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use engine::RocksEngine;
 use mvcc::{CompactionProgress, Engine};
 use parking_lot::Mutex;
