@@ -146,6 +146,16 @@ fn a_store_without_authentication_accepts_no_password() {
 }
 
 #[test]
+fn a_foreign_page_cannot_try_passwords() {
+    let site = Site::start(Kind::Cairn, &["--require-user"]);
+    let list = request("tools/list", json!({}));
+    for header in ["Host: other.test", "Origin: https://other.test"] {
+        assert_eq!(site.mcp.post(&list, &[header, &basic("a:guess")]).0, 403);
+    }
+    assert!(!site.mcp.process.log().contains("a login failed"));
+}
+
+#[test]
 fn a_client_certificate_is_an_identity() {
     let site = Site::start(Kind::Cairn, &[]);
     let folder = site.folder.path();

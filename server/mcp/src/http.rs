@@ -4,12 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
+    body::Body,
     extract::{Request, State},
     response::{IntoResponse, Response},
     routing::any,
 };
 use http::{
-    Extensions, HeaderValue, StatusCode,
+    Extensions, HeaderValue, Method, StatusCode,
     header::{RETRY_AFTER, WWW_AUTHENTICATE},
 };
 use rmcp::transport::streamable_http_server::{
@@ -98,6 +99,14 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
 impl Endpoint {
     async fn serve(&self, request: Request) -> Response {
         let (mut parts, body) = request.into_parts();
+        // rmcp checks Host and Origin only in a call, and before its method. Ask it first: otherwise the status would
+        // show a foreign web page whether it has guessed a password.
+        let mut probe = Request::from_parts(parts.clone(), Body::empty());
+        *probe.method_mut() = Method::OPTIONS;
+        let checked = self.service.handle(probe).await;
+        if checked.status() != StatusCode::METHOD_NOT_ALLOWED {
+            return checked.into_response();
+        }
         let certificate = (self.options.certificate_name)(&parts.extensions);
         let Shared {
             store, identities, ..
