@@ -102,6 +102,53 @@ fn files_are_saved_and_described_as_by_etcds_tools() {
     }
 }
 
+/// Values of half a page make leaves of many pages, which etcd itself never writes.
+#[test]
+fn a_snapshot_is_as_long_as_its_rows_and_etcd_compacts_in_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let overwrite = |server: &Server, round: usize| {
+        let put = |key| format!("put key{key} {}\n", "v".repeat(2040 + round));
+        let puts: String = (0..120).filter(|key| key % 10 >= round).map(put).collect();
+        let txn = ["txn", "--interactive=false"];
+        ok(etcdctl(server).run_with(&txn, &format!("\n{puts}\n\n")));
+    };
+    let server = Server::start(Kind::Cairn, folder, &[]);
+    (0..8).for_each(|round| overwrite(&server, round));
+    let env = [("ETCDCTL_ENDPOINTS", server.url())];
+    done(run("etcdctl", folder, &["save", "s.db"], &env));
+    let in_use = etcdctl(&server).status(&[])["dbSizeInUse"]
+        .as_u64()
+        .unwrap();
+    let length = fs::metadata(folder.join("s.db")).unwrap().len();
+    assert!(length < in_use + in_use / 10, "{length} for {in_use}");
+
+    let inner = folder.join("restored");
+    fs::create_dir(&inner).unwrap();
+    let restore = [
+        "restore",
+        "../s.db",
+        "--data-dir=data",
+        "--name=m",
+        "--initial-cluster=m=http://127.0.0.1:2",
+        "--initial-advertise-peer-urls=http://127.0.0.1:2",
+    ];
+    done(run("etcdutl", &inner, &restore, &[]));
+    let restored = Server::start(Kind::Etcd, &inner, &[]);
+    let [ours, theirs] = [&server, &restored].map(|server| {
+        overwrite(server, 8);
+        ok(etcdctl(server).run(&["compact", "--physical", "7"]));
+        overwrite(server, 9);
+        let hash = ok(etcdctl(server).run(&["endpoint", "hashkv"]));
+        hash.replace(server.url(), "")
+    });
+    assert_eq!(ours, theirs);
+    // etcdutl checks all pages.
+    let env = [("ETCDCTL_ENDPOINTS", restored.url())];
+    done(run("etcdctl", &inner, &["save", "s.db"], &env));
+    done(run("etcdutl", &inner, &["status", "s.db"], &[]));
+}
+
 #[test]
 fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
     let folder = tempfile::tempdir().unwrap();
