@@ -2,15 +2,12 @@
 //! state is then published, and watchers, callers and raft are notified.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::Ordering,
-        mpsc::{Receiver, RecvTimeoutError, Sender},
-    },
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
 use anyhow::Context;
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use engine::RocksEngine;
 use mvcc::{CompactionProgress, Engine};
 use parking_lot::Mutex;

@@ -5,10 +5,11 @@
 
 use std::{future::poll_fn, task::Poll};
 
+use crossbeam_channel::Sender;
 use parking_lot::Mutex;
 use state::Error;
 
-use super::raft::{Applied, Proposal, RaftInput, RaftQueue, Reader};
+use super::raft::{Applied, Proposal, RaftInput, Reader};
 
 /// The queue. The raft thread empties it in each round, whatever woke it.
 #[derive(Default)]
@@ -45,7 +46,7 @@ impl Inbox {
     ///
     /// # Errors
     /// The raft thread has stopped.
-    pub async fn announce(&self, to_raft: &RaftQueue) -> Result<(), Error> {
+    pub async fn announce(&self, to_raft: &Sender<RaftInput>) -> Result<(), Error> {
         // Tokio's `yield_now` would wait for all other tasks of the thread, and for a poll of the sockets.
         let mut has_yielded = false;
         poll_fn(|cx| {
@@ -84,7 +85,7 @@ mod tests {
 
     #[tokio::test]
     async fn requests_that_arrive_together_wake_the_thread_once() {
-        let (inbox, to_raft) = (Inbox::default(), RaftQueue::default());
+        let (inbox, (to_raft, inputs)) = (Inbox::default(), crossbeam_channel::unbounded());
         let read = async || {
             inbox.push_reader(oneshot::channel().0);
             let announced = inbox.announce(&to_raft).await;
@@ -92,12 +93,10 @@ mod tests {
         };
         for _ in 0..2 {
             assert_eq!(join_all([read(), read(), read()]).await, [(Ok(()), 3); 3]);
-            let mut inputs = Vec::new();
-            to_raft.take(&mut inputs);
-            assert_eq!(inputs.len(), 1);
+            assert_eq!(inputs.try_iter().count(), 1);
             assert_eq!(inbox.take().readers.len(), 3);
         }
-        to_raft.close();
+        drop(inputs);
         for _ in 0..2 {
             assert_eq!(read().await, (Err(Error::Stopped), 0));
         }

@@ -1,11 +1,12 @@
 //! The log thread: writes raft's appends to the WAL in order, with one sync for each batch.
 
 use std::{
-    sync::{Arc, mpsc::Receiver},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use consensus::{Append, FetchRequest};
+use crossbeam_channel::{Receiver, Sender};
 use parking_lot::Mutex;
 use proto::raftpb::Entry;
 use tracing::warn;
@@ -91,7 +92,7 @@ pub(crate) fn run(
         }
         let number = gathered[last].number;
         // Notify raft first: a response to these messages may arrive at once.
-        if !shared.run_raft(RaftInput::Persisted(number)) {
+        if shared.to_raft.send(RaftInput::Persisted(number)).is_err() {
             return;
         }
         let messages: Vec<_> = gathered.into_iter().flat_map(|a| a.then_send).collect();
@@ -117,15 +118,12 @@ pub(crate) fn serve_fetches(
     reader: &Reader<OsVfs>,
     shared: &Shared,
     requests: &Receiver<FetchRequest>,
+    to_raft: &Sender<RaftInput>,
 ) {
     while let Ok(request) = requests.recv() {
         match fetch(reader, &request) {
             Ok(entries) => {
-                if shared
-                    .to_raft
-                    .send(RaftInput::Fetched(request, entries))
-                    .is_err()
-                {
+                if to_raft.send(RaftInput::Fetched(request, entries)).is_err() {
                     return;
                 }
             }

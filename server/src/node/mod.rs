@@ -43,7 +43,7 @@ mod watches;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, MutexGuard, PoisonError, atomic::Ordering, mpsc::channel},
+    sync::{Arc, MutexGuard, PoisonError, atomic::Ordering},
     thread::{Builder, JoinHandle},
     time::{Duration, Instant},
 };
@@ -52,13 +52,14 @@ use anyhow::Context;
 use budget::Budget;
 use config::Config;
 use consensus::Driver;
+use crossbeam_channel::unbounded;
 use parking_lot::Mutex;
 use state::Lessor;
 use tokio::{sync::mpsc, task::JoinSet};
 
 use self::{
     apply::{Applier, ApplyInput},
-    raft::{Outbox, Pending, Raft, RaftInput},
+    raft::{Outbox, Pending, RaftInput, RaftThread},
     shared::{Settings, Shared, SharedParts},
 };
 
@@ -147,9 +148,10 @@ impl Node {
         if config.election_tick_advance {
             driver.advance_election_clock(config.election_ticks.saturating_sub(2));
         }
-        let (to_apply, apply_inputs) = channel::<ApplyInput>();
-        let (to_log, appends) = channel();
-        let (to_fetch, fetches) = channel();
+        let (to_raft, raft_inputs) = unbounded::<RaftInput>();
+        let (to_apply, apply_inputs) = unbounded::<ApplyInput>();
+        let (to_log, appends) = unbounded();
+        let (to_fetch, fetches) = unbounded();
         let access = auth::Access::of(config, parts.machine.tokens())?;
         let shared = Arc::new(Shared::new(SharedParts {
             settings,
@@ -163,6 +165,7 @@ impl Node {
             tls: secured.all(),
             extensive_metrics: config.extensive_metrics,
             budget: Budget::new(config.client_memory_bytes),
+            to_raft: to_raft.clone(),
             to_apply,
         }));
         let peer_runtime = peer_runtime::start().context("could not start the peer thread")?;
@@ -172,7 +175,7 @@ impl Node {
         let reader = parts.wal.reader();
         let wal = Arc::new(Mutex::new(parts.wal));
         let (chores, chores_inbox) = mpsc::unbounded_channel();
-        let (sweeps, sweep_jobs) = channel();
+        let (sweeps, sweep_jobs) = unbounded();
         let applier = Arc::new(Mutex::new(Applier {
             machine: parts.machine,
             shared: Arc::clone(&shared),
@@ -187,10 +190,11 @@ impl Node {
             is_drained: true,
             is_failed: false,
         }));
-        let raft = Raft {
+        let raft = RaftThread {
             driver,
             wal: Arc::clone(&wal),
             shared: Arc::clone(&shared),
+            inputs: raft_inputs,
             to_log,
             to_fetch,
             outbox: Arc::clone(&outbox),
@@ -204,12 +208,12 @@ impl Node {
         // The start can no longer be refused, and the state changes from here on.
         parts.leftovers.clear()?;
         let threads = vec![
-            spawn(&shared, "raft", move || raft::run(raft))?,
+            spawn(&shared, "raft", move || raft.run())?,
             spawn(&shared, "log", move || {
                 log::run(&wal, &for_log, &appends, &outbox);
             })?,
             spawn(&shared, "fetch", move || {
-                log::serve_fetches(&reader, &for_fetches, &fetches);
+                log::serve_fetches(&reader, &for_fetches, &fetches, &to_raft);
             })?,
             spawn(&shared, "apply", move || {
                 apply::run(&applier, &apply_inputs)

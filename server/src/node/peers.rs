@@ -246,8 +246,7 @@ impl Handler for NodeHandler {
             let units = (length / STEP_UNIT + 1).min(STEP_BYTES / STEP_UNIT);
             let permit = Arc::clone(&self.shared.step_budget);
             if let Ok(permit) = permit.acquire_many_owned(units as u32).await {
-                self.shared
-                    .run_raft(RaftInput::Step(Box::new(message), permit));
+                self.send_to_raft(RaftInput::Step(Box::new(message), permit));
             }
         })
     }

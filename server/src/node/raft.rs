@@ -1,9 +1,7 @@
-//! The rounds of raft, the only user of the driver. Each round takes all queued inputs, and sends the outputs to the
-//! WAL, the peers and the apply thread. `runner.rs` says which thread runs it.
+//! The raft thread, the only user of the driver. Each round takes all queued inputs, and sends the outputs to the WAL,
+//! the peers and the apply thread.
 
-mod queue;
 mod rounds;
-mod runner;
 mod stall;
 
 use std::{
@@ -11,7 +9,6 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
-        mpsc::Sender,
     },
     time::{Duration, Instant},
 };
@@ -19,6 +16,7 @@ use std::{
 use budget::WriteReservation;
 use bytes::Bytes;
 use consensus::{Append, Driver, FetchRequest, Output, Status};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::Mutex;
 use proto::raftpb::{ConfChange, Entry, Message};
 use state::Error;
@@ -26,11 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tracing::{debug, info, warn};
 use wal::{OsVfs, Wal};
 
-pub(crate) use self::{
-    queue::RaftQueue,
-    rounds::Reader,
-    runner::{IdleRaft, run},
-};
+pub(crate) use self::rounds::Reader;
 use self::{
     rounds::{RETRY_TIMEOUT, Rounds},
     stall::StallDetector,
@@ -41,6 +35,8 @@ use super::{
     shared::Shared,
 };
 
+/// Maximum number of inputs in one round, so that ticks and outputs are not delayed.
+const INPUTS_PER_ROUND: usize = 4096;
 /// Maximum number of entries that this thread applies itself. Larger batches are applied while it writes the next ones.
 const MAX_ENTRIES_HERE: usize = 4;
 /// A heartbeat is late after more than this many ticks, as in etcd.
@@ -141,11 +137,11 @@ pub(crate) type SnapshotAck = oneshot::Sender<Result<(), String>>;
 /// Sends messages to other members; never blocks.
 pub(crate) type Outbox = Arc<dyn Fn(Vec<Message>) + Send + Sync>;
 
-/// The driver, and the ways to the other threads.
-pub(crate) struct Raft {
+pub(crate) struct RaftThread {
     pub driver: Driver,
     pub wal: Arc<Mutex<Wal<OsVfs>>>,
     pub shared: Arc<Shared>,
+    pub inputs: Receiver<RaftInput>,
     pub to_log: Sender<Append>,
     pub to_fetch: Sender<FetchRequest>,
     pub outbox: Outbox,
@@ -173,20 +169,37 @@ pub(crate) struct Pending {
     stop: bool,
 }
 
-impl Raft {
-    fn take_inputs(&mut self, inputs: impl IntoIterator<Item = RaftInput>) {
-        // In this order, an input is handled after every report of applied entries that was made before it.
-        self.take_inbox();
-        for input in inputs {
-            self.take(input);
+impl RaftThread {
+    /// Runs until it is stopped, or a fatal error occurs.
+    pub fn run(mut self) {
+        let tick = self.shared.settings.tick;
+        let mut next_tick = Instant::now() + tick;
+        let mut last_tick = Instant::now();
+        let mut inputs = Vec::new();
+        while !self.pending.stop {
+            let wait = next_tick.saturating_duration_since(Instant::now());
+            match self.inputs.recv_timeout(wait) {
+                Ok(input) => inputs.push(input),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            inputs.extend(self.inputs.try_iter().take(INPUTS_PER_ROUND));
+            // In this order, an input is handled after every report of applied entries that was made before it.
+            self.take_inbox();
+            for input in inputs.drain(..) {
+                self.take(input);
+            }
+            if Instant::now() >= next_tick {
+                self.note_late(last_tick.elapsed(), tick);
+                last_tick = Instant::now();
+                next_tick = last_tick + tick;
+                self.tick(tick);
+            }
+            self.propose_timed_requests();
+            self.propose();
+            self.request_read_index();
+            self.poll();
         }
-    }
-
-    fn finish_round(&mut self) {
-        self.propose_timed_requests();
-        self.propose();
-        self.request_read_index();
-        self.poll();
     }
 
     fn take_inbox(&mut self) {

@@ -7,7 +7,6 @@ use std::{
     sync::{
         Arc, Mutex as StdMutex, OnceLock,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
-        mpsc::Sender,
     },
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -15,6 +14,7 @@ use std::{
 use arc_swap::ArcSwap;
 use budget::Budget;
 use consensus::{Role, SoftState};
+use crossbeam_channel::Sender;
 use engine::RocksEngine;
 use mvcc::Engine;
 use parking_lot::Mutex;
@@ -26,15 +26,8 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use wal::{OsVfs, Reader};
 
 use super::{
-    apply::ApplyInput,
-    auth::Access,
-    inbox::Inbox,
-    journal::Journal,
-    peers,
-    raft::{IdleRaft, RaftInput, RaftQueue},
-    snapshots::Snapshots,
-    telemetry::Counters,
-    watches::Watches,
+    apply::ApplyInput, auth::Access, inbox::Inbox, journal::Journal, peers, raft::RaftInput,
+    snapshots::Snapshots, telemetry::Counters, watches::Watches,
 };
 use crate::failure::Failure;
 
@@ -132,8 +125,7 @@ pub(crate) struct Shared {
     pub watches: Watches,
     pub counters: Counters,
     pub meter: Arc<api::Meter>,
-    pub to_raft: RaftQueue,
-    pub idle_raft: IdleRaft,
+    pub to_raft: Sender<RaftInput>,
     pub to_apply: Sender<ApplyInput>,
     pub inbox: Inbox,
     /// The memory budget for clients.
@@ -178,6 +170,7 @@ pub(crate) struct SharedParts {
     pub extensive_metrics: bool,
     /// The memory budget for clients.
     pub budget: Budget,
+    pub to_raft: Sender<RaftInput>,
     pub to_apply: Sender<ApplyInput>,
 }
 
@@ -204,8 +197,7 @@ impl Shared {
             snapshots: Snapshots::new(parts.snapshot_folder),
             lessor: parts.lessor,
             tls: parts.tls,
-            to_raft: RaftQueue::default(),
-            idle_raft: IdleRaft::default(),
+            to_raft: parts.to_raft,
             to_apply: parts.to_apply,
             raft: RaftState {
                 leader: AtomicU64::new(0),
@@ -246,12 +238,6 @@ impl Shared {
         if enabled && (!before.auth.is_enabled() || before.auth.revision() != revision) {
             self.watches.auth_changed();
         }
-    }
-
-    /// Passes an input to raft. If the raft thread is idle, this thread runs the round. Returns false during shutdown.
-    pub fn run_raft(&self, input: RaftInput) -> bool {
-        let queued = self.idle_raft.try_run(input);
-        queued.is_none_or(|input| self.to_raft.send(input).is_ok())
     }
 
     /// Sets the transport, once, before any thread runs.

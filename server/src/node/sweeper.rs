@@ -1,14 +1,9 @@
 //! The thread that reads what a compaction deletes. The apply thread only queues each step in the engine, so clients
 //! wait neither for the reads nor for RocksDB.
 
-use std::{
-    sync::{
-        Arc,
-        mpsc::{Receiver, Sender, channel},
-    },
-    time::Instant,
-};
+use std::{sync::Arc, time::Instant};
 
+use crossbeam_channel::{Receiver, Sender, bounded};
 use mvcc::{Sweep, SweepStep};
 
 use super::{
@@ -48,7 +43,7 @@ fn sweep(shared: &Shared, mut job: Job) -> Result<(), mvcc::Error> {
         let began = Instant::now();
         let step = job.sweep.read_step(&job.rows)?;
         let (read, is_last) = (began.elapsed(), step.is_last());
-        let (done, written) = channel();
+        let (done, written) = bounded(1);
         let swept = Swept {
             job: job.number,
             step,
