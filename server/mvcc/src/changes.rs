@@ -28,6 +28,8 @@ pub(crate) struct Change {
     pub key: Span,
     pub kv: Span,
     pub previous: Option<Previous>,
+    /// See [`Changes::growth`].
+    pub growth: i64,
 }
 
 /// The version before a change.
@@ -74,6 +76,12 @@ impl Changes {
     /// The same without [`Event::prev`]. It reads no rows.
     pub fn events_without_previous(&self) -> Vec<RevisionEvents> {
         self.to_events(|_| None)
+    }
+
+    /// The revision and the key of each change, and the bytes that it adds to [`View::stored_bytes`].
+    pub fn growth(&self) -> impl Iterator<Item = (i64, &[u8], i64)> {
+        let changes = self.changes.iter();
+        changes.map(|change| (change.revision, self.batch.read(change.key), change.growth))
     }
 
     fn to_events(&self, mut read: impl FnMut(&Previous) -> Option<Bytes>) -> Vec<RevisionEvents> {

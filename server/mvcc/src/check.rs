@@ -16,9 +16,6 @@ use crate::{
 
 /// Rows that are looked up together.
 const BATCH_ROWS: usize = 512;
-/// The families that are derived from others and that etcd does not have.
-pub(crate) const DERIVED: [Family; 4] =
-    [Family::Cur, Family::Hist, Family::Count, Family::LeaseKey];
 
 /// A summary of a store that passed the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -43,6 +43,9 @@ pub enum Family {
 }
 
 impl Family {
+    /// The families that are derived from others and that etcd does not have.
+    pub(crate) const DERIVED: [Self; 4] = [Self::Cur, Self::Hist, Self::Count, Self::LeaseKey];
+
     /// Every family, in the order of their numbers.
     pub const ALL: [Self; 14] = [
         Self::Key,

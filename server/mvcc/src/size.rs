@@ -1,7 +1,6 @@
-//! The bytes that rows take in etcd's database.
+//! The bytes that rows take in etcd's database, and that keys take with their values.
 
 use crate::{
-    check::DERIVED,
     engine::{Direction, Family, Read},
     error::Error,
     import::is_own,
@@ -19,6 +18,27 @@ impl<S: Read> View<S> {
         let others = sum_row_bytes(&self.snapshot, |family| family != Family::Key)?;
         Ok(u64::try_from(self.size_in_use() - others).unwrap_or_default())
     }
+
+    /// The bytes of the encoded KeyValues from `lower` up to `upper`. History does not count. It reads all of them.
+    ///
+    /// # Errors
+    /// An engine error, or damage.
+    pub fn stored_bytes(&self, lower: &[u8], upper: Option<&[u8]>) -> Result<u64, Error> {
+        let reader = self.reader();
+        let length = |row: &[u8]| match rows::split_cur(row)? {
+            (_, Some(whole)) => Ok(whole.len() as u64),
+            (revision, None) => reader.version(revision).map(|kv| kv.len() as u64),
+        };
+        let scan = self
+            .snapshot
+            .scan(Family::Cur, lower, upper, Direction::Ascending);
+        let (mut cursor, mut bytes) = (scan?, 0);
+        while cursor.is_valid() {
+            bytes += length(cursor.value())?;
+            cursor.next()?;
+        }
+        Ok(bytes)
+    }
 }
 
 /// Reads those of etcd's families that are `wanted`, and adds up their rows as [`View::size_in_use`] counts them.
@@ -27,7 +47,7 @@ pub(crate) fn sum_row_bytes(
     wanted: impl Fn(Family) -> bool,
 ) -> Result<i64, Error> {
     let mut bytes = 0;
-    let is_counted = |family: &Family| !DERIVED.contains(family) && wanted(*family);
+    let is_counted = |family: &Family| !Family::DERIVED.contains(family) && wanted(*family);
     for family in Family::ALL.into_iter().filter(is_counted) {
         let mut cursor = snapshot.scan(family, b"", None, Direction::Ascending)?;
         while cursor.is_valid() {

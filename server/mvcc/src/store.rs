@@ -201,6 +201,17 @@ impl<S: Read> View<S> {
         &self.snapshot
     }
 
+    /// The same state, read through other options. `map` must return the same rows.
+    pub fn map_snapshot(&self, map: impl FnOnce(&S) -> S) -> Self
+    where
+        S: Clone,
+    {
+        Self {
+            snapshot: map(&self.snapshot),
+            ..self.clone()
+        }
+    }
+
     /// How many keys there are.
     pub fn key_count(&self) -> u64 {
         self.counts.total()

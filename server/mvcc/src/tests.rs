@@ -451,6 +451,7 @@ impl Pair {
             &mut self.store,
             Store::open(Arc::new(MemEngine::default())).unwrap(),
         );
+        let before = store.view().stored_bytes(b"", None).unwrap() as i64;
         let mut writer = store.begin();
         for _ in 0..self.rng.random_range(1..6) {
             match self.rng.random_range(0..10) {
@@ -527,6 +528,11 @@ impl Pair {
         self.store = store;
         self.events
             .extend(committed.changes.events(&committed.view).unwrap());
+        let live = self.model.live(b"", &[0], i64::MAX);
+        let stored: usize = live.iter().map(Message::encoded_len).sum();
+        let growth: i64 = committed.changes.growth().map(|(.., bytes)| bytes).sum();
+        assert_eq!(committed.view.stored_bytes(b"", None), Ok(stored as u64));
+        assert_eq!(before + growth, stored as i64);
         self.check_view(&committed.view);
         self.check_history(&committed.view);
     }

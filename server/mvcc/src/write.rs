@@ -508,6 +508,11 @@ impl<'a, E: Engine> Writer<'a, E> {
 
     /// Records a change for watchers. Its event shows the version before the whole request.
     fn record(&mut self, kind: EventKind, key: Span, kv: Span, old: Option<OldVersion>) {
+        let length = match kind {
+            EventKind::Put { .. } => kv.range().len(),
+            EventKind::Delete => 0,
+        };
+        let growth = length as i64 - old.as_ref().map_or(0, |old| old.newest.length as i64);
         let previous = old.and_then(|OldVersion { newest, encoded }| {
             if newest.revision.main <= self.counters.revision {
                 return Some(encoded.map_or(Previous::At(newest.revision), Previous::Read));
@@ -523,6 +528,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             key,
             kv,
             previous,
+            growth,
         });
     }
 }

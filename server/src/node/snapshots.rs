@@ -382,8 +382,8 @@ pub(crate) async fn stream_database(
     tokio::task::spawn_blocking(move || {
         let _turn = turn;
         let began = Instant::now();
-        let rows = published.view.snapshot().without_cache_fill();
-        let layout = match restore::plan_by_size(&published.view) {
+        let view = published.view.map_snapshot(Snapshot::without_cache_fill);
+        let layout = match restore::plan_by_size(&view) {
             Ok(layout) => layout,
             Err(error) => {
                 let _ = planned.send(Err(error));
@@ -394,7 +394,7 @@ pub(crate) async fn stream_database(
         if planned.send(Ok(bytes)).is_err() {
             return;
         }
-        let written = database::write(&rows, layout, Pieces::new(&pieces).paced(&shared));
+        let written = database::write(view.snapshot(), layout, Pieces::new(&pieces).paced(&shared));
         finish(&shared, &pieces, began, written);
     });
     let bytes = plan.await.map_err(io::Error::other)??;
