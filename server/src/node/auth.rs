@@ -14,6 +14,7 @@ use api::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use config::{AuthToken, Config};
+use oidc::Verifier;
 use proto::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest,
     InternalAuthenticateRequest, InternalRaftRequest,
@@ -48,6 +49,19 @@ const DEFAULT_BCRYPT_COST: u32 = 10;
 const FINGERPRINT_BYTES: usize = 6;
 /// The same invalid token is logged at most once in this interval.
 const INVALID_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of times that a request with an OIDC token is proposed, while users or roles keep changing.
+const MAX_OIDC_PROPOSALS: usize = 8;
+
+/// How a caller has proved its user.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Proof {
+    /// By a simple token, a certificate, or not at all.
+    Plain,
+    /// By one of etcd's own JWTs. It carries the auth revision at which it was issued.
+    OwnJwt,
+    /// By the token of an OIDC issuer.
+    Oidc,
+}
 
 /// Hashes passwords and issues tokens.
 pub(crate) struct Access {
@@ -58,6 +72,8 @@ pub(crate) struct Access {
     tokens: Arc<Mutex<Tokens>>,
     /// Issues and verifies JWTs, which replace simple tokens.
     signer: Option<Arc<Signer>>,
+    /// Verifies the tokens of OIDC issuers, which are accepted besides.
+    oidc: Option<Arc<Verifier>>,
     /// The last invalid token that was logged, by its fingerprint.
     logged: Mutex<Option<(String, Instant)>>,
 }
@@ -66,7 +82,7 @@ impl Access {
     /// Builds it from the flags.
     ///
     /// # Errors
-    /// The JWT keys are unusable.
+    /// The JWT keys or the OIDC file are unusable.
     pub fn of(config: &Config, tokens: Arc<Mutex<Tokens>>) -> anyhow::Result<Self> {
         let mut access = Self::new(config.bcrypt_cost, tokens);
         access.tokens().set_ttl(config.auth_token_ttl);
@@ -74,6 +90,7 @@ impl Access {
             let signer = Signer::load(options).context("--auth-token=jwt cannot be used")?;
             access.signer = Some(Arc::new(signer));
         }
+        access.oidc = super::oidc::open(config).context("--cairn-oidc-file cannot be used")?;
         Ok(access)
     }
 
@@ -94,6 +111,7 @@ impl Access {
             hashes: Semaphore::new(cores),
             tokens,
             signer: None,
+            oidc: None,
             logged: Mutex::default(),
         }
     }
@@ -114,6 +132,16 @@ impl Access {
     /// The JWT signer, if JWTs are configured.
     pub fn signer(&self) -> Option<&Arc<Signer>> {
         self.signer.as_ref()
+    }
+
+    /// The verifier of OIDC tokens, if OIDC is configured.
+    pub fn oidc(&self) -> Option<&Arc<Verifier>> {
+        self.oidc.as_ref()
+    }
+
+    /// That verifier, if a text has the form of its tokens.
+    fn oidc_for(&self, token: &str) -> Option<&Verifier> {
+        self.oidc.as_deref().filter(|_| oidc::is_jwt(token))
     }
 
     fn tokens(&self) -> MutexGuard<'_, Tokens> {
@@ -173,22 +201,43 @@ impl NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(None);
         }
+        Ok(self.prove(caller).await?.0)
+    }
+
+    /// Like [`Self::identify`], and also returns how the user was proved.
+    async fn prove(&self, caller: &Caller) -> Result<(Option<AuthInfo>, Proof), Error> {
+        if !self.is_auth_enabled() {
+            return Ok((None, Proof::Plain));
+        }
         let shared = self.shared();
-        let named = |username: String| AuthInfo {
-            username,
+        let named = |username: &str| AuthInfo {
+            username: username.to_owned(),
             revision: auth_of(shared).revision(),
         };
         if caller.is_server() {
-            return Ok(Some(named(ROOT.to_owned())));
+            return Ok((Some(named(ROOT)), Proof::Plain));
         }
         let Some(token) = caller.token() else {
-            return Ok(caller.common_name().map(|name| named(name.to_owned())));
+            return Ok((caller.common_name().map(named), Proof::Plain));
         };
+        let signer = shared.access.signer();
+        if let Some(verifier) = shared.access.oidc_for(token) {
+            // Boxed, so that the futures of all other calls do not grow.
+            match Box::pin(self.oidc_user(verifier, token)).await {
+                Ok(user) => return Ok((Some(user), Proof::Oidc)),
+                // It may be one of etcd's own JWTs.
+                Err(refusal) if signer.is_some() && refusal.is_of_no_issuer() => {}
+                Err(refusal) => {
+                    verifier.report(token, &refusal);
+                    return Err(Error::InvalidAuthToken);
+                }
+            }
+        }
         let user = self.user_of(token).await;
         if user == Err(Error::InvalidAuthToken) {
             shared.access.log_invalid(token);
         }
-        user.map(Some)
+        Ok((Some(user?), signer.map_or(Proof::Plain, |_| Proof::OwnJwt)))
     }
 
     async fn user_of(&self, token: &str) -> Result<AuthInfo, Error> {
@@ -209,11 +258,6 @@ impl NodeBackend {
         })
     }
 
-    /// Whether the caller's token carries the auth revision at which it was issued.
-    fn has_token_revision(&self, caller: &Caller) -> bool {
-        self.shared().access.signer().is_some() && !caller.is_server() && caller.token().is_some()
-    }
-
     /// Checks a caller's permission against a state, and returns that state for the read.
     ///
     /// # Errors
@@ -226,10 +270,10 @@ impl NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(self.shared().published.load_full());
         }
-        let by = self.identify(caller).await?;
+        let (by, proof) = self.prove(caller).await?;
         let published = self.shared().published.load_full();
         let mut by = by.unwrap_or_default();
-        if by != AuthInfo::default() && !self.has_token_revision(caller) {
+        if by != AuthInfo::default() && proof != Proof::OwnJwt {
             // An authenticated user stays the same user at a later auth revision.
             by.revision = published.auth.revision();
         }
@@ -273,9 +317,31 @@ impl NodeBackend {
         let request = Box::new(request);
         async move {
             self.admit_more(&request).map_err(trace_failure)?;
-            let by = self.identify(caller).await?;
-            self.propose_by(by.unwrap_or_default(), request).await
+            let (by, proof) = self.prove(caller).await?;
+            let by = by.unwrap_or_default();
+            if proof == Proof::Oidc {
+                return Box::pin(self.propose_at_current_revision(caller, by, request)).await;
+            }
+            self.propose_by(by, request).await
         }
+    }
+
+    /// Proposes a request again if a change of users or roles has overtaken it. Such an entry has no effect. etcd's
+    /// clients retry it only if they have a password, and an OIDC token is still valid after the change.
+    async fn propose_at_current_revision(
+        &self,
+        caller: &Caller,
+        mut by: AuthInfo,
+        request: Box<InternalRaftRequest>,
+    ) -> Result<Reply, Error> {
+        for _ in 1..MAX_OIDC_PROPOSALS {
+            match self.propose_by(by, request.clone()).await {
+                Err(Error::AuthOldRevision) => {}
+                outcome => return outcome,
+            }
+            by = self.identify(caller).await?.unwrap_or_default();
+        }
+        self.propose_by(by, request).await
     }
 
     /// Only the hash of a password goes into the log.
@@ -301,6 +367,13 @@ impl NodeBackend {
     /// Checks a password and issues a token. A simple token is replicated to all members. A JWT is self-contained.
     async fn authenticate(&self, r: AuthenticateRequest) -> Result<AuthReply, Error> {
         self.wait_linearizable().await?;
+        // Each signed token is longer than any password, so no password is taken for one.
+        if r.password.len() > MAX_PASSWORD_BYTES
+            && self.is_auth_enabled()
+            && let Some(verifier) = self.shared().access.oidc_for(&r.password)
+        {
+            return Box::pin(self.authenticate_by_token(verifier, r)).await;
+        }
         loop {
             let checked = self.check_password(&r).await?;
             let request = InternalRaftRequest {

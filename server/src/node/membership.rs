@@ -72,7 +72,15 @@ pub(crate) async fn promote(
 ) -> Result<Vec<MemberProto>, Error> {
     // The leader validates the member, because this member's view may be stale.
     if !shared.is_leader() {
-        return peers::promote_at_leader(shared, id, token).await;
+        let promoted = peers::promote_at_leader(shared, id, token).await;
+        // etcd reports a refused token as an internal error, which would be retried until the request times out.
+        if matches!(promoted, Err(Error::Unhealthy)) && is_oidc_token_at_etcd(shared, token).await {
+            warn!(
+                "the leader is an etcd, and accepts no OIDC token for a promotion; transfer leadership to a Cairn member"
+            );
+            return Err(Error::InvalidAuthToken);
+        }
+        return promoted;
     }
     let known = {
         let members = &shared.published.load().members;
@@ -92,6 +100,21 @@ pub(crate) async fn promote(
         Err(error) => counters.promotion_failed(*error),
     }
     promoted
+}
+
+/// Whether a token is of an OIDC issuer, and the leader is a server that knows no such tokens.
+async fn is_oidc_token_at_etcd(shared: &Shared, token: Option<&str>) -> bool {
+    let (Some(verifier), Some(token)) = (shared.access.oidc(), token) else {
+        return false;
+    };
+    let (Some(urls), Some(transport)) = (shared.leader_urls(), shared.transport()) else {
+        return false;
+    };
+    if verifier.verify(token).await.is_err() {
+        return false;
+    }
+    let probe = transport.client().probe(&urls).await;
+    probe.is_some_and(|probe| probe.engine_format.is_none())
 }
 
 async fn promote_here(shared: &Shared, id: u64) -> Result<Vec<MemberProto>, Error> {

@@ -1,0 +1,139 @@
+//! Bounded reads, and the last keys of each issuer on disk, for a start while the issuer is unreachable.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io::{self, Read, Write},
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tracing::warn;
+
+use crate::{
+    key_set::KeySet,
+    limits::MAX_DOCUMENT_BYTES,
+    settings::{Place, Source},
+};
+
+/// The extension of a file with saved keys, after the issuer's name.
+const EXTENSION: &str = "json";
+/// Maximum size of a file with saved keys: a key set and two URLs.
+const MAX_SAVED_BYTES: usize = 2 * MAX_DOCUMENT_BYTES;
+
+/// Reads a file of at most [`MAX_DOCUMENT_BYTES`].
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    read_up_to(path, MAX_DOCUMENT_BYTES)
+}
+
+fn read_up_to(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut file = File::open(path)?.take(limit as u64 + 1);
+    if file.read_to_end(&mut bytes)? > limit {
+        return Err(io::Error::other(format!("it has more than {limit} bytes")));
+    }
+    Ok(bytes)
+}
+
+/// Runs file I/O on a blocking thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| error.to_string())?
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Saved {
+    issuer: String,
+    fetched_from: String,
+    key_set: Value,
+}
+
+/// A folder with one file for each issuer whose keys are fetched over HTTP.
+pub(crate) struct SavedKeys {
+    folder: PathBuf,
+    /// After a reload, the write of a replaced issuer can still be running.
+    writing: Mutex<()>,
+}
+
+fn fetched_from(source: &Source) -> Option<String> {
+    match &source.place {
+        Place::Discovery(url) | Place::KeySet(url) => Some(url.to_string()),
+        Place::File(_) => None,
+    }
+}
+
+impl SavedKeys {
+    pub fn new(folder: PathBuf) -> Self {
+        let writing = Mutex::default();
+        Self { folder, writing }
+    }
+
+    fn path(&self, source: &Source) -> PathBuf {
+        self.folder.join(&source.name).with_extension(EXTENSION)
+    }
+
+    /// The saved keys, if they are of the same issuer and from the same URL.
+    pub fn load(&self, source: &Source) -> Option<KeySet> {
+        let (from, path) = (fetched_from(source)?, self.path(source));
+        let bytes = match read_up_to(&path, MAX_SAVED_BYTES) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            read => read.map_err(|error| error.to_string()),
+        };
+        let loaded = bytes.and_then(|bytes| {
+            let saved: Saved = serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+            let is_same = saved.issuer == source.url && saved.fetched_from == from;
+            is_same.then(|| KeySet::of(saved.key_set)).transpose()
+        });
+        loaded.unwrap_or_else(|error| {
+            warn!(path = %path.display(), error, "ignoring the saved keys of an OIDC issuer");
+            None
+        })
+    }
+
+    /// Replaces the saved keys atomically and durably, so that a power cut does not revive a rotated key.
+    pub fn save(&self, source: &Source, keys: &KeySet) -> io::Result<()> {
+        let Some(fetched_from) = fetched_from(source) else {
+            return Ok(());
+        };
+        let bytes = serde_json::to_vec(&Saved {
+            issuer: source.url.clone(),
+            fetched_from,
+            key_set: keys.document().clone(),
+        })?;
+        let _writing = self.writing.lock();
+        let path = self.path(source);
+        if read_up_to(&path, MAX_SAVED_BYTES).is_ok_and(|saved| saved == bytes) {
+            return Ok(());
+        }
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.folder)?;
+        let draft = path.with_extension("tmp");
+        let mut file = File::create(&draft)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        fs::rename(draft, path)?;
+        File::open(&self.folder)?.sync_all()
+    }
+
+    /// Deletes the keys of all other issuers. An issuer that is removed and added again starts without keys.
+    pub fn retain<'a>(&self, sources: impl Iterator<Item = &'a Source>) {
+        let kept: Vec<PathBuf> = sources.map(|source| self.path(source)).collect();
+        let _writing = self.writing.lock();
+        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            let path = entry.path();
+            if path.extension().is_some_and(|found| found == EXTENSION)
+                && !kept.contains(&path)
+                && let Err(error) = fs::remove_file(&path)
+            {
+                warn!(path = %path.display(), %error, "could not delete the keys of a removed OIDC issuer");
+            }
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The limits of tokens, files, fetches and the log. `docs/oidc.md` lists them.
+
+use std::{ops::RangeInclusive, time::Duration};
+
+/// Maximum size of a token.
+pub const MAX_TOKEN_BYTES: usize = 16 << 10;
+/// Maximum size of the claim that names the user.
+pub const MAX_USER_BYTES: usize = 512;
+/// How far the clocks of an issuer and this machine may differ, for `exp` and `nbf`.
+pub const CLOCK_SKEW: Duration = Duration::from_secs(30);
+/// Maximum number of cached verified tokens.
+pub const MAX_CACHED_TOKENS: usize = 16_384;
+
+/// Maximum number of issuers.
+pub const MAX_ISSUERS: usize = 64;
+/// Maximum size of the file of issuers, a discovery document or a key set.
+pub const MAX_DOCUMENT_BYTES: usize = 1 << 20;
+/// Maximum number of signing keys of an issuer.
+pub const MAX_KEYS: usize = 256;
+/// Maximum number of keys that one token is tried with. Only a token without `kid` fits more than one.
+pub const MAX_KEYS_TRIED: usize = 8;
+/// How often files are checked for changes.
+pub const FILE_POLL: Duration = Duration::from_millis(500);
+
+/// Timeout for discovery and the fetch of the keys together.
+pub const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a token of an unknown key waits for a fetch.
+pub const FETCH_WAIT: Duration = Duration::from_secs(5);
+/// Minimum interval between two fetches that tokens cause, for each issuer.
+pub const MIN_DEMAND_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval of periodic fetches, in seconds.
+pub const REFRESH_SECONDS: RangeInclusive<u64> = 1..=86_400;
+/// The interval of periodic fetches, unless the file sets it.
+pub const DEFAULT_REFRESH_SECONDS: u64 = 300;
+/// The delay after a failed fetch. It doubles with each further failure.
+pub const RETRY_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
+
+/// Maximum number of logged refusals for each reason in a [`LOG_WINDOW`].
+pub const MAX_LOGGED_REFUSALS: usize = 10;
+/// The period in which logged refusals are counted.
+pub const LOG_WINDOW: Duration = Duration::from_secs(60);
+/// Maximum length of a value from a token or an issuer in a message.
+pub const MAX_QUOTED_CHARS: usize = 200;

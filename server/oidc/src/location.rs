@@ -1,0 +1,85 @@
+//! The URLs that keys may be fetched from.
+
+use std::{fmt, net::IpAddr};
+
+use http::Uri;
+
+use crate::refusal::quote;
+
+/// A URL with HTTPS, or with HTTP on loopback.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Location(Uri);
+
+impl Location {
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let refused = |problem: &str| Err(format!("{} {problem}", quote(text)));
+        let uri = text.parse::<Uri>().ok();
+        let Some(location) = uri.map(Self).filter(|url| !url.host().is_empty()) else {
+            return refused("is not a URL: write it as https://HOST/PATH");
+        };
+        let authority = location.0.authority().map_or("", |found| found.as_str());
+        if authority.contains('@') {
+            // Not quoted, because it may contain a password.
+            return Err("a URL must not contain a user or a password: use tokenFile".to_owned());
+        }
+        // An invalid port would be dialled as the default one.
+        if location.0.port().is_none() && authority != location.host() {
+            return refused("has an invalid port");
+        }
+        if location.address().is_some_and(is_link_local) {
+            return refused("is a link-local address, where clouds serve credentials");
+        }
+        match location.0.scheme_str() {
+            Some("https") => Ok(location),
+            Some("http") if location.is_loopback() => Ok(location),
+            _ => refused("must use https; http is allowed only on loopback"),
+        }
+    }
+
+    pub fn uri(&self) -> &Uri {
+        &self.0
+    }
+
+    pub fn is_https(&self) -> bool {
+        self.0.scheme_str() == Some("https")
+    }
+
+    pub fn is_loopback(&self) -> bool {
+        self.host().eq_ignore_ascii_case("localhost")
+            || self.address().is_some_and(|address| address.is_loopback())
+    }
+
+    /// Whether scheme, host and port are the same.
+    pub fn has_origin_of(&self, other: &Self) -> bool {
+        self.is_https() == other.is_https()
+            && self.host().eq_ignore_ascii_case(other.host())
+            && self.port() == other.port()
+    }
+
+    fn host(&self) -> &str {
+        self.0.host().unwrap_or_default()
+    }
+
+    fn port(&self) -> u16 {
+        let default = if self.is_https() { 443 } else { 80 };
+        self.0.port_u16().unwrap_or(default)
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        let address: IpAddr = self.host().trim_matches(['[', ']']).parse().ok()?;
+        Some(address.to_canonical())
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+fn is_link_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    }
+}

@@ -1,0 +1,78 @@
+//! Entry points for fuzzing. Each panics if a parser breaks one of its promises.
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+
+use crate::{
+    fetch::key_set_url,
+    key_set::KeySet,
+    limits::{MAX_KEYS, MAX_USER_BYTES},
+    location::Location,
+    settings,
+    token::{Token, is_jwt},
+};
+
+/// The issuer that tokens are checked for.
+const SETTINGS: &str =
+    "issuers: [{name: a, url: 'https://a.test', audiences: [cairn], requiredClaims: {/b/c: d}}]";
+/// The time at which they are checked.
+const NOW: f64 = 1000.0;
+
+/// Parses a file of issuers.
+///
+/// # Panics
+/// An error is empty, or accepted settings lack an audience or a prefix.
+pub fn check_settings(input: &[u8]) {
+    match settings::parse(input) {
+        Ok(issuers) => {
+            for issuer in issuers {
+                assert!(!issuer.audiences.is_empty() && !issuer.user_prefix.is_empty());
+                assert!(!issuer.source.name.contains(['/', '.', '"']));
+            }
+        }
+        Err(problem) => assert!(!problem.is_empty()),
+    }
+}
+
+/// Parses a key set and a discovery document, and tries the keys on tokens without a signature.
+///
+/// # Panics
+/// Such a token is accepted, or discovery leads away from HTTPS.
+pub fn check_key_set(input: &[u8]) {
+    if let Ok(url) = Location::parse("https://a.test")
+        && let Ok(keys) = key_set_url("https://a.test", &url, input)
+    {
+        assert!(keys.is_https() && !keys.is_loopback());
+    }
+    let Ok(set) = KeySet::parse(input) else {
+        return;
+    };
+    assert!(set.len() <= MAX_KEYS);
+    for algorithm in ["RS256", "PS512", "ES256", "ES384", "EdDSA", "HS256", "none"] {
+        let header = URL_SAFE_NO_PAD.encode(format!(r#"{{"alg":"{algorithm}"}}"#));
+        let text = format!("{header}.e30.AAAA");
+        assert!(Token::parse(&text).is_ok_and(|token| set.check_signature(&token).is_err()));
+    }
+}
+
+/// Parses a token. The input is tried as it is, and as a header and claims in JSON on two lines.
+///
+/// # Panics
+/// Claims are accepted that have expired or name no user of the issuer.
+pub fn check_token(input: &[u8]) {
+    let issuers = settings::parse(SETTINGS.as_bytes()).unwrap_or_default();
+    assert_eq!(issuers.len(), 1);
+    let lines = input.splitn(2, |byte| *byte == b'\n');
+    let encoded: String = lines
+        .map(|line| URL_SAFE_NO_PAD.encode(line) + ".")
+        .collect();
+    for text in [&*String::from_utf8_lossy(input), &encoded] {
+        let Ok(token) = Token::parse(text) else {
+            continue;
+        };
+        assert!(is_jwt(text) && KeySet::default().check_signature(&token).is_err());
+        if let Ok(verified) = token.check_claims(&issuers[0], NOW) {
+            let name = verified.user.strip_prefix("a:").unwrap_or_default();
+            assert!(verified.until > NOW && (1..=MAX_USER_BYTES).contains(&name.len()));
+        }
+    }
+}

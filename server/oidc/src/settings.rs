@@ -1,0 +1,198 @@
+//! The file of issuers: its format and its rules.
+
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+use serde::Deserialize;
+
+use crate::{
+    limits::{DEFAULT_REFRESH_SECONDS, MAX_ISSUERS, REFRESH_SECONDS},
+    location::Location,
+};
+
+/// Where an issuer serves its discovery document, below its URL.
+const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+/// Maximum length of a DNS label.
+const MAX_NAME_BYTES: usize = 63;
+/// etcd's administrator. No token becomes this user.
+const ROOT: &str = "root";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    issuers: Vec<Entry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Entry {
+    name: String,
+    url: String,
+    audiences: Vec<String>,
+    #[serde(rename = "discoveryURL")]
+    discovery_url: Option<String>,
+    #[serde(rename = "jwksURL")]
+    jwks_url: Option<String>,
+    jwks_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
+    token_file: Option<PathBuf>,
+    refresh_seconds: Option<u64>,
+    user_claim: Option<String>,
+    user_prefix: Option<String>,
+    #[serde(default)]
+    required_claims: BTreeMap<String, String>,
+}
+
+/// The checked settings of an issuer.
+#[derive(Clone, Debug)]
+pub(crate) struct Issuer {
+    pub source: Source,
+    pub audiences: Vec<String>,
+    pub user_claim: String,
+    pub user_prefix: String,
+    pub required_claims: BTreeMap<String, String>,
+}
+
+/// An issuer, and how its keys are fetched.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Source {
+    /// A DNS label, so it is safe in file names and in labels of metrics.
+    pub name: String,
+    /// The claim `iss` of its tokens.
+    pub url: String,
+    pub place: Place,
+    pub ca_file: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
+    pub refresh: Duration,
+}
+
+/// Where the keys are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Place {
+    Discovery(Location),
+    KeySet(Location),
+    File(PathBuf),
+}
+
+/// Parses YAML or JSON.
+pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Issuer>, String> {
+    let text = str::from_utf8(bytes).map_err(|_| "it is not UTF-8")?;
+    if text.trim().is_empty() {
+        return Err("it is empty; for no issuers, write \"issuers: []\"".to_owned());
+    }
+    let file: File = serde_saphyr::from_str(text).map_err(|error| {
+        // The first line has the problem and its position. The others quote the file.
+        let text = error.to_string();
+        let line = text.lines().next().unwrap_or_default();
+        line.trim_start_matches("error: ").to_owned()
+    })?;
+    if file.issuers.len() > MAX_ISSUERS {
+        return Err(format!("it has more than {MAX_ISSUERS} issuers"));
+    }
+    let mut issuers: Vec<Issuer> = Vec::new();
+    for entry in file.issuers {
+        let name = entry.name.clone();
+        let in_issuer = |problem| format!("issuer {name:?}: {problem}");
+        let issuer = entry.check().map_err(in_issuer)?;
+        for earlier in &issuers {
+            check_distinct(&issuer, earlier).map_err(in_issuer)?;
+        }
+        issuers.push(issuer);
+    }
+    Ok(issuers)
+}
+
+fn check_distinct(issuer: &Issuer, earlier: &Issuer) -> Result<(), String> {
+    let other = &earlier.source.name;
+    let (own, theirs) = (&issuer.user_prefix, &earlier.user_prefix);
+    if issuer.source.name == *other {
+        Err("two issuers have this name: rename one".to_owned())
+    } else if issuer.source.url == earlier.source.url {
+        Err(format!(
+            "issuer {other:?} has the same url: list all audiences in one entry"
+        ))
+    } else if own.starts_with(theirs) || theirs.starts_with(own) {
+        Err(format!(
+            "its userPrefix {own:?} overlaps {theirs:?} of issuer {other:?}, so one could name the users of the \
+             other: choose prefixes of which neither begins with the other"
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+impl Entry {
+    fn check(self) -> Result<Issuer, String> {
+        if !is_dns_label(&self.name) {
+            return Err(format!(
+                "name must be a DNS label: up to {MAX_NAME_BYTES} lower-case letters, digits and inner hyphens"
+            ));
+        }
+        if self.url.is_empty() {
+            return Err("url is empty: set it to the claim iss of the tokens".to_owned());
+        }
+        if self.audiences.is_empty() || self.audiences.iter().any(String::is_empty) {
+            return Err(
+                "audiences needs one or more values, none of them empty: list the claim aud of the tokens that are \
+                 meant for this server"
+                    .to_owned(),
+            );
+        }
+        let place = self.place()?;
+        let refresh = self.refresh_seconds.unwrap_or(DEFAULT_REFRESH_SECONDS);
+        if !REFRESH_SECONDS.contains(&refresh) {
+            let (least, most) = REFRESH_SECONDS.into_inner();
+            return Err(format!("refreshSeconds must be from {least} to {most}"));
+        }
+        let user_claim = self.user_claim.unwrap_or_else(|| "sub".to_owned());
+        if user_claim.is_empty() || self.required_claims.contains_key("") {
+            return Err("userClaim or requiredClaims has an empty claim name".to_owned());
+        }
+        let default_prefix = format!("{}:", self.name);
+        let user_prefix = self.user_prefix.unwrap_or_else(|| default_prefix.clone());
+        if ROOT.starts_with(&user_prefix) {
+            return Err(format!(
+                "with the userPrefix {user_prefix:?} a token could name the user {ROOT}: set a prefix such as \
+                 {default_prefix:?}"
+            ));
+        }
+        Ok(Issuer {
+            source: Source {
+                name: self.name,
+                url: self.url,
+                place,
+                ca_file: self.ca_file,
+                token_file: self.token_file,
+                refresh: Duration::from_secs(refresh),
+            },
+            audiences: self.audiences,
+            user_claim,
+            user_prefix,
+            required_claims: self.required_claims,
+        })
+    }
+
+    fn place(&self) -> Result<Place, String> {
+        let locate = |field: &str, url: &str| {
+            Location::parse(url).map_err(|problem| format!("{field}: {problem}"))
+        };
+        match (&self.discovery_url, &self.jwks_url, &self.jwks_file) {
+            (None, None, None) => {
+                locate("url", &self.url)?;
+                let url = format!("{}{DISCOVERY_PATH}", self.url.trim_end_matches('/'));
+                locate("url", &url).map(Place::Discovery)
+            }
+            (Some(url), None, None) => locate("discoveryURL", url).map(Place::Discovery),
+            (None, Some(url), None) => locate("jwksURL", url).map(Place::KeySet),
+            (None, None, Some(path)) => Ok(Place::File(path.clone())),
+            _ => Err("set only one of discoveryURL, jwksURL and jwksFile".to_owned()),
+        }
+    }
+}
+
+fn is_dns_label(name: &str) -> bool {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    (1..=MAX_NAME_BYTES).contains(&name.len())
+        && name.bytes().all(is_allowed)
+        && !name.starts_with('-')
+        && !name.ends_with('-')
+}

@@ -1,0 +1,255 @@
+//! [`Verifier`]: the issuers of a file, and the way of a token through the cache, the keys and the claims.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use arc_swap::ArcSwap;
+use tokio::{
+    task::{AbortHandle, JoinSet},
+    time::sleep,
+};
+use tracing::{info, warn};
+
+use crate::{
+    cache::{Cache, Digest, digest},
+    files::{self, SavedKeys, blocking},
+    keys::{IssuerStatus, Keys},
+    limits::FILE_POLL,
+    refusal::{Reason, Refusal, Refusals, quote},
+    settings,
+    token::{Token, now},
+};
+
+/// The file of issuers is unreadable or invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {problem}", path.display())]
+pub struct Error {
+    path: PathBuf,
+    problem: String,
+}
+
+/// The state of a verifier, for metrics.
+#[derive(Clone, Debug)]
+pub struct Status {
+    /// The issuers in use, in the order of the file.
+    pub issuers: Vec<IssuerStatus>,
+    /// Whether the file that is there now cannot be used.
+    pub is_reload_failing: bool,
+    /// The number of tokens that passed a full check. Cached tokens need none.
+    pub verified: u64,
+    /// The number of reported refusals, for each reason.
+    pub refused: Vec<(Reason, u64)>,
+    /// The number of tokens in the cache.
+    pub cached: usize,
+}
+
+struct Issuer {
+    settings: settings::Issuer,
+    keys: Arc<Keys>,
+}
+
+/// The content of the file, or why it is unreadable.
+type Content = Result<Vec<u8>, String>;
+
+/// Verifies tokens. [`Verifier::run`] must be running, because it fetches the keys.
+pub struct Verifier {
+    path: PathBuf,
+    /// The content of the file at the start.
+    first: Vec<u8>,
+    issuers: ArcSwap<Vec<Issuer>>,
+    saved: Option<Arc<SavedKeys>>,
+    cache: Arc<Cache>,
+    refusals: Refusals,
+    verified: AtomicU64,
+    is_reload_failing: AtomicBool,
+}
+
+impl Verifier {
+    /// Reads the file of issuers, and the keys that an earlier run saved in `key_folder`. It contacts no issuer.
+    ///
+    /// # Errors
+    /// The file is unreadable or invalid.
+    pub fn open(path: &Path, key_folder: Option<PathBuf>) -> Result<Arc<Self>, Error> {
+        let invalid = |problem| Error {
+            path: path.to_owned(),
+            problem,
+        };
+        let first = read(path).map_err(invalid)?;
+        let settings = settings::parse(&first).map_err(invalid)?;
+        let verifier = Self {
+            path: path.to_owned(),
+            first,
+            issuers: ArcSwap::default(),
+            saved: key_folder.map(|folder| Arc::new(SavedKeys::new(folder))),
+            cache: Arc::default(),
+            refusals: Refusals::default(),
+            verified: AtomicU64::new(0),
+            is_reload_failing: AtomicBool::new(false),
+        };
+        verifier.configure(settings);
+        Ok(Arc::new(verifier))
+    }
+
+    /// The user name of a valid token: the issuer's prefix and the claim. It is never `root`.
+    ///
+    /// A token that no known key has signed can wait for a fetch, up to [`crate::limits::FETCH_WAIT`].
+    ///
+    /// # Errors
+    /// Why it is refused. Pass that to [`Self::report`], and never to the client.
+    pub async fn verify(&self, token: &str) -> Result<Arc<str>, Refusal> {
+        let digest = digest(token);
+        if let Some(verified) = self.cache.get(&digest).filter(|found| now() < found.until) {
+            return Ok(verified.user);
+        }
+        let token = Token::parse(token)?;
+        match self.check(&token, digest) {
+            // An issuer may also replace a key and keep its ID.
+            Err(refusal) if matches!(refusal.reason, Reason::UnknownKey | Reason::Signature) => {
+                let keys = Arc::clone(&find(&self.issuers.load(), &token)?.keys);
+                keys.refresh().await;
+                self.check(&token, digest)
+            }
+            checked => checked,
+        }
+    }
+
+    fn check(&self, token: &Token<'_>, digest: Digest) -> Result<Arc<str>, Refusal> {
+        let epoch = self.cache.epoch();
+        let issuers = self.issuers.load();
+        let Issuer { settings, keys } = find(&issuers, token)?;
+        // The signature comes first, so that the log shows only claims that the issuer has made.
+        let signed = keys.current().check_signature(token);
+        let verified = signed.and_then(|()| token.check_claims(settings, now()));
+        let verified = verified.map_err(|refusal| Refusal {
+            issuer: Some(settings.source.name.clone()),
+            ..refusal
+        })?;
+        let user = Arc::clone(&verified.user);
+        self.cache.insert(epoch, digest, verified);
+        self.verified.fetch_add(1, Relaxed);
+        Ok(user)
+    }
+
+    /// Counts a refusal, and logs it within a rate limit. The log has only a fingerprint of the token.
+    pub fn report(&self, token: &str, refusal: &Refusal) {
+        self.refusals.report(token, refusal);
+    }
+
+    /// Its state now.
+    pub fn status(&self) -> Status {
+        let issuers = self.issuers.load();
+        Status {
+            issuers: issuers.iter().map(|issuer| issuer.keys.status()).collect(),
+            is_reload_failing: self.is_reload_failing.load(Relaxed),
+            verified: self.verified.load(Relaxed),
+            refused: self.refusals.totals(),
+            cached: self.cache.len(),
+        }
+    }
+
+    /// Fetches keys and reloads the file, until the future is dropped.
+    pub async fn run(self: Arc<Self>) {
+        let (mut tasks, mut running) = (JoinSet::new(), Vec::new());
+        let mut handled: Content = Ok(self.first.clone());
+        let mut previous = handled.clone();
+        loop {
+            self.reconcile_tasks(&mut tasks, &mut running);
+            sleep(FILE_POLL).await;
+            // By content, because Kubernetes swaps a symlink and file times can be equal.
+            let path = self.path.clone();
+            let content = blocking(move || read(&path)).await;
+            // Two equal reads in a row: half of a file can be valid, and lack its requiredClaims.
+            if content == previous && content != handled {
+                handled = content.clone();
+                self.reload(content.clone()).await;
+            }
+            previous = content;
+        }
+    }
+
+    /// Makes one task run for the keys of each issuer.
+    fn reconcile_tasks(
+        &self,
+        tasks: &mut JoinSet<()>,
+        running: &mut Vec<(Arc<Keys>, AbortHandle)>,
+    ) {
+        let issuers = self.issuers.load();
+        running.retain(|(keys, task)| {
+            let is_used = issuers.iter().any(|issuer| Arc::ptr_eq(&issuer.keys, keys));
+            if !is_used {
+                task.abort();
+            }
+            is_used
+        });
+        while tasks.try_join_next().is_some() {}
+        for Issuer { keys, .. } in issuers.iter() {
+            if !running.iter().any(|(other, _)| Arc::ptr_eq(other, keys)) {
+                let run = Arc::clone(keys).run(Arc::clone(&self.cache), self.saved.clone());
+                running.push((Arc::clone(keys), tasks.spawn(run)));
+            }
+        }
+    }
+
+    async fn reload(self: &Arc<Self>, content: Content) {
+        let verifier = Arc::clone(self);
+        let reloaded = blocking(move || {
+            verifier.configure(settings::parse(&content?)?);
+            Ok(())
+        });
+        let failure = reloaded.await.err();
+        self.is_reload_failing.store(failure.is_some(), Relaxed);
+        if let Some(error) = failure {
+            let path = self.path.display();
+            warn!(%path, error, "could not use the new OIDC file; the old settings stay in use");
+        }
+    }
+
+    /// Publishes settings. An issuer keeps its keys unless they would now come from another place.
+    fn configure(&self, settings: Vec<settings::Issuer>) {
+        let old = self.issuers.load_full();
+        let with_keys = |settings: settings::Issuer| {
+            let source = &settings.source;
+            let is_same = |keys: &&Arc<Keys>| {
+                keys.source.url == source.url && keys.source.place == source.place
+            };
+            let keys = match old.iter().map(|issuer| &issuer.keys).find(is_same) {
+                Some(keys) if keys.source == *source => Arc::clone(keys),
+                Some(keys) => Arc::new(Keys::new(source.clone(), keys.current())),
+                None => {
+                    let saved = self.saved.as_ref().and_then(|saved| saved.load(source));
+                    Arc::new(Keys::new(source.clone(), saved.unwrap_or_default().into()))
+                }
+            };
+            Issuer { settings, keys }
+        };
+        let issuers: Arc<Vec<Issuer>> = Arc::new(settings.into_iter().map(with_keys).collect());
+        let sources = || issuers.iter().map(|issuer| &issuer.settings.source);
+        if let Some(saved) = &self.saved {
+            saved.retain(sources());
+        }
+        self.issuers.store(Arc::clone(&issuers));
+        self.cache.clear();
+        let names: Vec<&str> = sources().map(|source| source.name.as_str()).collect();
+        info!(path = %self.path.display(), issuers = names.join(","), "loaded the OIDC file");
+    }
+}
+
+fn read(path: &Path) -> Content {
+    files::read(path).map_err(|error| format!("could not read it: {error}"))
+}
+
+fn find<'a>(issuers: &'a [Issuer], token: &Token<'_>) -> Result<&'a Issuer, Refusal> {
+    let url = token.issuer();
+    let url = url.ok_or_else(|| Reason::UnknownIssuer.because("it has no claim iss"))?;
+    let found = issuers
+        .iter()
+        .find(|issuer| issuer.settings.source.url == url);
+    found.ok_or_else(|| {
+        Reason::UnknownIssuer.because(format!("no issuer in the file has the url {}", quote(url)))
+    })
+}

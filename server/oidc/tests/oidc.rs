@@ -1,0 +1,787 @@
+//! The verifier against a small issuer on loopback, whose answers and tokens each test controls.
+
+#![allow(clippy::unwrap_used)]
+
+use std::{
+    collections::HashMap,
+    fs,
+    os::unix::fs::symlink,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
+
+use aws_lc_rs::{
+    hmac,
+    rand::SystemRandom,
+    rsa::KeySize,
+    signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair},
+};
+use axum::{Router, extract::State};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use http::{HeaderMap, StatusCode, Uri};
+use oidc::{Reason, Verifier, limits};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::{net::TcpListener, task::JoinSet};
+
+const DISCOVERY: &str = "/.well-known/openid-configuration";
+/// How long a condition may take on a busy machine.
+const LIMIT: Duration = Duration::from_secs(25);
+
+fn encode(bytes: impl AsRef<[u8]>) -> String {
+    URL_SAFE_NO_PAD.encode(bytes)
+}
+
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+/// An object with some fields replaced. Null removes a field.
+fn with(mut object: Value, changes: Value) -> Value {
+    let fields = object.as_object_mut().unwrap();
+    fields.extend(changes.as_object().unwrap().clone());
+    fields.retain(|_, value| !value.is_null());
+    object
+}
+
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let began = Instant::now();
+    while !holds().await {
+        assert!(began.elapsed() < LIMIT, "timed out until {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+type Sign = Box<dyn Fn(&[u8]) -> Vec<u8>>;
+
+struct Key {
+    header: Value,
+    jwk: Value,
+    sign: Sign,
+}
+
+impl Key {
+    fn new(id: &str, algorithm: &str) -> Self {
+        let random = SystemRandom::new();
+        let (jwk, sign): (Value, Sign) = match algorithm {
+            "EdDSA" => {
+                let pair = Ed25519KeyPair::generate().unwrap();
+                let jwk = json!({"kty": "OKP", "crv": "Ed25519", "x": encode(pair.public_key())});
+                (jwk, Box::new(move |text| pair.sign(text).as_ref().to_vec()))
+            }
+            "ES256" | "ES384" => {
+                let (curve, method) = match algorithm {
+                    "ES256" => ("P-256", &signature::ECDSA_P256_SHA256_FIXED_SIGNING),
+                    _ => ("P-384", &signature::ECDSA_P384_SHA384_FIXED_SIGNING),
+                };
+                let pair = EcdsaKeyPair::generate(method).unwrap();
+                let point = &pair.public_key().as_ref()[1..];
+                let (x, y) = point.split_at(point.len() / 2);
+                let jwk = json!({"kty": "EC", "crv": curve, "x": encode(x), "y": encode(y)});
+                let sign = move |text: &[u8]| pair.sign(&random, text).unwrap().as_ref().to_vec();
+                (jwk, Box::new(sign))
+            }
+            _ => {
+                let padding: &'static dyn signature::RsaEncoding = match algorithm {
+                    "RS256" => &signature::RSA_PKCS1_SHA256,
+                    "RS512" => &signature::RSA_PKCS1_SHA512,
+                    _ => &signature::RSA_PSS_SHA256,
+                };
+                let pair = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
+                // In PKCS #1, the modulus is here, after a zero. Some issuers publish that zero too.
+                let modulus = &pair.public_key().as_ref()[8..265];
+                let jwk = json!({"kty": "RSA", "n": encode(modulus), "e": "AQAB"});
+                let sign = move |text: &[u8]| {
+                    let mut signature = vec![0; pair.public_modulus_len()];
+                    pair.sign(padding, &random, text, &mut signature).unwrap();
+                    signature
+                };
+                (jwk, Box::new(sign))
+            }
+        };
+        Self {
+            header: json!({"alg": algorithm, "kid": id}),
+            jwk: with(jwk, json!({"kid": id})),
+            sign,
+        }
+    }
+
+    fn sign(&self, header: Value, claims: &Value) -> String {
+        let header = with(self.header.clone(), header).to_string();
+        let signed = format!("{}.{}", encode(header), encode(claims.to_string()));
+        format!("{signed}.{}", encode((self.sign)(signed.as_bytes())))
+    }
+}
+
+fn key_set(keys: &[&Key]) -> Value {
+    json!({"keys": keys.iter().map(|key| key.jwk.clone()).collect::<Vec<_>>()})
+}
+
+#[derive(Default)]
+struct Pages {
+    answers: HashMap<String, (StatusCode, String)>,
+    /// The path and the `Authorization` header of each request.
+    requests: Vec<(String, Option<String>)>,
+}
+
+struct Issuer {
+    url: String,
+    pages: Arc<Mutex<Pages>>,
+    _task: JoinSet<()>,
+}
+
+impl Issuer {
+    async fn start(keys: &[&Key]) -> Self {
+        async fn answer(
+            State(pages): State<Arc<Mutex<Pages>>>,
+            uri: Uri,
+            headers: HeaderMap,
+        ) -> (StatusCode, String) {
+            let mut pages = pages.lock();
+            let sent = headers
+                .get("authorization")
+                .map(|value| value.to_str().unwrap().to_owned());
+            pages.requests.push((uri.path().to_owned(), sent));
+            let answer = pages.answers.get(uri.path()).cloned();
+            answer.unwrap_or((StatusCode::NOT_FOUND, String::new()))
+        }
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (pages, mut task) = (Arc::default(), JoinSet::new());
+        let router = Router::new()
+            .fallback(answer)
+            .with_state(Arc::clone(&pages));
+        task.spawn(async { axum::serve(listener, router).await.unwrap() });
+        let issuer = Self {
+            url,
+            pages,
+            _task: task,
+        };
+        issuer.discover(&issuer.url, &format!("{}/keys", issuer.url));
+        issuer.publish(keys);
+        issuer
+    }
+
+    fn answer(&self, path: &str, status: u16, body: impl ToString) {
+        let answer = (StatusCode::from_u16(status).unwrap(), body.to_string());
+        self.pages.lock().answers.insert(path.to_owned(), answer);
+    }
+
+    fn discover(&self, issuer: &str, keys: &str) {
+        self.answer(DISCOVERY, 200, json!({"issuer": issuer, "jwks_uri": keys}));
+    }
+
+    fn publish(&self, keys: &[&Key]) {
+        self.answer("/keys", 200, key_set(keys));
+    }
+
+    /// The `Authorization` header of each request for a path.
+    fn requests(&self, path: &str) -> Vec<Option<String>> {
+        let pages = self.pages.lock();
+        let requests = pages.requests.iter().filter(|(asked, _)| asked == path);
+        requests.map(|(_, sent)| sent.clone()).collect()
+    }
+
+    fn entry(&self, changes: Value) -> Value {
+        with(
+            json!({"name": "corp", "url": self.url, "audiences": ["cairn", "etcd"]}),
+            changes,
+        )
+    }
+
+    fn claims(&self, changes: Value) -> Value {
+        with(
+            json!({"iss": self.url, "aud": "cairn", "sub": "ann", "exp": now() + 3600}),
+            changes,
+        )
+    }
+
+    fn token(&self, key: &Key, changes: Value) -> String {
+        key.sign(json!({}), &self.claims(changes))
+    }
+}
+
+/// A running verifier, and its files.
+struct Site {
+    verifier: Arc<Verifier>,
+    task: JoinSet<()>,
+    folder: TempDir,
+}
+
+impl Site {
+    fn start(entries: &[Value]) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(
+            folder.path().join("file"),
+            json!({"issuers": entries}).to_string(),
+        )
+        .unwrap();
+        Self::start_in(folder)
+    }
+
+    fn start_in(folder: TempDir) -> Self {
+        let (file, keys) = (folder.path().join("file"), folder.path().join("keys"));
+        let verifier = Verifier::open(&file, Some(keys)).unwrap();
+        let mut task = JoinSet::new();
+        task.spawn(Arc::clone(&verifier).run());
+        Self {
+            verifier,
+            task,
+            folder,
+        }
+    }
+
+    async fn stop(mut self) -> TempDir {
+        self.task.shutdown().await;
+        self.folder
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    /// Replaces the file as Kubernetes does: by swapping a symlink.
+    fn swap(&self, version: &str, text: impl ToString) {
+        fs::write(self.path(version), text.to_string()).unwrap();
+        symlink(self.path(version), self.path("link")).unwrap();
+        fs::rename(self.path("link"), self.path("file")).unwrap();
+    }
+
+    async fn user(&self, token: &str) -> Result<String, Reason> {
+        let verified = self.verifier.verify(token).await;
+        verified.map(|user| user.to_string()).map_err(|refusal| {
+            let detail = refusal.detail;
+            assert!(!detail.is_empty() && (token.len() < 20 || !detail.contains(token)));
+            refusal.reason
+        })
+    }
+
+    async fn until_user(&self, token: &str, expected: Result<&str, Reason>) {
+        let expected = expected.map(str::to_owned);
+        until(&format!("{expected:?}"), async || {
+            self.user(token).await == expected
+        })
+        .await;
+    }
+
+    async fn until_fetch_fails(&self, text: &str) {
+        let error = || self.verifier.status().issuers[0].error.clone();
+        until(text, async || {
+            error().is_some_and(|error| error.contains(text))
+        })
+        .await;
+    }
+}
+
+fn ann() -> Result<String, Reason> {
+    Ok("corp:ann".to_owned())
+}
+
+#[tokio::test]
+async fn each_kind_of_key_verifies_only_its_own_tokens() {
+    let algorithms = ["RS256", "RS512", "PS256", "ES256", "ES384", "EdDSA"];
+    let keys = algorithms.map(|algorithm| Key::new(algorithm, algorithm));
+    let issuer = Issuer::start(&keys.each_ref()).await;
+    let site = Site::start(&[issuer.entry(json!({}))]);
+    let claims = issuer.claims(json!({}));
+    for (key, algorithm) in keys.iter().zip(algorithms) {
+        assert_eq!(site.user(&key.sign(json!({}), &claims)).await, ann());
+        assert_eq!(
+            site.user(&key.sign(json!({"kid": null}), &claims)).await,
+            ann()
+        );
+        // The same ID, and its own key in the header.
+        let other = Key::new(algorithm, algorithm);
+        let token = other.sign(json!({"jwk": other.jwk}), &claims);
+        assert_eq!(site.user(&token).await, Err(Reason::Signature));
+    }
+}
+
+#[tokio::test]
+async fn a_token_cannot_choose_a_weak_algorithm_or_change() {
+    let key = Key::new("a", "EdDSA");
+    let issuer = Issuer::start(&[&key]).await;
+    let site = Site::start(&[issuer.entry(json!({}))]);
+    let claims = issuer.claims(json!({}));
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, key.jwk["x"].as_str().unwrap().as_bytes());
+    let shared = Key {
+        sign: Box::new(move |text| hmac::sign(&secret, text).as_ref().to_vec()),
+        ..Key::new("a", "EdDSA")
+    };
+    let unsigned = Key {
+        sign: Box::new(|_| Vec::new()),
+        ..Key::new("a", "EdDSA")
+    };
+    for (token, reason) in [
+        (
+            shared.sign(json!({"alg": "HS256"}), &claims),
+            Reason::Algorithm,
+        ),
+        (
+            unsigned.sign(json!({"alg": "none"}), &claims),
+            Reason::Algorithm,
+        ),
+        (
+            unsigned.sign(json!({"alg": null}), &claims),
+            Reason::Algorithm,
+        ),
+        (unsigned.sign(json!({}), &claims), Reason::Signature),
+        (
+            key.sign(json!({"crit": ["b64"]}), &claims),
+            Reason::Algorithm,
+        ),
+        (
+            key.sign(json!({"alg": "ES256"}), &claims),
+            Reason::UnknownKey,
+        ),
+        (key.sign(json!({"kid": "b"}), &claims), Reason::UnknownKey),
+        (
+            issuer.token(&key, json!({"pad": "x".repeat(limits::MAX_TOKEN_BYTES)})),
+            Reason::Malformed,
+        ),
+        ("a.b.c.d.e".to_owned(), Reason::Malformed),
+        (key.sign(json!({}), &json!([])), Reason::Malformed),
+    ] {
+        assert_eq!(site.user(&token).await, Err(reason), "{token}");
+    }
+    let token = issuer.token(&key, json!({}));
+    assert_eq!(site.user(&token).await, ann());
+    for at in 0..token.len() {
+        site.user(&token[..at]).await.unwrap_err();
+        let mut changed = token.clone().into_bytes();
+        changed[at] ^= 1;
+        site.user(str::from_utf8(&changed).unwrap())
+            .await
+            .unwrap_err();
+    }
+}
+
+#[tokio::test]
+async fn claims_are_checked() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    let site = Site::start(&[issuer.entry(json!({}))]);
+    let skew = limits::CLOCK_SKEW.as_secs();
+    for (changes, expected) in [
+        (json!({"aud": ["other", "etcd"]}), ann()),
+        (json!({"exp": now() - 1, "nbf": now() + skew - 1}), ann()),
+        (json!({"sub": "root"}), Ok("corp:root".to_owned())),
+        (json!({"aud": "other"}), Err(Reason::Audience)),
+        (json!({"aud": []}), Err(Reason::Audience)),
+        (json!({"aud": null}), Err(Reason::Audience)),
+        (json!({"exp": now() - skew}), Err(Reason::Expired)),
+        (json!({"exp": 0}), Err(Reason::Expired)),
+        (json!({"exp": null}), Err(Reason::Claims)),
+        (json!({"exp": "9999999999"}), Err(Reason::Claims)),
+        (json!({"nbf": now() + 600}), Err(Reason::NotYetValid)),
+        (json!({"nbf": "0"}), Err(Reason::Claims)),
+        (
+            json!({"iss": format!("{}/", issuer.url)}),
+            Err(Reason::UnknownIssuer),
+        ),
+        (json!({"iss": null}), Err(Reason::UnknownIssuer)),
+        (json!({"sub": null}), Err(Reason::Claims)),
+        (json!({"sub": ""}), Err(Reason::Claims)),
+        (json!({"sub": 7}), Err(Reason::Claims)),
+        (json!({"sub": "a\nb"}), Err(Reason::Claims)),
+        (
+            json!({"sub": "x".repeat(limits::MAX_USER_BYTES + 1)}),
+            Err(Reason::Claims),
+        ),
+    ] {
+        let token = issuer.token(&key, changes.clone());
+        assert_eq!(site.user(&token).await, expected, "{changes}");
+    }
+}
+
+#[tokio::test]
+async fn an_email_must_be_verified_and_required_claims_must_match() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    let required = json!({"hd": "example.com", "groups": "dba", "/k.io/level": "3", "mfa": true});
+    let entry = json!({"userClaim": "email", "userPrefix": "mail/", "requiredClaims": required});
+    let site = Site::start(&[issuer.entry(entry)]);
+    let good = json!({
+        "email": "ann@example.com", "email_verified": true,
+        "hd": "example.com", "groups": ["dev", "dba"], "k.io": {"level": 3}, "mfa": true,
+    });
+    let user = async |changes| {
+        site.user(&issuer.token(&key, with(good.clone(), changes)))
+            .await
+    };
+    assert_eq!(user(json!({})).await.unwrap(), "mail/ann@example.com");
+    user(json!({"email_verified": "true"})).await.unwrap();
+    for changes in [
+        json!({"email_verified": false}),
+        json!({"email_verified": null}),
+        json!({"hd": "example.org"}),
+        json!({"hd": null}),
+        json!({"groups": ["dev"]}),
+        json!({"k.io": {"level": 2}}),
+        json!({"mfa": false}),
+    ] {
+        assert_eq!(
+            user(changes.clone()).await,
+            Err(Reason::Claims),
+            "{changes}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_issuer_cannot_sign_for_another() {
+    let (a, b) = (Key::new("k", "ES256"), Key::new("k", "ES256"));
+    let (corp, other) = (Issuer::start(&[&a]).await, Issuer::start(&[&b]).await);
+    let site = Site::start(&[corp.entry(json!({})), other.entry(json!({"name": "other"}))]);
+    assert_eq!(site.user(&corp.token(&a, json!({}))).await, ann());
+    assert_eq!(
+        site.user(&other.token(&b, json!({}))).await.unwrap(),
+        "other:ann"
+    );
+    assert_eq!(
+        site.user(&corp.token(&b, json!({}))).await,
+        Err(Reason::Signature)
+    );
+}
+
+#[tokio::test]
+async fn keys_for_other_purposes_are_skipped() {
+    let key = Key::new("a", "RS256");
+    for changes in [
+        json!({"use": "enc"}),
+        json!({"key_ops": ["encrypt"]}),
+        json!({"alg": "PS256"}),
+        json!({"alg": "ES256"}),
+        json!({"n": encode([0xff; 128])}),
+        json!({"kty": "oct", "k": "c2VjcmV0"}),
+    ] {
+        let (issuer, good) = (Issuer::start(&[]).await, Key::new("b", "ES256"));
+        let keys = json!({"keys": [with(key.jwk.clone(), changes.clone()), 7, good.jwk]});
+        issuer.answer("/keys", 200, keys);
+        let site = Site::start(&[issuer.entry(json!({}))]);
+        assert_eq!(site.user(&issuer.token(&good, json!({}))).await, ann());
+        let refused = site.user(&issuer.token(&key, json!({}))).await;
+        assert_eq!(refused, Err(Reason::UnknownKey), "{changes}");
+    }
+}
+
+#[tokio::test]
+async fn the_cache_is_bounded_and_keeps_a_token_in_use() {
+    let key = Key::new("a", "EdDSA");
+    let issuer = Issuer::start(&[&key]).await;
+    let site = Site::start(&[issuer.entry(json!({}))]);
+    let busy = issuer.token(&key, json!({}));
+    let count = limits::MAX_CACHED_TOKENS + 100;
+    for n in 0..count {
+        assert_eq!(site.user(&busy).await, ann());
+        assert_eq!(
+            site.user(&issuer.token(&key, json!({"jti": n}))).await,
+            ann()
+        );
+    }
+    let status = site.verifier.status();
+    assert_eq!(status.verified, count as u64 + 1);
+    assert!(status.cached <= limits::MAX_CACHED_TOKENS);
+}
+
+#[tokio::test]
+async fn a_cached_token_expires() {
+    let key = Key::new("a", "EdDSA");
+    let issuer = Issuer::start(&[&key]).await;
+    let site = Site::start(&[issuer.entry(json!({}))]);
+    let mut token = String::new();
+    until("a token is cached in its last seconds", async || {
+        token = issuer.token(
+            &key,
+            json!({"exp": now() + 2 - limits::CLOCK_SKEW.as_secs()}),
+        );
+        site.user(&token).await.is_ok()
+    })
+    .await;
+    site.until_user(&token, Err(Reason::Expired)).await;
+}
+
+#[tokio::test]
+async fn an_unknown_key_causes_one_fetch_that_also_ends_the_old_key() {
+    let (old, new) = (Key::new("old", "ES256"), Key::new("new", "ES256"));
+    let issuer = Issuer::start(&[&old]).await;
+    let site = Site::start(&[issuer.entry(json!({}))]);
+    let cached = issuer.token(&old, json!({}));
+    assert_eq!(site.user(&cached).await, ann());
+    issuer.publish(&[&new]);
+    let began = Instant::now();
+    let mut calls = JoinSet::new();
+    for n in 0..50 {
+        let (verifier, token) = (
+            Arc::clone(&site.verifier),
+            issuer.token(&new, json!({"jti": n})),
+        );
+        calls.spawn(async move { verifier.verify(&token).await.unwrap() });
+    }
+    calls.join_all().await;
+    for _ in 0..50 {
+        assert_eq!(site.user(&cached).await, Err(Reason::UnknownKey));
+    }
+    let intervals = began.elapsed().as_secs() / limits::MIN_DEMAND_INTERVAL.as_secs();
+    assert!(issuer.requests("/keys").len() as u64 <= 2 + intervals);
+}
+
+#[tokio::test]
+async fn a_withdrawn_key_ends_at_the_periodic_fetch() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    let site = Site::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
+    let token = issuer.token(&key, json!({}));
+    assert_eq!(site.user(&token).await, ann());
+    issuer.publish(&[]);
+    site.until_user(&token, Err(Reason::UnknownKey)).await;
+    issuer.answer("/keys", 503, "");
+    let site = Site::start_in(site.stop().await);
+    assert_eq!(site.user(&token).await, Err(Reason::UnknownKey));
+}
+
+#[tokio::test]
+async fn known_keys_outlast_each_failure_of_the_issuer() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    let site = Site::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
+    assert_eq!(site.user(&issuer.token(&key, json!({}))).await, ann());
+    let many = key_set(&[&key; limits::MAX_KEYS + 1]).to_string();
+    for (status, body, error) in [
+        (503, String::new(), "status 503"),
+        (302, String::new(), "redirects are not followed"),
+        (401, String::new(), "set tokenFile"),
+        (200, "<html>".to_owned(), "not JSON"),
+        (200, "{}".to_owned(), "not a key set"),
+        (
+            200,
+            " ".repeat(limits::MAX_DOCUMENT_BYTES + 1),
+            "the answer has more than",
+        ),
+        (200, many, "signing keys"),
+    ] {
+        issuer.answer("/keys", status, body);
+        site.until_fetch_fails(error).await;
+        assert_eq!(
+            site.user(&issuer.token(&key, json!({"jti": error}))).await,
+            ann()
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_issuer_that_never_answers_delays_no_known_key() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", silent.local_addr().unwrap());
+    let site = Site::start(&[
+        issuer.entry(json!({"name": "silent", "url": url})),
+        issuer.entry(json!({})),
+    ]);
+    assert_eq!(site.user(&issuer.token(&key, json!({}))).await, ann());
+    let waiting = issuer.token(&key, json!({"iss": url}));
+    assert_eq!(site.user(&waiting).await, Err(Reason::UnknownKey));
+    site.until_fetch_fails("no answer within").await;
+}
+
+#[tokio::test]
+async fn saved_keys_serve_only_the_issuer_that_they_are_from() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    let site = Site::start(&[issuer.entry(json!({}))]);
+    let token = issuer.token(&key, json!({}));
+    assert_eq!(site.user(&token).await, ann());
+    issuer.answer("/keys", 503, "");
+    let mut site = Site::start_in(site.stop().await);
+    assert_eq!(site.user(&token).await, ann());
+
+    let saved = site.path("keys/corp.json");
+    let good = fs::read(&saved).unwrap();
+    fs::write(&saved, &good[..good.len() / 2]).unwrap();
+    site = Site::start_in(site.stop().await);
+    assert_eq!(site.user(&token).await, Err(Reason::UnknownKey));
+    fs::write(&saved, good).unwrap();
+    let discovery = format!("{}{DISCOVERY}", issuer.url);
+    for (version, changes) in [
+        ("1", json!({"jwksURL": format!("{}/other", issuer.url)})),
+        ("2", json!({"url": "another", "discoveryURL": discovery})),
+    ] {
+        site.swap(version, json!({"issuers": [issuer.entry(changes)]}));
+        site = Site::start_in(site.stop().await);
+        assert_eq!(site.verifier.status().issuers[0].keys, 0);
+    }
+    site.swap("3", "issuers: []");
+    until("the keys are deleted", async || !saved.exists()).await;
+}
+
+#[tokio::test]
+async fn discovery_must_be_of_the_issuer_and_name_a_secure_url() {
+    let issuer = Issuer::start(&[]).await;
+    let site = Site::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
+    issuer.discover("another", &format!("{}/keys", issuer.url));
+    site.until_fetch_fails("they must be equal").await;
+    issuer.discover(
+        &issuer.url,
+        &format!("{}/keys", issuer.url.replace("http", "ftp")),
+    );
+    site.until_fetch_fails("must use https").await;
+    assert!(issuer.requests("/keys").is_empty());
+}
+
+#[tokio::test]
+async fn the_bearer_token_is_read_for_each_fetch_and_stays_at_its_origin() {
+    let (issuer, other) = (Issuer::start(&[]).await, Issuer::start(&[]).await);
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("token");
+    fs::write(&file, "first\n").unwrap();
+    let site = Site::start(&[issuer.entry(json!({"tokenFile": file, "refreshSeconds": 1}))]);
+    let has_got = |token: &str| {
+        issuer
+            .requests("/keys")
+            .contains(&Some(format!("Bearer {token}")))
+    };
+    until("the first is sent", async || has_got("first")).await;
+    fs::write(&file, "second").unwrap();
+    until("the second is sent", async || has_got("second")).await;
+    other.answer("/keys", 401, "");
+    issuer.discover(&issuer.url, &format!("{}/keys", other.url));
+    site.until_fetch_fails("set jwksURL").await;
+    assert!(other.requests("/keys").iter().all(Option::is_none));
+}
+
+#[tokio::test]
+async fn keys_from_a_file_are_reloaded() {
+    let (old, new) = (Key::new("k", "ES256"), Key::new("k", "ES256"));
+    let issuer = Issuer::start(&[]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("keys");
+    let site = Site::start(&[issuer.entry(json!({"jwksFile": file}))]);
+    site.until_fetch_fails("could not read jwksFile").await;
+    let token = issuer.token(&old, json!({}));
+    fs::write(&file, key_set(&[&old]).to_string()).unwrap();
+    site.until_user(&token, Ok("corp:ann")).await;
+    fs::write(&file, key_set(&[&new]).to_string()).unwrap();
+    site.until_user(&token, Err(Reason::Signature)).await;
+    assert_eq!(site.user(&issuer.token(&new, json!({}))).await, ann());
+    assert!(issuer.pages.lock().requests.is_empty());
+}
+
+#[tokio::test]
+async fn a_new_file_applies_to_cached_tokens_and_a_bad_one_changes_nothing() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    let site = Site::start(&[]);
+    let token = issuer.token(&key, json!({}));
+    assert_eq!(site.user(&token).await, Err(Reason::UnknownIssuer));
+    let file = |changes| json!({"issuers": [issuer.entry(changes)]});
+    site.swap("1", file(json!({})));
+    site.until_user(&token, Ok("corp:ann")).await;
+    // The keys survive each reload without the issuer.
+    issuer.answer("/keys", 503, "");
+    site.swap("2", file(json!({"audiences": []})));
+    until("the reload fails", async || {
+        site.verifier.status().is_reload_failing
+    })
+    .await;
+    assert_eq!(site.user(&token).await, ann());
+    site.swap(
+        "3",
+        file(json!({"userPrefix": "new:", "refreshSeconds": 60})),
+    );
+    site.until_user(&token, Ok("new:ann")).await;
+    until("the reload succeeds", async || {
+        !site.verifier.status().is_reload_failing
+    })
+    .await;
+    site.swap("4", file(json!({"audiences": ["other"]})));
+    site.until_user(&token, Err(Reason::Audience)).await;
+    site.swap("5", "issuers: []");
+    site.until_user(&token, Err(Reason::UnknownIssuer)).await;
+}
+
+/// These verifiers never run, so no URL is contacted.
+#[test]
+fn a_bad_file_is_refused_with_its_reason() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("file");
+    let open = |text: &str| {
+        fs::write(&path, text).unwrap();
+        Verifier::open(&path, None)
+            .map(drop)
+            .map_err(|error| error.to_string())
+    };
+    let first = json!({"name": "a", "url": "https://a.test", "audiences": ["cairn"]});
+    let second = |changes| {
+        let entry = with(
+            first.clone(),
+            json!({"name": "b", "url": "https://b.test/"}),
+        );
+        json!({"issuers": [first, with(entry, changes)]}).to_string()
+    };
+    for good in [
+        second(json!({})),
+        second(json!({"url": "kubernetes/serviceaccount", "jwksURL": "http://[::1]:1/keys"})),
+        "issuers:\n- name: a\n  url: http://localhost:1\n  audiences: [123]\n  requiredClaims: {n: 1}\n".to_owned(),
+    ] {
+        open(&good).unwrap();
+    }
+    for (text, expected) in [
+        (String::new(), "it is empty"),
+        ("{}".to_owned(), "issuers"),
+        ("issuers: []\nmore: 1".to_owned(), "unknown field `more`"),
+        ("issuers: []\nissuers: []".to_owned(), "duplicate"),
+        (" ".repeat(limits::MAX_DOCUMENT_BYTES + 1), "bytes"),
+        (
+            json!({"issuers": vec![&first; limits::MAX_ISSUERS + 1]}).to_string(),
+            "more than 64 issuers",
+        ),
+        (
+            second(json!({"jwksUrl": "https://b.test"})),
+            "unknown field `jwksUrl`",
+        ),
+        (second(json!({"name": "../b"})), "DNS label"),
+        (second(json!({"name": "a"})), "two issuers have this name"),
+        (second(json!({"url": "https://a.test"})), "the same url"),
+        (second(json!({"url": "http://b.test"})), "must use https"),
+        (
+            second(json!({"url": "http://localhost.test"})),
+            "must use https",
+        ),
+        (second(json!({"url": "b.test"})), "must use https"),
+        (
+            second(json!({"url": "https://u:p@b.test"})),
+            "user or a password",
+        ),
+        (second(json!({"url": "https://b.test:99999"})), "url: "),
+        (second(json!({"jwksURL": "http://b.test"})), "jwksURL: "),
+        (
+            second(json!({"discoveryURL": "http://b.test"})),
+            "discoveryURL: ",
+        ),
+        (
+            second(json!({"jwksURL": "https://b.test", "jwksFile": "f"})),
+            "only one of",
+        ),
+        (second(json!({"audiences": null})), "audiences"),
+        (second(json!({"audiences": []})), "audiences needs"),
+        (second(json!({"audiences": [""]})), "audiences needs"),
+        (second(json!({"userPrefix": ""})), "the user root"),
+        (second(json!({"userPrefix": "ro"})), "the user root"),
+        (second(json!({"userPrefix": "a"})), "overlaps"),
+        (second(json!({"userPrefix": "a:b:"})), "overlaps"),
+        (second(json!({"userClaim": ""})), "empty claim name"),
+        (
+            second(json!({"refreshSeconds": 0})),
+            "refreshSeconds must be",
+        ),
+    ] {
+        let error = open(&text).unwrap_err();
+        assert!(
+            error.contains(expected) && !error.contains('\n'),
+            "{expected}: {error}"
+        );
+    }
+}
