@@ -5,7 +5,8 @@ use std::{net::SocketAddr, process::ExitCode, sync::Arc};
 use anyhow::Context;
 use api::CommonName;
 use config::{Mcp, McpHttp};
-use mcp::{HttpOptions, Login, Required, Server, Store};
+use mcp::{HttpOptions, Login, OAuth, Required, Server, Store};
+use oidc::Verifier;
 use tls::{Acceptor, Pair, Tls};
 use tokio::sync::watch;
 use tracing::{error, info};
@@ -75,6 +76,7 @@ async fn serve_http(
     signalled: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let tls_mode = load_tls(http)?;
+    let oauth = load_oauth(http)?;
     let listener = listen::bind_tcp(http.address, false).with_context(|| {
         let address = http.address;
         format!("could not listen on {address}; is another server running on that port?")
@@ -84,11 +86,14 @@ async fn serve_http(
     let mut options = HttpOptions {
         required: if http.require_user {
             Required::User
+        } else if oauth.is_some() {
+            Required::Token
         } else if http.trusted_ca.is_none() && address.ip().is_loopback() {
             Required::Nothing
         } else {
             Required::Certificate
         },
+        oauth,
         certificate_name: |extensions| Some(extensions.get::<CommonName>()?.0.to_string()),
         hosts: http.hosts.clone(),
         origins: http.origins.clone(),
@@ -118,6 +123,17 @@ async fn serve_http(
     };
     futures::future::join(stopping, serving).await;
     Ok(())
+}
+
+/// Keys are not saved, because this server has no data directory.
+fn load_oauth(http: &McpHttp) -> anyhow::Result<Option<OAuth>> {
+    let Some(settings) = http.oauth.clone() else {
+        return Ok(None);
+    };
+    let verifier = Verifier::open(&settings.file, None).context("--oidc-file cannot be used")?;
+    tokio::spawn(Arc::clone(&verifier).run());
+    let oauth = OAuth::new(verifier, settings.resource, settings.users);
+    oauth.context("--resource-url is not a valid URL").map(Some)
 }
 
 fn load_tls(http: &McpHttp) -> anyhow::Result<TlsMode> {

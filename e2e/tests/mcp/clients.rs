@@ -47,7 +47,7 @@ static ENVIRONMENT: LazyLock<PathBuf> = LazyLock::new(|| {
     })
 });
 
-fn python(program: &str) -> Command {
+pub fn python(program: &str) -> Command {
     let mut command = Command::new(ENVIRONMENT.join("venv/bin/python"));
     // -B keeps compiled files out of the tree, and without an environment no proxy is used.
     command

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::harness::{Instance, Site, headers_of, outcome, request, tool_call};
 use crate::clients::{run, secured};
 
-fn basic(user: &str) -> String {
+pub fn basic(user: &str) -> String {
     format!("Authorization: Basic {}", BASE64_STANDARD.encode(user))
 }
 

@@ -33,7 +33,7 @@ pub struct Mcp {
     pub http: Option<McpHttp>,
 }
 
-/// The HTTP listener of `cairn mcp`. Beyond loopback it has a certificate, and `trusted_ca` or `require_user`.
+/// The HTTP listener of `cairn mcp`. Beyond loopback it has a certificate, and `trusted_ca`, `require_user` or `oauth`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct McpHttp {
     /// The address to listen on.
@@ -44,19 +44,35 @@ pub struct McpHttp {
     pub trusted_ca: Option<PathBuf>,
     /// Whether each request must have the name and password of an etcd user.
     pub require_user: bool,
+    /// Which bearer tokens are accepted. With `require_user`, a request needs a token or a password.
+    pub oauth: Option<McpOAuth>,
     /// The allowed values of `Host`, besides loopback and the listen address.
     pub hosts: Vec<String>,
     /// The allowed values of `Origin`, each with its port.
     pub origins: Vec<String>,
 }
 
+/// The settings of `cairn mcp` as an OAuth resource server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct McpOAuth {
+    /// The file of issuers.
+    pub file: PathBuf,
+    /// The URL that clients use for the MCP endpoint.
+    pub resource: String,
+    /// The users that may call, at least one. A final `*` matches any rest.
+    pub users: Vec<String>,
+}
+
 /// The flags that need `--listen-addr`.
-const OF_HTTP: [&str; 6] = [
+const OF_HTTP: [&str; 9] = [
     "allowed-hosts",
     "allowed-origins",
+    "allowed-users",
     "cert-file",
     "key-file",
+    "oidc-file",
     "require-user",
+    "resource-url",
     "trusted-ca-file",
 ];
 
@@ -84,6 +100,12 @@ const COMMAND: PCommand = PCommand {
             "",
             "values of the Origin header to accept, such as https://app.example.com",
         ),
+        PFlag::new(
+            "allowed-users",
+            ValueType::Texts,
+            "",
+            "with --oidc-file, the users of tokens that may call, such as corp:ann; a final * matches any rest",
+        ),
         CACERT,
         CERT,
         PFlag::new(
@@ -109,6 +131,12 @@ const COMMAND: PCommand = PCommand {
             "",
             "serve Streamable HTTP on this address, such as 127.0.0.1:2390, instead of standard input and output",
         ),
+        PFlag::new(
+            "oidc-file",
+            ValueType::Text,
+            "",
+            "require a bearer token of one of the issuers in this file in each HTTP request",
+        ),
         PASSWORD,
         PFlag::new(
             "prefix",
@@ -121,6 +149,12 @@ const COMMAND: PCommand = PCommand {
             ValueType::Bool,
             "false",
             "require the name and password of an etcd user in each HTTP request, and run its calls as that user",
+        ),
+        PFlag::new(
+            "resource-url",
+            ValueType::Text,
+            "",
+            "with --oidc-file, the URL that clients use for this server, such as https://mcp.example.com/mcp",
         ),
         PFlag::new(
             "trusted-ca-file",
@@ -173,23 +207,28 @@ fn parse_http(values: &PValues) -> Result<Option<McpHttp>, String> {
     };
     let hosts = COMMAND.get_list(values, "allowed-hosts").into_iter();
     let origins = COMMAND.get_list(values, "allowed-origins").into_iter();
-    let http = McpHttp {
+    let mut http = McpHttp {
         address,
         certificate,
         trusted_ca: path("trusted-ca-file"),
         require_user: COMMAND.get_bool(values, "require-user"),
+        oauth: None,
         hosts: hosts.map(check_host).collect::<Result<_, _>>()?,
         origins: origins.map(parse_origin).collect::<Result<_, _>>()?,
     };
+    if let Some((oauth, host)) = parse_oauth(values)? {
+        http.oauth = Some(oauth);
+        http.hosts.push(host);
+    }
     if http.trusted_ca.is_some() && http.certificate.is_none() {
         return Err("--trusted-ca-file needs TLS: also give --cert-file and --key-file".to_owned());
     }
-    let has_identity = http.require_user || http.trusted_ca.is_some();
+    let has_identity = http.require_user || http.trusted_ca.is_some() || http.oauth.is_some();
     if !(address.ip().is_loopback() || http.certificate.is_some() && has_identity) {
         return Err(format!(
             "other machines can reach {address}, so clients need TLS and an identity. Give --cert-file and \
-             --key-file, and also --require-user (passwords of etcd users) or --trusted-ca-file (client \
-             certificates). Or listen on 127.0.0.1:{}",
+             --key-file, and also --require-user (passwords of etcd users), --oidc-file (OAuth tokens) or \
+             --trusted-ca-file (client certificates). Or listen on 127.0.0.1:{}",
             address.port()
         ));
     }
@@ -199,6 +238,59 @@ fn parse_http(values: &PValues) -> Result<Option<McpHttp>, String> {
         ));
     }
     Ok(Some(http))
+}
+
+/// Also returns the host of the resource's URL, which clients send as `Host`.
+fn parse_oauth(values: &PValues) -> Result<Option<(McpOAuth, String)>, String> {
+    let flags = ["oidc-file", "resource-url", "allowed-users"];
+    if !flags.iter().any(|name| values.is_set(name)) {
+        return Ok(None);
+    }
+    let (file, resource) = (
+        COMMAND.text(values, flags[0]),
+        COMMAND.text(values, flags[1]),
+    );
+    let users = COMMAND.get_list(values, flags[2]);
+    if file.is_empty() {
+        return Err(
+            "--resource-url and --allowed-users are for tokens: also give --oidc-file".to_owned(),
+        );
+    }
+    let host = resource_host(&resource).ok_or(
+        "--oidc-file needs --resource-url with the URL that clients use, such as https://mcp.example.com/mcp: \
+         https unless on loopback, and without a query or a fragment",
+    )?;
+    // Many issuers give a token for any audience to each of their users, so the audience alone admits too many.
+    let is_pattern =
+        |user: &String| !user.is_empty() && !user.strip_suffix('*').unwrap_or(user).contains('*');
+    if users.is_empty() || !users.iter().all(is_pattern) {
+        return Err(
+            "--oidc-file needs --allowed-users with the users that may call, such as corp:ann,kubernetes:*; \
+             a * can stand only at the end"
+                .to_owned(),
+        );
+    }
+    let oauth = McpOAuth {
+        file: file.into(),
+        resource,
+        users,
+    };
+    Ok(Some((oauth, host)))
+}
+
+/// The host of a valid resource identifier, without its port. An IPv6 address keeps its brackets.
+fn resource_host(resource: &str) -> Option<String> {
+    let url = Url::parse(resource).ok()?;
+    let host = url.host_str()?;
+    let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let is_secure = url.scheme() == "https" || url.scheme() == "http" && is_loopback;
+    let is_plain = |c: char| c.is_ascii_graphic() && !"?#@*\"\\".contains(c);
+    let host = if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    };
+    (is_secure && resource.chars().all(is_plain)).then_some(host)
 }
 
 /// No name but localhost is accepted, so that it is known here whether the address is loopback.

@@ -7,11 +7,12 @@ use axum::{
     body::Body,
     extract::{Request, State},
     response::{IntoResponse, Response},
-    routing::any,
+    routing::{any, get},
 };
 use http::{
-    Extensions, HeaderValue, Method, StatusCode,
-    header::{RETRY_AFTER, WWW_AUTHENTICATE},
+    Extensions, HeaderMap, HeaderValue, Method, StatusCode,
+    header::{AUTHORIZATION, RETRY_AFTER, WWW_AUTHENTICATE},
+    request::Parts,
 };
 use rmcp::transport::streamable_http_server::{
     StreamableHttpServerConfig, StreamableHttpService, session::never::NeverSessionManager,
@@ -19,9 +20,11 @@ use rmcp::transport::streamable_http_server::{
 use tokio::{sync::Semaphore, time::timeout};
 
 use crate::{
-    Required, Server,
+    OAuth, Required, Server,
     error::{Code, Error},
+    identity::parse_bearer,
     limits::{MAX_HTTP_REQUESTS, MAX_REQUEST_BYTES, WAIT_SECONDS},
+    oauth::METADATA_PATH,
     server::{Handler, Shared},
 };
 
@@ -31,11 +34,15 @@ pub const PATH: &str = "/mcp";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(WAIT_SECONDS.end().unsigned_abs() + 60);
 /// Always allowed in `Host`. An empty list would switch the check off.
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
+/// The challenge for the name and password of an etcd user.
+const BASIC: &str = r#"Basic realm="cairn", charset="UTF-8""#;
 
 /// Which requests are served.
 pub struct HttpOptions {
     /// The identity that a request needs.
     pub required: Required,
+    /// Which bearer tokens are an identity. Without it, none is.
+    pub oauth: Option<OAuth>,
     /// Finds the common name of the verified client certificate in what the listener added to a request.
     pub certificate_name: fn(&Extensions) -> Option<String>,
     /// The values of `Host` that are allowed besides loopback: `host` or `host:port`.
@@ -78,57 +85,89 @@ impl Server {
         };
         Router::new()
             .route(PATH, any(serve))
-            .fallback(|| async {
-                (
-                    StatusCode::NOT_FOUND,
-                    format!("The MCP endpoint is {PATH}.\n"),
-                )
-            })
+            .route(METADATA_PATH, get(serve_metadata))
+            .route(&format!("{METADATA_PATH}/{{*path}}"), get(serve_metadata))
+            .fallback(|| async { not_found() })
             .with_state(Arc::new(endpoint))
     }
 }
 
+fn not_found() -> Response {
+    let text = format!("The MCP endpoint is {PATH}.\n");
+    (StatusCode::NOT_FOUND, text).into_response()
+}
+
+/// It needs no identity, because it is how a client finds out where to get one.
+async fn serve_metadata(State(endpoint): State<Arc<Endpoint>>, parts: Parts) -> Response {
+    let oauth = endpoint.options.oauth.as_ref();
+    let Some(metadata) = oauth.and_then(|oauth| oauth.metadata(parts.uri.path())) else {
+        return not_found();
+    };
+    let refusal = endpoint.refuse_foreign(&parts).await;
+    refusal.unwrap_or_else(|| Json(metadata).into_response())
+}
+
 async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
     let Ok(_slot) = endpoint.requests.try_acquire() else {
-        return refuse(Error::busy("this server has too many concurrent requests"));
+        let error = Error::busy("this server has too many concurrent requests");
+        return endpoint.refuse(error, request.headers());
     };
     let served = timeout(REQUEST_TIMEOUT, endpoint.serve(request)).await;
     served.unwrap_or_else(|_| StatusCode::REQUEST_TIMEOUT.into_response())
 }
 
 impl Endpoint {
-    async fn serve(&self, request: Request) -> Response {
-        let (mut parts, body) = request.into_parts();
-        // rmcp checks Host and Origin only in a call, and before its method. Ask it first: otherwise the status would
-        // show a foreign web page whether it has guessed a password.
+    /// The response to a request whose Host or Origin is not allowed. rmcp checks both only in a call, and before its
+    /// method.
+    async fn refuse_foreign(&self, parts: &Parts) -> Option<Response> {
         let mut probe = Request::from_parts(parts.clone(), Body::empty());
         *probe.method_mut() = Method::OPTIONS;
         let checked = self.service.handle(probe).await;
-        if checked.status() != StatusCode::METHOD_NOT_ALLOWED {
-            return checked.into_response();
+        (checked.status() != StatusCode::METHOD_NOT_ALLOWED).then(|| checked.into_response())
+    }
+
+    async fn serve(&self, request: Request) -> Response {
+        let (mut parts, body) = request.into_parts();
+        // This comes first: otherwise the status would show a foreign web page whether it has guessed a password.
+        if let Some(refusal) = self.refuse_foreign(&parts).await {
+            return refusal;
         }
         let certificate = (self.options.certificate_name)(&parts.extensions);
         let Shared {
             store, identities, ..
         } = &*self.shared;
-        let required = self.options.required;
-        let identity = identities.identify(store, required, &parts.headers, certificate);
+        let (required, oauth) = (self.options.required, self.options.oauth.as_ref());
+        let identity = identities.identify(store, required, oauth, &parts.headers, certificate);
         match identity.await {
             Ok(identity) => parts.extensions.insert(identity),
-            Err(error) => return refuse(error),
+            Err(error) => return self.refuse(error, &parts.headers),
         };
         let request = Request::from_parts(parts, body);
         self.service.handle(request).await.into_response()
     }
-}
 
-/// The response to a request that does not reach MCP.
-fn refuse(error: Error) -> Response {
-    if error.code == Code::Unauthenticated {
-        let challenge = [(WWW_AUTHENTICATE, r#"Basic realm="cairn", charset="UTF-8""#)];
-        return (StatusCode::UNAUTHORIZED, challenge, Json(error)).into_response();
+    /// The response to a request that does not reach MCP.
+    fn refuse(&self, error: Error, request: &HeaderMap) -> Response {
+        let mut headers = HeaderMap::new();
+        let status = match error.code {
+            Code::Unauthenticated => {
+                if let Some(oauth) = &self.options.oauth {
+                    let sent = request.get(AUTHORIZATION).map(HeaderValue::as_bytes);
+                    let had_token = sent.and_then(parse_bearer).is_some();
+                    headers.append(WWW_AUTHENTICATE, oauth.challenge(had_token));
+                }
+                if self.options.required != Required::Token {
+                    headers.append(WWW_AUTHENTICATE, HeaderValue::from_static(BASIC));
+                }
+                StatusCode::UNAUTHORIZED
+            }
+            // Without a challenge, because another token of the same user would not help.
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            _ => {
+                headers.insert(RETRY_AFTER, crate::error::RETRY_AFTER.as_secs().into());
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+        };
+        (status, headers, Json(error)).into_response()
     }
-    let seconds = HeaderValue::from(crate::error::RETRY_AFTER.as_secs());
-    let status = StatusCode::SERVICE_UNAVAILABLE;
-    (status, [(RETRY_AFTER, seconds)], Json(error)).into_response()
 }

@@ -17,6 +17,7 @@ use tracing::warn;
 use crate::{
     error::{Code, Error, Result},
     limits::{MAX_LOGINS, MAX_PASSWORD_CHECKS},
+    oauth::OAuth,
     store::{Login, Store},
 };
 
@@ -32,8 +33,10 @@ pub enum Required {
     Nothing,
     /// A verified client certificate, or an etcd user.
     Certificate,
-    /// The name and password of an etcd user.
+    /// The name and password of an etcd user, or a bearer token if OAuth is configured.
     User,
+    /// A bearer token. Passwords are refused.
+    Token,
 }
 
 /// The sender of a request.
@@ -79,14 +82,31 @@ impl Identities {
         &self,
         store: &Store,
         required: Required,
+        oauth: Option<&OAuth>,
         headers: &HeaderMap,
         certificate: Option<String>,
     ) -> Result<Identity> {
         let refused = |message| {
-            let next = "Send the name and password of an etcd user: 'Authorization: Basic' and NAME:PASSWORD in base64.";
+            let next = match oauth {
+                Some(_) => {
+                    "Send an access token: 'Authorization: Bearer TOKEN'. The header WWW-Authenticate leads to its issuers."
+                }
+                None => {
+                    "Send the name and password of an etcd user: 'Authorization: Basic' and NAME:PASSWORD in base64."
+                }
+            };
             Error::new(Code::Unauthenticated, message, next)
         };
         if let Some(header) = headers.get(AUTHORIZATION) {
+            if let (Some(oauth), Some(token)) = (oauth, parse_bearer(header.as_bytes())) {
+                return Ok(Identity {
+                    scope: format!("token:{}", oauth.admit(token).await?),
+                    login: self.own.clone(),
+                });
+            }
+            if required == Required::Token {
+                return Err(refused("the Authorization header has no Bearer token"));
+            }
             let (name, password) = parse_basic(header.as_bytes())
                 .ok_or_else(|| refused("the Authorization header has no Basic credentials"))?;
             return Ok(Identity {
@@ -95,7 +115,7 @@ impl Identities {
             });
         }
         match (required, certificate) {
-            (Required::User, _) | (Required::Certificate, None) => {
+            (Required::User | Required::Token, _) | (Required::Certificate, None) => {
                 Err(refused("the request has no credentials"))
             }
             (_, Some(name)) => Ok(Identity {
@@ -149,6 +169,12 @@ fn refuse_login(name: &str, status: &Status) -> Error {
             "Check the name and password of the etcd user. The log of this server has the reason.",
         ),
     }
+}
+
+/// The token in an `Authorization` header (RFC 6750).
+pub(crate) fn parse_bearer(header: &[u8]) -> Option<&str> {
+    let (scheme, token) = str::from_utf8(header).ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
 /// The name and password in an `Authorization` header (RFC 7617).

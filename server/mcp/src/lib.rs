@@ -1,7 +1,7 @@
 //! `cairn mcp`: claims, keys and services as tools of the Model Context Protocol, on etcd's gRPC API.
 //!
 //! Owns: the tools and their errors, the key layout below the prefix, handles, idempotency records, the identity of a
-//! request, and both transports.
+//! request, its OAuth metadata, and both transports.
 //!
 //! Must never know: flags, how connections are made or accepted, or whether the store is Cairn or etcd. It keeps nothing
 //! between calls but connections and auth tokens, so any instance answers any call.
@@ -20,6 +20,7 @@ mod http;
 mod identity;
 mod layout;
 mod limits;
+mod oauth;
 mod page;
 mod parsers;
 mod record;
@@ -33,6 +34,7 @@ mod txn;
 mod watch;
 
 pub use identity::Required;
+pub use oauth::OAuth;
 pub use parsers::check_parsers;
 pub use server::{Options, Server};
 pub use store::{Login, Store};

@@ -1,0 +1,102 @@
+//! The server as an OAuth 2.1 resource server: its metadata (RFC 9728), its challenge (RFC 6750), and the check of a
+//! bearer token.
+//!
+//! A token never goes on to the store. The MCP specification forbids that: the token is meant for this server, and the
+//! store could not tell this server's calls from the token holder's own.
+
+use std::sync::Arc;
+
+use http::{HeaderValue, Uri};
+use oidc::{Reason, Verifier};
+use serde_json::{Value, json};
+
+use crate::error::{Code, Error, Result};
+
+/// Where the metadata is, before the path of the resource.
+pub(crate) const METADATA_PATH: &str = "/.well-known/oauth-protected-resource";
+
+/// Which bearer tokens are accepted.
+pub struct OAuth {
+    verifier: Arc<Verifier>,
+    resource: String,
+    users: Vec<String>,
+    /// The path of the metadata for `resource`.
+    metadata_path: String,
+    challenge: HeaderValue,
+    challenge_after_refusal: HeaderValue,
+}
+
+impl OAuth {
+    /// `resource` is the URL that clients use for the MCP endpoint. `users` are the names that may call: a final `*`
+    /// matches any rest. Returns `None` if `resource` is not an absolute URL.
+    pub fn new(verifier: Arc<Verifier>, resource: String, users: Vec<String>) -> Option<Self> {
+        let url: Uri = resource.parse().ok()?;
+        let path = Some(url.path()).filter(|path| *path != "/");
+        let metadata_path = format!("{METADATA_PATH}{}", path.unwrap_or_default());
+        let (scheme, authority) = (url.scheme()?, url.authority()?);
+        let challenge =
+            format!(r#"Bearer resource_metadata="{scheme}://{authority}{metadata_path}""#);
+        let after_refusal = format!(r#"{challenge}, error="invalid_token""#);
+        Some(Self {
+            verifier,
+            resource,
+            users,
+            metadata_path,
+            challenge: challenge.try_into().ok()?,
+            challenge_after_refusal: after_refusal.try_into().ok()?,
+        })
+    }
+
+    /// The user of a token, if it may call. Only the log gets the reason of a refusal.
+    pub(crate) async fn admit(&self, token: &str) -> Result<Arc<str>> {
+        let user = self.verifier.verify(token).await.map_err(|refusal| {
+            self.verifier.report(token, &refusal);
+            let next =
+                "Get a new access token for this server. The log of this server has the reason.";
+            Error::new(Code::Unauthenticated, "invalid auth token", next)
+        })?;
+        if self.users.iter().any(|pattern| is_match(pattern, &user)) {
+            return Ok(user);
+        }
+        let problem = format!("its user {user:?} is not in --allowed-users");
+        self.verifier.report(token, &Reason::User.because(problem));
+        Err(Error::new(
+            Code::PermissionDenied,
+            "the user of this token may not use this server",
+            "Ask the administrator to add your user to --allowed-users. The log of this server has its name.",
+        ))
+    }
+
+    /// The value of `WWW-Authenticate`. It names an error only if the request had a token.
+    pub(crate) fn challenge(&self, had_token: bool) -> HeaderValue {
+        if had_token {
+            self.challenge_after_refusal.clone()
+        } else {
+            self.challenge.clone()
+        }
+    }
+
+    /// The metadata, if `path` is one of the two places where clients look for it.
+    pub(crate) fn metadata(&self, path: &str) -> Option<Value> {
+        if path != self.metadata_path && path != METADATA_PATH {
+            return None;
+        }
+        let issuers = self.verifier.status().issuers.into_iter();
+        // An issuer can have a name that is no URL. Clients would reject the whole document for it.
+        let is_url = |url: &String| url.starts_with("https://") || url.starts_with("http://");
+        let servers: Vec<String> = issuers.map(|issuer| issuer.url).filter(is_url).collect();
+        Some(json!({
+            "resource": self.resource,
+            "authorization_servers": servers,
+            "bearer_methods_supported": ["header"],
+            "resource_name": "Cairn",
+        }))
+    }
+}
+
+fn is_match(pattern: &str, user: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => user.starts_with(prefix),
+        None => user == pattern,
+    }
+}
