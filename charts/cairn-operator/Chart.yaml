@@ -32,6 +32,16 @@ annotations:
       name: etcdrestores.cairn.dev
       displayName: etcd restore
       description: Takes a cluster back to an earlier moment.
+    - kind: EtcdUser
+      version: v1alpha1
+      name: etcdusers.cairn.dev
+      displayName: etcd user
+      description: A user of a cluster that logs in with a password, a certificate or a token.
+    - kind: EtcdRole
+      version: v1alpha1
+      name: etcdroles.cairn.dev
+      displayName: etcd role
+      description: Permissions on keys of a cluster.
   artifacthub.io/crdsExamples: |
     - apiVersion: cairn.dev/v1alpha1
       kind: EtcdCluster

@@ -18,8 +18,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
+    auth::Auth,
     backup::{Backup, Bootstrap, SecretRef},
     duration,
+    limits::{Audit, ClientLimits},
     status::EtcdClusterStatus,
 };
 
@@ -113,6 +115,7 @@ pub const OPERATOR_FLAGS: &[&str] = &[
     printcolumn(name = "Message", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].message", priority = 1)
 )]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("!has(self.auth) || !self.auth.enabled || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled").message("authentication needs TLS: the operator is identified by its certificate. Set tls.enabled to true, or auth.enabled to false"))]
 pub struct EtcdClusterSpec {
     /// Number of voting members: odd, 1 to 9.
     #[serde(default = "default_replicas")]
@@ -188,6 +191,18 @@ pub struct EtcdClusterSpec {
     #[serde(default)]
     pub tls: Tls,
 
+    /// Authentication of clients, and the issuers whose tokens members accept. If unset, the operator neither enables nor disables authentication.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auth: Option<Box<Auth>>,
+
+    /// Limits for clients and prefixes. Adding or removing this field restarts the members one by one. Changes within it need no restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_limits: Option<Box<ClientLimits>>,
+
+    /// The audit stream: a record of each change, login and denied call. Write {} for the defaults. A change restarts the members one by one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub audit: Option<Box<Audit>>,
+
     /// Suspends reconciliation of this cluster. Its pods keep running, and their certificates are renewed.
     #[serde(default)]
     pub paused: bool,
@@ -199,6 +214,18 @@ pub struct EtcdClusterSpec {
     /// Makes the API server refuse to delete this object. This needs the operator's chart to be installed with deletionProtection.
     #[serde(default)]
     pub deletion_protection: bool,
+}
+
+impl EtcdClusterSpec {
+    /// Whether members accept tokens of any issuer.
+    pub fn has_issuers(&self) -> bool {
+        self.auth.as_deref().is_some_and(Auth::has_issuers)
+    }
+
+    /// Whether members read settings from a ConfigMap, which they reload while they run.
+    pub fn needs_access_files(&self) -> bool {
+        self.has_issuers() || self.client_limits.is_some()
+    }
 }
 
 /// The server's image.
@@ -809,7 +836,7 @@ impl ServiceType {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkAccess {
-    /// Creates a NetworkPolicy. With it, members can connect only to each other, to DNS, and to the peers in egressTo.
+    /// Creates a NetworkPolicy. With it, members can connect only to each other, to DNS, to the ports of spec.auth.issuers and spec.audit.otlpEndpoint, and to the peers in egressTo.
     #[serde(default = "default_enabled")]
     pub enabled: bool,
     /// Peers that may connect to the client port, besides members and the operator. If empty, all may.
@@ -1075,6 +1102,9 @@ impl Default for EtcdClusterSpec {
             update: Update::default(),
             maintenance_windows: Vec::new(),
             tls: Tls::default(),
+            auth: None,
+            client_limits: None,
+            audit: None,
             paused: false,
             hibernated: false,
             deletion_protection: false,

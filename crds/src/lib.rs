@@ -11,19 +11,23 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod auth;
 pub mod backup;
 pub mod cluster;
 pub mod duration;
+pub mod limits;
 pub mod manifests;
 pub mod quantity;
 pub mod reference;
 pub mod requests;
 pub mod status;
+pub mod users;
 pub mod values;
 
 pub use cluster::{EtcdCluster, EtcdClusterSpec};
 pub use requests::{EtcdBackup, EtcdRestore};
 pub use status::EtcdClusterStatus;
+pub use users::{EtcdRole, EtcdUser};
 
 /// The API group of all kinds; also the prefix of the operator's labels and annotations.
 pub const GROUP: &str = "cairn.dev";

@@ -3,13 +3,13 @@
 use kube::CustomResourceExt;
 use serde_json::{Value, json};
 
-use crate::{EtcdBackup, EtcdCluster, EtcdRestore};
+use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
 
 /// Annotation with the schema's generation, an integer that grows with each change. The operator
 /// does not start under a CRD with a lower one: fields that it relies on would be dropped.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate.
-pub const SCHEMA: u32 = 9;
+pub const SCHEMA: u32 = 10;
 
 /// One CRD file: its name and its content.
 #[derive(Debug)]
@@ -35,12 +35,14 @@ impl std::error::Error for Unwritable {}
 /// All CRDs of this crate.
 pub fn all() -> Result<Vec<Manifest>, Unwritable> {
     // A client that waits for a cluster, as `helm install --wait` does, would take one that no operator has seen for ready.
-    let unseen = json!({ "observedGeneration": -1 });
+    let unseen = || json!({ "observedGeneration": -1 });
     let pending = || json!({ "phase": "Pending" });
     Ok(vec![
-        manifest::<EtcdCluster>("etcdclusters.yaml", unseen)?,
+        manifest::<EtcdCluster>("etcdclusters.yaml", unseen())?,
         manifest::<EtcdBackup>("etcdbackups.yaml", pending())?,
         manifest::<EtcdRestore>("etcdrestores.yaml", pending())?,
+        manifest::<EtcdUser>("etcdusers.yaml", unseen())?,
+        manifest::<EtcdRole>("etcdroles.yaml", unseen())?,
     ])
 }
 

@@ -5,11 +5,11 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 use kube::CustomResourceExt;
 
-use crate::{EtcdBackup, EtcdCluster, EtcdRestore};
+use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
 
 const HEAD: &str = "# API reference
 
-The kinds of `cairn.dev/v1alpha1`. [clusters.md](clusters.md) and [backups-kubernetes.md](backups-kubernetes.md) have examples.
+The kinds of `cairn.dev/v1alpha1`. [clusters.md](clusters.md), [backups-kubernetes.md](backups-kubernetes.md) and [users.md](users.md) have examples.
 
 This page is generated from the CRDs by `crdgen`. To change it, change the comments in `crds/src`.
 ";
@@ -27,7 +27,13 @@ const KUBERNETES_TYPES: [&str; 7] = [
 /// The page, in Markdown.
 pub fn page() -> String {
     let mut page = HEAD.to_owned();
-    for crd in [EtcdCluster::crd(), EtcdBackup::crd(), EtcdRestore::crd()] {
+    for crd in [
+        EtcdCluster::crd(),
+        EtcdBackup::crd(),
+        EtcdRestore::crd(),
+        EtcdUser::crd(),
+        EtcdRole::crd(),
+    ] {
         let versions = crd.spec.versions.iter();
         let schemas =
             versions.filter_map(|version| version.schema.as_ref()?.open_api_v3_schema.as_ref());

@@ -34,7 +34,10 @@ pub mod condition {
     pub const TLS_READY: &str = "TLSReady";
     /// The archive is up to date, and no test restore has failed. Only clusters with spec.backup have it.
     pub const BACKUP_HEALTHY: &str = "BackupHealthy";
-    /// All of them, in order.
+    /// Authentication, issuers and limits match spec.auth and spec.clientLimits. Only clusters with one of these have it.
+    /// It is written apart from the others, and is not in [`ALL`].
+    pub const ACCESS_READY: &str = "AccessReady";
+    /// The conditions that the reconciliation of members writes, in order.
     pub const ALL: &[&str] = &[
         READY,
         RECONCILING,
@@ -533,7 +536,7 @@ pub struct Halted {
 }
 
 /// Conditions are a map by type, so that others may add their own.
-fn conditions_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+pub(crate) fn conditions_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let item = <Condition as JsonSchema>::json_schema(generator);
     schemars::json_schema!({
         "type": "array",

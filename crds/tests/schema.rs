@@ -5,11 +5,12 @@
 
 use std::{fs, path::Path};
 
-use crds::{EtcdCluster, EtcdClusterSpec, cluster::OPERATOR_FLAGS, manifests};
+use crds::{EtcdCluster, EtcdClusterSpec, EtcdRole, EtcdUser, cluster::OPERATOR_FLAGS, manifests};
 use kube::{
     CustomResourceExt,
     core::cel::{validate_cel, validate_cel_update},
 };
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 #[test]
@@ -508,4 +509,165 @@ fn the_scale_subresource_and_the_columns_are_there() {
             "Ready", "Status", "Leader", "Version", "DB Size", "Age", "Message"
         ]
     );
+}
+
+/// What the rules of a kind say to an object: nothing, or these words.
+fn assert_rules<K: CustomResourceExt + Serialize>(object: &K, words: &str) {
+    let said = validate_cel(object).map_or_else(|errors| errors.to_string(), |()| String::new());
+    let is_expected = said.contains(words) && said.is_empty() == words.is_empty();
+    assert!(is_expected, "{}: {said}", json!(object));
+}
+
+#[test]
+fn authentication_needs_tls_and_distinct_issuers() {
+    let issuer = |name: &str, host: &str| json!({ "name": name, "url": format!("https://{host}"), "audiences": ["a"] });
+    let issuers = |issuers: Value| json!({ "auth": { "issuers": issuers } });
+    let with = |more: [(&str, &str); 2]| {
+        let mut issuer = issuer("a", "a");
+        for (field, value) in more {
+            issuer[field] = json!(value);
+        }
+        issuers(json!([issuer]))
+    };
+    let url = "https://b";
+    for (spec, words) in [
+        (json!({ "auth": { "serviceAccounts": {} } }), ""),
+        (
+            json!({ "auth": { "enabled": false }, "tls": { "enabled": false } }),
+            "",
+        ),
+        (
+            json!({ "auth": {}, "tls": { "enabled": false } }),
+            "needs TLS",
+        ),
+        (issuers(json!([issuer("a", "a"), issuer("b", "b")])), ""),
+        (
+            issuers(json!([issuer("a", "a"), issuer("a", "b")])),
+            "same name",
+        ),
+        (
+            issuers(json!([issuer("a", "a"), issuer("b", "a")])),
+            "same url",
+        ),
+        (issuers(json!([issuer("kubernetes", "a")])), "reserved"),
+        (with([("jwksURL", url), ("certificateAuthority", "a")]), ""),
+        (
+            with([("jwksURL", url), ("discoveryURL", url)]),
+            "only one of",
+        ),
+        (
+            with([("jwks", "{}"), ("certificateAuthority", "a")]),
+            "nothing is fetched",
+        ),
+    ] {
+        assert_rules(&cluster("db", spec), words);
+    }
+}
+
+fn spec_in<T: DeserializeOwned>(cluster: &str, mut spec: Value) -> T {
+    spec["cluster"] = json!(cluster);
+    serde_json::from_value(spec).unwrap()
+}
+
+#[test]
+fn a_user_has_one_login_and_is_never_root() {
+    let (password, account) = (
+        json!({ "secretRef": { "name": "a" } }),
+        json!({ "name": "a" }),
+    );
+    let long = "a".repeat(65);
+    for (name, spec, words) in [
+        (
+            "app",
+            json!({ "password": password, "roles": ["root"] }),
+            "",
+        ),
+        (
+            "app",
+            json!({ "token": { "issuer": "a", "claim": "b" } }),
+            "",
+        ),
+        ("root", json!({ "serviceAccount": account }), ""),
+        (
+            "root",
+            json!({ "certificate": {}, "username": "admin" }),
+            "",
+        ),
+        (&long, json!({ "password": password }), ""),
+        ("app", json!({}), "exactly one of"),
+        (
+            "app",
+            json!({ "password": password, "certificate": {} }),
+            "exactly one of",
+        ),
+        (
+            "app",
+            json!({ "serviceAccount": account, "username": "b" }),
+            "remove username",
+        ),
+        (
+            "root",
+            json!({ "password": password }),
+            "belongs to the operator",
+        ),
+        (
+            "app",
+            json!({ "certificate": {}, "username": "root" }),
+            "belongs to the operator",
+        ),
+        (&long, json!({ "certificate": {} }), "at most 64"),
+    ] {
+        assert_rules(&EtcdUser::new(name, spec_in("db", spec)), words);
+    }
+    let user = |cluster| EtcdUser::new("app", spec_in(cluster, json!({ "certificate": {} })));
+    assert!(validate_cel_update(&user("db"), &user("db")).is_ok());
+    assert!(validate_cel_update(&user("other"), &user("db")).is_err());
+}
+
+#[test]
+fn a_permission_names_its_keys_in_one_way() {
+    let range = |start: &str, end: &str| json!({ "range": { "start": start, "end": end } });
+    for (name, mut permission, words) in [
+        ("app", json!({ "prefix": "" }), ""),
+        ("app", range("a", "b"), ""),
+        ("app", json!({ "range": { "start": "a" } }), ""),
+        ("app", range("a", "a"), "after its start"),
+        ("app", json!({}), "exactly one of"),
+        (
+            "app",
+            json!({ "key": "a", "prefix": "a" }),
+            "exactly one of",
+        ),
+        ("root", json!({ "key": "a" }), "built in"),
+    ] {
+        permission["access"] = json!("Read");
+        let spec = spec_in("db", json!({ "permissions": [permission] }));
+        assert_rules(&EtcdRole::new(name, spec), words);
+    }
+    let role = |cluster| EtcdRole::new("app", spec_in(cluster, json!({})));
+    assert!(validate_cel_update(&role("other"), &role("db")).is_err());
+}
+
+#[test]
+fn limits_and_the_audit_stream_are_complete() {
+    let client = |rule: Value| json!({ "clientLimits": { "clients": [rule] } });
+    for (spec, words) in [
+        (
+            client(json!({ "name": "a", "storedBytes": "1Mi", "keyPrefix": "/a" })),
+            "",
+        ),
+        (
+            client(json!({ "name": "a", "storedBytes": "1Mi" })),
+            "belong together",
+        ),
+        (client(json!({ "name": "a", "burst": 1 })), "burst needs"),
+        (
+            json!({ "clientLimits": { "prefixes": [{ "prefix": "", "burst": 1 }] } }),
+            "burst needs",
+        ),
+        (json!({ "audit": {} }), ""),
+        (json!({ "audit": { "stdout": false } }), "needs an output"),
+    ] {
+        assert_rules(&cluster("db", spec), words);
+    }
 }

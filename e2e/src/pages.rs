@@ -5,7 +5,7 @@ use std::fs;
 use crate::root;
 
 /// The paths of the pages.
-pub const PAGES: [&str; 21] = [
+pub const PAGES: [&str; 22] = [
     "README.md",
     "docs/install.md",
     "docs/backups.md",
@@ -19,6 +19,7 @@ pub const PAGES: [&str; 21] = [
     "docs/failures.md",
     "docs/upgrade.md",
     "docs/tls.md",
+    "docs/users.md",
     "docs/status.md",
     "docs/annotations.md",
     "docs/kubectl.md",

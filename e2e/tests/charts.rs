@@ -846,6 +846,11 @@ fn namespace_editors_may_edit_its_clusters() {
         for verb in ["create", "update", "patch", "delete"] {
             let may = found[user].contains(&right("etcdclusters", verb));
             assert_eq!(may, user != "view", "{user} {verb}");
+            for kind in ["etcdusers", "etcdroles"] {
+                assert_eq!(found[user].contains(&right(kind, verb)), may, "{kind}");
+                // The status records which name in etcd an object may change.
+                assert!(!found[user].contains(&right(&format!("{kind}/status"), verb)));
+            }
         }
         let scales = found[user].contains(&right("etcdclusters/scale", "update"));
         assert_eq!(scales, user != "view", "{user}");

@@ -68,7 +68,7 @@ pub struct Executor<'a, E> {
 }
 
 /// Runs a call with a timeout that ends before the Lease does.
-async fn within_lease<T>(
+pub(crate) async fn within_lease<T>(
     fence: &Fence,
     action: &str,
     call: impl Future<Output = Result<T, Error>>,
@@ -80,7 +80,7 @@ async fn within_lease<T>(
     }
 }
 
-fn api_error(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
+pub(crate) fn api_error(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
     move |source| Error::Api {
         action: action.to_owned(),
         source: Box::new(source),
@@ -896,7 +896,7 @@ fn excluding_departing(mut set: StatefulSet, names: &Names, departing: &[i64]) -
 }
 
 /// Parameters to create or replace an object as the operator's field manager.
-fn as_manager() -> PostParams {
+pub(crate) fn as_manager() -> PostParams {
     PostParams {
         field_manager: Some(MANAGER.to_owned()),
         ..PostParams::default()
@@ -904,7 +904,7 @@ fn as_manager() -> PostParams {
 }
 
 /// Parameters to patch single fields as the operator's field manager.
-fn merge_params() -> PatchParams {
+pub(crate) fn merge_params() -> PatchParams {
     PatchParams {
         field_manager: Some(MANAGER.to_owned()),
         ..PatchParams::default()

@@ -1,5 +1,6 @@
 //! Builds the desired objects from a cluster's spec. These functions are pure.
 
+mod access;
 mod backup;
 mod network;
 mod placement;
@@ -33,6 +34,10 @@ use crate::{
         SIZE, SPEC_HASH, TEMPLATE_HASH, VERSION, VOLUME_UID, WAL_VOLUME, WANTED,
     },
     pki::TlsMode,
+};
+
+pub(crate) use self::access::{
+    ACCESS_FLAGS, ACCESS_FOLDER, ACCESS_VOLUME, ISSUERS_FILE, LIMITS_FILE, access_file_flags,
 };
 
 /// The user and group that the server runs as.
@@ -221,6 +226,7 @@ impl Desired<'_> {
             // `spec.image` remains as an empty object after all its fields were unset.
             "image": self.spec.image.as_ref().filter(|image| **image != Image::default()),
             "version": self.version,
+            "access": Some(self.access_flags()).filter(|flags| !flags.is_empty()),
         }));
         TemplateId {
             spec,
@@ -486,6 +492,9 @@ impl Desired<'_> {
         {
             volumes.push(self.certificates_volume(number));
         }
+        if let Some(volumes) = spec["volumes"].as_array_mut() {
+            volumes.extend(self.access_volume());
+        }
         spec
     }
 
@@ -567,6 +576,9 @@ impl Desired<'_> {
         {
             mounts.push(self.certificates_mount());
         }
+        if let Some(mounts) = container["volumeMounts"].as_array_mut() {
+            mounts.extend(self.access_mount());
+        }
         container
     }
 
@@ -606,6 +618,7 @@ impl Desired<'_> {
         if cover.has_certificates() {
             arguments.extend(self.certificates_flags());
         }
+        arguments.extend(self.access_flags());
         let etcd = &self.spec.etcd;
         let level = match etcd.log_level {
             LogLevel::Debug => "debug",

@@ -292,7 +292,8 @@ pub trait Etcd: Send + Sync + Sized + 'static {
 }
 
 /// A connection that records its calls in the current trace, and propagates the trace to the server.
-struct Traced {
+#[derive(Clone)]
+pub(crate) struct Traced {
     channel: Channel,
     address: String,
 }
@@ -333,6 +334,20 @@ impl Grpc {
             dialer: Dialer::with_ports(ports),
             ..Self::default()
         }
+    }
+
+    /// Connects to one member of the cluster with these settings, for several calls. `limit` applies to each.
+    pub(crate) async fn open(
+        &self,
+        reach: &ConnectionSettings,
+        address: &str,
+        limit: Duration,
+    ) -> Result<Traced, String> {
+        let dialer = self.dialer.for_cluster(reach);
+        Ok(Traced {
+            channel: dialer.channel(address, limit).await?,
+            address: address.to_owned(),
+        })
     }
 
     /// Calls the addresses in turn until one succeeds.

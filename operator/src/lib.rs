@@ -2,7 +2,8 @@
 //!
 //! Owns: reading the state of Kubernetes and etcd ([`observe`]), choosing the next step ([`plan`], pure and total),
 //! executing it without adopting foreign objects ([`act`], [`desired`]), the status ([`report`]), certificates
-//! ([`pki`]), backups ([`backup`]), leader election ([`lease`]), and the check for an outdated CRD ([`kind`]).
+//! ([`pki`]), backups ([`backup`]), users and roles ([`access`]), leader election ([`lease`]), and the check for an
+//! outdated CRD ([`kind`]).
 //!
 //! Must never know: RocksDB, raft, the server's files. It keeps no essential state in memory: if it is killed at any
 //! call, the next pass observes what was done and continues.
@@ -13,6 +14,7 @@
 
 use std::time::Duration;
 
+pub mod access;
 pub mod act;
 pub mod backup;
 pub mod common;

@@ -20,7 +20,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crds::{EtcdBackup, EtcdCluster, EtcdRestore};
 use futures::{
     Stream, StreamExt,
-    future::{join_all, ready},
+    future::{join, join_all, ready},
     stream,
 };
 use http::uri::Authority;
@@ -38,6 +38,7 @@ use kube::{
 };
 use operator::{
     Settings,
+    access::workers,
     backup::requests,
     drain,
     etcd::Grpc,
@@ -51,12 +52,19 @@ use operator::{
 use snafu::CleanedErrorText;
 use socket2::{Domain, Protocol, Socket, Type};
 use spans::{Collector, Work};
-use tokio::{net::TcpListener, runtime::Runtime, signal::unix, sync::watch};
+use tokio::{
+    net::TcpListener,
+    runtime::{self, Runtime},
+    signal::unix,
+    sync::watch,
+};
 use tracing::{error, info};
 use tracing_subscriber::EnvFilter;
 
 /// Length of the accept queue of the metrics port.
 const BACKLOG: i32 = 128;
+/// Stack size of a thread. Without optimization, a reconciliation needs more than the default of 2 MiB.
+const STACK_BYTES: usize = 8 << 20;
 /// How long running reconciliations may take at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(12);
 /// Changes within this time cause only one reconciliation.
@@ -232,7 +240,9 @@ fn error_chain(error: &anyhow::Error) -> String {
 }
 
 fn start_runtime() -> anyhow::Result<Runtime> {
-    Runtime::new().context("could not start threads")
+    let mut builder = runtime::Builder::new_multi_thread();
+    let builder = builder.enable_all().thread_stack_size(STACK_BYTES);
+    builder.build().context("could not start threads")
 }
 
 fn run_operator(args: &RunArgs) -> anyhow::Result<()> {
@@ -464,7 +474,11 @@ async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> an
             client: client.clone(),
             scope,
         };
-        run_controller(args.concurrency, apis, context.clone(), ended)
+        let (clusters, users, roles) = (apis.of(), apis.of(), apis.of());
+        join(
+            run_controller(args.concurrency, apis, context.clone(), ended),
+            workers::run(context.clone(), args.concurrency, clusters, users, roles),
+        )
     });
     let mut work = tokio::spawn(join_all(work.collect::<Vec<_>>()));
     let outdated = async {

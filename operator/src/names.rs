@@ -121,6 +121,13 @@ pub const RESTORE: &str = "cairn.dev/restore";
 /// Finalizer of an EtcdCluster with `spec.backup.beforeDeletion`.
 pub const FINAL_BACKUP: &str = "cairn.dev/final-backup";
 
+/// Finalizer of an EtcdUser or EtcdRole: its user or role is deleted from etcd first.
+pub const ACCESS_FINALIZER: &str = "cairn.dev/access";
+/// Annotation of a pod: the hash of the ConfigMap with its issuers and limits. A change makes its kubelet refresh the files.
+pub const ACCESS_FILES: &str = "cairn.dev/access-files";
+/// The keys that `cairn-operator probe` writes begin with this and a slash.
+pub const PROBE_KEYS: &str = "cairn.dev/probe";
+
 /// Port for clients.
 pub const CLIENT_PORT: i32 = 2379;
 /// Port for other members.
@@ -259,6 +266,11 @@ impl Names {
     /// The Secret with the operator's copy of its external client certificate. It is never mounted.
     pub fn caller_secret(&self) -> String {
         format!("{}-operator-tls", self.cluster)
+    }
+
+    /// The ConfigMap from which members read their issuers and limits.
+    pub fn access_config_map(&self) -> String {
+        format!("{}-access", self.cluster)
     }
 
     /// The archiver's Deployment; also its NetworkPolicy and the PVC of the archive.

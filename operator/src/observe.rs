@@ -412,6 +412,7 @@ async fn read_objects(
             || names.number_of_wal_volume(name).is_some()
             || name == names.archiver()
             || name == names.archiver_secret()
+            || name == names.access_config_map()
     };
     for (kind, metadata) in labelled {
         // A user's copy of one of these objects has the same labels.

@@ -25,7 +25,7 @@ pub mod connect;
 mod execute;
 pub mod external;
 pub mod issue;
-mod objects;
+pub(crate) mod objects;
 pub mod read;
 
 use crate::{

@@ -11,7 +11,7 @@ use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_clien
 use rustls_pki_types::ServerName;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::pki::connect::connect_tls;
+use crate::{names::PROBE_KEYS, pki::connect::connect_tls};
 
 /// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -122,7 +122,7 @@ pub async fn probe(
 async fn probe_once(destination: &Destination) -> Result<String, String> {
     let mut kv: KvClient<Channel> = KvClient::new(destination.connect().await?);
     // A random key, so that concurrent probes do not interfere.
-    let key = format!("cairn.dev/probe/{:016x}", rand::random::<u64>()).into_bytes();
+    let key = format!("{PROBE_KEYS}/{:016x}", rand::random::<u64>()).into_bytes();
     let value = rand::random::<u64>().to_string().into_bytes();
     let refused =
         |what: &'static str| move |status: tonic::Status| format!("{what}: {}", status.message());

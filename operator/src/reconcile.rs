@@ -54,20 +54,20 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that all reconciliations share.
 pub struct Context<E> {
-    client: Client,
-    etcd: E,
-    settings: Settings,
-    fence: Fence,
+    pub(crate) client: Client,
+    pub(crate) etcd: E,
+    pub(crate) settings: Settings,
+    pub(crate) fence: Fence,
     events: Events,
-    telemetry: Telemetry,
+    pub(crate) telemetry: Telemetry,
     /// In-memory state for each cluster, such as the last failure. It is reported, and sets the backoff. If it is lost,
     /// everything is retried at once.
     memory: Mutex<BTreeMap<(String, String), Memory>>,
     planner: fn(&Observed) -> Plan,
-    clock: Clock,
-    mint: IssueFn,
+    pub(crate) clock: Clock,
+    pub(crate) mint: IssueFn,
     traces: Option<Work>,
-    ending: CancellationToken,
+    pub(crate) ending: CancellationToken,
 }
 
 /// Returns the current time.
@@ -625,6 +625,18 @@ impl<E: Etcd> Context<E> {
     }
 
     async fn event(&self, seen: &Observed, kind: Kind, reason: &str, action: &str, note: &str) {
+        let about = object_reference(&seen.names);
+        self.publish(&about, kind, (reason, action), note).await;
+    }
+
+    /// Publishes an event about an object.
+    pub(crate) async fn publish(
+        &self,
+        about: &ObjectReference,
+        kind: Kind,
+        (reason, action): (&str, &str),
+        note: &str,
+    ) {
         let content = EventContent {
             kind,
             reason,
@@ -634,9 +646,8 @@ impl<E: Etcd> Context<E> {
         let Ok(left) = self.fence.remaining() else {
             return;
         };
-        let reference = object_reference(&seen.names);
         let limit = left.min(EVENT_TIMEOUT);
-        let published = tokio::time::timeout(limit, self.events.publish(&reference, content)).await;
+        let published = tokio::time::timeout(limit, self.events.publish(about, content)).await;
         // Events are informational, so a failure is ignored.
         if !matches!(published, Ok(Ok(()))) {
             debug!(reason, "failed to publish an event");
@@ -644,7 +655,7 @@ impl<E: Etcd> Context<E> {
     }
 }
 
-fn object_reference(names: &Names) -> ObjectReference {
+pub(crate) fn object_reference(names: &Names) -> ObjectReference {
     ObjectReference {
         api_version: Some(format!("{}/{}", crds::GROUP, crds::VERSION)),
         kind: Some("EtcdCluster".to_owned()),
@@ -656,7 +667,7 @@ fn object_reference(names: &Names) -> ObjectReference {
 }
 
 /// Adds jitter, so that many clusters are not requeued at once.
-fn add_jitter(time: Duration) -> Duration {
+pub(crate) fn add_jitter(time: Duration) -> Duration {
     time.mul_f64(rand::random_range(0.8..1.2))
 }
 

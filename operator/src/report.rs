@@ -9,6 +9,7 @@ use crds::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use crate::{
+    access::pending_access,
     etcd::AlarmKind,
     normalize_message,
     observe::MemberSeen,
@@ -295,7 +296,7 @@ fn message(
     Some(truncate_message(text))
 }
 
-fn truncate_message(mut text: String) -> String {
+pub(crate) fn truncate_message(mut text: String) -> String {
     if text.len() > MAX_MESSAGE_BYTES {
         let mut end = MAX_MESSAGE_BYTES;
         while !text.is_char_boundary(end) {
@@ -386,13 +387,16 @@ fn conditions(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) 
     // Members serve while they are defragmented.
     let changing = status.operation.as_ref();
     let changing = changing.filter(|operation| operation.r#type != OperationType::Defragment);
+    let access = pending_access(seen);
     let settled = verdict.stalled.is_none()
+        && access.is_none()
         && changing.is_none()
         && !seen.deleting
         && !is_restoring(facts)
         && (updated.0 || held);
     let because = verdict.stalled.as_ref().or(verdict.working.as_ref());
     let because = because.or((!updated.0).then_some(&updated.1));
+    let because = because.or(access.as_ref());
     let count = format!(
         "{} of {} members are ready",
         status.ready_replicas, seen.spec.replicas

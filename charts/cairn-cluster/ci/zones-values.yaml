@@ -22,6 +22,30 @@ spec:
       externalTrafficPolicy: Local
   storage:
     retain: {onReplace: Retain}
+  auth:
+    enabled: true
+    serviceAccounts: {audiences: [etcd.example.com]}
+    issuers:
+      - name: company
+        url: https://login.example.com
+        audiences: [cairn]
+        discoveryURL: https://dex.auth.svc:5556/.well-known/openid-configuration
+        certificateAuthority: PEM
+        userClaim: email
+        userPrefix: "people:"
+        requiredClaims: {hd: example.com}
+      - {name: ci, url: "https://ci.example.com", audiences: [cairn], jwksURL: "https://ci.example.com/keys"}
+      - {name: offline, url: "https://vault.example.com", audiences: [cairn], jwks: '{"keys": []}'}
+  clientLimits:
+    fairShare: {seats: 16}
+    maxWaitSeconds: 0
+    clients:
+      - {name: "*", requestsPerSecond: 200, burst: 400, bytesPerSecond: 10Mi, concurrentRequests: 8, watches: 10,
+         leases: 10, storedBytes: 50Mi, keyPrefix: "/home/{user}/", weight: 2}
+    prefixes:
+      - {prefix: /events/, requestsPerSecond: 1000, burst: 2000, bytesPerSecond: 10Mi, concurrentRequests: 8,
+         watches: 10, storedBytes: 1Gi}
+  audit: {stdout: false, otlpEndpoint: "http://collector:4317", reads: true, values: true, required: true}
   update:
     canary: {soak: 10m}
   tls:

@@ -11,7 +11,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [cairn.dev]
-    resources: [etcdclusters, etcdclusters/status, etcdclusters/scale, etcdbackups, etcdrestores]
+    resources: [etcdclusters, etcdclusters/status, etcdclusters/scale, etcdbackups, etcdrestores, etcdusers, etcdroles]
     verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -29,4 +29,8 @@ rules:
   - apiGroups: [cairn.dev]
     resources: [etcdclusters/scale]
     verbs: [update, patch]
+  # These give full access to a cluster's data. So do its Secrets, which the same users may read.
+  - apiGroups: [cairn.dev]
+    resources: [etcdusers, etcdroles]
+    verbs: [create, update, patch, delete, deletecollection]
 {{- end }}

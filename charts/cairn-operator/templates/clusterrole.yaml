@@ -11,8 +11,12 @@
   - apiGroups: [cairn.dev]
     resources: [etcdrestores]
     verbs: [list, watch]
+  # patch is for their finalizer.
   - apiGroups: [cairn.dev]
-    resources: [etcdclusters/status, etcdbackups/status, etcdrestores/status]
+    resources: [etcdusers, etcdroles]
+    verbs: [list, watch, patch]
+  - apiGroups: [cairn.dev]
+    resources: [etcdclusters/status, etcdbackups/status, etcdrestores/status, etcdusers/status, etcdroles/status]
     verbs: [update]
   # Where the API server asks for it before an object may be named as an owner that blocks its own deletion.
   - apiGroups: [cairn.dev]
@@ -35,10 +39,10 @@
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [get, list, watch, create, update, patch, delete]
-  # The clusters' own CAs and certificates, found by label. Kubernetes cannot say so in a role.
+  # The clusters' own CAs and certificates, found by label. Kubernetes cannot say so in a role. watch is for the Secrets of users.
   - apiGroups: [""]
     resources: [secrets]
-    verbs: [get, list, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   # A rolling update evicts a member, and deletes one that does not run. A backup or a restore is one pod.
   - apiGroups: [""]
     resources: [pods]

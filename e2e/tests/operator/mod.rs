@@ -1,5 +1,5 @@
 //! The operator on a real Kubernetes. `story` goes from `helm install` to `helm uninstall` in the gate. Slow and rare
-//! scenarios are in `nodes`, `quorum`, `settings` and `upgrade`, which `make operator-e2e` runs.
+//! scenarios are in `nodes`, `quorum`, `settings`, `upgrade` and `users`, which `make operator-e2e` runs.
 //!
 //! A Kubernetes costs half a minute and two cores, so each module is one test. Each chapter is a function that performs
 //! a user action and checks the result. Commands from the documentation run exactly as they are written there
@@ -14,6 +14,7 @@ mod settings;
 mod story;
 mod typed;
 mod upgrade;
+mod users;
 
 use std::{
     cell::RefCell,

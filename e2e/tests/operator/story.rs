@@ -23,8 +23,10 @@ fn a_cluster_is_made_used_and_deleted_on_a_real_kubernetes() {
     let story = Story::begin();
     story.install(&[], "");
     story.refuse_what_cannot_work();
+    story.ask_for_users();
     story.create_and_use();
     story.look_at_it();
+    story.log_in_as_users();
     story.lose_the_leaders_pod_while_writing();
     story.uninstall();
 }

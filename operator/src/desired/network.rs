@@ -1,5 +1,7 @@
 //! Builds the NetworkPolicies of members and backup pods.
 
+use std::collections::BTreeSet;
+
 use http::Uri;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer};
 use serde_json::{Value, json};
@@ -100,6 +102,27 @@ impl Desired<'_> {
         parse_object("the NetworkPolicy of backups", policy)
     }
 
+    /// The ports of the issuers whose keys members fetch, and of the collector of their audit stream. A discovery
+    /// document may name a key set on another host, which has the default port as a rule.
+    fn outside_ports(&self) -> Vec<i32> {
+        let issuers = self.spec.auth.iter().flat_map(|auth| &auth.issuers);
+        let ports = issuers
+            .filter(|issuer| issuer.jwks.is_none())
+            .flat_map(|issuer| {
+                let url = issuer.jwks_url.as_ref().or(issuer.discovery_url.as_ref());
+                let url: Option<Uri> = url.unwrap_or(&issuer.url).parse().ok();
+                let port = url
+                    .and_then(|url| url.port_u16())
+                    .map_or(HTTPS_PORT, i32::from);
+                [Some(port), issuer.jwks_url.is_none().then_some(HTTPS_PORT)]
+            });
+        let collector = self.spec.audit.as_ref().and_then(|audit| {
+            let url: Uri = audit.otlp_endpoint.as_ref()?.parse().ok()?;
+            url.port_u16().map(i32::from)
+        });
+        Vec::from_iter(ports.flatten().chain(collector).collect::<BTreeSet<i32>>())
+    }
+
     /// The members' NetworkPolicy. It always allows traffic from other members and from the operator.
     pub fn network_policy(&self) -> Result<NetworkPolicy, Error> {
         let settings = &self.spec.network_policy;
@@ -134,6 +157,11 @@ impl Desired<'_> {
             json!({ "to": [members], "ports": tcp_ports(&[CLIENT_PORT, PEER_PORT]) }),
             dns_rule(),
         ];
+        // A policy cannot name a host, so it allows these ports at any address.
+        let outside = self.outside_ports();
+        if !outside.is_empty() {
+            egress.push(json!({ "ports": tcp_ports(&outside) }));
+        }
         if !settings.egress_to.is_empty() {
             egress.push(json!({ "to": value(&settings.egress_to) }));
         }
@@ -274,6 +302,37 @@ mod tests {
             |spec| spec.network_policy.egress_to = vec![NetworkPolicyPeer::default()];
         let more = with(collector, |desired| desired.network_policy().unwrap());
         assert_eq!(more.spec.unwrap().egress.unwrap().len(), 3);
+    }
+
+    #[test]
+    fn members_reach_only_the_issuers_whose_keys_they_fetch() {
+        let url = "https://id.example:8443/realm";
+        for (mut issuer, ports) in [
+            (json!({}), vec![443, 8443]),
+            (
+                json!({ "discoveryURL": "https://dex.auth.svc:5556/a" }),
+                vec![443, 5556],
+            ),
+            (
+                json!({ "jwksURL": "https://keys.example:9443" }),
+                vec![9443],
+            ),
+            (json!({ "jwks": "{}" }), vec![]),
+        ] {
+            (issuer["name"], issuer["url"]) = (json!("id"), json!(url));
+            issuer["audiences"] = json!(["a"]);
+            let auth = json!({ "serviceAccounts": {}, "issuers": [issuer] });
+            let auth = serde_json::from_value(auth).unwrap();
+            let policy = with(|spec| spec.auth = auth, |desired| desired.network_policy());
+            let egress = value(&policy.unwrap())["spec"]["egress"].clone();
+            let expected = (!ports.is_empty()).then(|| json!({ "ports": tcp_ports(&ports) }));
+            assert_eq!(egress.get(2), expected.as_ref());
+        }
+        let audit = serde_json::from_value(json!({ "otlpEndpoint": "http://a:4317" })).unwrap();
+        assert_eq!(
+            with(|spec| spec.audit = audit, |desired| desired.outside_ports()),
+            [4317]
+        );
     }
 
     #[test]

@@ -138,6 +138,16 @@ impl ConnectionSettings {
         self.secure.is_some() && !self.plainly
     }
 
+    /// The etcd user that the operator is with authentication: the common name of its client certificate.
+    pub fn user(&self) -> String {
+        let signers = self.secure.as_ref().map(|secure| &secure.client);
+        let Some(given) = signers.and_then(|signers| signers.external_pair(false)) else {
+            return ROOT.to_owned();
+        };
+        let shown = Certificate::read(&given.certificates).into_iter().next();
+        shown.map(|shown| shown.name).unwrap_or_default()
+    }
+
     /// The name of the CA that signs the operator's certificate for one side: the current CA, or the newest.
     pub fn issuer(&self, side: Side, newest: bool) -> Option<String> {
         let signers = self.secure.as_ref()?.signers(side);

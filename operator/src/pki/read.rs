@@ -36,7 +36,7 @@ use super::{
 /// The data of a Secret.
 pub(super) type Data = BTreeMap<String, ByteString>;
 
-pub(super) fn text(data: &Data, key: &str) -> String {
+pub(crate) fn text(data: &Data, key: &str) -> String {
     let bytes = data.get(key).map(|bytes| bytes.0.as_slice());
     String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
 }

@@ -39,6 +39,7 @@ use crds::{
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
+    desired::ACCESS_FLAGS,
     names::{FENCE, REPLACE},
     observe::{DATA_DAMAGED, DATA_LOST, DISK_FAILED, FOREIGN_DATA, INVALID_FLAGS},
 };
@@ -531,6 +532,16 @@ pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
         Some((*number, refused))
     })?;
     let member = facts.seen.names.member(number);
+    let mut fields = ACCESS_FLAGS.iter();
+    if let Some((_, field)) = fields.find(|(flag, _)| refused.message.contains(flag)) {
+        let message = format!(
+            "member {member} refuses {field}: {}. If it does not know the flag, its image is an older Cairn or \
+             another server: set a newer spec.version or spec.image. Otherwise correct {field}. The other members \
+             keep running",
+            refused.message
+        );
+        return Some(ConditionReason::new("FieldRefused", message));
+    }
     let message = format!(
         "member {member} refuses its flags: {}. Correct {}: it then starts again. The other members keep running",
         refused.message,

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use crds::{
     EtcdCluster,
-    status::condition::{self, RECONCILING, STALLED, TLS_READY},
+    status::condition::{self, ACCESS_READY, RECONCILING, STALLED, TLS_READY},
 };
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -56,7 +56,8 @@ fn rows() -> Vec<Row> {
 
 /// All conditions, and the reasons that have a row.
 pub fn topics() -> Vec<String> {
-    let conditions = condition::ALL.iter().map(|name| (*name).to_owned());
+    let conditions = condition::ALL.iter().chain([&ACCESS_READY]);
+    let conditions = conditions.map(|name| (*name).to_owned());
     let reasons = rows().into_iter().flat_map(|row| row.names);
     let mut topics: Vec<String> = conditions.chain(reasons).collect();
     topics.sort();
@@ -77,6 +78,7 @@ pub fn needs_attention(condition: &Condition) -> bool {
         _ if condition.reason == "TLSDisabled" => false,
         // These stay True while they wait for something.
         TLS_READY => !is_true || condition.reason != "CertificatesInUse",
+        ACCESS_READY => !is_true || condition.reason == "KeysStale",
         _ => !is_true || condition.reason == "RestartPending",
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use crds::{EtcdBackup, EtcdCluster, EtcdRestore};
+use crds::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
 use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
 use k8s_openapi::api::{
@@ -91,7 +91,12 @@ impl Collector<'_> {
         // Read again without its type, which would drop the fields of a newer operator.
         let named = ListParams::default().fields(&format!("metadata.name={name}"));
         self.add(resource::<EtcdCluster>(), &named, |_| true).await;
-        for kind in [resource::<EtcdBackup>(), resource::<EtcdRestore>()] {
+        for kind in [
+            resource::<EtcdBackup>(),
+            resource::<EtcdRestore>(),
+            resource::<EtcdUser>(),
+            resource::<EtcdRole>(),
+        ] {
             let is_own = |request: &Value| request["spec"]["cluster"] == name;
             self.add(kind, &everything, is_own).await;
         }

@@ -91,6 +91,8 @@ pub fn kind(plural: &str) -> (&'static str, &'static str) {
         "etcdclusters" => ("cairn.dev/v1alpha1", "EtcdCluster"),
         "etcdbackups" => ("cairn.dev/v1alpha1", "EtcdBackup"),
         "etcdrestores" => ("cairn.dev/v1alpha1", "EtcdRestore"),
+        "etcdusers" => ("cairn.dev/v1alpha1", "EtcdUser"),
+        "etcdroles" => ("cairn.dev/v1alpha1", "EtcdRole"),
         "deployments" => ("apps/v1", "Deployment"),
         "statefulsets" => ("apps/v1", "StatefulSet"),
         "persistentvolumeclaims" => ("v1", "PersistentVolumeClaim"),
@@ -571,6 +573,10 @@ impl Service<Request<Body>> for Api {
                 serde_json::from_slice(&body)?
             };
             let path = head.uri.path().to_owned();
+            // Every service account may read these, so they need no rule in the chart.
+            if let Some(document) = issuer_document(&path) {
+                return Ok(Response::new(Body::from(document.to_string().into_bytes())));
+            }
             let mutates = head.method != Method::GET;
             let what = format!("{} {path}", head.method);
             let fate = {
@@ -653,6 +659,15 @@ impl World {
         let resource = required_right(method, path).1;
         let refuses = self.refuses.filter(|_| method != Method::GET);
         refuses.is_some_and(|refuses| refuses(&resource, body))
+    }
+}
+
+/// What the API server publishes about the issuer of ServiceAccount tokens.
+fn issuer_document(path: &str) -> Option<Value> {
+    match path {
+        "/.well-known/openid-configuration" => Some(json!({ "issuer": "https://kubernetes.test" })),
+        "/openid/v1/jwks" => Some(json!({ "keys": [{ "kty": "RSA", "kid": "first" }] })),
+        _ => None,
     }
 }
 

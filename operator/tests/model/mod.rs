@@ -8,6 +8,7 @@
 //! loses no quorum, and the PodDisruptionBudget is correct. At the end the cluster must match its spec, or a condition
 //! must say what to do.
 
+mod access;
 mod alike;
 mod api;
 mod backups;

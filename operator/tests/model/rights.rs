@@ -12,7 +12,7 @@ use operator::{kind, names::DEFRAGMENT};
 use serde_json::{Value, json};
 
 use crate::model::{
-    Do, End, Run, Scenario,
+    Do, End, Run, Scenario, access,
     api::{Api, Right},
     backups,
     edited::neighbours,
@@ -124,6 +124,7 @@ fn used() -> BTreeSet<Right> {
         });
         all.extend(asked);
     }
+    all.extend(access::used_rights());
     for (plural, name) in TAKEN {
         let asked = runtime().block_on(async {
             let mut run = Run::new(plan);

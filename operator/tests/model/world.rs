@@ -325,7 +325,9 @@ impl World {
             let ending = object["metadata"]["deletionTimestamp"].is_string();
             let free = match key.0.as_str() {
                 "persistentvolumeclaims" => !used.contains(&key.2),
-                "etcdclusters" => object["metadata"]["finalizers"][0].is_null(),
+                "etcdclusters" | "etcdusers" | "etcdroles" => {
+                    object["metadata"]["finalizers"][0].is_null()
+                }
                 plural => plural != "pods",
             };
             if orphan || (ending && free) {

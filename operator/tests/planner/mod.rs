@@ -1,6 +1,7 @@
 //! Runs the planner on generated states, including impossible ones. It must always terminate, and its steps must keep
 //! the invariants.
 
+mod access;
 mod certificates;
 mod defrag;
 mod picture;
@@ -183,7 +184,14 @@ fn every_reason_has_its_words() {
     let files = folders.flat_map(|folder| std::fs::read_dir(folder).unwrap());
     let files = files.map(|entry| entry.unwrap().path());
     let files = files.filter(|path| path.is_file() && !path.ends_with("step.rs"));
-    let more = ["plan.rs", "report.rs", "pki/external.rs"].map(|file| sources.join(file));
+    let more = [
+        "plan.rs",
+        "report.rs",
+        "pki/external.rs",
+        "access/plan.rs",
+        "access/settings.rs",
+    ]
+    .map(|file| sources.join(file));
     let mut reasons = 0;
     for path in files.chain(more) {
         let text = std::fs::read_to_string(&path).unwrap();

@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "9"
+    cairn.dev/schema: "10"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -48,6 +48,167 @@ spec:
           spec:
             description: "An etcd cluster: its members, their volumes and its Services."
             properties:
+              audit:
+                description: "The audit stream: a record of each change, login and denied call. Write {} for the defaults. A change restarts the members one by one."
+                nullable: true
+                properties:
+                  otlpEndpoint:
+                    description: >-
+                      Sends the records to an OpenTelemetry collector over gRPC, for example
+                      http://collector.monitoring.svc:4317. With https, it needs a certificate of a public CA.
+                    maxLength: 300
+                    nullable: true
+                    pattern: ^https?://([A-Za-z0-9][-A-Za-z0-9.]*|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$
+                    type: string
+                  reads:
+                    default: false
+                    description: Records reads and new watchers too.
+                    type: boolean
+                  required:
+                    default: false
+                    description: >-
+                      Refuses calls while an output fails, instead of dropping their records. The
+                      operator's changes of members are refused then too.
+                    type: boolean
+                  stdout:
+                    default: true
+                    description: >-
+                      Writes the records to the standard output of each member. Its own log is on the
+                      standard error.
+                    type: boolean
+                  values:
+                    default: false
+                    description: Records the values of writes.
+                    type: boolean
+                type: object
+                x-kubernetes-validations:
+                - message: "the audit stream needs an output: set stdout to true, or otlpEndpoint"
+                  rule: self.stdout || has(self.otlpEndpoint)
+              auth:
+                description: >-
+                  Authentication of clients, and the issuers whose tokens members accept. If
+                  unset, the operator neither enables nor disables authentication.
+                nullable: true
+                properties:
+                  enabled:
+                    default: true
+                    description: "Enables authentication: a client may then do only what the roles of its user permit. This needs TLS. With false, the operator disables authentication."
+                    type: boolean
+                  issuers:
+                    description: >-
+                      OpenID Connect issuers whose tokens members accept. Adding the first issuer, or
+                      serviceAccounts, restarts the members one by one, and so does removing the last
+                      one. Other changes need no restart.
+                    items:
+                      description: An OpenID Connect issuer.
+                      properties:
+                        audiences:
+                          description: A token needs one of these audiences.
+                          items:
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                          maxItems: 8
+                          minItems: 1
+                          type: array
+                        certificateAuthority:
+                          description: >-
+                            The CAs that sign its server certificate, in PEM form. If unset, the public CAs
+                            in the server's image are trusted.
+                          maxLength: 65536
+                          minLength: 1
+                          nullable: true
+                          type: string
+                        discoveryURL:
+                          description: >-
+                            URL of its discovery document. If unset, it is url with
+                            /.well-known/openid-configuration.
+                          maxLength: 512
+                          nullable: true
+                          pattern: ^https://[^\s/?#@]+([/?][^\s#]*)?$
+                          type: string
+                        jwks:
+                          description: >-
+                            Its key set as JSON, for an issuer that members cannot reach. Update it when
+                            the issuer rotates its keys.
+                          maxLength: 65536
+                          minLength: 1
+                          nullable: true
+                          type: string
+                        jwksURL:
+                          description: URL of its key set, for an issuer without a discovery document.
+                          maxLength: 512
+                          nullable: true
+                          pattern: ^https://[^\s/?#@]+([/?][^\s#]*)?$
+                          type: string
+                        name:
+                          description: Its name, by which EtcdUsers refer to it.
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        requiredClaims:
+                          additionalProperties:
+                            type: string
+                          description: Claims that a token must have, with their values.
+                          maxProperties: 16
+                          type: object
+                        url:
+                          description: Its URL, exactly as in the claim iss of its tokens.
+                          maxLength: 512
+                          pattern: ^https://[^\s/?#@]+([/?][^\s#]*)?$
+                          type: string
+                        userClaim:
+                          description: The claim that identifies a user. If unset, it is sub.
+                          maxLength: 253
+                          minLength: 1
+                          nullable: true
+                          type: string
+                        userPrefix:
+                          description: >-
+                            What precedes that claim in the name of the etcd user. If unset, it is the
+                            issuer's name and a colon.
+                          maxLength: 64
+                          minLength: 1
+                          nullable: true
+                          type: string
+                      required:
+                      - audiences
+                      - name
+                      - url
+                      type: object
+                      x-kubernetes-validations:
+                      - message: "the name kubernetes is reserved for serviceAccounts: give this issuer another name"
+                        rule: self.name != 'kubernetes'
+                      - message: set only one of discoveryURL, jwksURL and jwks
+                        rule: "(has(self.discoveryURL) ? 1 : 0) + (has(self.jwksURL) ? 1 : 0) + (has(self.jwks) ? 1 : 0) <= 1"
+                      - message: "with jwks nothing is fetched: remove certificateAuthority"
+                        rule: "!has(self.jwks) || !has(self.certificateAuthority)"
+                    maxItems: 8
+                    type: array
+                    x-kubernetes-validations:
+                    - message: two issuers have the same name
+                      rule: self.all(issuer, self.exists_one(other, other.name == issuer.name))
+                    - message: "two issuers have the same url: list all its audiences in one"
+                      rule: self.all(issuer, self.exists_one(other, other.url == issuer.url))
+                  serviceAccounts:
+                    description: >-
+                      Accepts tokens of this Kubernetes' ServiceAccounts, as the issuer kubernetes.
+                      Write {} for the defaults.
+                    nullable: true
+                    properties:
+                      audiences:
+                        description: >-
+                          A token needs one of these audiences. If unset, it needs the name of the client
+                          Service, such as db-client.prod.svc, so that no other server accepts the same
+                          token.
+                        items:
+                          maxLength: 253
+                          minLength: 1
+                          type: string
+                        maxItems: 8
+                        type: array
+                    type: object
+                type: object
               backup:
                 description: Continuous backups, from which the cluster can be restored to any moment.
                 nullable: true
@@ -580,6 +741,162 @@ spec:
                     x-kubernetes-validations:
                     - message: set either s3 or volume
                       rule: has(self.s3) != has(self.volume)
+                type: object
+              clientLimits:
+                description: >-
+                  Limits for clients and prefixes. Adding or removing this field restarts the
+                  members one by one. Changes within it need no restart.
+                nullable: true
+                properties:
+                  clients:
+                    description: >-
+                      Limits for clients. The first rule whose name matches applies, to each client
+                      for itself.
+                    items:
+                      description: The limits of each client with a name.
+                      properties:
+                        burst:
+                          description: Number of calls that pass at once. If unset, those of one second do.
+                          format: int32
+                          maximum: 1000000.0
+                          minimum: 1.0
+                          nullable: true
+                          type: integer
+                        bytesPerSecond:
+                          description: Maximum rate of bytes in requests and responses, for example 10Mi.
+                          nullable: true
+                          x-kubernetes-int-or-string: true
+                        concurrentRequests:
+                          description: Maximum number of calls that run at once.
+                          format: int32
+                          maximum: 1000000.0
+                          minimum: 1.0
+                          nullable: true
+                          type: integer
+                        keyPrefix:
+                          description: The keys that count for storedBytes. {user} stands for the client's name.
+                          maxLength: 1024
+                          nullable: true
+                          type: string
+                        leases:
+                          description: Maximum number of leases.
+                          format: int64
+                          minimum: 0.0
+                          nullable: true
+                          type: integer
+                        name:
+                          description: >-
+                            An etcd user; without authentication the common name of a certificate, or an
+                            address. A * at the end matches any rest, but never the user root.
+                          maxLength: 600
+                          minLength: 1
+                          pattern: ^[^*]*[*]?$
+                          type: string
+                        requestsPerSecond:
+                          description: Maximum rate of calls and new watchers.
+                          format: int32
+                          maximum: 1000000000.0
+                          minimum: 1.0
+                          nullable: true
+                          type: integer
+                        storedBytes:
+                          description: Maximum size of the current keys and values, for example 1Gi.
+                          nullable: true
+                          x-kubernetes-int-or-string: true
+                        watches:
+                          description: Maximum number of watchers.
+                          format: int64
+                          minimum: 0.0
+                          nullable: true
+                          type: integer
+                        weight:
+                          description: The client's fair share compared with others. If unset, it is 1.
+                          format: int32
+                          maximum: 1000000.0
+                          minimum: 1.0
+                          nullable: true
+                          type: integer
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-validations:
+                      - message: burst needs requestsPerSecond
+                        rule: "!has(self.burst) || has(self.requestsPerSecond)"
+                      - message: "storedBytes and keyPrefix belong together: set both, as in keyPrefix: '/home/{user}/'"
+                        rule: has(self.storedBytes) == has(self.keyPrefix)
+                    maxItems: 128
+                    type: array
+                  fairShare:
+                    description: Shares a busy member fairly among clients. Write {} for the defaults.
+                    nullable: true
+                    properties:
+                      seats:
+                        description: Number of small calls that run at once. If unset, it is 32.
+                        format: int32
+                        maximum: 1000000.0
+                        minimum: 1.0
+                        nullable: true
+                        type: integer
+                    type: object
+                  maxWaitSeconds:
+                    description: How long a call above a limit waits before it is refused. If unset, it is 3.
+                    format: int32
+                    maximum: 60.0
+                    minimum: 0.0
+                    nullable: true
+                    type: integer
+                  prefixes:
+                    description: Limits for prefixes, for all clients together.
+                    items:
+                      description: The limits of a prefix.
+                      properties:
+                        burst:
+                          description: Number of calls that pass at once. If unset, those of one second do.
+                          format: int32
+                          maximum: 1000000.0
+                          minimum: 1.0
+                          nullable: true
+                          type: integer
+                        bytesPerSecond:
+                          description: Maximum rate of bytes in requests and responses, for example 10Mi.
+                          nullable: true
+                          x-kubernetes-int-or-string: true
+                        concurrentRequests:
+                          description: Maximum number of calls that run at once.
+                          format: int32
+                          maximum: 1000000.0
+                          minimum: 1.0
+                          nullable: true
+                          type: integer
+                        prefix:
+                          description: The prefix. The empty one means all keys.
+                          maxLength: 1024
+                          type: string
+                        requestsPerSecond:
+                          description: Maximum rate of calls and new watchers.
+                          format: int32
+                          maximum: 1000000000.0
+                          minimum: 1.0
+                          nullable: true
+                          type: integer
+                        storedBytes:
+                          description: Maximum size of the current keys and values, for example 1Gi.
+                          nullable: true
+                          x-kubernetes-int-or-string: true
+                        watches:
+                          description: Maximum number of watchers.
+                          format: int64
+                          minimum: 0.0
+                          nullable: true
+                          type: integer
+                      required:
+                      - prefix
+                      type: object
+                      x-kubernetes-validations:
+                      - message: burst needs requestsPerSecond
+                        rule: "!has(self.burst) || has(self.requestsPerSecond)"
+                    maxItems: 128
+                    type: array
                 type: object
               commonAnnotations:
                 additionalProperties:
@@ -1157,7 +1474,8 @@ spec:
                     default: true
                     description: >-
                       Creates a NetworkPolicy. With it, members can connect only to each other, to
-                      DNS, and to the peers in egressTo.
+                      DNS, to the ports of spec.auth.issuers and spec.audit.otlpEndpoint, and to the
+                      peers in egressTo.
                     type: boolean
                   metricsFrom:
                     description: >-
@@ -2517,6 +2835,9 @@ spec:
                 pattern: ^[0-9]+\.[0-9]+\.[0-9]+([-+.][0-9A-Za-z.+-]*)?$
                 type: string
             type: object
+            x-kubernetes-validations:
+            - message: "authentication needs TLS: the operator is identified by its certificate. Set tls.enabled to true, or auth.enabled to false"
+              rule: "!has(self.auth) || !self.auth.enabled || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled"
           status:
             default:
               observedGeneration: -1

@@ -1,0 +1,409 @@
+//! Observes a cluster's EtcdUsers and EtcdRoles, their Secrets, and the users and roles in etcd.
+
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+
+use crds::{
+    EtcdUser,
+    users::{ROOT, SecretKeyRef},
+};
+use http::Request;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
+use kube::{Api, Client, ResourceExt, api::ListParams};
+use serde_json::Value;
+
+use crate::{
+    Error,
+    desired::ACCESS_VOLUME,
+    names::ACCESS_FILES,
+    observe::{Observed, Target, is_labelled, list, read, with_timeout},
+    pki::{Certificate, issue::is_key_of, read::text},
+    plan::ConditionReason,
+};
+
+use super::{
+    plan::{Cluster, Managed, PasswordSeen, SecretSeen, Seen, Signer},
+    settings::{KubernetesIssuer, MapSeen, PodSeen, SettingsSeen, normalize_keys},
+    store::{Connect, Password, PasswordCheck, Session, Store, Version},
+};
+
+/// Maximum length of a password in bytes: bcrypt takes no more.
+const MAX_PASSWORD_BYTES: usize = 72;
+/// After a change of other users or roles, a password is checked again only after this time. Each check costs a member
+/// one bcrypt hash.
+const RECHECK_AFTER: SignedDuration = SignedDuration::from_mins(2);
+/// Maximum size of the key set of ServiceAccounts, in bytes.
+const MAX_KEYS_BYTES: usize = 64 << 10;
+
+/// What earlier passes have read from etcd. Each read is an entry in the log, so nothing is read again while the version
+/// stays. If this is lost, everything is read once more.
+#[derive(Debug, Default)]
+pub struct Memory {
+    store: Store,
+    /// The passwords that etcd was seen to have, by user.
+    passwords: BTreeMap<String, CheckedPassword>,
+    /// The Secrets whose changes need another pass.
+    pub(super) secrets: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+struct CheckedPassword {
+    secret: String,
+    store: Version,
+    at: Timestamp,
+}
+
+impl CheckedPassword {
+    fn holds(&self, secret: &str, store: Version, now: Timestamp) -> bool {
+        let is_recent = now.duration_since(self.at).abs() < RECHECK_AFTER;
+        self.secret == secret
+            && self.store.cluster_id == store.cluster_id
+            && (self.store == store || is_recent)
+    }
+}
+
+/// Lists the objects of a cluster. There are none if their CRD is missing, or if the operator's role is too old for
+/// them. Their watch logs that.
+pub(super) async fn list_managed<K: Managed>(
+    client: &Client,
+    (namespace, cluster): (&str, &str),
+) -> Result<Vec<K>, Error> {
+    let api: Api<K> = Api::namespaced(client.clone(), namespace);
+    let selector = ListParams::default().fields(&format!("spec.cluster={cluster}"));
+    let action = format!("list {}s", K::kind(&()));
+    match read(&action, api.list(&selector)).await {
+        Err(error) if matches!(error.status_code(), Some(403 | 404)) => Ok(Vec::new()),
+        listed => {
+            let mut objects = listed?.items;
+            objects.retain(|object| object.cluster() == cluster);
+            Ok(objects)
+        }
+    }
+}
+
+/// What users and roles depend on in a cluster, without its store.
+pub(super) fn cluster_of(observed: &Observed) -> Cluster {
+    let pki = &observed.pki;
+    let signer = pki.clients.as_ref().and_then(|clients| {
+        let authority = pki.client.as_ref()?;
+        let signed_by = &clients.certificate.as_ref()?.issuer;
+        let mut issuers = authority.next.iter().chain(&authority.current);
+        let same = issuers.find(|issuer| issuer.certificate.name == *signed_by);
+        Some(Signer {
+            issuer: same.or(authority.current.as_ref())?.clone(),
+            trusted: clients.trusted.clone(),
+        })
+    });
+    Cluster {
+        names: observed.names.clone(),
+        spec: observed.spec.clone(),
+        operator: observed.connection_settings().user(),
+        signer,
+        store: Err(unavailable("it has no quorum")),
+    }
+}
+
+fn unavailable(why: &str) -> ConditionReason {
+    let message = format!("the cluster is not available: {why}");
+    ConditionReason::new("ClusterUnavailable", message)
+}
+
+fn parse_password(
+    secret: Option<&Secret>,
+    SecretKeyRef { name, key }: &SecretKeyRef,
+) -> Result<PasswordSeen, ConditionReason> {
+    let entry = secret.and_then(|secret| Some((secret, secret.data.as_ref()?.get(key)?)));
+    let Some((secret, bytes)) = entry else {
+        let message =
+            format!("there is no Secret {name} with the key {key} in this namespace. Create it");
+        return Err(ConditionReason::new("SecretMissing", message));
+    };
+    let problem = match String::from_utf8(bytes.0.clone()) {
+        Err(_) => "is not UTF-8",
+        Ok(password) if password.is_empty() => "is empty",
+        Ok(password) if password.len() > MAX_PASSWORD_BYTES => "is longer than 72 bytes",
+        Ok(password) if password.ends_with(['\n', '\r']) => {
+            "ends with a line break, as after echo without -n"
+        }
+        Ok(password) => {
+            let Target {
+                uid,
+                resource_version,
+            } = Target::of(&secret.metadata);
+            return Ok(PasswordSeen {
+                password: Password(password),
+                version: format!("{uid}/{resource_version}/{key}"),
+                check: None,
+            });
+        }
+    };
+    let message = format!("the password in the Secret {name} {problem}. Correct it");
+    Err(ConditionReason::new("InvalidPassword", message))
+}
+
+fn parse_certificate(secret: &Secret) -> SecretSeen {
+    let data = secret.data.clone().unwrap_or_default();
+    let certificates = Certificate::read(&text(&data, "tls.crt"));
+    let certificate = certificates.into_iter().next();
+    let owners = secret.owner_references().iter();
+    SecretSeen {
+        target: Target::of(&secret.metadata),
+        owners: owners.map(|owner| owner.uid.clone()).collect(),
+        certificate: certificate.filter(|own| is_key_of(own, &text(&data, "tls.key"))),
+        trusted: text(&data, "ca.crt"),
+    }
+}
+
+/// Reads the Secrets that EtcdUsers name.
+pub(super) async fn read_secrets(
+    client: &Client,
+    seen: &mut Seen,
+    memory: &mut Memory,
+) -> Result<(), Error> {
+    memory.secrets.clear();
+    let Some(cluster) = &seen.cluster else {
+        return Ok(());
+    };
+    let api: Api<Secret> = Api::namespaced(client.clone(), &cluster.names.namespace);
+    for user in seen.users.iter().filter(|user| !user.is_deleting()) {
+        if let Some(password) = &user.spec.password {
+            let name = &password.secret_ref.name;
+            let secret = read("read the Secret of a password", api.get_opt(name)).await?;
+            let password = parse_password(secret.as_ref(), &password.secret_ref);
+            seen.passwords.insert(user.name_any(), password);
+            memory.secrets.insert(name.clone());
+        }
+        let desired = user.spec.certificate.iter().map(|own| &own.secret_name);
+        let recorded = user.status.iter().map(|own| &own.certificate_secret);
+        let names: BTreeSet<&String> = desired.chain(recorded).flatten().collect();
+        for name in names {
+            let secret = read("read the Secret of a certificate", api.get_opt(name)).await?;
+            let secret = secret.map(|secret| (name.clone(), parse_certificate(&secret)));
+            seen.secrets.extend(secret);
+            let followed = [name.clone(), cluster.names.client_secret()];
+            memory.secrets.extend(followed);
+        }
+    }
+    Ok(())
+}
+
+/// The names in etcd that objects have or ask for.
+fn names_of<K: Managed>(objects: &[K], cluster: &Cluster) -> BTreeSet<String> {
+    let recorded = objects.iter().filter_map(K::recorded_name);
+    let desired = objects.iter().map(|object| object.desired_name(cluster));
+    let names = recorded.map(str::to_owned).chain(desired.flatten());
+    names.chain([ROOT.to_owned()]).collect()
+}
+
+/// Reads the users and roles that the plan depends on, and compares passwords.
+async fn read_from<S: Session>(
+    session: &S,
+    cluster_id: &str,
+    (seen, cluster): (&mut Seen, &Cluster),
+    memory: &mut Memory,
+) -> Result<Store, String> {
+    let version = with_timeout(session.version()).await?;
+    if format!("{:x}", version.cluster_id) != cluster_id {
+        return Err("the member belongs to another etcd cluster".to_owned());
+    }
+    let store = &mut memory.store;
+    if store.version != version {
+        *store = Store {
+            version,
+            ..Store::default()
+        };
+    }
+    let mut users = names_of(&seen.users, cluster);
+    users.insert(cluster.operator.clone());
+    users.remove("");
+    let mut roles = names_of(&seen.roles, cluster);
+    roles.extend(seen.users.iter().flat_map(|user| user.spec.roles.clone()));
+    store.users.retain(|name, _| users.contains(name));
+    store.roles.retain(|name, _| roles.contains(name));
+    memory.passwords.retain(|name, _| users.contains(name));
+    for name in users {
+        if let Entry::Vacant(unknown) = store.users.entry(name) {
+            let found = with_timeout(session.user(unknown.key())).await?;
+            unknown.insert(found);
+        }
+    }
+    for name in roles {
+        if let Entry::Vacant(unknown) = store.roles.entry(name) {
+            let found = with_timeout(session.role(unknown.key())).await?;
+            unknown.insert(found);
+        }
+    }
+    // Only a user that an object manages is tried with its password.
+    let managed = |user: &EtcdUser| {
+        let name = user.desired_name(cluster).ok()?;
+        let exists = user.recorded_name() == Some(&name) && store.user(&name).is_some();
+        (exists && version.enabled).then_some(name)
+    };
+    for user in &seen.users {
+        let password = seen.passwords.get_mut(&user.name_any());
+        let (Some(name), Some(Ok(password))) = (managed(user), password) else {
+            continue;
+        };
+        let known = memory.passwords.get(&name);
+        if known.is_some_and(|known| known.holds(&password.version, version, seen.now)) {
+            password.check = Some(PasswordCheck::Matches);
+            continue;
+        }
+        memory.passwords.remove(&name);
+        let check = with_timeout(session.check_password(&name, &password.password)).await?;
+        password.check = Some(check);
+        if check == PasswordCheck::Matches {
+            let checked = CheckedPassword {
+                secret: password.version.clone(),
+                store: version,
+                at: seen.now,
+            };
+            memory.passwords.insert(name, checked);
+        }
+    }
+    Ok(store.clone())
+}
+
+/// Reads the store from the first voter that responds. Returns it with the connection, on which changes follow.
+pub(super) async fn read_store<C: Connect>(
+    connector: &C,
+    observed: &Observed,
+    (seen, cluster): (&mut Seen, &Cluster),
+    memory: &mut Memory,
+) -> Result<(Store, C::Session), ConditionReason> {
+    if observed.spec.paused {
+        let message = "spec.paused of the EtcdCluster is true, so nothing is changed in etcd";
+        return Err(ConditionReason::new("ClusterPaused", message));
+    }
+    if observed.spec.hibernated {
+        return Err(unavailable("it is hibernated"));
+    }
+    let Some(cluster_id) = &observed.status.cluster_id else {
+        return Err(unavailable("it is not created yet"));
+    };
+    let mut failed = "it has no quorum, or refuses the operator. See its conditions".to_owned();
+    let settings = observed.connection_settings();
+    let mut addresses = observed.voter_addresses(None);
+    addresses.retain(|_| observed.list.is_some());
+    for address in addresses {
+        let read = async {
+            let session = with_timeout(connector.connect(&settings, &address)).await?;
+            let store = read_from(&session, cluster_id, (seen, cluster), memory).await?;
+            Ok::<_, String>((store, session))
+        };
+        match read.await {
+            Ok(read) => return Ok(read),
+            Err(error) => failed = format!("its users cannot be read: {error}"),
+        }
+    }
+    Err(unavailable(&failed))
+}
+
+/// Reads the issuer of ServiceAccount tokens. The keys are read from the API server itself: the URL that it advertises
+/// for them may be a public one.
+async fn read_kubernetes_issuer(client: &Client) -> Result<KubernetesIssuer, String> {
+    let get = async |path: &'static str| {
+        let request = Request::get(path).body(Vec::new());
+        let request = request.map_err(|error| error.to_string())?;
+        let action = format!("get {path}");
+        let text = read(&action, client.request_text(request)).await;
+        text.map_err(|error| error.to_string())
+    };
+    let discovery = get("/.well-known/openid-configuration").await?;
+    let discovery: Value = serde_json::from_str(&discovery).unwrap_or_default();
+    let url = discovery["issuer"].as_str().filter(|url| !url.is_empty());
+    let url = url.ok_or("its discovery document names no issuer")?;
+    let keys = get("/openid/v1/jwks").await?;
+    if keys.len() > MAX_KEYS_BYTES {
+        return Err(format!("the key set has more than {MAX_KEYS_BYTES} bytes"));
+    }
+    Ok(KubernetesIssuer {
+        url: url.to_owned(),
+        keys: normalize_keys(&keys)?,
+    })
+}
+
+fn pod_seen(pod: &Pod) -> PodSeen {
+    let spec = pod.spec.clone().unwrap_or_default();
+    let mut volumes = spec.volumes.iter().flatten();
+    let arguments = spec.containers.iter().flat_map(|own| &own.args);
+    PodSeen {
+        name: pod.name_any(),
+        uid: pod.uid().unwrap_or_default(),
+        mounts: volumes.any(|volume| volume.name == ACCESS_VOLUME),
+        flags: arguments.flatten().cloned().collect(),
+        announced: pod.annotations().get(ACCESS_FILES).cloned(),
+    }
+}
+
+/// Reads the members' ConfigMap and what it depends on.
+pub(super) async fn read_settings(
+    client: &Client,
+    observed: &Observed,
+) -> Result<SettingsSeen, Error> {
+    let names = &observed.names;
+    let api: Api<ConfigMap> = Api::namespaced(client.clone(), &names.namespace);
+    let name = names.access_config_map();
+    let map = read(
+        "read the ConfigMap of issuers and limits",
+        api.get_opt(&name),
+    )
+    .await?;
+    let map = map.map(|map| MapSeen {
+        target: Target::of(&map.metadata),
+        is_own: is_labelled(&map.metadata, names),
+        files: map.data.unwrap_or_default(),
+    });
+    let mut pods = list::<Pod>(client, names, "pods").await?;
+    pods.retain(|pod| {
+        let is_member = names.parse_member_name(&pod.name_any()).is_some();
+        is_member && is_labelled(&pod.metadata, names)
+    });
+    let auth = observed.spec.auth.as_ref();
+    let kubernetes = match auth.and_then(|auth| auth.service_accounts.as_ref()) {
+        Some(_) => Some(read_kubernetes_issuer(client).await),
+        None => None,
+    };
+    let mut sets = observed.members.values().flat_map(|member| &member.set);
+    Ok(SettingsSeen {
+        map,
+        kubernetes,
+        pods: pods.iter().map(pod_seen).collect(),
+        are_sets_updated: sets.all(|set| set.made.spec == observed.template.spec),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::ByteString;
+
+    use super::*;
+
+    #[test]
+    fn unusable_passwords_are_refused_without_being_shown() {
+        let reference = SecretKeyRef {
+            name: "own".into(),
+            key: "password".into(),
+        };
+        let parse = |key: &str, bytes: &[u8]| {
+            let secret = Secret {
+                data: Some([(key.to_owned(), ByteString(bytes.to_vec()))].into()),
+                ..Secret::default()
+            };
+            parse_password(Some(&secret), &reference)
+        };
+        for (key, bytes, words) in [
+            ("other", &b"sesame"[..], "no Secret own with the key"),
+            ("password", b"", "is empty"),
+            ("password", b"sesame\n", "line break"),
+            ("password", b"sesame\xff", "UTF-8"),
+            ("password", &b"sesame".repeat(13), "72 bytes"),
+        ] {
+            let message = parse(key, bytes).unwrap_err().message;
+            assert!(message.contains(words), "{message}");
+            assert!(!message.contains("sesame"), "{message}");
+        }
+        let longest = parse("password", &b"sesame".repeat(12)).unwrap();
+        assert!(!format!("{longest:?}").contains("sesame"));
+    }
+}
