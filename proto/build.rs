@@ -18,7 +18,7 @@ const FILES: &[&str] = &[
 ];
 
 /// The files that are Cairn's own and not etcd's.
-const OWN: &[&str] = &["cairnpb/journal.proto"];
+const OWN: &[&str] = &["cairnpb/journal.proto", "cairnpb/usage.proto"];
 
 /// Response types that servers use instead of the generated ones. The wire format is the same, but parts are already
 /// encoded.

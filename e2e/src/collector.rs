@@ -1,12 +1,17 @@
-//! A collector of OpenTelemetry's traces.
+//! A collector of OpenTelemetry's traces and logs.
 
 use std::{io, sync::Arc};
 
 use opentelemetry_proto::tonic::{
+    collector::logs::v1::{
+        ExportLogsServiceRequest, ExportLogsServiceResponse,
+        logs_service_server::{LogsService, LogsServiceServer},
+    },
     collector::trace::v1::{
         ExportTraceServiceRequest, ExportTraceServiceResponse,
         trace_service_server::{TraceService, TraceServiceServer},
     },
+    logs::v1::LogRecord,
     trace::v1::ResourceSpans,
 };
 use parking_lot::Mutex;
@@ -14,9 +19,27 @@ use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport};
 
-/// Stores the spans that it receives. Clones share them.
+/// Stores the spans and log records that it receives. Clones share them.
 #[derive(Clone, Default)]
-pub struct Collector(Arc<Mutex<Vec<ResourceSpans>>>);
+pub struct Collector {
+    spans: Arc<Mutex<Vec<ResourceSpans>>>,
+    logs: Arc<Mutex<Vec<LogRecord>>>,
+}
+
+#[tonic::async_trait]
+impl LogsService for Collector {
+    async fn export(
+        &self,
+        request: Request<ExportLogsServiceRequest>,
+    ) -> Result<Response<ExportLogsServiceResponse>, Status> {
+        let resources = request.into_inner().resource_logs.into_iter();
+        let scopes = resources.flat_map(|of| of.scope_logs);
+        self.logs
+            .lock()
+            .extend(scopes.flat_map(|of| of.log_records));
+        Ok(Response::new(ExportLogsServiceResponse::default()))
+    }
+}
 
 #[tonic::async_trait]
 impl TraceService for Collector {
@@ -24,7 +47,9 @@ impl TraceService for Collector {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        self.0.lock().extend(request.into_inner().resource_spans);
+        self.spans
+            .lock()
+            .extend(request.into_inner().resource_spans);
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -39,6 +64,7 @@ impl Collector {
         let listener = TcpListener::bind(("127.0.0.1", port)).await?;
         let server = transport::Server::builder()
             .add_service(TraceServiceServer::new(collector.clone()))
+            .add_service(LogsServiceServer::new(collector.clone()))
             .serve_with_incoming(TcpListenerStream::new(listener));
         let server = tokio::spawn(async move {
             // It ends only with its task.
@@ -47,13 +73,18 @@ impl Collector {
         Ok((collector, server))
     }
 
+    /// The log records received so far.
+    pub fn logs(&self) -> Vec<LogRecord> {
+        self.logs.lock().clone()
+    }
+
     /// The spans received so far.
     pub fn seen(&self) -> Vec<ResourceSpans> {
-        self.0.lock().clone()
+        self.spans.lock().clone()
     }
 
     /// Removes and returns the spans received so far.
     pub fn take(&self) -> Vec<ResourceSpans> {
-        std::mem::take(&mut self.0.lock())
+        std::mem::take(&mut self.spans.lock())
     }
 }

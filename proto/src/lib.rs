@@ -26,7 +26,7 @@ macro_rules! package {
 package!(authpb, "Users, roles and permissions.");
 package!(
     cairnpb,
-    "The journal, and what an archive has of it: the only messages that are not etcd's."
+    "The journal, what an archive has of it, and usage: the only messages that are not etcd's."
 );
 package!(
     etcdserverpb,

@@ -34,11 +34,13 @@ mod settings;
 mod snapshot;
 mod systemd;
 mod tcp_gateway;
+mod usage;
 
-use std::{path::Path, process::ExitCode, time::Duration};
+use std::{path::Path, process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use api::Serves;
+use audit::Audit;
 use axum::Router;
 use check::Verdict;
 use config::{Command, Config, Guard, Log, Url, is_secure};
@@ -66,8 +68,8 @@ static ALLOCATOR: profile::Allocator = profile::Allocator;
 const USAGE: u8 = 2;
 /// The exit code of a server that cannot start or continue.
 const FAILED: u8 = 1;
-/// With tracing enabled, how long shutdown waits for the tasks of interrupted calls.
-const SPAN_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+/// With tracing or an audit stream, how long shutdown waits for the tasks of interrupted calls.
+const TASK_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of characters of an error in the termination message. The kubelet reads 4 KiB.
 const MAX_TERMINATION_CHARS: usize = 1500;
 
@@ -95,6 +97,7 @@ pub fn main() -> ExitCode {
         Ok(Command::Backup(backup)) => backup::start(&backup),
         Ok(Command::Snapshot(snapshot)) => snapshot::start(*snapshot),
         Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
+        Ok(Command::Usage { client, json }) => usage::start(&client, json),
         Ok(Command::Say(text)) => {
             print!("{text}");
             ExitCode::SUCCESS
@@ -220,20 +223,23 @@ fn start(mut config: Config) -> ExitCode {
     let ended = runtime.and_then(|runtime| {
         let collector = start_collector(&config)?;
         let tracer = collector.as_ref().map(Collector::tracer);
-        let ended = runtime.block_on(run(&mut config, tracer));
-        match (collector, &ended) {
-            (Some(collector), Ok(StopReason::Asked | StopReason::Removed)) => {
-                // Interrupted calls end with their tasks, and so do their spans.
-                runtime.shutdown_timeout(SPAN_DRAIN_TIMEOUT);
-                collector.shut_down();
-            }
+        let mut audit = None;
+        let ended = runtime.block_on(run(&mut config, tracer, &mut audit));
+        let is_orderly = matches!(ended, Ok(StopReason::Asked | StopReason::Removed));
+        if is_orderly && (collector.is_some() || audit.is_some()) {
+            // Interrupted calls end with their tasks, and so do their spans and audit records.
+            runtime.shutdown_timeout(TASK_DRAIN_TIMEOUT);
+        } else {
             // Do not wait: a thread may hang in the call that failed.
-            (collector, _) => {
-                runtime.shutdown_background();
-                if let Some(collector) = collector {
-                    collector.abandon();
-                }
-            }
+            runtime.shutdown_background();
+        }
+        match collector {
+            Some(collector) if is_orderly => collector.shut_down(),
+            Some(collector) => collector.abandon(),
+            None => {}
+        }
+        if let Some(audit) = audit {
+            audit.drain();
         }
         ended
     });
@@ -302,8 +308,12 @@ fn report_refusal(guard: &Guard, refusal: &Refusal) -> ExitCode {
     ExitCode::from(refusal.exit_code())
 }
 
-/// Runs the server until a signal or a fatal error.
-async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<StopReason> {
+/// Runs the server until a signal or a fatal error. It sets `audit` to the stream that the caller must drain.
+async fn run(
+    config: &mut Config,
+    tracer: Option<Tracer>,
+    audit: &mut Option<Arc<Audit>>,
+) -> anyhow::Result<StopReason> {
     if let Some(path) = &config.file {
         info!(
             path,
@@ -392,6 +402,7 @@ async fn run(config: &mut Config, tracer: Option<Tracer>) -> anyhow::Result<Stop
         _ = interrupt.recv() => return Ok(StopReason::Asked),
         _ = terminate.recv() => return Ok(StopReason::Asked),
     };
+    *audit = node.audit();
     front.open(api::metrics_router(node.backend()));
     for Listener {
         bound,

@@ -26,7 +26,7 @@ use proto::{
 use state::{AuthReply, Error};
 use tokio::sync::mpsc;
 
-use crate::{Caller, Meter, SlowThresholds, SnapshotFile};
+use crate::{Caller, Meter, SlowThresholds, SnapshotFile, Supervisor};
 
 /// The cancel reason of a watcher whose user may not read its keys, formatted as a Go gRPC error.
 pub const PERMISSION_DENIED: &str =
@@ -183,8 +183,26 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn wait_linearizable(&self) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
+/// What limits and the audit stream need.
+pub trait Supervision: Backend {
+    /// The limits and the audit stream; `None` if neither is configured. Constant for the life of the process.
+    fn supervisor(&self) -> Option<&Supervisor>;
+    /// The name of a caller; `None` if authentication is disabled, or the caller has no valid credentials.
+    fn user_name(&self, caller: &Caller) -> impl Future<Output = Option<String>> + Send;
+    /// Whether a user may read, or write, `[key, range_end)` now.
+    fn is_permitted(
+        &self,
+        user: Option<&str>,
+        is_write: bool,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> bool;
+    /// The length of a key's value in this member's state; `None` if the key does not exist.
+    fn value_length(&self, key: &[u8]) -> Option<usize>;
+}
+
 /// Users and what they may do.
-pub trait Permissions: Backend {
+pub trait Permissions: Supervision {
     /// Checks that a caller may read `[key, range_end)` now. An empty end means the single key. Pass the result to
     /// [`Permissions::recheck_permit`].
     fn permit_read(
@@ -367,8 +385,10 @@ impl<B: Keys + Leases + Membership + Upkeep> Services for B {}
 /// One watch stream. Responses need no cluster ID, member ID or term in their headers.
 pub trait WatchHandle: Send + 'static {
     /// Creates a watcher. The response, or the rejection, comes through [`WatchHandle::next`]. The watcher is canceled
-    /// with [`PERMISSION_DENIED`] when `by` may no longer read its keys.
-    fn create(&mut self, r: WatchCreateRequest, by: WatchPermit);
+    /// with [`PERMISSION_DENIED`] when `by` may no longer read its keys. Returns its ID, unless it is rejected.
+    fn create(&mut self, r: WatchCreateRequest, by: WatchPermit) -> Option<i64>;
+    /// Whether the stream has a watcher with this ID.
+    fn has_watcher(&self, watch_id: i64) -> bool;
     /// Rejects a create request with a reason.
     fn reject_create(&mut self, reason: &str);
     /// Cancels a watcher; an unknown ID is ignored.

@@ -22,6 +22,7 @@ use crate::{
     messages::PREFIX,
     meter::MeteredCall,
     methods::OK,
+    supervision::Source,
 };
 
 const SERVICE_PATH: &[u8] = b"/etcdserverpb.KV/";
@@ -87,12 +88,22 @@ where
     } else {
         Caller::default()
     };
-    let call = KvCall {
+    let deadline = timeout.and_then(deadline::parse);
+    let source = backend.supervisor().map(|_| {
+        Box::new(Source {
+            caller: caller.clone(),
+            remote: origin.remote,
+            certificate: origin.common_name.cloned(),
+            is_rest: false,
+            deadline,
+        })
+    });
+    let mut call = KvCall {
         requirements: Requirements::new(has_leader, version),
         caller,
         remote: origin.remote,
+        source,
     };
-    let deadline = timeout.and_then(deadline::parse);
     let meter = backend.meter();
     let mut metered = MeteredCall::begin(meter.clone(), Q::POSITION, version, deadline);
     meter.count_received(Q::POSITION, 1, length.into());

@@ -18,6 +18,7 @@ use crate::{
     methods, range_stream,
     slow::{Clock, LoggedRequest},
     status,
+    supervision::{Call, Describe, Outcome, Source},
 };
 
 const SERVICE: &str = "etcdserverpb.KV";
@@ -80,10 +81,11 @@ impl<B: Keys> Kv for KvService<B> {
 
 impl<B: Keys> KvService<B> {
     async fn serve<Q: KvRequest>(&self, request: Request<Q>) -> Result<Response<Q::Reply>, Status> {
-        let call = KvCall {
+        let mut call = KvCall {
             requirements: Requirements::of(request.metadata()),
             caller: Caller::of(&self.0, &request),
             remote: request.extensions().get().copied(),
+            source: Source::of(&self.0, &request),
         };
         let reply = call.serve(&self.0, request.into_inner()).await;
         reply.map(Response::new)
@@ -95,15 +97,22 @@ pub(crate) struct KvCall {
     pub requirements: Requirements,
     pub caller: Caller,
     pub remote: Option<Remote>,
+    /// Set if calls are supervised.
+    pub source: Option<Box<Source>>,
 }
 
 impl KvCall {
     /// Admits and executes a request, and logs it if it was slow.
     pub async fn serve<B: Keys, Q: KvRequest>(
-        &self,
+        &mut self,
         backend: &B,
         request: Q,
     ) -> Result<Q::Reply, Status> {
+        let call = match self.source.take() {
+            None => None,
+            source => Call::begin(backend, source, Q::POSITION, &request).await?,
+        };
+        // A wait for a limit does not make the request slow.
         let clock = Clock::of(backend.limits().slow, self.remote);
         let admitted = gate::admit(backend, self.requirements, request.runs_on_learners()).await;
         let mut reply = match admitted {
@@ -121,12 +130,17 @@ impl KvCall {
         if clock.log_if_slow(&request, &reply) {
             backend.count_slow_read();
         }
+        if let Some(call) = call {
+            call.end(reply.as_ref());
+        }
         reply
     }
 }
 
 /// A request that reads or writes keys.
-pub(crate) trait KvRequest: LoggedRequest + Clone + Send + Sync + 'static {
+pub(crate) trait KvRequest:
+    LoggedRequest<Reply: Outcome> + Describe + Clone + Send + Sync + 'static
+{
     /// The position of its method in [`methods::METHODS`].
     const POSITION: usize;
 

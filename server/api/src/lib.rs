@@ -6,7 +6,7 @@
 //! Must never know: raft, the engine, how the store keeps its rows, or sockets.
 //!
 //! Start reading in `backend.rs`, then [`Edge::router`] and `kv.rs`. `layer.rs` is in front of every service, and
-//! `hot.rs` is the short way for small KV calls.
+//! `hot.rs` is the short way for small KV calls. `supervision.rs` adds limits and the audit stream.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -40,6 +40,8 @@ mod slow;
 mod snapshot;
 mod status;
 mod stream;
+mod supervision;
+mod usage;
 mod watch;
 
 use std::sync::Arc;
@@ -49,7 +51,7 @@ use budget::Budget;
 use gateway::Gateway;
 use http::{HeaderValue, Version, header};
 use proto::{
-    cairnpb::journal_server::JournalServer,
+    cairnpb::{journal_server::JournalServer, usage_server::UsageServer},
     etcdserverpb::{
         auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
         lease_server::LeaseServer, maintenance_server::MaintenanceServer,
@@ -63,13 +65,15 @@ use spans::Tracer;
 use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
 pub use access::{Access, OverTls};
-pub use backend::{Backend, Keys, Leases, Membership, Permissions, Services, Upkeep};
+pub use backend::{Backend, Keys, Leases, Membership, Permissions, Services, Supervision, Upkeep};
 pub use caller::{Caller, CommonName};
 pub use endpoints::{error_response, get, versions_json};
 pub use hot::{HotCalls, Origin};
 pub use meter::Meter;
 pub use slow::{Remote, SlowThresholds, format_timestamp};
 pub use snapshot::SnapshotFile;
+use supervision::Supervised;
+pub use supervision::Supervisor;
 
 /// Bytes that a request may have beyond `max_request_bytes`, for framing and metadata, as in etcd.
 const REQUEST_OVERHEAD: usize = 512 << 10;
@@ -154,26 +158,42 @@ fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
     }
     let mut routes = Routes::builder();
     routes
-        .add_service(limited!(KvServer, kv::KvService(backend.clone())))
+        .add_service(limited!(
+            KvServer,
+            Supervised(kv::KvService(backend.clone()))
+        ))
         .add_service(limited!(WatchServer, watch::WatchService(backend.clone())))
-        .add_service(limited!(LeaseServer, lease::LeaseService(backend.clone())))
-        .add_service(limited!(AuthServer, auth::AuthService(backend.clone())))
+        .add_service(limited!(
+            LeaseServer,
+            Supervised(lease::LeaseService(backend.clone()))
+        ))
+        .add_service(limited!(
+            AuthServer,
+            Supervised(auth::AuthService(backend.clone()))
+        ))
         .add_service(limited!(
             ClusterServer,
-            cluster::ClusterService(backend.clone())
+            Supervised(cluster::ClusterService(backend.clone()))
         ))
         .add_service(limited!(
             MaintenanceServer,
-            maintenance::MaintenanceService(backend.clone())
+            Supervised(maintenance::MaintenanceService(backend.clone()))
         ))
         .add_service(limited!(
             JournalServer,
-            journal::JournalService(backend.clone())
+            Supervised(journal::JournalService(backend.clone()))
         ))
-        .add_service(limited!(LockServer, lock::LockService(backend.clone())))
+        .add_service(limited!(
+            UsageServer,
+            Supervised(usage::UsageService(backend.clone()))
+        ))
+        .add_service(limited!(
+            LockServer,
+            Supervised(lock::LockService(backend.clone()))
+        ))
         .add_service(limited!(
             ElectionServer,
-            election::ElectionService(backend.clone())
+            Supervised(election::ElectionService(backend.clone()))
         ))
         .add_service(limited!(
             HealthServer,

@@ -32,6 +32,7 @@ const SERVER: &str = "server_stream";
 /// All methods that a client port of Cairn or etcd serves: service, method, kind.
 pub(crate) const METHODS: &[(&str, &str, &str)] = &[
     ("cairnpb.Journal", "Follow", SERVER),
+    ("cairnpb.Usage", "List", UNARY),
     ("etcdserverpb.Auth", "AuthDisable", UNARY),
     ("etcdserverpb.Auth", "AuthEnable", UNARY),
     ("etcdserverpb.Auth", "AuthStatus", UNARY),

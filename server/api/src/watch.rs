@@ -1,12 +1,16 @@
 //! The Watch service passes a stream's requests to its handle, and the handle's responses to the client.
 
 use std::{
+    collections::HashMap,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     vec,
 };
 
 use bytes::Bytes;
+use limiter::{Account, Held};
+use prost::Message;
 use proto::{
     etcdserverpb::{
         WatchCreateRequest, WatchRequest, watch_request::RequestUnion, watch_server::Watch,
@@ -19,10 +23,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     Keys, Meter,
-    backend::{PERMISSION_DENIED, WatchHandle, WatchPermit},
+    backend::{WatchHandle, WatchPermit},
     caller::Caller,
-    gate, status,
+    gate, methods, status,
     stream::{self, Leaderless},
+    supervision::{Call, Source},
 };
 use state::Error;
 
@@ -32,6 +37,8 @@ const WAITING_BATCHES: usize = 1;
 
 /// The start key of a watcher without a key.
 const SMALLEST_KEY: &[u8] = b"\0";
+
+const POSITION: usize = methods::position("etcdserverpb.Watch", "Watch");
 
 /// Responses that leave the hub together.
 type Batch = Result<Vec<WatchResponse>, Status>;
@@ -49,10 +56,15 @@ impl<B: Keys> Watch for WatchService<B> {
         gate::admit_call(&self.0, request.metadata(), false).await?;
         let leaderless = Leaderless::of(&self.0, request.metadata());
         let (responses, receiver) = mpsc::channel(WAITING_BATCHES);
-        let caller = Caller::of_stream(&request);
+        let watchers = Watchers {
+            caller: Caller::of_stream(&request),
+            source: Source::of(&self.0, &request),
+            held: HashMap::new(),
+            account: None,
+        };
         let stream = serve(
             self.0.clone(),
-            caller,
+            watchers,
             request.into_inner(),
             responses.clone(),
         );
@@ -101,7 +113,7 @@ impl Stream for Responses {
 /// responses: unread requests would use up the connection's flow-control window.
 async fn serve<B: Keys>(
     backend: B,
-    caller: Caller,
+    mut watchers: Watchers,
     mut requests: Streaming<WatchRequest>,
     responses: mpsc::Sender<Batch>,
 ) -> Result<(), Status> {
@@ -115,11 +127,15 @@ async fn serve<B: Keys>(
         let next = async {
             // Reserve buffer space first: responses taken from the hub must be sent.
             let slot = responses.reserve().await;
+            // Events wait in the hub or in history meanwhile, as for a slow client.
+            if let Some(account) = &watchers.account {
+                account.wait_to_send().await;
+            }
             (slot, watch.next().await)
         };
         tokio::select! {
             request = requests.message(), if asked => match request.inspect_err(unreceived)? {
-                Some(request) => handle(&backend, &caller, &mut watch, request).await,
+                Some(request) => watchers.handle(&backend, &mut watch, request).await,
                 None => asked = false,
             },
             (slot, batch) = next => match (slot, batch) {
@@ -129,6 +145,7 @@ async fn serve<B: Keys>(
                     if let Some(pause) = failpoint::BEFORE_SEND_WATCH_RESPONSE.pause() {
                         tokio::time::sleep(pause).await;
                     }
+                    watchers.count_sent(&watch, &batch);
                     slot.send(Ok(batch));
                 }
                 (Ok(_), None) => return Err(status::of(state::Error::Stopped)),
@@ -138,52 +155,83 @@ async fn serve<B: Keys>(
     }
 }
 
-/// A request of an unknown type is ignored, as in etcd.
-async fn handle<B: Keys>(
-    backend: &B,
-    caller: &Caller,
-    watch: &mut B::Watch,
-    request: WatchRequest,
-) {
-    match request.request_union {
-        Some(RequestUnion::CreateRequest(mut r)) => {
-            if r.key.is_empty() {
-                r.key = Bytes::from_static(SMALLEST_KEY);
-            }
-            // As in etcd, an invalid revision is reported before a permission error.
-            let permitted = if r.start_revision < 0 {
-                Ok(WatchPermit::default())
-            } else {
-                check_permission(backend, caller, &r).await
-            };
-            match permitted {
-                Ok(by) => watch.create(r, by),
-                Err(reason) => watch.reject_create(reason),
-            }
-        }
-        Some(RequestUnion::CancelRequest(r)) => watch.cancel(r.watch_id),
-        Some(RequestUnion::ProgressRequest(_)) => watch.progress(),
-        None => {}
-    }
+/// The caller of a stream, and what its watchers count for.
+struct Watchers {
+    caller: Caller,
+    /// Set if calls are supervised. Each new watcher is then a call.
+    source: Option<Box<Source>>,
+    held: HashMap<i64, Vec<Held>>,
+    /// The account that the responses count for.
+    account: Option<Arc<Account>>,
 }
 
-/// The user whose permissions allow the watcher, or the cancel reason, formatted as a Go gRPC error.
-async fn check_permission<B: Keys>(
-    backend: &B,
-    caller: &Caller,
-    r: &WatchCreateRequest,
-) -> Result<WatchPermit, &'static str> {
-    let permitted = backend.permit_watch(caller, &r.key, &r.range_end).await;
-    permitted.map_err(|refusal| match refusal {
-        Error::InvalidAuthToken => {
-            "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
+impl Watchers {
+    /// A request of an unknown type is ignored, as in etcd.
+    async fn handle<B: Keys>(&mut self, backend: &B, watch: &mut B::Watch, request: WatchRequest) {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(r)) => {
+                if let Err(status) = self.create(backend, watch, r).await {
+                    // Clients recognize the cancel reason in the format of a Go gRPC error.
+                    let (code, text) = (methods::CODES[status.code() as usize], status.message());
+                    watch.reject_create(&format!("rpc error: code = {code} desc = {text}"));
+                }
+            }
+            Some(RequestUnion::CancelRequest(r)) => {
+                watch.cancel(r.watch_id);
+                self.held.remove(&r.watch_id);
+            }
+            Some(RequestUnion::ProgressRequest(_)) => watch.progress(),
+            None => {}
         }
-        Error::AuthOldRevision => {
-            "rpc error: code = InvalidArgument desc = etcdserver: revision of auth store is old"
+    }
+
+    async fn create<B: Keys>(
+        &mut self,
+        backend: &B,
+        watch: &mut B::Watch,
+        mut r: WatchCreateRequest,
+    ) -> Result<(), Status> {
+        if r.key.is_empty() {
+            r.key = Bytes::from_static(SMALLEST_KEY);
         }
-        Error::UserEmpty => {
-            "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
+        let call = Call::begin(backend, self.source.clone(), POSITION, &r).await?;
+        // As in etcd, an invalid revision is reported before a permission error.
+        let permitted = if r.start_revision < 0 {
+            Ok(WatchPermit::default())
+        } else {
+            backend
+                .permit_watch(&self.caller, &r.key, &r.range_end)
+                .await
+        };
+        let created = permitted.map(|by| watch.create(r, by));
+        let created = created.map_err(|refusal| match refusal {
+            Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => {
+                status::of(refusal)
+            }
+            _ => status::of(Error::PermissionDenied),
+        });
+        if let Some(call) = call {
+            let account = call.accounts().into_iter().next();
+            let held = call.end(created.as_ref().map(|_| &()));
+            if let (Ok(Some(id)), Some(account)) = (&created, account) {
+                self.held.insert(*id, held);
+                self.account = Some(account);
+            }
         }
-        _ => PERMISSION_DENIED,
-    })
+        created.map(drop)
+    }
+
+    /// Counts responses, and stops counting the watchers that the server has canceled.
+    fn count_sent(&mut self, watch: &impl WatchHandle, batch: &[WatchResponse]) {
+        let Some(account) = &self.account else {
+            return;
+        };
+        account.count_sent(batch.iter().map(Message::encoded_len).sum());
+        for response in batch.iter().filter(|response| response.canceled) {
+            // A new watcher may already use the same ID.
+            if !watch.has_watcher(response.watch_id) {
+                self.held.remove(&response.watch_id);
+            }
+        }
+    }
 }

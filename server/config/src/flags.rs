@@ -342,6 +342,24 @@ flags! {
             "Size of one write-ahead log (WAL) file, in bytes.";
         "cairn-client-memory-bytes" Uint, "0", Full,
             "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
+        "cairn-oidc-file" Text, "", Full,
+            "Path to a file with the OIDC issuers whose tokens log users in. It is reloaded when it changes.";
+        "cairn-limits-file" Text, "", Full,
+            "Path to a file with limits for users and prefixes. It is reloaded when it changes.";
+        "cairn-audit-log" Text, "", Full,
+            "Path to a file for the audit stream, or 'stdout'.";
+        "cairn-audit-log-rotation" Text, r#"{"maxsize": 100, "maxbackups": 10}"#, Full,
+            "When the audit file is rotated and which old files are kept, in the format of --log-rotation-config-json.";
+        "cairn-audit-otlp-endpoint" Text, "", Full,
+            "URL of a collector that receives the audit stream as OTLP logs over gRPC.";
+        "cairn-audit-otlp-ca-file" Text, "", Full,
+            "Path to the CA bundle that verifies that collector; the system's if empty.";
+        "cairn-audit-reads" Bool, "false", Full,
+            "Record reads and watches too. Changes, logins, snapshots and denied calls are always recorded.";
+        "cairn-audit-values" Bool, "false", Full,
+            "Record the values of writes.";
+        "cairn-audit-required" Bool, "false", Full,
+            "Refuse calls while an output of the audit stream is too far behind, instead of dropping their records.";
     }
 }
 

@@ -10,6 +10,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod audit;
 mod backup;
 mod calls;
 mod compaction;
@@ -27,6 +28,7 @@ mod tcp_gateway;
 mod tests;
 mod token;
 mod tracing;
+mod usage;
 mod values;
 mod yaml;
 
@@ -38,6 +40,7 @@ use std::{
 };
 
 pub use address::Url;
+pub use audit::{Audit, AuditLog};
 pub use backup::{Backup, BackupRestore, BackupRun, BackupTask, RestoreOutput};
 pub use calls::Client;
 pub use compaction::AutoCompaction;
@@ -45,7 +48,7 @@ pub use discovery::{Discovery, Registry, Secret, Srv};
 pub use flags::{Effect, FLAGS, Flag, Kind, OWN};
 pub use grpc_proxy::{Calls, GrpcProxy, ListenTls};
 pub use logging::{JOURNAL, Log, LogRotation};
-pub use mcp::{Mcp, McpHttp};
+pub use mcp::{Mcp, McpHttp, McpOAuth};
 pub use security::{KeyPair, Security, TlsLimits, is_secure};
 pub use snapshot::{Snapshot, SnapshotRestore, SnapshotTask};
 pub use tcp_gateway::TcpGateway;
@@ -105,6 +108,13 @@ pub enum Command {
     Snapshot(Box<Snapshot>),
     /// Serve the Model Context Protocol.
     Mcp(Box<Mcp>),
+    /// Show what clients use of running members.
+    Usage {
+        /// How to connect to the members.
+        client: Box<Client>,
+        /// Whether the output is JSON.
+        json: bool,
+    },
     /// Print a sub-command's help.
     Say(String),
     /// Print the version.
@@ -240,6 +250,12 @@ pub struct Config {
     pub raft_read_timeout: Duration,
     /// A peer connection whose writes block for this long is closed.
     pub raft_write_timeout: Duration,
+    /// The file with the OIDC issuers.
+    pub oidc_file: Option<PathBuf>,
+    /// The file with the limits for users and prefixes.
+    pub limits_file: Option<PathBuf>,
+    /// The settings of the audit stream, if there is one.
+    pub audit: Option<Audit>,
     /// Whether to start as a single-member cluster with this member's data.
     pub force_new_cluster: bool,
     /// Whether fsync is disabled.
@@ -345,6 +361,7 @@ pub fn parse(
         Some(grpc_proxy::GRPC_PROXY) => return grpc_proxy::parse(&args[1..]),
         Some(backup::BACKUP) => return backup::parse(&args[1..], &env.collect()),
         Some(mcp::MCP) => return mcp::parse(&args[1..], &env.collect()),
+        Some(usage::USAGE) => return usage::parse(&args[1..], &env.collect()),
         Some(snapshot::SNAPSHOT) => return snapshot::parse(&args[1..], &env.collect()),
         _ => {}
     }
@@ -480,7 +497,9 @@ pub fn help() -> String {
          cairn backup run|now|list|verify|log|restore [--help]\n    \
          Back up a cluster, and restore it to any point in time.\n\n  \
          cairn mcp [--help]\n    \
-         Serve claims, keys and services to agents, over the Model Context Protocol.\n",
+         Serve claims, keys and services to agents, over the Model Context Protocol.\n\n  \
+         cairn usage [--help]\n    \
+         Show what each client and prefix uses of the members, beside its limits.\n",
     );
     let mut section = "";
     for flag in flags::all_flags() {
@@ -718,6 +737,9 @@ impl Config {
             catch_up_entries: v.number("snapshot-catchup-entries")?,
             wal_segment_bytes: segment_bytes(v.number("cairn-wal-segment-bytes")?)?,
             client_memory_bytes: client_memory(v.number("cairn-client-memory-bytes")?)?,
+            oidc_file: v.path("cairn-oidc-file"),
+            limits_file: v.path("cairn-limits-file"),
+            audit: Audit::of(v)?,
             feature_gates: values::all_gates(&v.text(GATES)),
             initial_corrupt_check: v.gate(values::INITIAL_CORRUPT_CHECK),
             corrupt_check_time: v.duration("corrupt-check-time"),

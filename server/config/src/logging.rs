@@ -116,7 +116,7 @@ impl LogRotation {
         Self::parse(&v.text("log-rotation-config-json")).map(Some)
     }
 
-    fn parse(text: &str) -> Result<Self, Error> {
+    pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let parsed: Value = serde_json::from_str(text).map_err(|error| {
             Error::Invalid(format!("improperly formatted log rotation config: {error}"))
         })?;

@@ -7,6 +7,7 @@ mod framed;
 mod gateway;
 mod log;
 mod machine;
+mod oidc;
 mod peer;
 mod raft;
 mod requests;
@@ -79,7 +80,12 @@ pub const TARGETS: &[Target] = &[
     ),
     target!("record", settings::record, record_seeds, 4000),
     target!("texts", settings::texts, text_seeds, 8000),
+    target!("limits-file", settings::limits, limits_seeds, 3000),
     target!("tls-files", tls::load, seeds, 600),
+    // The file of OIDC issuers, their documents, and their tokens.
+    target!("oidc-file", oidc::file, file_seeds, 3000),
+    target!("oidc-keys", oidc::key_set, key_set_seeds, 3000),
+    target!("oidc-token", oidc::token, token_seeds, 4000),
 ];
 
 /// Finds a target by its name.

@@ -97,7 +97,11 @@ targets! {
     config_file "config-file"
     record "record"
     texts "texts"
+    limits_file "limits-file"
     tls_files "tls-files"
+    oidc_file "oidc-file"
+    oidc_keys "oidc-keys"
+    oidc_token "oidc-token"
 }
 
 /// A panic is detected, and so is an allocation that a length field controls.

@@ -56,6 +56,7 @@ use response::StreamedResponse;
 use values::Values;
 
 pub use error::Error;
+pub use metadata::Forwarded;
 pub use paths::PATHS;
 
 /// The timeout for receiving the whole body of a request that is not a stream.
@@ -140,10 +141,11 @@ impl Gateway {
             return response::error_response(&Status::unimplemented("Method Not Allowed"));
         }
         let (parts, body) = request.into_parts();
-        let metadata = match Metadata::of(&parts.headers) {
+        let mut metadata = match Metadata::of(&parts.headers) {
             Ok(metadata) => metadata,
             Err(status) => return response::error_response(&status),
         };
+        metadata.forwarded = Forwarded(parts.extensions);
         match method.kind {
             Kind::Unary | Kind::ServerStream => {
                 let message = match self.one_message(method, body, drain).await {

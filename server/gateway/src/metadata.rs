@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header};
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header};
 use http_body::Body as HttpBody;
 use tonic::Status;
 
@@ -42,9 +42,15 @@ const FORWARDED: &[HeaderName] = &[
 const RESERVED: &[&str] = &["content-type", "te", "user-agent", "connection", "host"];
 const TIMEOUT: &str = "grpc-timeout";
 
+/// An extension of the gateway's calls: the extensions of the HTTP request, which say where it came from. They are nested,
+/// so that its client certificate authenticates no user.
+#[derive(Clone, Debug, Default)]
+pub struct Forwarded(pub Extensions);
+
 /// The metadata of a request.
 pub(crate) struct Metadata {
     headers: HeaderMap,
+    pub forwarded: Forwarded,
     /// The call's timeout.
     pub deadline: Option<Duration>,
 }
@@ -78,6 +84,7 @@ impl Metadata {
         }
         Ok(Self {
             headers: metadata,
+            forwarded: Forwarded::default(),
             deadline,
         })
     }
@@ -93,6 +100,7 @@ impl Metadata {
         *request.version_mut() = Version::HTTP_2;
         // Paths consist of method names, so they always parse.
         *request.uri_mut() = path.parse().unwrap_or_default();
+        request.extensions_mut().insert(self.forwarded.clone());
         let headers = request.headers_mut();
         *headers = self.headers.clone();
         let grpc = HeaderValue::from_static("application/grpc");

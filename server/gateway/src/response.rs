@@ -17,6 +17,7 @@ use tokio::{
     time::{Sleep, sleep},
 };
 use tonic::{Code, Status};
+use tonic_types::StatusExt;
 
 use crate::{Error, deadline_exceeded, encode::Encoder, messages::Messages};
 
@@ -44,6 +45,7 @@ pub(crate) fn error_response(status: &Status) -> Response {
     let mut encoder = Encoder::new(false);
     write(&mut encoder, status);
     let mut response = json(http_code(status.code()), encoder.out);
+    add_retry_after(&mut response, status);
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(status.message())
     {
@@ -53,6 +55,20 @@ pub(crate) fn error_response(status: &Status) -> Response {
     response
 }
 
+/// Adds the time to wait, if the status has one. The header has whole seconds.
+fn add_retry_after(response: &mut Response, status: &Status) {
+    if let Some(wait) = retry_delay(status) {
+        let seconds = (wait.as_secs_f64().ceil() as u64).max(1);
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, seconds.into());
+    }
+}
+
+fn retry_delay(status: &Status) -> Option<Duration> {
+    status.get_details_retry_info()?.retry_delay
+}
+
 fn json(code: StatusCode, text: String) -> Response {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = code;
@@ -60,7 +76,7 @@ fn json(code: StatusCode, text: String) -> Response {
     response
 }
 
-/// Writes google.rpc.Status as JSON. etcd's errors never have details.
+/// Writes google.rpc.Status as JSON. Only the errors of Cairn's limits have details.
 fn write(encoder: &mut Encoder, status: &Status) {
     encoder.out.push('{');
     encoder.name("code");
@@ -69,6 +85,22 @@ fn write(encoder: &mut Encoder, status: &Status) {
         encoder.out.push(',');
         encoder.name("message");
         encoder.text(status.message());
+    }
+    let failure = status.get_details_quota_failure();
+    if let Some(violation) = failure.as_ref().and_then(|of| of.violations.first()) {
+        encoder.out +=
+            r#","details":[{"@type":"type.googleapis.com/google.rpc.QuotaFailure","violations":[{"#;
+        encoder.name("subject");
+        encoder.text(&violation.subject);
+        encoder.out.push(',');
+        encoder.name("description");
+        encoder.text(&violation.description);
+        encoder.out += "}]}";
+        if let Some(wait) = retry_delay(status) {
+            encoder.out += r#",{"@type":"type.googleapis.com/google.rpc.RetryInfo","retryDelay":"#;
+            encoder.out += &format!("\"{:.3}s\"}}", wait.as_secs_f64());
+        }
+        encoder.out.push(']');
     }
     encoder.out.push('}');
 }
@@ -145,6 +177,7 @@ impl StreamedResponse {
             Some(Err(status)) => {
                 let mut response = json(http_code(status.code()), String::new());
                 *response.body_mut() = Body::from(failed_line(&status));
+                add_retry_after(&mut response, &status);
                 return response;
             }
             None => Response::default(),

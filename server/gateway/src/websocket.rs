@@ -51,6 +51,7 @@ pub(crate) async fn serve(gateway: Gateway, request: Request) -> Response {
     *call.method_mut() = Method::POST;
     *call.uri_mut() = parts.uri;
     *call.headers_mut() = headers(&parts.headers);
+    *call.extensions_mut() = parts.extensions;
     let longest = gateway.0.max_json_bytes;
     upgrade
         .protocols([BEARER])

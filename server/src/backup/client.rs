@@ -10,7 +10,10 @@ use futures::future::join_all;
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use parking_lot::Mutex;
 use proto::{
-    cairnpb::{FollowRequest, FollowResponse, Opened, Position, journal_client::JournalClient},
+    cairnpb::{
+        FollowRequest, FollowResponse, Opened, Position, UsageRequest, UsageResponse,
+        journal_client::JournalClient, usage_client::UsageClient,
+    },
     etcdserverpb::{
         AuthenticateRequest, MemberListRequest, SnapshotRequest, SnapshotResponse, StatusRequest,
         StatusResponse, auth_client::AuthClient, cluster_client::ClusterClient,
@@ -337,6 +340,18 @@ impl Members {
         Ok(status.await?.into_inner())
     }
 
+    /// What clients use of the member at a configured endpoint.
+    pub async fn usage(&self, endpoint: &str) -> Result<UsageResponse, Status> {
+        let member = self.endpoints.iter().find(|of| of.endpoint == endpoint);
+        let member = member.ok_or_else(|| Status::not_found("it is not among the endpoints"))?;
+        let usage = self.call(member, self.limit, async |channel, token| {
+            UsageClient::new(channel)
+                .list(with_token(token, UsageRequest {}))
+                .await
+        });
+        Ok(usage.await?.into_inner())
+    }
+
     /// Returns when the member at `endpoint` is cut off from the quorum, or no longer applies entries. Its journal then
     /// looks like that of an idle cluster.
     pub(super) async fn wait_until_stale(&self, endpoint: &str) -> anyhow::Error {
@@ -483,7 +498,7 @@ fn with_token<T>(token: Option<Token>, request: T) -> Request<T> {
 }
 
 /// A channel that connects on first use, and reconnects after a failure.
-fn channel(
+pub(crate) fn channel(
     endpoint: &str,
     secure: bool,
     tls: &Arc<Tls>,

@@ -34,7 +34,7 @@ use std::{
 
 use anyhow::{Context, anyhow};
 use archive::{Archive, Key, Location, Variables};
-pub(crate) use client::{Members, receive};
+pub(crate) use client::{Members, channel, receive};
 use config::{Backup, BackupTask};
 use jiff::Timestamp;
 use serde::Serialize;

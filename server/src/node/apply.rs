@@ -214,6 +214,10 @@ impl Applier {
         let shared = &self.shared;
         let applied = outcome.published.applied;
         shared.publish(Arc::clone(&outcome.published));
+        // After the state is published, so that a count that begins now has either the state or its changes.
+        if let Some(limiter) = shared.limiter() {
+            limiter.stored().record(outcome.changes.growth());
+        }
         shared
             .watches
             .publish(&outcome.changes, &outcome.published.view)?;
@@ -387,6 +391,9 @@ impl Applier {
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));
         shared.watches.resync_after_snapshot(revision);
+        if let Some(limiter) = shared.limiter() {
+            limiter.stored().reset();
+        }
         shared.set_applied(index);
         for change in &replaced.members {
             peers::apply_member_change(&shared, change);

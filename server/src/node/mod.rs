@@ -25,6 +25,7 @@ mod journal;
 mod jwt;
 mod log;
 mod membership;
+mod oidc;
 mod pace;
 mod parts;
 mod peer_runtime;
@@ -35,6 +36,7 @@ mod reads;
 mod reclaim;
 mod shared;
 mod snapshots;
+mod supervision;
 mod sweeper;
 mod tasks;
 mod telemetry;
@@ -98,6 +100,7 @@ impl Node {
         let election = config.heartbeat * u32::try_from(config.election_ticks)?;
         let local = addresses::local_address(config);
         let client = peer::Client::new(secured.peer(), config.raft_write_timeout, local);
+        let supervisor = supervision::open(config)?;
         let had_data = has_data(config)?;
         let disk = disk::Policy::of(config);
         disk.release_ballast()
@@ -162,6 +165,7 @@ impl Node {
             alone_from: parts.alone_from,
             lessor: parts.machine.lessor(),
             access,
+            supervisor,
             tls: secured.all(),
             extensive_metrics: config.extensive_metrics,
             budget: Budget::new(config.client_memory_bytes),
@@ -234,6 +238,7 @@ impl Node {
             compactions_every: config.compact_hash_check_time,
         };
         corruption::spawn(&mut tasks, &shared, checks);
+        supervision::spawn(&mut tasks, &shared, config);
         tasks.spawn(reclaim::run(Arc::clone(&shared)));
         tasks.spawn(disk::run(Arc::clone(&shared), disk));
         if config.lease_checkpoint {
@@ -249,6 +254,9 @@ impl Node {
         }
         if let Some(signer) = shared.access.signer() {
             tasks.spawn(Arc::clone(signer).reload_on_change());
+        }
+        if let Some(verifier) = shared.access.oidc() {
+            tasks.spawn(Arc::clone(verifier).run());
         }
         Ok(Self {
             shared,
@@ -313,6 +321,11 @@ impl Node {
     /// Transfers leadership, if this member is the leader and another voter is reachable.
     pub async fn transfer_leadership(&self) {
         peers::transfer_leadership(&self.shared).await;
+    }
+
+    /// The audit stream, if there is one.
+    pub fn audit(&self) -> Option<Arc<audit::Audit>> {
+        self.shared.supervisor.as_ref()?.audit.clone()
     }
 
     /// Waits until the member is known in the cluster and may serve clients.

@@ -120,6 +120,7 @@ pub(crate) struct Shared {
     /// Whether authentication is enabled in the published state.
     pub auth_enabled: AtomicBool,
     pub access: Access,
+    pub supervisor: Option<api::Supervisor>,
     /// For metrics.
     pub tls: Vec<Arc<Tls>>,
     pub watches: Watches,
@@ -165,6 +166,7 @@ pub(crate) struct SharedParts {
     pub alone_from: u64,
     pub lessor: Arc<StdMutex<Lessor>>,
     pub access: Access,
+    pub supervisor: Option<api::Supervisor>,
     pub tls: Vec<Arc<Tls>>,
     /// Whether the duration of each call is measured.
     pub extensive_metrics: bool,
@@ -188,6 +190,7 @@ impl Shared {
             compacted: watch::Sender::new(view.compact_revision()),
             auth_enabled: AtomicBool::new(parts.published.auth.is_enabled()),
             access: parts.access,
+            supervisor: parts.supervisor,
             alone_from: parts.alone_from,
             published: ArcSwap::new(parts.published),
             log: parts.log,
@@ -238,6 +241,11 @@ impl Shared {
         if enabled && (!before.auth.is_enabled() || before.auth.revision() != revision) {
             self.watches.auth_changed();
         }
+    }
+
+    /// The limiter, with `--cairn-limits-file`.
+    pub fn limiter(&self) -> Option<&Arc<limiter::Limiter>> {
+        self.supervisor.as_ref()?.limiter.as_ref()
     }
 
     /// Sets the transport, once, before any thread runs.

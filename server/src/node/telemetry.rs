@@ -6,12 +6,13 @@
 
 mod process;
 mod snapshots;
+mod supervision;
 mod text;
 mod tls;
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -108,6 +109,7 @@ pub(crate) struct Counters {
     compaction_total: Histogram<14>,
     compacted_at: AtomicI64,
     pub compacted_rows: AtomicU64,
+    pub limits_file_unusable: AtomicBool,
     pub snapshots: snapshots::Snapshots,
     /// The traffic of members that were removed since the start. As in etcd their series stay, so that sums do not
     /// decrease.
@@ -157,6 +159,7 @@ impl Default for Counters {
             compaction_total: Histogram::new(100.0, 2.0),
             compacted_at: AtomicI64::new(0),
             compacted_rows: zero(),
+            limits_file_unusable: AtomicBool::new(false),
             snapshots: snapshots::Snapshots::default(),
             removed_peers: Mutex::default(),
         }
@@ -308,7 +311,9 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     write_network_metrics(shared, &published, &mut text);
     snapshots::write(&shared.counters.snapshots, &mut text);
     write_cairn_metrics(shared, &mut text);
+    supervision::write(shared, &mut text);
     tls::write(&shared.tls, &mut text);
+    super::oidc::write_metrics(shared.access.oidc(), &mut text);
     process::write(&mut text);
     shared.meter.write(&mut text.0);
     text.0

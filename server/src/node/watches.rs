@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use api::backend::{PERMISSION_DENIED, WatchPermit};
+use api::backend::{PERMISSION_DENIED, WatchHandle, WatchPermit};
 use budget::{MIN_COUNTED_BYTES, Reservation};
 use bytes::Bytes;
 use mvcc::{Changes, View};
@@ -209,8 +209,7 @@ impl Handle {
         }
         for response in taken.iter().filter(|response| response.canceled) {
             // A new watcher may already use the same ID.
-            let locked = self.shared.watches.hub.lock();
-            if !locked.hub.has_watcher(self.stream, response.watch_id) {
+            if !self.has_watcher(response.watch_id) {
                 self.rights.remove(&response.watch_id);
             }
         }
@@ -284,11 +283,10 @@ impl Handle {
     }
 }
 
-impl api::backend::WatchHandle for Handle {
-    fn create(&mut self, r: WatchCreateRequest, by: WatchPermit) {
-        let created = self.with_hub(|hub| hub.create(self.stream, &r));
+impl WatchHandle for Handle {
+    fn create(&mut self, r: WatchCreateRequest, by: WatchPermit) -> Option<i64> {
         // As in etcd, a refused watcher has no span.
-        let Some(id) = created else { return };
+        let id = self.with_hub(|hub| hub.create(self.stream, &r))?;
         if let WatchPermit(Some(user)) = by {
             let right = Right {
                 user,
@@ -303,6 +301,12 @@ impl api::backend::WatchHandle for Handle {
         if part.is_traced() {
             self.parts.insert(id, part);
         }
+        Some(id)
+    }
+
+    fn has_watcher(&self, watch_id: i64) -> bool {
+        let locked = self.shared.watches.hub.lock();
+        locked.hub.has_watcher(self.stream, watch_id)
     }
 
     fn reject_create(&mut self, reason: &str) {

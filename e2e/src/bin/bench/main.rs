@@ -7,12 +7,14 @@
 //! thread. `scale.rs` measures how
 //! Cairn scales: `bench --scale`. `backups.rs` measures backups and restores: `bench --backups 1000`.
 //! `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
+//! `neighbours.rs` measures floods, and the cost of limits and of the audit stream.
 //! `train.rs` is the training of profile-guided optimization: `bench --train`.
 
 #![allow(clippy::unwrap_used)]
 
 mod backups;
 mod foreign;
+mod neighbours;
 mod report;
 mod scale;
 mod side;
@@ -347,7 +349,11 @@ async fn main() -> ExitCode {
         train::run().await;
         return ExitCode::SUCCESS;
     }
-    let own = LINES.iter().map(|line| line.name).chain([RESTART]);
+    let own =
+        LINES
+            .iter()
+            .map(|line| line.name)
+            .chain([RESTART, neighbours::FLOOD, neighbours::AUDIT]);
     let foreign = LINES.iter().filter(|line| foreign::has(line));
     let foreign = foreign.map(|line| format!("{}{}", foreign::PREFIX, line.name));
     let known: Vec<String> = own.map(str::to_owned).chain(foreign).collect();
@@ -371,6 +377,15 @@ async fn main() -> ExitCode {
         bench.report.head();
         for stage in [Stage::One, Stage::Three, Stage::Million] {
             bench.stage(stage).await;
+        }
+        // Like the large store, these are left out of a quick run.
+        let wants = |name| !bench.arguments.before && bench.wants(name, Stage::Million, false);
+        let (floods, costs) = (wants(neighbours::FLOOD), wants(neighbours::AUDIT));
+        if floods {
+            neighbours::measure_floods(&mut bench.report, rounds, time).await;
+        }
+        if costs {
+            neighbours::measure_costs(&mut bench.report, rounds, time).await;
         }
         bench.report.verdict()
     };

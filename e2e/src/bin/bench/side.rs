@@ -52,8 +52,13 @@ pub struct Side {
 impl Side {
     /// Starts `members` members and waits until they respond. Values have `value` bytes.
     pub async fn start(kind: Kind, members: usize, value: usize) -> Self {
+        Self::start_with(kind, members, value, &[]).await
+    }
+
+    /// Like [`Side::start`], with more flags.
+    pub async fn start_with(kind: Kind, members: usize, value: usize, flags: &[String]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let members: Vec<Member> = (0..members).map(|n| member(kind, n)).collect();
+        let members: Vec<Member> = (0..members).map(|n| member(kind, n, flags)).collect();
         let servers = Server::found(folder.path(), &members);
         let mut side = Self {
             kind,
@@ -119,7 +124,7 @@ impl Side {
 
     /// Adds a learner and starts it. Does not wait until it has caught up.
     pub async fn add_learner(&mut self) {
-        let new = member(self.kind, self.members.len());
+        let new = member(self.kind, self.members.len(), &[]);
         let add = MemberAddRequest {
             peer_ur_ls: vec![new.peer_url().to_owned()],
             is_learner: true,
@@ -242,8 +247,8 @@ impl Side {
     }
 }
 
-fn member(kind: Kind, number: usize) -> Member {
-    Member::new(kind, &format!("m{number}")).with_flags(vec![QUOTA.to_owned()])
+fn member(kind: Kind, number: usize, flags: &[String]) -> Member {
+    Member::new(kind, &format!("m{number}")).with_flags([&[QUOTA.to_owned()], flags].concat())
 }
 
 /// Builds a put with a value of `value` bytes.

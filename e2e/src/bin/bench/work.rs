@@ -216,7 +216,7 @@ impl Caller {
                 drop(self.kv.txn(request).await.unwrap());
             }
             _ => {
-                let answer = self.range(work, key).await;
+                let answer = outline(self.channel.clone(), work, key).await.unwrap();
                 let (found, count) = (answer.kvs, answer.count);
                 let right = match work {
                     Work::Get => (found, count) == (1, 1),
@@ -227,15 +227,6 @@ impl Caller {
                 assert!(right, "{work:?} found {found} of {count}");
             }
         }
-    }
-
-    async fn range(&mut self, work: Work, key: u64) -> Outline {
-        let mut client = Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_ANSWER);
-        client.ready().await.unwrap();
-        let request = tonic::Request::new(range(work, key));
-        let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
-        let answer = client.unary(request, path, Outlines::default()).await;
-        answer.unwrap().into_inner()
     }
 
     async fn snapshots(self, stop: &AtomicBool) -> Done {
@@ -283,7 +274,17 @@ impl Caller {
     }
 }
 
-fn range(work: Work, key: u64) -> RangeRequest {
+/// Reads the range of a workload.
+pub async fn outline(channel: Channel, work: Work, key: u64) -> Result<Outline, Status> {
+    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
+    client.ready().await.unwrap();
+    let request = tonic::Request::new(range(work, key));
+    let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
+    let answer = client.unary(request, path, Outlines::default()).await;
+    Ok(answer?.into_inner())
+}
+
+pub fn range(work: Work, key: u64) -> RangeRequest {
     let all = |prefix: &str, limit, count_only| RangeRequest {
         key: format!("{prefix}/").into(),
         range_end: format!("{prefix}0").into(),
@@ -306,7 +307,7 @@ fn range(work: Work, key: u64) -> RangeRequest {
 /// The part of a RangeResponse that the client decodes. Decoding KeyValues would cost the same for either server, and
 /// would hide their difference when the client shares the machine.
 #[derive(Debug, Default)]
-struct Outline {
+pub struct Outline {
     /// The number of KeyValues.
     kvs: u64,
     /// The response's field `count`.

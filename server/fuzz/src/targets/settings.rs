@@ -126,3 +126,26 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
     ];
     seeds.map(|seed| seed.as_bytes().to_vec()).into()
 }
+
+/// A file that is accepted must also be usable.
+pub(super) fn limits(input: &[u8]) {
+    match limiter::Rules::parse(input) {
+        Ok(rules) => {
+            let limiter = limiter::Limiter::default();
+            limiter.set_rules(rules);
+            let account = limiter.client(limiter::Subject::User("a".into()));
+            account.count_sent(usize::MAX / 2);
+            assert!(!limiter.usage().is_empty());
+        }
+        Err(error) => assert!(!error.to_string().is_empty()),
+    }
+}
+
+pub(super) fn limits_seeds() -> Vec<Vec<u8>> {
+    let seeds = [
+        "clients:\n- name: a*\n  requestsPerSecond: 0.5\n  burst: 3\n  bytesPerSecond: 1.5MiB\n  weight: 2\n  \
+         storedBytes: 1G\n  keyPrefix: '/{user}/'\n  leases: 1\nfairShare:\nmaxWaitSeconds: 1e1\n",
+        r#"{"prefixes":[{"prefix":"","concurrentRequests":4,"watches":0,"storedBytes":9}],"fairShare":{"seats":8}}"#,
+    ];
+    seeds.map(|seed| seed.as_bytes().to_vec()).into()
+}

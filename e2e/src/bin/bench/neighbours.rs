@@ -1,0 +1,302 @@
+//! Measures what one client's flood does to a quiet client, with and without limits, and what limits and the audit
+//! stream cost.
+
+use std::{
+    cell::Cell,
+    net::Ipv4Addr,
+    path::Path,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use e2e::Kind;
+use proto::etcdserverpb::kv_client::KvClient;
+use tokio::{
+    task::{LocalSet, spawn_blocking, spawn_local},
+    time::sleep,
+};
+use tonic::transport::Endpoint;
+
+use crate::{
+    MANY, PAGE, WARM_UP,
+    report::{Report, Turn, median},
+    side::{Side, VALUE, put},
+    work::{self, Work},
+};
+
+/// The names of these lines, for `--only`.
+pub const FLOOD: &str = "flood";
+pub const AUDIT: &str = "audit";
+
+/// The flood's own address, which makes it another client than the quiet one.
+const FLOOD_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+const FLOOD_CONNECTIONS: usize = 10;
+/// The workloads of a flood, and their callers.
+const FLOODS: [(&str, Work, usize); 2] = [("puts", Work::Put, 1000), ("lists", Work::ListAll, 100)];
+/// The share of one core that the flood's client may use. More would take the machine from the quiet client, whatever
+/// the server does.
+const FLOOD_CPU: f64 = 0.5;
+/// The quiet client pauses this long after each request.
+const PAUSE: Duration = Duration::from_millis(2);
+/// The files of limits that are compared.
+const LIMITS: [(&str, &str); 2] = [
+    ("fair share", "fairShare: {}"),
+    (
+        "rates",
+        "clients: [{name: 127.0.0.2, requestsPerSecond: 1000, bytesPerSecond: 20MiB}]",
+    ),
+];
+/// Limits of each kind that no line reaches.
+const HIGH_LIMITS: &str = "
+clients: [{name: '*', requestsPerSecond: 10000000, bytesPerSecond: 100GiB, concurrentRequests: 10000}]
+prefixes: [{prefix: put/, requestsPerSecond: 10000000}, {prefix: many/, requestsPerSecond: 10000000}]
+fairShare: {}";
+
+async fn start(kind: Kind, flags: &[String]) -> Side {
+    let side = Side::start_with(kind, 1, VALUE, flags).await;
+    side.fill("page/", PAGE).await;
+    side.fill("many/", MANY).await;
+    side
+}
+
+fn limits_flag(folder: &Path, name: &str, limits: &str) -> String {
+    let path = folder.join(name);
+    std::fs::write(&path, limits).unwrap();
+    format!("--cairn-limits-file={}", path.display())
+}
+
+/// Compares servers with limits or an audit file with a plain one.
+pub async fn measure_costs(report: &mut Report, rounds: u64, time: Duration) {
+    let folder = tempfile::tempdir().unwrap();
+    let log = format!("--cairn-audit-log={}/audit.log", folder.path().display());
+    let variants = [
+        ("audit file", vec![log, "--cairn-audit-reads".to_owned()]),
+        (
+            "limits",
+            vec![limits_flag(folder.path(), "limits", HIGH_LIMITS)],
+        ),
+    ];
+    report.print("with : without, medians of the turns' ratios");
+    for (name, flags) in variants {
+        // New servers for each variant, so that both have the same history.
+        let sides = [
+            start(Kind::Cairn, &flags).await,
+            start(Kind::Cairn, &[]).await,
+        ];
+        for (line, work) in [("put-256", Work::Put), ("get-256", Work::Get)] {
+            let mut turns = [Vec::new(), Vec::new()];
+            for side in &sides {
+                work::turn(side, work, 256, WARM_UP).await;
+            }
+            for round in 0..rounds as usize {
+                for at in [round % 2, 1 - round % 2] {
+                    turns[at].push(work::turn(&sides[at], work, 256, time).await);
+                }
+            }
+            let pairs = || turns[0].iter().zip(&turns[1]);
+            let ratio = |of: fn(&Turn) -> f64| median(pairs().map(|(a, b)| of(a) / of(b)));
+            report.print(&format!(
+                "  {name:<10} {line}: operations {:.2}, CPU per request {:.2} ({:+.1} us)",
+                ratio(|turn| turn.per_second),
+                ratio(|turn| turn.cpu_micros),
+                median(pairs().map(|(a, b)| a.cpu_micros - b.cpu_micros)),
+            ));
+        }
+    }
+}
+
+/// The milliseconds of the quiet client's puts and gets, and the flood's requests per second in each turn.
+#[derive(Default)]
+struct Samples {
+    taken: [Vec<f64>; 2],
+    flooded: Vec<f64>,
+}
+
+impl Samples {
+    fn percentile(&mut self, of: usize, share: f64) -> f64 {
+        let taken = &mut self.taken[of];
+        taken.sort_by(f64::total_cmp);
+        taken[(taken.len() as f64 * share) as usize]
+    }
+}
+
+/// Measures a quiet client alone and beside each flood.
+pub async fn measure_floods(report: &mut Report, rounds: u64, time: Duration) {
+    let folder = tempfile::tempdir().unwrap();
+    let mut servers = vec![
+        ("etcd".to_owned(), Kind::Etcd, vec![]),
+        ("Cairn".to_owned(), Kind::Cairn, vec![]),
+    ];
+    servers.extend(LIMITS.map(|(name, limits)| {
+        (
+            format!("Cairn, {name}"),
+            Kind::Cairn,
+            vec![limits_flag(folder.path(), name, limits)],
+        )
+    }));
+    report.print(
+        "a quiet client beside a flood: p50 and p99 in ms, and the p99 as a multiple of that alone",
+    );
+    for (name, kind, flags) in servers {
+        let side = start(kind, &flags).await;
+        let floods = || [None].into_iter().chain(FLOODS.map(Some));
+        let mut samples: Vec<_> = floods().map(|_| Samples::default()).collect();
+        for _ in 0..rounds {
+            for (flood, samples) in floods().zip(&mut samples) {
+                turn(
+                    side.url(),
+                    flood.map(|(_, work, callers)| (work, callers)),
+                    time,
+                    samples,
+                )
+                .await;
+            }
+        }
+        let alone = [0, 1].map(|of| samples[0].percentile(of, 0.99));
+        for (flood, samples) in floods().zip(&mut samples) {
+            let [puts, gets] = [0, 1].map(|of| {
+                let [p50, p99] = [0.5, 0.99].map(|share| samples.percentile(of, share));
+                format!("{p50:6.2} {p99:7.2} {:6.1}", p99 / alone[of])
+            });
+            let flooded = median(samples.flooded.iter().copied());
+            let flood = flood.map_or("alone".to_owned(), |(name, ..)| {
+                format!("{flooded:.0} {name}/s")
+            });
+            report.print(&format!(
+                "  {name:<18} {flood:>14}   put {puts}   get {gets}"
+            ));
+        }
+    }
+}
+
+/// Runs a client on a thread of its own, so that it shares no scheduler with another one.
+fn run_client<T: Send + 'static>(
+    client: impl AsyncFnOnce() -> T + Send + 'static,
+) -> impl Future<Output = T> {
+    let done = spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        LocalSet::new().block_on(&runtime.unwrap(), client())
+    });
+    async { done.await.unwrap() }
+}
+
+async fn turn(url: &str, flood: Option<(Work, usize)>, time: Duration, samples: &mut Samples) {
+    let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
+    let (stop, answered) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicU64::new(0)),
+    );
+    let flooding = flood.map(|(work, callers)| {
+        let endpoint = endpoint.clone().local_address(Some(FLOOD_ADDRESS.into()));
+        let (stop, answered) = (Arc::clone(&stop), Arc::clone(&answered));
+        run_client(async move || flood_until(&endpoint, work, callers, &stop, answered).await)
+    });
+    // The burst that a rate allows is over by then.
+    sleep(if flood.is_some() {
+        3 * WARM_UP
+    } else {
+        WARM_UP
+    })
+    .await;
+    let (before, began) = (answered.load(Relaxed), Instant::now());
+    let taken = run_client(async move || quiet(&endpoint, time).await).await;
+    samples
+        .flooded
+        .push((answered.load(Relaxed) - before) as f64 / began.elapsed().as_secs_f64());
+    stop.store(true, Relaxed);
+    if let Some(flooding) = flooding {
+        flooding.await;
+    }
+    for (all, taken) in samples.taken.iter_mut().zip(taken) {
+        all.extend(taken);
+    }
+}
+
+async fn quiet(endpoint: &Endpoint, time: Duration) -> [Vec<f64>; 2] {
+    let mut kv = KvClient::new(endpoint.connect().await.unwrap());
+    let (mut taken, began) = ([Vec::new(), Vec::new()], Instant::now());
+    for key in (0..).take_while(|_| began.elapsed() < time) {
+        for (of, taken) in taken.iter_mut().enumerate() {
+            let began = Instant::now();
+            match of {
+                0 => drop(kv.put(put("quiet/", key, VALUE)).await.unwrap()),
+                _ => drop(kv.range(work::range(Work::Get, key)).await.unwrap()),
+            }
+            taken.push(began.elapsed().as_secs_f64() * 1e3);
+            sleep(PAUSE).await;
+        }
+    }
+    taken
+}
+
+/// Each caller sends its next request at once, also after a refusal.
+async fn flood_until(
+    endpoint: &Endpoint,
+    work: Work,
+    callers: usize,
+    stop: &AtomicBool,
+    answered: Arc<AtomicU64>,
+) {
+    let channels = [(); FLOOD_CONNECTIONS].map(|()| endpoint.connect_lazy());
+    let cap = Rc::new(CpuCap::new());
+    for caller in 0..callers {
+        let channel = channels[caller % FLOOD_CONNECTIONS].clone();
+        let (cap, answered) = (Rc::clone(&cap), Arc::clone(&answered));
+        spawn_local(async move {
+            let mut kv = KvClient::new(channel.clone());
+            for n in 0.. {
+                let key = caller as u64 * 100 + n % 100;
+                let is_answered = match work {
+                    Work::Put => kv.put(put("put/", key, VALUE)).await.is_ok(),
+                    _ => work::outline(channel.clone(), work, key).await.is_ok(),
+                };
+                answered.fetch_add(u64::from(is_answered), Relaxed);
+                cap.enforce();
+            }
+        });
+    }
+    while !stop.load(Relaxed) {
+        sleep(PAUSE).await;
+    }
+}
+
+/// Keeps this thread within [`FLOOD_CPU`]. A control group would stop it for many milliseconds at a time.
+struct CpuCap {
+    /// The time and the thread's CPU at the last check.
+    last: Cell<(Instant, Duration)>,
+}
+
+impl CpuCap {
+    const PERIOD: Duration = Duration::from_millis(1);
+
+    fn new() -> Self {
+        Self {
+            last: Cell::new((Instant::now(), Self::used())),
+        }
+    }
+
+    fn used() -> Duration {
+        let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+        Duration::from_nanos(text.split(' ').next().unwrap().parse().unwrap())
+    }
+
+    fn enforce(&self) {
+        let (at, before) = self.last.get();
+        if at.elapsed() >= Self::PERIOD {
+            let used = Self::used();
+            thread::sleep(
+                (used - before)
+                    .div_f64(FLOOD_CPU)
+                    .saturating_sub(at.elapsed()),
+            );
+            self.last.set((Instant::now(), used));
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The audit stream.
+
+use std::{fs, path::Path};
+
+use e2e::{
+    Collector, Kind, Process, Server, Volume,
+    client::{self, eventually},
+    etcdctl::ok,
+    free_port,
+    process::wait_for_page,
+};
+use opentelemetry_proto::tonic::common::v1::any_value::Value as Any;
+use proto::{
+    etcdserverpb::{PutRequest, kv_client::KvClient},
+    v3lockpb::{LockRequest, lock_client::LockClient},
+};
+use serde_json::{Value, json};
+use tonic::Code;
+
+use super::{ANN, CHEAP_HASHES, ROOT, add_users, etcdctl, port, post, run};
+
+fn start(folder: &Path, file: &Path, more: &[&str]) -> Server {
+    let log = format!("--cairn-audit-log={}", file.display());
+    Server::start(Kind::Cairn, folder, &[&[&log, CHEAP_HASHES], more].concat())
+}
+
+/// The records in a file, without the fields that differ from run to run.
+fn records(file: &Path) -> Vec<Value> {
+    let text = fs::read_to_string(file).unwrap();
+    let read = |line| {
+        let mut record: Value = serde_json::from_str(line).unwrap();
+        let fields = record.as_object_mut().unwrap();
+        let mut take = |name| {
+            fields
+                .remove(name)
+                .unwrap_or_else(|| panic!("{name} in {line}"))
+        };
+        assert!(take("time").as_str().unwrap().ends_with('Z'));
+        assert!(take("address").as_str().unwrap().starts_with("127.0.0.1:"));
+        assert!(take("microseconds").is_u64() && take("member").is_string());
+        record
+    };
+    text.lines().map(read).collect()
+}
+
+/// Asserts that a record has all these fields.
+#[track_caller]
+fn assert_recorded(records: &[Value], expected: &Value) {
+    let fields = expected.as_object().unwrap();
+    let has_all = |record: &Value| fields.iter().all(|(name, value)| record[name] == *value);
+    assert!(
+        records.iter().any(has_all),
+        "{expected} in {:#}",
+        json!(records)
+    );
+}
+
+#[test]
+fn changes_logins_and_denied_calls_are_recorded_without_secrets() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("logs/audit.log");
+    let mut server = start(folder.path(), &file, &[]);
+    let etcdctl = etcdctl(&server);
+    add_users(&etcdctl);
+    ok(run(&etcdctl, &format!("{ANN} put ann/k secret-value")));
+    ok(run(&etcdctl, &format!("{ANN} get ann/k")));
+    let txn = "value(\"ann/k\") = \"other\"\n\nput ann/then 1\n\ndel ann/k\n\n";
+    ok(etcdctl.run_with(&[ANN, "txn"], txn));
+    run(&etcdctl, &format!("{ANN} get bob/ --prefix"));
+    run(&etcdctl, &format!("{ANN} watch bob/k"));
+    run(&etcdctl, "--user=ann:wrong-password get ann/k");
+    ok(run(
+        &etcdctl,
+        &format!("{ROOT} snapshot save {}/copy", folder.path().display()),
+    ));
+    post(&server, "/v3/kv/put", r#"{"key": "/w=="}"#);
+    // A shutdown writes the last records.
+    server.stop();
+
+    let records = records(&file);
+    let put = json!({
+        "user": "ann", "protocol": "grpc", "service": "KV", "method": "Put", "code": "OK", "revision": 2,
+        "operations": [{"type": "put", "key": "ann/k", "valueBytes": 12}],
+    });
+    assert!(records.contains(&put), "{records:?}");
+    for expected in [
+        json!({"method": "UserAdd", "name": "ann", "user": null, "code": "OK"}),
+        json!({"method": "RoleGrantPermission", "role": "ann", "permission": "READWRITE", "key": "ann/"}),
+        json!({"method": "AuthEnable", "code": "OK"}),
+        json!({"method": "Authenticate", "name": "ann", "code": "OK"}),
+        json!({"method": "Authenticate", "name": "ann", "code": "InvalidArgument"}),
+        json!({"method": "Txn", "succeeded": false, "revision": 3,
+            "operations": [{"type": "compare", "key": "ann/k"}, {"type": "delete", "key": "ann/k"}]}),
+        json!({"method": "Range", "user": "ann", "code": "PermissionDenied",
+            "operations": [{"type": "get", "key": "bob/", "rangeEnd": "bob0"}]}),
+        json!({"method": "Watch", "user": "ann", "code": "PermissionDenied"}),
+        json!({"method": "Snapshot", "user": "root", "code": "OK"}),
+        json!({"protocol": "rest", "user": null, "error": "etcdserver: user name is empty",
+            "operations": [{"type": "put", "keyBase64": "/w==", "valueBytes": 0}]}),
+    ] {
+        assert_recorded(&records, &expected);
+    }
+    let ranges = records.iter().filter(|record| record["method"] == "Range");
+    assert_eq!(ranges.count(), 1, "only the denied read");
+    let text = fs::read_to_string(&file).unwrap();
+    assert!(
+        !text.contains("secret-value") && !text.contains("-password"),
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn reads_and_values_are_recorded_if_asked_and_so_is_an_interrupted_call() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("audit.log");
+    let mut server = start(
+        folder.path(),
+        &file,
+        &["--cairn-audit-reads", "--cairn-audit-values"],
+    );
+    let etcdctl = etcdctl(&server);
+    ok(run(&etcdctl, "put k shown"));
+    ok(run(&etcdctl, "get k"));
+    etcdctl.run_until(&["watch", "k", "--rev=1"], 3);
+    let mut locks = LockClient::new(client::channel(server.url()));
+    let lock = LockRequest {
+        name: "l".into(),
+        lease: 0,
+    };
+    let held = locks.lock(lock.clone()).await.unwrap().into_inner().key;
+    let waits = async || {
+        let keys = ok(run(&etcdctl, "get l/ --prefix --keys-only"));
+        (keys.matches("l/").count() == 2).then_some(()).ok_or(keys)
+    };
+    tokio::select! {
+        second = locks.lock(lock) => panic!("{second:?}"),
+        () = eventually("the second caller", waits) => {}
+    }
+    server.stop();
+
+    let records = records(&file);
+    let held = str::from_utf8(&held).unwrap();
+    for expected in [
+        json!({"operations": [{"type": "put", "key": "k", "valueBytes": 5, "value": "shown"}]}),
+        json!({"method": "Range", "code": "OK", "operations": [{"type": "get", "key": "k"}]}),
+        json!({"method": "Watch", "code": "OK", "operations": [{"type": "watch", "key": "k"}]}),
+        json!({"method": "Lock", "operations": [{"type": "put", "key": held, "valueBytes": 0, "value": ""}]}),
+        json!({"method": "Lock", "code": "Canceled"}),
+    ] {
+        assert_recorded(&records, &expected);
+    }
+}
+
+#[tokio::test]
+async fn a_collector_that_was_away_gets_all_records() {
+    let (folder, collector_port) = (tempfile::tempdir().unwrap(), free_port());
+    let flag = format!("--cairn-audit-otlp-endpoint=http://127.0.0.1:{collector_port}");
+    let server = Server::start(Kind::Cairn, folder.path(), &[&flag]);
+    for _ in 0..5 {
+        client::put(server.url(), "k", "v").await;
+    }
+    let failed = "could not write audit records";
+    eventually(failed, async || {
+        server.log().contains(failed).then_some(()).ok_or(())
+    })
+    .await;
+    let (collector, serving) = Collector::serve(collector_port).await.unwrap();
+    let all = async || {
+        Some(collector.logs())
+            .filter(|logs| logs.len() >= 5)
+            .ok_or(())
+    };
+    let revisions = eventually("the records", all)
+        .await
+        .into_iter()
+        .map(|record| {
+            assert!(record.event_name == "cairn.audit" && record.time_unix_nano > 0);
+            let Some(Any::KvlistValue(fields)) = record.body.unwrap().value else {
+                panic!("the body is no map");
+            };
+            let revision = fields
+                .values
+                .into_iter()
+                .find(|field| field.key == "revision");
+            revision.unwrap().value.unwrap().value.unwrap()
+        });
+    assert!(revisions.eq((2..=6).map(Any::IntValue)));
+    serving.abort();
+}
+
+#[tokio::test]
+async fn on_a_full_disk_a_required_stream_refuses_writes_and_loses_no_record() {
+    let (folder, volume) = (tempfile::tempdir().unwrap(), Volume::new(64 << 20));
+    let file = volume.path().join("audit.log");
+    let mut server = start(
+        folder.path(),
+        &file,
+        &["--cairn-audit-required", "--cairn-audit-values"],
+    );
+    volume.fill(100_000);
+    let mut kv = KvClient::new(client::channel(server.url()));
+    let put = PutRequest {
+        key: "k".into(),
+        value: vec![b'v'; 1 << 20].into(),
+        ..PutRequest::default()
+    };
+    let refused = loop {
+        match kv.put(put.clone()).await {
+            Ok(response) => assert!(response.get_ref().header.unwrap().revision < 30),
+            Err(status) => break status,
+        }
+    };
+    assert!(
+        refused.code() == Code::Unavailable && refused.message().contains("audit"),
+        "{refused}"
+    );
+    assert!(client::get(server.url(), "k", false).await.is_some());
+
+    volume.clear();
+    let last = eventually("a write", async || kv.put(put.clone()).await).await;
+    wait_for_page(
+        port(&server),
+        "/metrics",
+        200,
+        "cairn_audit_queued_bytes{output=\"file\"} 0",
+    );
+    server.stop();
+    let revisions = records(&file)
+        .into_iter()
+        .map(|of| of["revision"].as_i64().unwrap());
+    assert!(revisions.eq(2..=last.get_ref().header.unwrap().revision));
+}
+
+#[tokio::test]
+async fn the_file_is_rotated_between_lines() {
+    let folder = tempfile::tempdir().unwrap();
+    let logs = folder.path().join("logs");
+    let flags = [
+        r#"--cairn-audit-log-rotation={"maxsize": 1}"#,
+        "--cairn-audit-values",
+    ];
+    let mut server = start(folder.path(), &logs.join("audit.log"), &flags);
+    for _ in 0..30 {
+        client::put(server.url(), "k", &"v".repeat(100_000)).await;
+    }
+    server.stop();
+    let files: Vec<_> = fs::read_dir(logs)
+        .unwrap()
+        .map(|file| records(&file.unwrap().path()).len())
+        .collect();
+    assert!(
+        files.len() >= 3 && files.iter().sum::<usize>() == 30,
+        "{files:?}"
+    );
+}
+
+#[test]
+fn flags_that_cannot_work_are_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let data = format!("--data-dir={}/data", folder.path().display());
+    let url = || format!("http://127.0.0.1:{}", free_port());
+    let listen = [
+        ("listen-client", url()),
+        ("advertise-client", url()),
+        ("listen-peer", url()),
+    ];
+    let listen = listen.map(|(flag, url)| format!("--{flag}-urls={url}"));
+    let into_folder = format!("--cairn-audit-log={}", folder.path().display());
+    for (flag, part) in [
+        ("--cairn-audit-required", "needs an output"),
+        (
+            "--cairn-audit-otlp-endpoint=localhost:4317",
+            "http://localhost:4317",
+        ),
+        ("--cairn-audit-otlp-ca-file=ca.crt", "needs an output"),
+        (
+            "--cairn-audit-log-rotation=daily",
+            "--cairn-audit-log-rotation",
+        ),
+        (&into_folder, "--cairn-audit-log cannot be used"),
+    ] {
+        let flags = [&data, &listen[0], &listen[1], &listen[2], flag];
+        let mut process = Process::cairn(&folder.path().join("log"), &flags, &[]);
+        assert_eq!(process.wait_end().code(), Some(1), "{flag}");
+        assert!(process.log().contains(part), "{flag}: {}", process.log());
+    }
+}

@@ -1,0 +1,539 @@
+//! `--cairn-limits-file` and `cairn usage`.
+
+use std::{
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use e2e::{
+    Authority, Issue, Kind, Member, Server,
+    client::{self, eventually},
+    etcdctl::ok,
+    process::{said, wait_for_page},
+    program, replace,
+};
+use futures::future::join_all;
+use prost::Message;
+use proto::{
+    cairnpb::{Account, UsageRequest, usage_client::UsageClient},
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCancelRequest,
+        WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
+        lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
+    },
+};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Code, Status, Streaming};
+use tonic_types::StatusExt;
+
+use super::{ANN, BOB, CHEAP_HASHES, ROOT, add_users, etcdctl, port, post, run};
+
+const TOO_MANY: &str = "etcdserver: too many requests";
+const LOADED: &str = "loaded the limits";
+
+/// A member with a file of limits.
+struct Limited {
+    server: Server,
+    file: PathBuf,
+    _folder: TempDir,
+}
+
+fn flag(file: &Path) -> String {
+    format!("--cairn-limits-file={}", file.display())
+}
+
+impl Limited {
+    fn start(limits: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("limits.yaml");
+        replace(&file, limits.as_bytes());
+        let server = Server::start(Kind::Cairn, folder.path(), &[&flag(&file), CHEAP_HASHES]);
+        Self {
+            server,
+            file,
+            _folder: folder,
+        }
+    }
+
+    /// Replaces the limits, and waits until they apply.
+    async fn change(&self, limits: &str) {
+        let loads = || self.server.log().matches(LOADED).count();
+        eventually("the first load", async || {
+            (loads() > 0).then_some(()).ok_or(())
+        })
+        .await;
+        let before = loads();
+        replace(&self.file, limits.as_bytes());
+        eventually("the reload", async || {
+            (loads() > before).then_some(()).ok_or(())
+        })
+        .await;
+    }
+}
+
+async fn put(url: &str, key: &str, bytes: usize) -> Result<(), Status> {
+    let request = PutRequest {
+        key: key.to_owned().into(),
+        value: vec![b'v'; bytes].into(),
+        ..PutRequest::default()
+    };
+    KvClient::new(client::channel(url))
+        .put(request)
+        .await
+        .map(drop)
+}
+
+async fn account(url: &str, name: &str) -> Account {
+    let usage = UsageClient::new(client::channel(url))
+        .list(UsageRequest {})
+        .await;
+    let mut accounts = usage.unwrap().into_inner().accounts.into_iter();
+    accounts.find(|of| of.name == name).unwrap()
+}
+
+async fn wait_for_account(url: &str, name: &str, holds: impl Fn(&Account) -> bool) {
+    eventually(name, async || {
+        let account = account(url, name).await;
+        if holds(&account) {
+            Ok(())
+        } else {
+            Err(account)
+        }
+    })
+    .await;
+}
+
+fn cairn_usage(arguments: &[&str]) -> (Option<i32>, String, String) {
+    said(&program(Kind::Cairn), &[&["usage"], arguments].concat())
+}
+
+#[tokio::test]
+async fn a_refusal_has_etcds_text_and_the_time_to_wait() {
+    let limited =
+        Limited::start("clients: [{name: '*', requestsPerSecond: 0.01}]\nmaxWaitSeconds: 0");
+    let url = limited.server.url();
+    put(url, "k", 1).await.unwrap();
+
+    let refused = put(url, "k", 2).await.unwrap_err();
+    assert_eq!(
+        (refused.code(), refused.message()),
+        (Code::ResourceExhausted, TOO_MANY)
+    );
+    let wait = refused
+        .get_details_retry_info()
+        .unwrap()
+        .retry_delay
+        .unwrap();
+    assert!(
+        !wait.is_zero() && wait <= Duration::from_secs(100),
+        "{wait:?}"
+    );
+    let pushback = refused.metadata().get("grpc-retry-pushback-ms").unwrap();
+    assert_eq!(pushback, &wait.as_micros().div_ceil(1000).to_string());
+
+    // The gateway, the router and the short way all charge the same account.
+    let (head, body) = post(&limited.server, "/v3/kv/put", r#"{"key": "aw=="}"#);
+    assert!(
+        head.contains(" 429 ") && head.contains("\r\nretry-after: "),
+        "{head}"
+    );
+    assert_eq!(
+        body["details"][0]["violations"][0]["subject"],
+        "address:127.0.0.1"
+    );
+    assert!(
+        body["details"][1]["retryDelay"]
+            .as_str()
+            .unwrap()
+            .ends_with('s')
+    );
+    let etcdctl = etcdctl(&limited.server);
+    for line in ["get k", "lease grant 5", "member list", "watch k"] {
+        let outcome = run(&etcdctl, line);
+        assert!(outcome.errors.contains(TOO_MANY), "{line}: {outcome:?}");
+    }
+
+    let other = client::endpoint(url).local_address(Some(Ipv4Addr::new(127, 0, 0, 2).into()));
+    let get = RangeRequest {
+        key: "k".into(),
+        ..RangeRequest::default()
+    };
+    let found = KvClient::new(other.connect_lazy())
+        .range(get)
+        .await
+        .unwrap();
+    assert_eq!(
+        found.get_ref().kvs[0].value,
+        "v",
+        "a refused put has no effect"
+    );
+    wait_for_page(port(&limited.server), "/health", 200, "true");
+}
+
+#[tokio::test]
+async fn calls_above_a_rate_wait_so_that_etcds_clients_see_no_error() {
+    let limited = Limited::start(
+        "clients: [{name: '*', requestsPerSecond: 10, burst: 1}]\nmaxWaitSeconds: 60",
+    );
+    let url = limited.server.url();
+    for outcome in join_all((0..20).map(|_| put(url, "k", 1))).await {
+        outcome.unwrap();
+    }
+    let used = account(url, "127.0.0.1").await;
+    assert!(used.delayed > 0 && used.refused == 0, "{used:?}");
+}
+
+#[tokio::test]
+async fn the_file_is_followed_and_a_bad_one_changes_nothing() {
+    let mut limited = Limited::start("");
+    let url = limited.server.url().to_owned();
+    put(&url, "a/1", 100).await.unwrap();
+    limited
+        .change("prefixes: [{prefix: a/, storedBytes: 100}]")
+        .await;
+    put(&url, "a/2", 1).await.unwrap_err();
+
+    replace(&limited.file, b"prefixes: [{prefix: a/, storedbytes: 1MB}]");
+    wait_for_page(
+        port(&limited.server),
+        "/metrics",
+        200,
+        "cairn_limits_file_unusable 1",
+    );
+    put(&url, "a/2", 1).await.unwrap_err();
+    limited.server.stop();
+    limited.server.relaunch();
+    let ended = eventually("the exit", async || limited.server.ended().ok_or(())).await;
+    let log = limited.server.log();
+    assert!(
+        !ended.success() && log.contains("--cairn-limits-file=") && log.contains("storedBytes"),
+        "{log}"
+    );
+
+    replace(&limited.file, b"prefixes: [{prefix: a/, storedBytes: 100}]");
+    limited.server.restart();
+    put(&url, "a/2", 1).await.unwrap_err();
+    limited
+        .change("prefixes: [{prefix: a/, storedBytes: 1MB}]")
+        .await;
+    put(&url, "a/2", 1).await.unwrap();
+}
+
+/// Waits until the count of `a/` is the size of its KeyValues.
+async fn wait_for_exact_count(url: &str) -> u64 {
+    let all = RangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        ..RangeRequest::default()
+    };
+    let mut kv = KvClient::new(client::channel(url));
+    let kvs = eventually("the keys", async || kv.range(all.clone()).await)
+        .await
+        .into_inner()
+        .kvs;
+    let bytes = kvs.iter().map(Message::encoded_len).sum::<usize>() as u64;
+    wait_for_account(url, "a/", |of| of.stored_bytes == Some(bytes)).await;
+    bytes
+}
+
+#[tokio::test]
+async fn stored_bytes_count_the_writes_through_all_members() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("limits.yaml");
+    replace(
+        &file,
+        b"prefixes: [{prefix: a/, storedBytes: 20kB}]\nmaxWaitSeconds: 60",
+    );
+    let members = [
+        Member::new(Kind::Cairn, "cairn").with_flags(vec![flag(&file)]),
+        Member::new(Kind::Etcd, "etcd"),
+    ];
+    let servers = Server::found(folder.path(), &members);
+    let [cairn, etcd] = [0, 1].map(|at| servers[at].url());
+    client::put(etcd, "a/large", &"v".repeat(5000)).await;
+    wait_for_exact_count(cairn).await;
+
+    let keys: Vec<String> = (0..100).map(|n| format!("a/{n:03}")).collect();
+    let outcomes = join_all(keys.iter().map(|key| put(cairn, key, 1000))).await;
+    let refused = outcomes.into_iter().find_map(Result::err).unwrap();
+    assert!(
+        refused.message().contains("the keys under \"a/\" take"),
+        "{refused}"
+    );
+    assert!(wait_for_exact_count(cairn).await <= 20_000);
+
+    // Beyond the limit, values can be replaced and keys deleted, but nothing can grow.
+    client::put(etcd, "a/more", &"v".repeat(20_000)).await;
+    wait_for_exact_count(cairn).await;
+    put(cairn, "a/large", 5000).await.unwrap();
+    put(cairn, "a/large", 5001).await.unwrap_err();
+    put(cairn, "b/other", 50_000).await.unwrap();
+    let etcdctl = etcdctl(&servers[0]);
+    let txn = etcdctl.run_with(&["txn"], "\nput a/new value\n\n\n");
+    assert!(txn.errors.contains("storedBytes"), "{txn:?}");
+    ok(run(&etcdctl, "del a/ --prefix"));
+    assert_eq!(wait_for_exact_count(cairn).await, 0);
+    let lease = ok(run(&etcdctl, "lease grant 600"));
+    let lease = lease.split(' ').nth(1).unwrap();
+    ok(run(
+        &etcdctl,
+        &format!("put a/leased value --lease={lease}"),
+    ));
+    assert!(wait_for_exact_count(cairn).await > 0);
+    ok(run(
+        &super::etcdctl(&servers[1]),
+        &format!("lease revoke {lease}"),
+    ));
+    assert_eq!(wait_for_exact_count(cairn).await, 0);
+}
+
+/// A watch stream.
+struct Watching(
+    mpsc::UnboundedSender<WatchRequest>,
+    Streaming<WatchResponse>,
+);
+
+impl Watching {
+    async fn open(url: &str) -> Self {
+        let (requests, outbound) = mpsc::unbounded_channel();
+        let mut watch = WatchClient::new(client::channel(url));
+        let responses = watch.watch(UnboundedReceiverStream::new(outbound)).await;
+        Self(requests, responses.unwrap().into_inner())
+    }
+
+    async fn next(&mut self) -> WatchResponse {
+        self.1.message().await.unwrap().unwrap()
+    }
+
+    async fn ask(&mut self, request: RequestUnion) -> WatchResponse {
+        let request_union = Some(request);
+        self.0.send(WatchRequest { request_union }).unwrap();
+        self.next().await
+    }
+
+    async fn create(&mut self, key: &'static str, start_revision: i64) -> WatchResponse {
+        let request = WatchCreateRequest {
+            key: key.into(),
+            start_revision,
+            ..WatchCreateRequest::default()
+        };
+        self.ask(RequestUnion::CreateRequest(request)).await
+    }
+}
+
+#[tokio::test]
+async fn watchers_count_until_they_end_in_any_way() {
+    let limited =
+        Limited::start("clients: [{name: '*', watches: 2}]\nprefixes: [{prefix: a/, watches: 1}]");
+    let url = limited.server.url();
+    let (mut first, mut second) = (Watching::open(url).await, Watching::open(url).await);
+    let watch_id = first.create("a/1", 0).await.watch_id;
+    let reason = second.create("a/2", 0).await.cancel_reason;
+    assert!(
+        reason.contains("prefix \"a/\" is at its limit of 1 watches"),
+        "{reason}"
+    );
+    assert!(!second.create("b", 0).await.canceled);
+    let reason = second.create("c", 0).await.cancel_reason;
+    assert!(
+        reason.contains("address \"127.0.0.1\" is at its limit of 2 watches"),
+        "{reason}"
+    );
+
+    first
+        .ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+        .await;
+    for _ in 0..3 {
+        put(url, "k", 1).await.unwrap();
+    }
+    ok(run(&etcdctl(&limited.server), "compact 3"));
+    assert!(!first.create("a/1", 1).await.canceled);
+    assert_eq!(first.next().await.compact_revision, 3);
+    assert!(!first.create("a/1", 0).await.canceled);
+    drop((first, second));
+    wait_for_account(url, "127.0.0.1", |of| of.watches == 0).await;
+    assert_eq!(account(url, "a/").await.watches, 0);
+}
+
+#[tokio::test]
+async fn a_watcher_above_its_bytes_is_slowed_and_loses_no_event() {
+    let limited = Limited::start("");
+    let url = limited.server.url();
+    for _ in 0..30 {
+        put(url, "k", 100_000).await.unwrap();
+    }
+    limited
+        .change("clients: [{name: '*', bytesPerSecond: 1MB}]\nmaxWaitSeconds: 60")
+        .await;
+    let before = account(url, "127.0.0.1").await.bytes;
+    let mut watching = Watching::open(url).await;
+    watching.create("k", 1).await;
+    let mut revisions = Vec::new();
+    while revisions.len() < 30 {
+        let events = watching.next().await.events.into_iter();
+        revisions.extend(events.map(|event| event.kv.unwrap().mod_revision));
+    }
+    assert!(revisions.into_iter().eq(2..=31));
+    assert!(account(url, "127.0.0.1").await.bytes - before > 3_000_000);
+}
+
+#[tokio::test]
+async fn leases_count_until_they_end_and_renewals_are_never_limited() {
+    let limited = Limited::start("clients: [{name: '*', leases: 1}]");
+    let url = limited.server.url();
+    let lease = LeaseClient::new(client::channel(url));
+    let grant = async |id, ttl| {
+        lease
+            .clone()
+            .lease_grant(LeaseGrantRequest { id, ttl })
+            .await
+    };
+    grant(1, 600).await.unwrap();
+    let refused = grant(2, 600).await.unwrap_err();
+    assert!(refused.message().contains("limit of 1 leases"), "{refused}");
+    lease
+        .clone()
+        .lease_revoke(LeaseRevokeRequest { id: 1 })
+        .await
+        .unwrap();
+    grant(2, i64::MAX).await.unwrap_err();
+    grant(2, 1).await.unwrap();
+    eventually("the expiry", async || grant(3, 600).await).await;
+
+    limited
+        .change("clients: [{name: '*', requestsPerSecond: 0.01}]\nmaxWaitSeconds: 0")
+        .await;
+    put(url, "k", 1).await.unwrap();
+    put(url, "k", 1).await.unwrap_err();
+    assert_eq!(client::renew(client::channel(url), 3).await.unwrap(), 600);
+}
+
+#[test]
+fn users_have_their_own_accounts_and_cannot_use_up_anothers_prefix() {
+    let limited = Limited::start(
+        "clients: [{name: '*', storedBytes: 100, keyPrefix: '{user}/'}]\n\
+         prefixes: [{prefix: ann/once/, requestsPerSecond: 0.01}]",
+    );
+    let etcdctl = etcdctl(&limited.server);
+    add_users(&etcdctl);
+    let denied = run(&etcdctl, &format!("{BOB} put ann/once/k v"));
+    assert!(denied.errors.contains("permission denied"), "{denied:?}");
+    ok(run(&etcdctl, &format!("{ANN} put ann/once/k v")));
+    assert!(
+        run(&etcdctl, &format!("{ANN} get ann/ --prefix"))
+            .errors
+            .contains(TOO_MANY)
+    );
+    let large = "v".repeat(40);
+    let refused = run(&etcdctl, &format!("{ANN} put ann/k {large}"));
+    assert!(
+        refused.errors.contains("user \"ann\" would exceed"),
+        "{refused:?}"
+    );
+    ok(run(&etcdctl, &format!("{BOB} put bob/k {large}")));
+    ok(run(
+        &etcdctl,
+        &format!("{ROOT} put root/k {large}{large}{large}"),
+    ));
+
+    let endpoints = format!("--endpoints={}", limited.server.url());
+    let (code, _, errors) = cairn_usage(&[&endpoints, ANN]);
+    assert!(
+        code == Some(1) && errors.contains("permission denied"),
+        "{errors}"
+    );
+    let (code, table, errors) = cairn_usage(&[&endpoints, ROOT]);
+    assert_eq!(code, Some(0), "{errors}");
+    let row = table.lines().find(|row| row.contains(" bob ")).unwrap();
+    assert!(
+        row.starts_with("user ") && row.contains(" B of 100 B "),
+        "{table}"
+    );
+    let series = r#"cairn_usage_refused_total{kind="user",name="ann"} 1"#;
+    wait_for_page(port(&limited.server), "/metrics", 200, series);
+}
+
+#[test]
+fn a_certificate_names_its_client_also_without_authentication() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name: &str| folder.path().join(name).display().to_string();
+    let authority = Authority::new("ca");
+    replace(at("ca.crt").as_ref(), authority.pem().as_bytes());
+    replace(
+        at("limits").as_ref(),
+        b"clients: [{name: batch-*, leases: 0}]",
+    );
+    for name in ["member", "batch-1"] {
+        authority.issue(
+            folder.path(),
+            name,
+            &Issue {
+                name,
+                ..Issue::default()
+            },
+        );
+    }
+    let mut flags = vec!["--client-cert-auth".to_owned(), flag(at("limits").as_ref())];
+    for prefix in ["--", "--peer-"] {
+        let files = [
+            ("cert", "member.crt"),
+            ("key", "member.key"),
+            ("trusted-ca", "ca.crt"),
+        ];
+        flags.extend(files.map(|(flag, file)| format!("{prefix}{flag}-file={}", at(file))));
+    }
+    let servers = Server::found(
+        folder.path(),
+        &[Member::new(Kind::Cairn, "m").with_tls(flags)],
+    );
+    let shown = |name| {
+        format!(
+            "--cacert={} --cert={1}.crt --key={1}.key",
+            at("ca.crt"),
+            at(name)
+        )
+    };
+    let grant = |name| {
+        run(
+            &etcdctl(&servers[0]),
+            &format!("{} lease grant 600", shown(name)),
+        )
+    };
+    ok(grant("member"));
+    assert!(
+        grant("batch-1")
+            .errors
+            .contains("user \"batch-1\" is at its limit")
+    );
+
+    let line = format!(
+        "{} --endpoints={} -w json",
+        shown("member"),
+        servers[0].url()
+    );
+    let (_, printed, errors) = cairn_usage(&line.split(' ').collect::<Vec<_>>());
+    let printed: Value = serde_json::from_str(&printed).expect(&errors);
+    let accounts = printed[0]["accounts"].as_array().unwrap();
+    let of = |name: &str| accounts.iter().find(|of| of["name"] == name).unwrap();
+    assert_eq!(
+        (&of("member")["leases"], &of("batch-1")["refused"]),
+        (&json!(1), &json!(1))
+    );
+}
+
+#[test]
+fn usage_says_why_a_member_has_none() {
+    for (kind, part) in [
+        (Kind::Cairn, "--cairn-limits-file"),
+        (Kind::Etcd, "it is an etcd"),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let server = Server::start(kind, folder.path(), &[]);
+        let (code, _, errors) = cairn_usage(&["--endpoints", server.url()]);
+        assert!(code == Some(1) && errors.contains(part), "{errors}");
+    }
+}

@@ -1,0 +1,51 @@
+//! The Usage service shows what clients use, for `cairn usage`. etcd does not have it.
+
+use proto::cairnpb::{Account, UsageRequest, UsageResponse, usage_server::Usage};
+use tonic::{Request, Response, Status};
+
+use crate::{Permissions, caller::Caller, status};
+
+/// Maximum number of accounts in a response.
+const MAX_ACCOUNTS: usize = 5000;
+
+pub(crate) struct UsageService<B>(pub B);
+
+#[tonic::async_trait]
+impl<B: Permissions> Usage for UsageService<B> {
+    async fn list(
+        &self,
+        request: Request<UsageRequest>,
+    ) -> Result<Response<UsageResponse>, Status> {
+        let caller = Caller::of(&self.0, &request);
+        self.0.require_root(&caller).await.map_err(status::of)?;
+        let Some(limiter) = self.0.supervisor().and_then(|of| of.limiter.as_ref()) else {
+            return Err(Status::failed_precondition(
+                "the member does not count usage: start it with --cairn-limits-file; an empty file sets no limits",
+            ));
+        };
+        let usage = limiter.usage();
+        Ok(Response::new(UsageResponse {
+            omitted: usage.len().saturating_sub(MAX_ACCOUNTS) as u64,
+            accounts: usage.iter().take(MAX_ACCOUNTS).map(account).collect(),
+        }))
+    }
+}
+
+fn account(of: &limiter::Usage) -> Account {
+    let limits = of.rule.limits();
+    Account {
+        kind: of.subject.kind().to_owned(),
+        name: of.subject.name(),
+        requests: of.requests,
+        delayed: of.delayed,
+        refused: of.refused,
+        bytes: of.bytes,
+        running: of.running,
+        watches: of.watches,
+        leases: of.leases,
+        stored_bytes: of.stored_bytes,
+        limits: limits
+            .map(|(name, limit)| (name.to_owned(), limit))
+            .collect(),
+    }
+}

@@ -1,0 +1,133 @@
+//! The output to a collector: OTLP logs over gRPC. The SDK's exporter is not used, because it drops what it cannot send.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use opentelemetry_proto::tonic::{
+    collector::logs::v1::{ExportLogsServiceRequest, logs_service_client::LogsServiceClient},
+    common::v1::{
+        AnyValue, ArrayValue, InstrumentationScope, KeyValue, KeyValueList, any_value::Value as Any,
+    },
+    logs::v1::{LogRecord, ResourceLogs, ScopeLogs, SeverityNumber},
+    resource::v1::Resource,
+};
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status, transport::Channel};
+use tracing::error;
+
+use crate::queue::{Queue, RETRY};
+
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The name of the scope and of the events.
+const NAME: &str = "cairn.audit";
+/// Collectors accept 4 MiB by default. A longer line is retried until this, and not forever.
+const MAX_RETRIED_BYTES: usize = 2 << 20;
+
+/// Exports the queue's lines for as long as the process runs. After a timeout the collector may get some twice.
+pub(crate) async fn run(queue: &Queue, channel: Channel, member: &str) {
+    let mut client = LogsServiceClient::new(channel);
+    loop {
+        sleep(queue.wait().await).await;
+        let chunk = queue.take();
+        let lost = loop {
+            let exported = timeout(EXPORT_TIMEOUT, client.export(request(&chunk, member))).await;
+            match exported.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))) {
+                Ok(response) => {
+                    let partial = response.into_inner().partial_success.unwrap_or_default();
+                    break (partial.rejected_log_records as u64, partial.error_message);
+                }
+                Err(status) if is_final(&status, &chunk) => {
+                    break (lines(&chunk).count() as u64, status.message().to_owned());
+                }
+                Err(status) => queue.report(&status),
+            }
+            sleep(RETRY).await;
+        };
+        if let (records @ 1.., error) = &lost {
+            error!(records, error, "the collector has rejected audit records");
+        }
+        queue.finish(&chunk, lost.0);
+    }
+}
+
+/// Whether the collector refuses these records, so that a retry would block all later ones.
+fn is_final(status: &Status, chunk: &[u8]) -> bool {
+    match status.code() {
+        Code::InvalidArgument => true,
+        Code::ResourceExhausted | Code::OutOfRange => chunk.len() > MAX_RETRIED_BYTES,
+        _ => false,
+    }
+}
+
+fn lines(chunk: &[u8]) -> impl Iterator<Item = &[u8]> {
+    chunk.split_inclusive(|byte| *byte == b'\n')
+}
+
+fn request(chunk: &[u8], member: &str) -> ExportLogsServiceRequest {
+    let records = lines(chunk).filter_map(|line| serde_json::from_slice(line).ok());
+    let resource = [("service.name", "cairn"), ("service.instance.id", member)];
+    let resource = resource.map(|(key, value)| attribute(key.to_owned(), value.into()));
+    ExportLogsServiceRequest {
+        resource_logs: vec![ResourceLogs {
+            resource: Some(Resource {
+                attributes: resource.into(),
+                ..Resource::default()
+            }),
+            scope_logs: vec![ScopeLogs {
+                scope: Some(InstrumentationScope {
+                    name: NAME.to_owned(),
+                    ..InstrumentationScope::default()
+                }),
+                log_records: records.map(log_record).collect(),
+                ..ScopeLogs::default()
+            }],
+            ..ResourceLogs::default()
+        }],
+    }
+}
+
+/// The body has the same fields as the line.
+fn log_record(line: Value) -> LogRecord {
+    let time = line["time"].as_str().and_then(|time| time.parse().ok());
+    let time = time.map_or(0, |time: Timestamp| time.as_nanosecond() as u64);
+    let severity = if line["code"] == "OK" {
+        SeverityNumber::Info
+    } else {
+        SeverityNumber::Warn
+    };
+    LogRecord {
+        time_unix_nano: time,
+        observed_time_unix_nano: time,
+        severity_number: severity.into(),
+        event_name: NAME.to_owned(),
+        body: Some(any(line)),
+        ..LogRecord::default()
+    }
+}
+
+fn attribute(key: String, value: Value) -> KeyValue {
+    KeyValue {
+        key,
+        value: Some(any(value)),
+        ..KeyValue::default()
+    }
+}
+
+fn any(value: Value) -> AnyValue {
+    let value = match value {
+        Value::Null => None,
+        Value::Bool(value) => Some(Any::BoolValue(value)),
+        Value::Number(number) => number.as_i64().map(Any::IntValue),
+        Value::String(text) => Some(Any::StringValue(text)),
+        Value::Array(values) => Some(Any::ArrayValue(ArrayValue {
+            values: values.into_iter().map(any).collect(),
+        })),
+        Value::Object(fields) => Some(Any::KvlistValue(KeyValueList {
+            values: (fields.into_iter())
+                .map(|(key, value)| attribute(key, value))
+                .collect(),
+        })),
+    };
+    AnyValue { value }
+}

@@ -1,0 +1,91 @@
+//! `--cairn-audit-log` and the flags that go with it.
+
+use std::path::PathBuf;
+
+use crate::{Error, LogRotation, Url, Values, values};
+
+/// The flags that need an output.
+const OPTIONS: [&str; 5] = [
+    "cairn-audit-log-rotation",
+    "cairn-audit-otlp-ca-file",
+    "cairn-audit-reads",
+    "cairn-audit-required",
+    "cairn-audit-values",
+];
+
+/// The settings of the audit stream. It has at least one output.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Audit {
+    /// Where its lines are written.
+    pub log: Option<AuditLog>,
+    /// A collector that speaks OTLP over gRPC.
+    pub collector: Option<Url>,
+    /// The CA bundle that verifies the collector; the system's when `None`.
+    pub collector_ca: Option<PathBuf>,
+    /// Whether reads that succeed are recorded too.
+    pub reads: bool,
+    /// Whether the values of writes are recorded.
+    pub values: bool,
+    /// Whether calls are refused while their records could be lost.
+    pub required: bool,
+}
+
+/// Where the lines of the audit stream are written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AuditLog {
+    /// Standard output.
+    Stdout,
+    /// A file.
+    File(PathBuf, LogRotation),
+}
+
+impl Audit {
+    /// Reads the audit flags; `None` without an output.
+    pub(crate) fn of(v: &Values<'_>) -> Result<Option<Self>, Error> {
+        let rotation = LogRotation::parse(&v.text("cairn-audit-log-rotation"))
+            .map_err(|error| Error::Invalid(format!("--cairn-audit-log-rotation: {error}")))?;
+        let log = v.path("cairn-audit-log").map(|path| match path.to_str() {
+            Some("stdout" | "-") => AuditLog::Stdout,
+            _ => AuditLog::File(path, rotation),
+        });
+        let collector = collector(&v.text("cairn-audit-otlp-endpoint"))?;
+        if log.is_none() && collector.is_none() {
+            // A user that sets one of these expects an audit stream.
+            let is_set = |name: &&str| v.text(name) != crate::flags::default_of(name);
+            return match OPTIONS.into_iter().find(is_set) {
+                Some(name) => Err(Error::Invalid(format!(
+                    "--{name} needs an output: set --cairn-audit-log or --cairn-audit-otlp-endpoint"
+                ))),
+                None => Ok(None),
+            };
+        }
+        let collector_ca = v.path("cairn-audit-otlp-ca-file");
+        if collector_ca.is_some() && collector.as_ref().is_none_or(|url| url.scheme() != "https") {
+            return Err(Error::Invalid(
+                "--cairn-audit-otlp-ca-file needs an https URL in --cairn-audit-otlp-endpoint"
+                    .to_owned(),
+            ));
+        }
+        Ok(Some(Self {
+            log,
+            collector,
+            collector_ca,
+            reads: v.bool("cairn-audit-reads"),
+            values: v.bool("cairn-audit-values"),
+            required: v.bool("cairn-audit-required"),
+        }))
+    }
+}
+
+fn collector(text: &str) -> Result<Option<Url>, Error> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match values::urls(text).as_deref() {
+        Ok([url]) if matches!(url.scheme(), "http" | "https") => Ok(Some(url.clone())),
+        _ => Err(Error::Invalid(format!(
+            "--cairn-audit-otlp-endpoint={text} is not the URL of a collector: give scheme, host and port of \
+             its gRPC receiver, as http://localhost:4317"
+        ))),
+    }
+}

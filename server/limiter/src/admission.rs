@@ -1,0 +1,324 @@
+//! The way of one call through its limits.
+
+use std::{fmt, iter::once, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, sleep, sleep_until, timeout_at},
+};
+
+use crate::{Account, Growth, Limiter, Subject, shares::Seat, stored::Reserved};
+
+/// Maximum cost of the waiting calls of one client. Further calls that must wait are refused at once.
+const MAX_WAITING_BYTES: usize = 16 << 20;
+/// What a waiting call costs besides its request. So about 4000 small calls can wait.
+const CALL_BYTES: usize = 4 << 10;
+/// A call takes one seat, and another one for each of this many bytes of its request and its expected response.
+const SEAT_BYTES: usize = 16 << 10;
+/// A refusal for a rate is held back this long. A client that retries at once then costs little.
+const REFUSAL_DELAY: Duration = Duration::from_secs(1);
+/// The time to wait after a refusal that no rate caused.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The weight of the newest response in the moving average is one in this many.
+const AVERAGED: usize = 8;
+
+/// What a call needs.
+pub struct Demand<'a> {
+    /// The caller.
+    pub client: Arc<Account>,
+    /// The result of [`Limiter::prefixes`].
+    pub prefixes: Vec<Arc<Account>>,
+    /// The size of its request.
+    pub bytes: usize,
+    /// Whether it ends as soon as the server can answer. Other calls, such as locks and streams, count only for rates.
+    pub is_short: bool,
+    /// When the client gives up.
+    pub deadline: Option<Instant>,
+    /// What it can add to the keys under a prefix. It is called only for prefixes that have a limit.
+    pub growth: Growth<'a>,
+}
+
+/// The limit that refused a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// `requestsPerSecond`.
+    Requests,
+    /// `bytesPerSecond`.
+    Bytes,
+    /// `concurrentRequests`.
+    Concurrency,
+    /// `fairShare`.
+    Share,
+    /// Too many calls of the client wait already.
+    Waiting,
+    /// `watches`, with the limit.
+    Watches(u64),
+    /// `leases`, with the limit.
+    Leases(u64),
+    /// `storedBytes`.
+    Stored {
+        /// The prefix of the keys.
+        prefix: String,
+        /// What they take now, with the writes that are on their way.
+        used: u64,
+        /// The limit.
+        limit: u64,
+    },
+}
+
+/// Why a call is refused. It has had no effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// The account that is at its limit.
+    pub subject: Subject,
+    /// The limit.
+    pub reason: Reason,
+    /// When the same call can pass. `None` if waiting does not help.
+    pub retry_after: Option<Duration>,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ", self.subject)?;
+        match &self.reason {
+            Reason::Requests => write!(f, "is above its limit requestsPerSecond"),
+            Reason::Bytes => write!(f, "is above its limit bytesPerSecond"),
+            Reason::Concurrency => write!(f, "is at its limit concurrentRequests"),
+            Reason::Share => write!(f, "uses its whole share of a busy server"),
+            Reason::Waiting => write!(f, "has too many requests that wait for its limits"),
+            Reason::Watches(limit) => write!(
+                f,
+                "is at its limit of {limit} watches: cancel one, or watch a prefix instead of many keys"
+            ),
+            Reason::Leases(limit) => write!(
+                f,
+                "is at its limit of {limit} leases: revoke one, or attach several keys to one lease"
+            ),
+            Reason::Stored {
+                prefix,
+                used,
+                limit,
+            } => write!(
+                f,
+                "would exceed its limit storedBytes: the keys under {prefix:?} take {used} of {limit} bytes; \
+                 delete keys, or have the limit raised"
+            ),
+        }
+    }
+}
+
+/// An admitted call. Dropping it ends the call.
+pub struct Permit {
+    client: Arc<Account>,
+    prefixes: Vec<Arc<Account>>,
+    is_short: bool,
+    /// The size of the response that the accounts were charged for.
+    expected_bytes: usize,
+    _permits: Vec<OwnedSemaphorePermit>,
+    _seat: Option<Seat>,
+    _reserved: Vec<Reserved>,
+}
+
+impl Permit {
+    /// The caller's account, and then those of the prefixes.
+    pub fn accounts(&self) -> impl Iterator<Item = &Arc<Account>> {
+        once(&self.client).chain(&self.prefixes)
+    }
+
+    /// Ends the call with a response of this size.
+    pub fn finish(self, response_bytes: usize) {
+        let now = Instant::now();
+        for account in self.accounts() {
+            let mut state = account.lock();
+            state.bytes += response_bytes as u64;
+            if self.is_short {
+                let kept = state.response_bytes - state.response_bytes / AVERAGED;
+                state.response_bytes = kept + response_bytes / AVERAGED;
+            }
+            if let Some(bucket) = &mut state.byte_rate {
+                bucket.take(response_bytes as f64 - self.expected_bytes as f64, now);
+            }
+        }
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        for account in self.accounts().filter(|_| self.is_short) {
+            account.lock().running -= 1;
+        }
+    }
+}
+
+/// Counts a call among the waiting calls of its client, from its first wait on.
+struct Waiting<'a> {
+    client: &'a Account,
+    cost: usize,
+    has_begun: bool,
+}
+
+impl Waiting<'_> {
+    fn begin(&mut self) -> Result<(), Refusal> {
+        if self.has_begun {
+            return Ok(());
+        }
+        let mut state = self.client.lock();
+        if state.waiting_bytes > 0 && state.waiting_bytes + self.cost > MAX_WAITING_BYTES {
+            drop(state);
+            return Err(self.client.refuse(Reason::Waiting, Some(RETRY_AFTER)));
+        }
+        state.waiting_bytes += self.cost;
+        self.has_begun = true;
+        Ok(())
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if self.has_begun {
+            self.client.lock().waiting_bytes -= self.cost;
+        }
+    }
+}
+
+impl Limiter {
+    /// Waits until a call may run.
+    ///
+    /// # Errors
+    /// It would wait for too long, or it would exceed the stored bytes.
+    pub async fn admit(&self, demand: Demand<'_>) -> Result<Permit, Refusal> {
+        let (client, now) = (&demand.client, Instant::now());
+        let accounts = || once(client).chain(&demand.prefixes);
+        let mut patience = self.accounts.read().rules.max_wait();
+        if let Some(deadline) = demand.deadline {
+            // The call needs time to run, and a refusal must arrive before the client gives up.
+            patience = patience.min(deadline.saturating_duration_since(now).mul_f64(0.8));
+        }
+        let until = now + patience;
+        let mut waiting = Waiting {
+            client,
+            cost: CALL_BYTES + demand.bytes,
+            has_begun: false,
+        };
+        let (expected_bytes, weight) = {
+            let mut state = client.lock();
+            state.called_at = Some(now);
+            let expected = if demand.is_short {
+                state.response_bytes
+            } else {
+                0
+            };
+            (expected, state.rule.weight())
+        };
+        let bytes = demand.bytes + expected_bytes;
+
+        if let Some((wait, account, reason)) = longest_wait(accounts(), now) {
+            let is_counted = waiting.begin();
+            if wait > patience {
+                let delay = is_counted.map_or(Duration::ZERO, |()| patience.min(REFUSAL_DELAY));
+                sleep(delay).await;
+                let left = wait.saturating_sub(delay);
+                return Err(account.refuse(reason, Some(left)));
+            }
+            is_counted?;
+            take_tokens(accounts(), bytes, now);
+            sleep_until(now + wait).await;
+        } else {
+            take_tokens(accounts(), bytes, now);
+        }
+
+        let mut permits = Vec::new();
+        for account in accounts().filter(|_| demand.is_short) {
+            let Some(semaphore) = account.lock().concurrency.clone() else {
+                continue;
+            };
+            if let Ok(permit) = Arc::clone(&semaphore).try_acquire_owned() {
+                permits.push(permit);
+                continue;
+            }
+            waiting.begin()?;
+            let Ok(Ok(permit)) = timeout_at(until, semaphore.acquire_owned()).await else {
+                return Err(account.refuse(Reason::Concurrency, Some(RETRY_AFTER)));
+            };
+            permits.push(permit);
+        }
+
+        let width = u32::try_from(1 + bytes / SEAT_BYTES).unwrap_or(u32::MAX);
+        let shares = Some(&self.shares).filter(|_| demand.is_short);
+        let mut seat = shares.and_then(|shares| shares.ask(client.id, weight, width, now));
+        if let Some(seat) = seat.as_mut().filter(|seat| !seat.is_granted()) {
+            waiting.begin()?;
+            if timeout_at(until, seat.wait()).await.is_err() {
+                return Err(client.refuse(Reason::Share, Some(RETRY_AFTER)));
+            }
+        }
+
+        let mut reserved = Vec::new();
+        for account in accounts() {
+            let Some(keys) = account.lock().keys.clone() else {
+                continue;
+            };
+            let bytes = (demand.growth)(&keys.meter);
+            if bytes == 0 {
+                continue;
+            }
+            if self.stored.bytes(&keys.meter).is_none() {
+                waiting.begin()?;
+                // After that, only the bytes that were written since count.
+                let _ = timeout_at(until, self.stored.wait_counted(&keys.meter)).await;
+            }
+            let reservation = self.stored.reserve(&keys, bytes);
+            reserved.push(reservation.map_err(|reason| account.refuse(reason, None))?);
+        }
+
+        for account in accounts() {
+            let mut state = account.lock();
+            state.requests += 1;
+            state.delayed += u64::from(waiting.has_begun);
+            state.bytes += demand.bytes as u64;
+            state.running += u64::from(demand.is_short);
+        }
+        drop(waiting);
+        Ok(Permit {
+            client: demand.client,
+            prefixes: demand.prefixes,
+            is_short: demand.is_short,
+            expected_bytes,
+            _permits: permits,
+            _seat: seat,
+            _reserved: reserved,
+        })
+    }
+}
+
+/// The rate that makes a call wait the longest; `None` if it need not wait.
+fn longest_wait<'a>(
+    accounts: impl Iterator<Item = &'a Arc<Account>>,
+    now: Instant,
+) -> Option<(Duration, &'a Arc<Account>, Reason)> {
+    let waits = accounts.flat_map(|account| {
+        let state = &mut *account.lock();
+        let rates = [
+            (&mut state.request_rate, 1.0, Reason::Requests),
+            (&mut state.byte_rate, 0.0, Reason::Bytes),
+        ];
+        rates.map(|(bucket, tokens, reason)| {
+            Some((bucket.as_mut()?.wait_for(tokens, now), account, reason))
+        })
+    });
+    let longest = waits.flatten().max_by_key(|(wait, ..)| *wait);
+    longest.filter(|(wait, ..)| !wait.is_zero())
+}
+
+/// Calls on other threads can take the same tokens between [`longest_wait`] and this. Later calls pay that debt.
+fn take_tokens<'a>(accounts: impl Iterator<Item = &'a Arc<Account>>, bytes: usize, now: Instant) {
+    for account in accounts {
+        let state = &mut *account.lock();
+        let rates = [(&mut state.request_rate, 1), (&mut state.byte_rate, bytes)];
+        for (bucket, tokens) in rates {
+            if let Some(bucket) = bucket {
+                bucket.take(tokens as f64, now);
+            }
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! The file of limits.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use bytesize::ByteSize;
+use serde::Deserialize;
+
+use crate::Subject;
+
+/// Maximum number of rules in each list. Each call is compared with all prefixes.
+const MAX_RULES: usize = 1000;
+/// How long a call waits by default. etcdctl gives up after 5 s.
+const DEFAULT_WAIT: Duration = Duration::from_secs(3);
+const MAX_WAIT_SECONDS: f64 = 60.0;
+/// The range of a rate. It keeps each wait within what a timer can hold.
+const RATES: std::ops::RangeInclusive<f64> = 0.001..=1e9;
+const DEFAULT_SEATS: u32 = 32;
+/// Maximum of seats, weights and concurrent requests.
+const MAX_COUNT: u32 = 1_000_000;
+/// Stands for the client's name in `keyPrefix`.
+const NAME: &str = "{user}";
+/// Only a rule with exactly this name limits this user, so that a rule for all cannot lock out the administrator.
+const ROOT: &str = "root";
+
+/// Why a file of limits is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(String);
+
+/// The content of the file.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Rules {
+    clients: Option<Vec<Rule>>,
+    prefixes: Option<Vec<Rule>>,
+    /// An empty value, as `fairShare:` alone, means the default.
+    #[serde(default, deserialize_with = "present")]
+    fair_share: Option<FairShare>,
+    max_wait_seconds: Option<f64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct FairShare {
+    seats: Option<u32>,
+}
+
+fn present<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<FairShare>, D::Error> {
+    Option::deserialize(from).map(|given| Some(given.unwrap_or_default()))
+}
+
+/// The limits of each client that it matches, or of one prefix. What is not set has no limit.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Rule {
+    /// A user, the common name of a certificate, or an address. A `*` at its end matches any rest.
+    name: Option<String>,
+    prefix: Option<String>,
+    pub(crate) requests_per_second: Option<f64>,
+    burst: Option<u32>,
+    pub(crate) bytes_per_second: Option<ByteSize>,
+    pub(crate) concurrent_requests: Option<u32>,
+    pub(crate) watches: Option<u64>,
+    pub(crate) leases: Option<u64>,
+    stored_bytes: Option<ByteSize>,
+    /// The keys that count for a client's `stored_bytes`. The store does not know which client wrote a key.
+    key_prefix: Option<String>,
+    weight: Option<u32>,
+}
+
+impl Rules {
+    /// Parses YAML or JSON. An empty file has no limits.
+    ///
+    /// # Errors
+    /// The place of the problem, and how to fix it.
+    pub fn parse(bytes: &[u8]) -> Result<Self, Error> {
+        let text = str::from_utf8(bytes);
+        let text = text.map_err(|_| Error("it is not UTF-8: save it in that encoding".into()))?;
+        let rules: Option<Self> = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| Error(error.without_snippet().to_string()))?;
+        let rules = rules.unwrap_or_default();
+        rules.check().map_err(Error)?;
+        Ok(rules)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if (self.max_wait_seconds).is_some_and(|wait| !(0.0..=MAX_WAIT_SECONDS).contains(&wait)) {
+            return Err(format!("maxWaitSeconds must be 0 to {MAX_WAIT_SECONDS}"));
+        }
+        check_count("fairShare.seats", self.seats())?;
+        for (list, rules) in [("clients", self.clients()), ("prefixes", self.prefixes())] {
+            if rules.len() > MAX_RULES {
+                return Err(format!("{list} has more than {MAX_RULES} rules"));
+            }
+        }
+        for (at, rule) in self.clients().iter().enumerate() {
+            let checked = rule.check_for_client(&self.clients()[..at]);
+            checked.map_err(|problem| format!("clients[{at}]: {problem}"))?;
+        }
+        let mut seen = HashSet::new();
+        for (at, rule) in self.prefixes().iter().enumerate() {
+            let checked = match rule.check_for_prefix() {
+                Ok(()) if !seen.insert(&rule.prefix) => {
+                    Err("an earlier rule has the same prefix: join the two".to_owned())
+                }
+                checked => checked,
+            };
+            checked.map_err(|problem| format!("prefixes[{at}]: {problem}"))?;
+        }
+        Ok(())
+    }
+
+    fn clients(&self) -> &[Rule] {
+        self.clients.as_deref().unwrap_or_default()
+    }
+
+    fn prefixes(&self) -> &[Rule] {
+        self.prefixes.as_deref().unwrap_or_default()
+    }
+
+    /// The prefixes that have a rule, in order.
+    pub(crate) fn prefix_subjects(&self) -> Vec<Subject> {
+        let prefixes = self.prefixes().iter();
+        let mut prefixes: Vec<_> = prefixes.filter_map(|of| of.prefix.as_deref()).collect();
+        prefixes.sort_unstable();
+        let subject = |prefix| Subject::Prefix(Arc::from(prefix));
+        prefixes.into_iter().map(subject).collect()
+    }
+
+    /// The first rule that matches, or one without limits.
+    pub(crate) fn rule_of(&self, subject: &Subject) -> Rule {
+        let name = subject.name();
+        let found = match subject {
+            Subject::Prefix(_) => {
+                let mut rules = self.prefixes().iter();
+                rules.find(|rule| rule.prefix.as_ref() == Some(&name))
+            }
+            _ => self.clients().iter().find(|rule| rule.matches(&name)),
+        };
+        found.cloned().unwrap_or_default()
+    }
+
+    /// The seats of the fair share; `None` if it is off.
+    pub(crate) fn seats(&self) -> Option<u32> {
+        let share = self.fair_share;
+        share.map(|share| share.seats.unwrap_or(DEFAULT_SEATS))
+    }
+
+    pub(crate) fn max_wait(&self) -> Duration {
+        (self.max_wait_seconds).map_or(DEFAULT_WAIT, Duration::from_secs_f64)
+    }
+}
+
+impl Rule {
+    fn matches(&self, name: &str) -> bool {
+        let pattern = self.name.as_deref().unwrap_or_default();
+        match pattern.strip_suffix('*') {
+            Some(start) => name != ROOT && name.starts_with(start),
+            None => pattern == name,
+        }
+    }
+
+    fn check_for_client(&self, earlier: &[Self]) -> Result<(), String> {
+        let Some(name) = self.name.as_deref().filter(|name| !name.is_empty()) else {
+            return Err(r#"name is missing: give a user, an address, or "*" for all"#.to_owned());
+        };
+        if name.strip_suffix('*').unwrap_or(name).contains('*') {
+            return Err(format!("{name:?} may have a * only at its end"));
+        }
+        if let Some(at) = earlier.iter().position(|rule| rule.matches(name)) {
+            return Err(format!(
+                "{name:?} would never apply, because clients[{at}] matches first: move it up"
+            ));
+        }
+        if self.prefix.is_some() {
+            return Err("a rule with a prefix belongs under prefixes".to_owned());
+        }
+        if self.stored_bytes.is_some() != self.key_prefix.is_some() {
+            return Err(format!(
+                "storedBytes and keyPrefix belong together: give both, as in keyPrefix: \"/home/{NAME}/\""
+            ));
+        }
+        self.check_numbers()
+    }
+
+    fn check_for_prefix(&self) -> Result<(), String> {
+        if self.prefix.is_none() {
+            return Err(r#"prefix is missing: give one, or "" for all keys"#.to_owned());
+        }
+        let of_clients = [
+            ("name", self.name.is_some()),
+            ("leases", self.leases.is_some()),
+            ("keyPrefix", self.key_prefix.is_some()),
+            ("weight", self.weight.is_some()),
+        ];
+        match of_clients.iter().find(|(_, is_set)| *is_set) {
+            Some((field, _)) => Err(format!("only a rule under clients has {field}")),
+            None => self.check_numbers(),
+        }
+    }
+
+    fn check_numbers(&self) -> Result<(), String> {
+        if (self.requests_per_second).is_some_and(|rate| !RATES.contains(&rate)) {
+            return Err(format!(
+                "requestsPerSecond must be {} to {}; leave it out for no limit",
+                RATES.start(),
+                RATES.end()
+            ));
+        }
+        if self.burst.is_some() && self.requests_per_second.is_none() {
+            return Err("burst needs requestsPerSecond".to_owned());
+        }
+        if self.bytes_per_second == Some(ByteSize(0)) {
+            return Err("bytesPerSecond must be above 0; leave it out for no limit".to_owned());
+        }
+        check_count("burst", self.burst)?;
+        check_count("concurrentRequests", self.concurrent_requests)?;
+        check_count("weight", self.weight)
+    }
+
+    /// How many requests pass at once after a pause: by default those of one second.
+    pub(crate) fn burst(&self) -> f64 {
+        let default = || self.requests_per_second.unwrap_or_default().max(1.0);
+        self.burst.map_or_else(default, f64::from)
+    }
+
+    pub(crate) fn weight(&self) -> u32 {
+        self.weight.unwrap_or(1)
+    }
+
+    /// The prefix whose keys are limited for a subject, and the limit in bytes.
+    pub(crate) fn stored_limit(&self, subject: &Subject) -> Option<(String, u64)> {
+        let own = || Some(self.key_prefix.as_ref()?.replace(NAME, &subject.name()));
+        Some((self.prefix.clone().or_else(own)?, self.stored_bytes?.0))
+    }
+
+    /// The limits that are set, by their names in the file.
+    pub fn limits(&self) -> impl Iterator<Item = (&'static str, f64)> {
+        let bytes = |size: Option<ByteSize>| size.map(|size| size.0 as f64);
+        let limits = [
+            ("requestsPerSecond", self.requests_per_second),
+            ("bytesPerSecond", bytes(self.bytes_per_second)),
+            (
+                "concurrentRequests",
+                self.concurrent_requests.map(f64::from),
+            ),
+            ("watches", self.watches.map(|count| count as f64)),
+            ("leases", self.leases.map(|count| count as f64)),
+            ("storedBytes", bytes(self.stored_bytes)),
+        ];
+        let limits = limits.into_iter();
+        limits.filter_map(|(name, limit)| Some((name, limit?)))
+    }
+}
+
+fn check_count(field: &str, count: Option<u32>) -> Result<(), String> {
+    match count {
+        None | Some(1..=MAX_COUNT) => Ok(()),
+        Some(_) => Err(format!("{field} must be 1 to {MAX_COUNT}, or left out")),
+    }
+}

@@ -1,0 +1,203 @@
+//! The bytes under each prefix that has a limit. A prefix is read once, at one revision. After that the applied changes
+//! keep its count exact, whichever member they came through.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::{Reason, account::KeyLimit};
+
+/// Returns the bytes that a call can add to the keys under a prefix.
+pub type Growth<'a> = &'a (dyn Fn(&[u8]) -> u64 + Sync);
+
+/// A prefix that is counted while a clone of this exists.
+pub(crate) type Meter = Arc<[u8]>;
+
+/// The counts.
+#[derive(Default)]
+pub struct Stored {
+    state: Mutex<State>,
+    /// A prefix must be read.
+    wanted: Notify,
+    /// A prefix was read.
+    counted: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    tallies: HashMap<Meter, Tally>,
+    /// The lengths of the prefixes, to find those of a key.
+    lengths: BTreeSet<usize>,
+}
+
+#[derive(Default)]
+struct Tally {
+    /// The revision at which the prefix is read; `None` until that begins.
+    since: Option<i64>,
+    is_counted: bool,
+    /// The changes after `since`, and the bytes at `since` once they are counted.
+    bytes: i64,
+    /// What the calls that are running can add.
+    reserved: u64,
+}
+
+/// A prefix to read. Pass the result to [`Stored::finish_count`].
+pub struct Count {
+    prefix: Meter,
+    revision: i64,
+}
+
+impl Count {
+    /// The prefix.
+    pub fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+}
+
+/// The first key after all keys with a prefix; `None` if there is none.
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+}
+
+impl Stored {
+    pub(crate) fn meter(&self, prefix: &str) -> Meter {
+        let mut state = self.state.lock();
+        if let Some((meter, _)) = state.tallies.get_key_value(prefix.as_bytes()) {
+            return Arc::clone(meter);
+        }
+        let meter = Meter::from(prefix.as_bytes());
+        state.lengths.insert(meter.len());
+        state.tallies.insert(Arc::clone(&meter), Tally::default());
+        self.wanted.notify_one();
+        meter
+    }
+
+    pub(crate) fn drop_unused(&self) {
+        let state = &mut *self.state.lock();
+        let is_used = |meter: &Meter, _: &mut Tally| Arc::strong_count(meter) > 1;
+        state.tallies.retain(is_used);
+        state.lengths = state.tallies.keys().map(|meter| meter.len()).collect();
+    }
+
+    /// Waits for a prefix that must be read, and returns it with the state to read it in.
+    ///
+    /// `load` returns the newest state and its revision. A state must be available to it before its changes go to
+    /// [`Stored::record`]. Then each change is either in the state or recorded.
+    pub async fn begin_count<S>(&self, load: impl Fn() -> (S, i64)) -> (Count, S) {
+        loop {
+            {
+                let mut state = self.state.lock();
+                let mut tallies = state.tallies.iter_mut();
+                if let Some((meter, tally)) = tallies.find(|(_, tally)| tally.since.is_none()) {
+                    let (loaded, revision) = load();
+                    tally.since = Some(revision);
+                    let prefix = Arc::clone(meter);
+                    return (Count { prefix, revision }, loaded);
+                }
+            }
+            self.wanted.notified().await;
+        }
+    }
+
+    /// Adds the bytes that were read. Call it before the next [`Stored::begin_count`].
+    pub fn finish_count(&self, count: &Count, bytes: u64) {
+        let mut state = self.state.lock();
+        // After a reset it is read again.
+        if let Some(tally) = state.tallies.get_mut(&count.prefix)
+            && tally.since == Some(count.revision)
+        {
+            tally.bytes += bytes as i64;
+            tally.is_counted = true;
+        }
+        self.counted.notify_waiters();
+    }
+
+    /// Adds applied changes: the revision, the key, and the bytes by which it grew.
+    pub fn record<'a>(&self, changes: impl Iterator<Item = (i64, &'a [u8], i64)>) {
+        let State { tallies, lengths } = &mut *self.state.lock();
+        if lengths.is_empty() {
+            return;
+        }
+        for (revision, key, growth) in changes {
+            for length in lengths.range(..=key.len()) {
+                if let Some(tally) = tallies.get_mut(&key[..*length])
+                    && tally.since.is_some_and(|since| since < revision)
+                {
+                    tally.bytes += growth;
+                }
+            }
+        }
+    }
+
+    /// Reads all prefixes again, after a snapshot has replaced the keys.
+    pub fn reset(&self) {
+        for tally in self.state.lock().tallies.values_mut() {
+            *tally = Tally {
+                reserved: tally.reserved,
+                ..Tally::default()
+            };
+        }
+        self.wanted.notify_one();
+    }
+
+    /// The bytes under a prefix; `None` until it has been read.
+    pub(crate) fn bytes(&self, meter: &Meter) -> Option<u64> {
+        let state = self.state.lock();
+        let tally = state.tallies.get(meter).filter(|tally| tally.is_counted)?;
+        u64::try_from(tally.bytes).ok()
+    }
+
+    pub(crate) async fn wait_counted(&self, meter: &Meter) {
+        loop {
+            let counted = self.counted.notified();
+            if self.bytes(meter).is_some() {
+                return;
+            }
+            counted.await;
+        }
+    }
+
+    /// Reserves bytes until a write is applied, so that concurrent writes cannot pass the limit together.
+    pub(crate) fn reserve(
+        self: &Arc<Self>,
+        keys: &KeyLimit,
+        bytes: u64,
+    ) -> Result<Reserved, Reason> {
+        let mut state = self.state.lock();
+        let tally = state.tallies.entry(Arc::clone(&keys.meter)).or_default();
+        let used = u64::try_from(tally.bytes).unwrap_or_default() + tally.reserved;
+        if used + bytes > keys.bytes {
+            return Err(Reason::Stored {
+                prefix: String::from_utf8_lossy(&keys.meter).into_owned(),
+                used,
+                limit: keys.bytes,
+            });
+        }
+        tally.reserved += bytes;
+        Ok(Reserved {
+            stored: Arc::clone(self),
+            meter: Arc::clone(&keys.meter),
+            bytes,
+        })
+    }
+}
+
+/// Bytes that a running call can add.
+pub(crate) struct Reserved {
+    stored: Arc<Stored>,
+    meter: Meter,
+    bytes: u64,
+}
+
+impl Drop for Reserved {
+    fn drop(&mut self) {
+        if let Some(tally) = self.stored.state.lock().tallies.get_mut(&self.meter) {
+            tally.reserved -= self.bytes;
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Sets up the limits and the audit stream, and gives the limiter what it needs of the store.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use anyhow::{Context, ensure};
+use api::{Caller, Supervision, Supervisor};
+use audit::Audit;
+use bytes::Bytes;
+use config::{AuditLog, Config};
+use limiter::{Limiter, Rules};
+use proto::etcdserverpb::RangeRequest;
+use state::AuthInfo;
+use tls::Tls;
+use tokio::{
+    task::{JoinSet, spawn_blocking},
+    time::sleep,
+};
+use tracing::{info, warn};
+
+use super::{NodeBackend, Snapshot, lock_lessor, shared::Shared};
+use crate::{backup::channel, failure, rotation::RotatingFile};
+
+/// How often the file of limits is read, and idle accounts are dropped.
+const POLL: Duration = Duration::from_millis(500);
+/// How often ended leases are looked for.
+const LEASE_POLL: Duration = Duration::from_millis(100);
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The supervisor that the flags describe, if any.
+///
+/// # Errors
+/// The file of limits is invalid, or an audit output cannot be opened.
+pub(super) fn open(config: &Config) -> anyhow::Result<Option<Supervisor>> {
+    let limiter = config.limits_file.as_deref().map(|path| {
+        let limiter = Limiter::default();
+        let rules = read(path).and_then(|bytes| Ok(Rules::parse(&bytes)?));
+        let unusable = || format!("--cairn-limits-file={} cannot be used", path.display());
+        limiter.set_rules(rules.with_context(unusable)?);
+        anyhow::Ok(Arc::new(limiter))
+    });
+    let audit = config.audit.as_ref().map(|of| open_audit(of, &config.name));
+    let (limiter, audit) = (limiter.transpose()?, audit.transpose()?);
+    Ok((limiter.is_some() || audit.is_some()).then_some(Supervisor { limiter, audit }))
+}
+
+fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audit>> {
+    let mut audit = Audit::new(audit::Settings {
+        member: member.to_owned(),
+        reads: settings.reads,
+        values: settings.values,
+        required: settings.required,
+    });
+    match &settings.log {
+        Some(AuditLog::File(path, rotation)) => {
+            let file = RotatingFile::open(path, rotation);
+            audit.add_file(file.context("--cairn-audit-log cannot be used")?)?;
+        }
+        Some(AuditLog::Stdout) => audit.add_file(io::stdout())?,
+        None => {}
+    }
+    if let Some(url) = &settings.collector {
+        let options = tls::Options {
+            trusted_ca: settings.collector_ca.clone(),
+            ..tls::Options::default()
+        };
+        let tls =
+            Tls::load("audit", options).context("--cairn-audit-otlp-ca-file cannot be used")?;
+        audit.add_collector(|| {
+            tokio::spawn(Arc::clone(&tls).reload_on_change());
+            channel(&url.to_string(), false, &tls, COLLECTOR_DIAL_TIMEOUT)
+        })?;
+    }
+    Ok(Arc::new(audit))
+}
+
+fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let length = File::open(path)?
+        .take(MAX_FILE_BYTES + 1)
+        .read_to_end(&mut bytes)?;
+    ensure!(
+        length as u64 <= MAX_FILE_BYTES,
+        "it has more than {MAX_FILE_BYTES} bytes"
+    );
+    Ok(bytes)
+}
+
+/// Starts the tasks of the limiter, if there is one.
+pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Config) {
+    let (Some(limiter), Some(path)) = (shared.limiter(), &config.limits_file) else {
+        return;
+    };
+    tasks.spawn(reload(
+        Arc::clone(shared),
+        Arc::clone(limiter),
+        path.clone(),
+    ));
+    tasks.spawn(count_prefixes(Arc::clone(shared), Arc::clone(limiter)));
+    let (shared, limiter) = (Arc::clone(shared), Arc::clone(limiter));
+    tasks.spawn(async move {
+        loop {
+            sleep(LEASE_POLL).await;
+            limiter
+                .leases()
+                .sweep(|id| lock_lessor(&shared).contains(id));
+        }
+    });
+}
+
+/// Applies the file when it changes. An unusable file leaves the limits as they are.
+async fn reload(shared: Arc<Shared>, limiter: Arc<Limiter>, path: PathBuf) {
+    let (mut last, mut applied) = (None, None);
+    loop {
+        sleep(POLL).await;
+        limiter.drop_idle();
+        let file = path.clone();
+        let content =
+            spawn_blocking(move || read(&file).map_err(|error| failure::describe(&error)));
+        let content = content.await.ok();
+        // An editor that writes in place leaves the file empty for a moment, which would lift all limits.
+        let is_settled = std::mem::replace(&mut last, content) == last;
+        let Some(content) = last.as_ref().filter(|_| is_settled && last != applied) else {
+            continue;
+        };
+        let rules = content.clone();
+        let rules = rules.and_then(|bytes| Rules::parse(&bytes).map_err(|error| error.to_string()));
+        let unusable = &shared.counters.limits_file_unusable;
+        unusable.store(rules.is_err(), Ordering::Relaxed);
+        match rules {
+            Ok(rules) => {
+                limiter.set_rules(rules);
+                info!(path = %path.display(), "loaded the limits");
+            }
+            Err(error) => {
+                warn!(path = %path.display(), error, "the file of limits cannot be used; the previous limits stay");
+            }
+        }
+        applied.clone_from(&last);
+    }
+}
+
+/// Reads the size of each prefix that gets a limit, one at a time.
+async fn count_prefixes(shared: Arc<Shared>, limiter: Arc<Limiter>) {
+    loop {
+        let load = || {
+            let view = &shared.published.load().view;
+            (
+                view.map_snapshot(Snapshot::without_cache_fill),
+                view.revision(),
+            )
+        };
+        let (count, view) = limiter.stored().begin_count(load).await;
+        let prefix = count.prefix().to_vec();
+        let end = limiter::prefix_end(&prefix);
+        match spawn_blocking(move || view.stored_bytes(&prefix, end.as_deref())).await {
+            Ok(Ok(bytes)) => limiter.stored().finish_count(&count, bytes),
+            Ok(Err(error)) => return shared.fail_node(error),
+            Err(_) => return,
+        }
+    }
+}
+
+impl Supervision for NodeBackend {
+    fn supervisor(&self) -> Option<&Supervisor> {
+        self.shared().supervisor.as_ref()
+    }
+
+    async fn user_name(&self, caller: &Caller) -> Option<String> {
+        Some(self.identify(caller).await.ok()??.username)
+    }
+
+    fn is_permitted(
+        &self,
+        user: Option<&str>,
+        is_write: bool,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> bool {
+        if !self.is_auth_enabled() {
+            return true;
+        }
+        let auth = &self.shared().published.load().auth;
+        let by = AuthInfo {
+            username: user.unwrap_or_default().to_owned(),
+            revision: auth.revision(),
+        };
+        let check = if is_write {
+            state::Auth::check_write
+        } else {
+            state::Auth::check_read
+        };
+        check(auth, &by, key, range_end).is_ok()
+    }
+
+    fn value_length(&self, key: &[u8]) -> Option<usize> {
+        let request = RangeRequest {
+            key: Bytes::copy_from_slice(key),
+            ..RangeRequest::default()
+        };
+        let found = self.shared().published.load().view.range(&request);
+        Some(self.map_store_error(found).ok()?.kvs.first()?.value.len())
+    }
+}
