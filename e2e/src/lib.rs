@@ -16,6 +16,7 @@
 
 mod certificates;
 pub mod client;
+mod clock;
 mod collector;
 mod dns;
 pub mod etcd_metrics;
@@ -35,6 +36,7 @@ pub mod suite;
 mod volume;
 
 pub use certificates::{Authority, Issue, KeyFiles, Make, pem, replace};
+pub use clock::Clock;
 pub use collector::Collector;
 pub use dns::NameServer;
 pub use etcdctl::Etcdctl;

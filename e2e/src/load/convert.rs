@@ -86,7 +86,7 @@ fn seconds(ttl: u64) -> i64 {
 }
 
 /// Derives from an error whether the request was applied.
-pub(super) fn refusal(status: &Status) -> Outcome {
+pub fn refusal(status: &Status) -> Outcome {
     match status.code() {
         Code::OutOfRange if status.message().contains("compacted") => {
             Outcome::Refused(Refusal::Compacted)

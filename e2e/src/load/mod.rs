@@ -25,6 +25,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
+pub use self::convert::refusal;
 use crate::{
     Kind, Server,
     client::{LIMIT, channel, eventually},

@@ -1,41 +1,11 @@
 //! Clock jumps, injected with libfaketime.
 
-use e2e::Member;
+use e2e::{Clock, Member};
 
 use super::*;
 
 /// Longer than the interval at which members record the time.
 const NOTED: Duration = Duration::from_millis(1500);
-
-/// The wall clock of the processes that run with its environment.
-struct Clock(PathBuf);
-
-impl Clock {
-    fn new(file: PathBuf) -> Self {
-        let clock = Self(file);
-        clock.set("+0");
-        clock
-    }
-
-    /// Sets the offset from the real time, such as `+365d`.
-    fn set(&self, offset: &str) {
-        let draft = self.0.with_extension("new");
-        fs::write(&draft, offset).unwrap();
-        fs::rename(draft, &self.0).unwrap();
-    }
-
-    fn environment(&self) -> Vec<(&'static str, String)> {
-        let architecture = std::env::consts::ARCH;
-        let library = format!("/usr/lib/{architecture}-linux-gnu/faketime/libfaketimeMT.so.1");
-        assert!(Path::new(&library).exists(), "run `make deps`");
-        vec![
-            ("LD_PRELOAD", library),
-            ("FAKETIME_TIMESTAMP_FILE", self.0.display().to_string()),
-            ("FAKETIME_NO_CACHE", "1".to_owned()),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
-        ]
-    }
-}
 
 /// Writes a key. Returns its revision, and a time at which that revision is the newest.
 fn put_and_wait(etcdctl: &Etcdctl) -> (i64, String) {

@@ -1,5 +1,6 @@
-//! Agents compete for one name while they pause beyond their time to live, and members and instances are killed. The
-//! store's own history is then compared with the answers that the agents got.
+//! Agents compete for one name while they pause beyond their time to live, and members and instances are killed, and
+//! their clocks jump. The crate `history` checks each call to the store. The store's history is then compared with the
+//! answers that the agents got.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Kind, Member, Server, client::LIMIT, setting};
+use e2e::{Clock, Kind, Member, Server, client::LIMIT, setting};
 use etcd_client::{Event, EventType};
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -16,12 +17,15 @@ use serde_json::{Value, json};
 
 use super::{
     harness::{Client, Instance, until},
+    recorder::Recorder,
     store::Direct,
 };
 
 const NAME: &str = "lock";
 const TTL_SECONDS: u64 = 2;
 const AGENTS: u64 = 4;
+/// How far a clock is off: by more than a time to live, up to years.
+const OFFSETS: [&str; 6] = ["+0", "+5", "-5", "+2h", "-2h", "+400d"];
 
 /// What the agents saw.
 #[derive(Default)]
@@ -216,16 +220,20 @@ fn run(kind: Kind, rounds: u64) {
     let seed = setting("CAIRN_SEED", 1);
     println!("CAIRN_SEED={seed}");
     let folder = tempfile::tempdir().unwrap();
-    let members = ["a", "b", "c"].map(|name| Member::new(kind, name));
+    let clocks = [0, 1, 2, 3, 4].map(|n| Clock::new(folder.path().join(format!("clock-{n}"))));
+    let members = [0, 1, 2]
+        .map(|n| Member::new(kind, &format!("m{n}")).with_environment(clocks[n].environment()));
     let mut servers = Server::found(folder.path(), &members);
-    let mut urls: Vec<&str> = servers.iter().map(Server::url).collect();
-    let mut instances = [(); 2].map(|()| {
+    let recorder = Recorder::new();
+    let mut urls = [0, 1, 2].map(|n| recorder.add(n as u64, servers[n].url()));
+    let mut instances = [&clocks[3], &clocks[4]].map(|clock| {
         urls.rotate_left(1);
         Instance::start(
             folder.path(),
             &urls.join(","),
             &["--dial-timeout=1s", "--command-timeout=2s"],
         )
+        .with_clock(clock)
     });
     let clients = instances.each_ref().map(|instance| instance.client);
     let (seen, is_over) = (Mutex::new(Seen::default()), AtomicBool::new(false));
@@ -257,6 +265,9 @@ fn run(kind: Kind, rounds: u64) {
         };
         let mut random = StdRng::seed_from_u64(seed);
         for round in 0..rounds {
+            for clock in &clocks {
+                clock.set(OFFSETS[random.random_range(0..OFFSETS.len())]);
+            }
             progress();
             instances[random.random_range(0..2)].restart();
             // Each member has its turn, so the leader has one too.
@@ -277,6 +288,9 @@ fn run(kind: Kind, rounds: u64) {
             seen.lock().changes.contains(&(newest, false))
         });
     });
+    let summary = recorder.check(servers[0].url());
+    assert!(summary.writes > 0 && summary.expired > 0, "{summary:?}");
+    println!("{summary:?}");
     check(&Direct::new(servers[0].url()).history("mcp/"), &seen.lock());
 }
 

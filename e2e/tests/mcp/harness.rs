@@ -57,9 +57,11 @@ pub struct Instance {
     pub process: Process,
     arguments: Vec<String>,
     log: PathBuf,
+    environment: Vec<(&'static str, String)>,
 }
 
 impl Instance {
+    /// `{port}` in a flag stands for the instance's port.
     pub fn start(folder: &Path, endpoints: &str, flags: &[&str]) -> Self {
         let port = free_port();
         let mut arguments = vec![
@@ -67,7 +69,11 @@ impl Instance {
             format!("--endpoints={endpoints}"),
             format!("--listen-addr=127.0.0.1:{port}"),
         ];
-        arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        arguments.extend(
+            flags
+                .iter()
+                .map(|flag| flag.replace("{port}", &port.to_string())),
+        );
         let log = folder.join(format!("mcp-{port}.log"));
         let mut process = Process::cairn(&log, &arguments, &[]);
         process.wait_for(READY);
@@ -76,14 +82,24 @@ impl Instance {
             process,
             arguments,
             log,
+            environment: Vec::new(),
         }
     }
 
     /// Starts it again on the same port.
     pub fn restart(&mut self) {
         self.process.kill();
-        self.process = Process::cairn(&self.log, &self.arguments, &[]);
+        let environment = self.environment.iter();
+        let environment: Vec<_> = environment.map(|(name, value)| (*name, &**value)).collect();
+        self.process = Process::cairn(&self.log, &self.arguments, &environment);
         self.process.wait_for(READY);
+    }
+
+    /// Starts it again with a clock of the test.
+    pub fn with_clock(mut self, clock: &e2e::Clock) -> Self {
+        self.environment = clock.environment();
+        self.restart();
+        self
     }
 }
 

@@ -8,7 +8,11 @@ mod faults;
 mod guards;
 mod harness;
 mod identity;
+mod oauth;
+mod recorder;
 mod stdio;
 mod store;
 mod tools;
 mod waiting;
+
+pub(crate) use harness::until;

@@ -11,7 +11,8 @@ use proto::{
 };
 
 use crate::{
-    Comparison, Event, EventKind, KeyRange, KeyValue, ResponseKind, Target, Txn, TxnOp, TxnResult,
+    Comparison, Event, EventKind, KeyRange, KeyValue, Request, ResponseKind, Target, Txn, TxnOp,
+    TxnResult,
 };
 
 /// The request for a range.
@@ -108,6 +109,85 @@ fn to_compare(compare: &crate::Compare) -> Compare {
         range_end: compare.keys.end.clone(),
         target_union: Some(union),
     }
+}
+
+fn keys(key: &Bytes, end: &Bytes) -> KeyRange {
+    KeyRange {
+        key: key.clone(),
+        end: end.clone(),
+    }
+}
+
+/// Converts a range that another program has sent.
+///
+/// # Panics
+/// If it has an option that a history cannot hold.
+pub fn of_range_request(r: &RangeRequest) -> Request {
+    let keys = keys(&r.key, &r.range_end);
+    let plain = RangeRequest {
+        serializable: r.serializable,
+        ..to_range(&keys, r.limit, r.revision, r.count_only)
+    };
+    assert_eq!(*r, plain, "a range that cannot be recorded");
+    Request::Range {
+        keys,
+        limit: r.limit,
+        revision: r.revision,
+        serializable: r.serializable,
+        count_only: r.count_only,
+    }
+}
+
+/// Converts a transaction that another program has sent.
+///
+/// # Panics
+/// If it has an option or a nested transaction, which a history cannot hold.
+pub fn of_txn_request(r: &TxnRequest) -> Txn {
+    use compare::{CompareResult, TargetUnion};
+    let of_op = |op: &RequestOp| match op.request.as_ref()? {
+        request_op::Request::RequestRange(r) => Some(TxnOp::Range {
+            keys: keys(&r.key, &r.range_end),
+            limit: r.limit,
+            revision: r.revision,
+            count_only: r.count_only,
+        }),
+        request_op::Request::RequestPut(r) => Some(TxnOp::Put {
+            key: r.key.clone(),
+            value: r.value.clone(),
+            lease: r.lease,
+            prev_kv: r.prev_kv,
+        }),
+        request_op::Request::RequestDeleteRange(r) => Some(TxnOp::Delete {
+            keys: keys(&r.key, &r.range_end),
+            prev_kv: r.prev_kv,
+        }),
+        request_op::Request::RequestTxn(_) => None,
+    };
+    let of_compare = |compare: &Compare| {
+        Some(crate::Compare {
+            keys: keys(&compare.key, &compare.range_end),
+            comparison: match compare.result() {
+                CompareResult::Equal => Comparison::Equal,
+                CompareResult::NotEqual => Comparison::NotEqual,
+                CompareResult::Greater => Comparison::Greater,
+                CompareResult::Less => Comparison::Less,
+            },
+            target: match compare.target_union.clone()? {
+                TargetUnion::Value(value) => Target::Value(value),
+                TargetUnion::Version(version) => Target::Version(version),
+                TargetUnion::CreateRevision(revision) => Target::CreateRevision(revision),
+                TargetUnion::ModRevision(revision) => Target::ModRevision(revision),
+                TargetUnion::Lease(lease) => Target::Lease(lease),
+            },
+        })
+    };
+    let txn = Txn {
+        compares: r.compare.iter().filter_map(of_compare).collect(),
+        then: r.success.iter().filter_map(of_op).collect(),
+        otherwise: r.failure.iter().filter_map(of_op).collect(),
+    };
+    assert_eq!(*r, to_txn(&txn), "a transaction that cannot be recorded");
+    txn
 }
 
 /// Converts the response to a range.

@@ -1,0 +1,208 @@
+//! A proxy in front of each member that records the calls of `cairn mcp`, for the crate `history`.
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use e2e::{client::eventually, free_port, load};
+use history::{History, Operation, Outcome, Request, Response, ResponseKind, Summary, wire};
+use http_body_util::{BodyExt, Full};
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use prost::Message;
+use proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, RangeRequest,
+    RangeResponse, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, kv_client::KvClient,
+    watch_client::WatchClient, watch_request::RequestUnion,
+};
+use tokio::{net::TcpListener, runtime::Runtime};
+use tokio_stream::StreamExt;
+use tonic::{
+    Code, Status,
+    body::Body,
+    transport::{Channel, Endpoint},
+};
+use tower::ServiceExt;
+
+/// The bytes before a gRPC message.
+const PREFIX: usize = 5;
+const RECORDED: [&str; 4] = ["Range", "Txn", "LeaseGrant", "LeaseRevoke"];
+/// The key that marks the end of a history.
+const END: &str = "end";
+
+/// The proxies. They stop when this is dropped.
+pub struct Recorder {
+    runtime: Runtime,
+    log: Arc<Log>,
+}
+
+struct Log {
+    began: Instant,
+    operations: Mutex<Vec<Operation>>,
+}
+
+impl Recorder {
+    pub fn new() -> Self {
+        let log = Log {
+            began: Instant::now(),
+            operations: Mutex::default(),
+        };
+        Self {
+            runtime: Runtime::new().unwrap(),
+            log: Arc::new(log),
+        }
+    }
+
+    /// Starts a proxy for the member at `url`, and returns its own URL.
+    pub fn add(&self, member: u64, url: &str) -> String {
+        let (port, log) = (free_port(), Arc::clone(&self.log));
+        let listener = self
+            .runtime
+            .block_on(TcpListener::bind(("127.0.0.1", port)));
+        let (listener, endpoint) = (listener.unwrap(), Endpoint::new(url.to_owned()).unwrap());
+        self.runtime.spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                stream.set_nodelay(true).unwrap();
+                let (channel, log) = (endpoint.connect_lazy(), Arc::clone(&log));
+                let service = service_fn(move |request| {
+                    let forwarded = forward(Arc::clone(&log), member, channel.clone(), request);
+                    async { Ok::<_, Infallible>(forwarded.await.unwrap_or_else(Status::into_http)) }
+                });
+                let server = http2::Builder::new(TokioExecutor::new());
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
+            }
+        });
+        format!("http://127.0.0.1:{port}")
+    }
+
+    /// Checks the recorded calls against the history of the member at `url`. All other writes must come after this.
+    pub fn check(self, url: &str) -> Summary {
+        let log = self.runtime.block_on(events(url));
+        let history = History {
+            operations: self.log.operations.lock().clone(),
+            log,
+            ..History::default()
+        };
+        history::check(&history).unwrap_or_else(|violation| panic!("{violation}"))
+    }
+}
+
+/// All events until now.
+async fn events(url: &str) -> Vec<history::Event> {
+    let channel = e2e::client::channel(url);
+    let end = PutRequest {
+        key: END.into(),
+        ..PutRequest::default()
+    };
+    let mut kv = KvClient::new(channel.clone());
+    eventually("a put", async || kv.put(end.clone()).await).await;
+    let all = WatchCreateRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        start_revision: 1,
+        ..WatchCreateRequest::default()
+    };
+    let request_union = Some(RequestUnion::CreateRequest(all));
+    let requests =
+        tokio_stream::once(WatchRequest { request_union }).chain(tokio_stream::pending());
+    let mut watch = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+    let (mut responses, mut events) = (
+        watch.watch(requests).await.unwrap().into_inner(),
+        Vec::new(),
+    );
+    loop {
+        for event in responses.message().await.unwrap().unwrap().events {
+            match wire::of_watched(event) {
+                event if event.kv.key == END => return events,
+                event => events.push(event),
+            }
+        }
+    }
+}
+
+impl Log {
+    fn now(&self) -> u64 {
+        self.began.elapsed().as_nanos() as u64
+    }
+}
+
+async fn forward(
+    log: Arc<Log>,
+    member: u64,
+    channel: Channel,
+    request: http::Request<Incoming>,
+) -> Result<http::Response<Body>, Status> {
+    fn lost(error: impl ToString) -> Status {
+        Status::unavailable(error.to_string())
+    }
+    let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
+    if !RECORDED.contains(&&*method) {
+        return channel.oneshot(request.map(Body::new)).await.map_err(lost);
+    }
+    let (head, body) = request.into_parts();
+    let body = body.collect().await.map_err(lost)?.to_bytes();
+    // It is recorded first, because this future ends when the caller gives up.
+    let at = {
+        let mut operations = log.operations.lock();
+        let at = operations.len();
+        operations.push(Operation {
+            client: at as u64,
+            member,
+            request: to_request(&method, body.slice(PREFIX..)),
+            start: log.now(),
+            end: None,
+            outcome: Outcome::Unknown,
+        });
+        at
+    };
+    let request = http::Request::from_parts(head, Body::new(Full::new(body)));
+    let (head, body) = channel.oneshot(request).await.map_err(lost)?.into_parts();
+    let body = body.collect().await.map_err(lost)?;
+    let trailers = body.trailers().cloned();
+    let status = Status::from_header_map(trailers.as_ref().unwrap_or(&head.headers));
+    let (status, body) = (status.ok_or_else(|| lost("no status"))?, body.to_bytes());
+    let outcome = match status.code() {
+        Code::Ok => Outcome::Done(to_response(&method, body.slice(PREFIX..))),
+        _ => load::refusal(&status),
+    };
+    let operation = &mut log.operations.lock()[at];
+    operation.end = (outcome != Outcome::Unknown).then(|| log.now());
+    operation.outcome = outcome;
+    if status.code() != Code::Ok {
+        return Err(status);
+    }
+    let body = Full::new(body).with_trailers(std::future::ready(trailers.map(Ok)));
+    Ok(http::Response::from_parts(head, Body::new(body)))
+}
+
+fn to_request(method: &str, message: Bytes) -> Request {
+    match method {
+        "Range" => wire::of_range_request(&RangeRequest::decode(message).unwrap()),
+        "Txn" => Request::Txn(wire::of_txn_request(&TxnRequest::decode(message).unwrap())),
+        "LeaseGrant" => {
+            let LeaseGrantRequest { id, ttl } = LeaseGrantRequest::decode(message).unwrap();
+            let ttl = Duration::from_secs(ttl as u64).as_nanos() as u64;
+            Request::LeaseGrant { id, ttl }
+        }
+        _ => Request::LeaseRevoke {
+            id: LeaseRevokeRequest::decode(message).unwrap().id,
+        },
+    }
+}
+
+fn to_response(method: &str, message: Bytes) -> Response {
+    // The header is the first field of each response.
+    let header = LeaseRevokeResponse::decode(message.clone()).unwrap().header;
+    Response {
+        revision: header.unwrap().revision,
+        kind: match method {
+            "Range" => wire::of_range(RangeResponse::decode(message).unwrap()),
+            "Txn" => wire::of_txn(TxnResponse::decode(message).unwrap()),
+            _ => ResponseKind::Nothing,
+        },
+    }
+}
