@@ -8,9 +8,10 @@ use std::{
 };
 
 use e2e::{
-    Authority, Etcdctl, Issue, KeyFiles, Kind, Member, Server, etcdctl::ok, process::export,
-    replace, tool,
+    Authority, Etcdctl, Issue, KeyFiles, Kind, Member, Server, client, etcdctl::ok,
+    process::export, replace, tool,
 };
+use proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
@@ -438,4 +439,30 @@ fn certificates_name_users() {
     });
     assert_eq!(results[0], results[1], "cairn left, etcd right");
     assert_eq!(results[0][2], (0, "a/1\n1\n".to_owned()));
+}
+
+/// A client logs in at one member, and sends its calls to all of them.
+#[tokio::test]
+async fn a_simple_token_of_one_member_is_valid_on_the_others() {
+    let folder = tempfile::tempdir().unwrap();
+    let kinds = [Kind::Cairn, Kind::Cairn, Kind::Etcd];
+    let member =
+        |at: usize| Member::new(kinds[at], &format!("m{at}")).with_flags(vec![CHEAP.to_owned()]);
+    let servers = Server::found(folder.path(), &[0, 1, 2].map(member));
+    for command in USERS {
+        until_done(&servers[0], command);
+    }
+    let login = AuthenticateRequest {
+        name: "ann".to_owned(),
+        password: "ann".to_owned(),
+    };
+    for issuer in &servers {
+        let mut auth = AuthClient::new(client::channel(issuer.url()));
+        let answer =
+            client::eventually("a login", async || auth.authenticate(login.clone()).await).await;
+        let token = format!("--auth-jwt-token={}", answer.into_inner().token);
+        for server in &servers {
+            until_ok(server, &["get", "b", &token]);
+        }
+    }
 }

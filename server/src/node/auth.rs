@@ -37,7 +37,7 @@ use super::{
     shared::{Shared, Snapshot},
 };
 
-/// Number of random letters in a simple token, before the index of its entry.
+/// Number of random letters in a simple token, before its index.
 const TOKEN_LETTERS: usize = 16;
 /// Maximum password length for bcrypt, in bytes.
 const MAX_PASSWORD_BYTES: usize = 72;
@@ -251,7 +251,14 @@ impl NodeBackend {
         let limit = shared.settings.request_timeout();
         let known = timeout(limit, wait_for_entry(shared, index)).await;
         known.map_err(|_| Error::InvalidAuthToken)?;
-        let user = shared.access.tokens().user_of(token, shared.now());
+        let may_lack_entry = shared.applied.load(Ordering::Acquire) == index;
+        let find = || shared.access.tokens().user_of(token, shared.now());
+        let mut user = find();
+        if user.is_none() && may_lack_entry {
+            // The token's entry follows its index, if there is such an entry. Without a quorum it stays unknown.
+            let _ = Box::pin(self.wait_linearizable()).await;
+            user = find();
+        }
         Ok(AuthInfo {
             username: user.ok_or(Error::InvalidAuthToken)?,
             revision: auth_of(shared).revision(),

@@ -199,7 +199,8 @@ impl Apply<'_> {
         let token = if r.simple_token.is_empty() {
             String::new()
         } else {
-            format!("{}.{index}", r.simple_token)
+            // Each member builds the token itself, and etcd uses the index before the entry's.
+            format!("{}.{}", r.simple_token, index - 1)
         };
         if !token.is_empty() {
             self.tokens = Some(TokenChange::Assign {

@@ -73,7 +73,18 @@ impl Tokens {
     /// Returns the user of a token, and renews the token.
     pub fn user_of(&mut self, token: &str, now: Duration) -> Option<String> {
         let ttl = self.ttl;
-        let token = self.tokens.get_mut(token).filter(|t| t.until >= now)?;
+        let token = match self.tokens.get_mut(token) {
+            Some(token) => token,
+            // Earlier releases of Cairn end a token with the index of its entry. They can be members of this cluster.
+            None => {
+                let (letters, _) = token.split_once('.')?;
+                let before = token_index(token)?.checked_sub(1)?;
+                self.tokens.get_mut(&format!("{letters}.{before}"))?
+            }
+        };
+        if token.until < now {
+            return None;
+        }
         token.until = now + ttl;
         Some(token.user.clone())
     }
@@ -94,8 +105,7 @@ impl Tokens {
     }
 }
 
-/// The index of the entry that created a simple token; `None` if it is not a simple token. A member that has not yet
-/// applied that entry cannot know the token.
+/// The index in a simple token; `None` if it is not a simple token. The entry that created the token is the next one.
 pub fn token_index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());

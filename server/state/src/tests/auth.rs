@@ -575,10 +575,17 @@ fn tokens_are_given_by_entries_and_end_with_what_they_rest_on() {
         other => panic!("{other:?}"),
     };
     let first = token(world.by("", authenticate("ann")));
-    assert_eq!(first, format!("abc.{}", world.log.entries.len()));
+    assert_eq!(first, format!("abc.{}", world.log.entries.len() - 1));
     let tokens = world.machine.tokens();
     let user = |token: &str| tokens.lock().unwrap().user_of(token, NOW);
     assert_eq!(user(&first).as_deref(), Some("ann"));
+    let of_index = |more| user(&format!("abc.{}", world.log.entries.len() + more));
+    assert_eq!(
+        of_index(0).as_deref(),
+        Some("ann"),
+        "from an earlier release"
+    );
+    assert_eq!(of_index(1), None);
     assert_eq!(world.by("", authenticate("bob")), Err(Error::AuthFailed));
     world.by(ROOT, password("ann", "bmV3")).unwrap();
     assert_eq!(user(&first), None);
