@@ -15,7 +15,10 @@ use e2e::{
     process::page,
     root, target_folder,
 };
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::{
+    apps::v1::{Deployment, StatefulSet},
+    core::v1::ConfigMap,
+};
 use kube::{
     Api, Client, Config,
     config::{KubeConfigOptions, Kubeconfig},
@@ -127,9 +130,19 @@ impl Cluster {
         let path = format!("/apis/cairn.dev/v1alpha1/namespaces/{namespace}/etcdclusters");
         let cluster = json!({
             "apiVersion": "cairn.dev/v1alpha1", "kind": "EtcdCluster",
-            "metadata": { "name": "db" }, "spec": { "replicas": 3 },
+            "metadata": { "name": "db" }, "spec": { "replicas": 3, "auth": { "serviceAccounts": {} } },
         });
         self.create(&path, cluster).await;
+    }
+
+    /// Waits until the members of a cluster have the keys of ServiceAccounts.
+    async fn wait_for_keys(&self, namespace: &str) {
+        let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), namespace);
+        eventually("the keys of ServiceAccounts are not copied", async || {
+            let map = maps.get_opt("db-access").await.unwrap()?;
+            map.data?.remove("kubernetes.jwks")
+        })
+        .await;
     }
 
     async fn sets(&self, namespace: &str) -> usize {
@@ -171,6 +184,7 @@ async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
         (cluster.sets("orders").await == 1).then_some(())
     })
     .await;
+    cluster.wait_for_keys("orders").await;
     assert_eq!(forbidden(port), Vec::<String>::new(), "{}", first.log());
     // The series of a deleted cluster are removed. Otherwise its alerts would keep firing.
     let shown = || {
@@ -186,7 +200,18 @@ async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
     eventually("its series stay", async || (!shown()).then_some(())).await;
     first.kill();
 
-    // A second operator, which has permissions in one namespace and ignores the others.
+    // A second operator, which has permissions in one namespace and ignores the others. It works without the CRDs of
+    // users and roles, which an administrator may not have installed yet.
+    for kind in ["etcdusers", "etcdroles"] {
+        let crd =
+            format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{kind}.cairn.dev");
+        eventually("a CRD stays", async || {
+            let delete = http::Request::delete(&crd).body(Vec::new()).unwrap();
+            let deleted = cluster.client.request::<Value>(delete).await;
+            matches!(deleted, Err(kube::Error::Api(status)) if status.is_not_found()).then_some(())
+        })
+        .await;
+    }
     let values = "crds.enabled=false,watchNamespaces={shop}";
     let (mut second, port) = cluster.operate(folder.path(), "named", values).await;
     second.wait_for("acquired the lease");
@@ -197,6 +222,7 @@ async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
         (cluster.sets("shop").await == 1).then_some(())
     })
     .await;
+    cluster.wait_for_keys("shop").await;
     assert_eq!(forbidden(port), Vec::<String>::new(), "{}", second.log());
     assert_eq!(cluster.sets("named").await, 0);
 }

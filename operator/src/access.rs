@@ -350,7 +350,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
     }
 
     /// Executes the plan for `spec.auth`. Authentication is enabled only after the users and roles are in etcd, so that
-    /// their clients are never refused. Returns whether another pass has more to see.
+    /// their clients keep their access. Returns whether another pass has more to see.
     async fn apply_settings(&self, are_users_settled: bool) -> Result<bool, Error> {
         let (Some(cluster), Some(settings)) = (&self.seen.cluster, &self.settings) else {
             return Ok(false);

@@ -220,7 +220,6 @@ async fn read_from<S: Session>(
     roles.extend(seen.users.iter().flat_map(|user| user.spec.roles.clone()));
     store.users.retain(|name, _| users.contains(name));
     store.roles.retain(|name, _| roles.contains(name));
-    memory.passwords.retain(|name, _| users.contains(name));
     for name in users {
         if let Entry::Vacant(unknown) = store.users.entry(name) {
             let found = with_timeout(session.user(unknown.key())).await?;
@@ -239,6 +238,15 @@ async fn read_from<S: Session>(
         let exists = user.recorded_name() == Some(&name) && store.user(&name).is_some();
         (exists && version.enabled).then_some(name)
     };
+    // A result is dropped once its user is gone or logs in otherwise: the same password may come back later.
+    let with_password = seen
+        .users
+        .iter()
+        .filter(|user| user.spec.password.is_some());
+    let with_password: BTreeSet<String> = with_password.filter_map(managed).collect();
+    memory
+        .passwords
+        .retain(|name, _| with_password.contains(name));
     for user in &seen.users {
         let password = seen.passwords.get_mut(&user.name_any());
         let (Some(name), Some(Ok(password))) = (managed(user), password) else {

@@ -33,7 +33,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::{
     sync::{Semaphore, watch},
-    time::sleep,
+    time::{sleep, timeout},
 };
 use tracing::{Instrument, error_span, warn};
 
@@ -190,7 +190,11 @@ async fn work<E: Etcd + Connect>(
             Ok(PassOutcome::Gone) => return,
             Ok(PassOutcome::Resting) => (REST, 0),
             Ok(PassOutcome::Waiting) => (POLL_INTERVAL, 0),
-            Ok(PassOutcome::Again) => (retry, setbacks.saturating_add(1)),
+            Ok(PassOutcome::Again) => {
+                // Something reverts the changes, such as an admission webhook. Its writes must not wake this worker.
+                let _ = timeout(retry, context.ending.cancelled()).await;
+                (Duration::ZERO, setbacks.saturating_add(1))
+            }
             Err(error) => {
                 warn!(%error, "failed to reconcile users and roles; retrying");
                 (retry, setbacks.saturating_add(1))

@@ -402,6 +402,15 @@ impl Life {
             assert_eq!(self.roles_of(user).await.as_deref(), Some("shop"));
         }
         assert_eq!(self.object("secrets", "analyst-tls"), Value::Null);
+        // An earlier comparison says nothing about a password that was discarded since.
+        for (spec, logs_in) in [
+            (json!({ "certificate": {} }), false),
+            (password_user(), true),
+        ] {
+            self.apply("etcdusers", "billing", spec);
+            self.settle().await;
+            assert_eq!(self.logs_in("billing", "third sesame").await, logs_in);
+        }
     }
 
     async fn add_and_remove_an_issuer(&mut self) {
