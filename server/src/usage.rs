@@ -8,13 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use bytesize::ByteSize;
 use config::Client;
 use futures::future::join_all;
 use proto::cairnpb::{Account, UsageResponse};
 use serde_json::{Value, json};
-use tonic::Code;
 
 use crate::{FAILED, backup::Members, failure};
 
@@ -69,21 +68,10 @@ pub(crate) fn start(client: &Client, json: bool) -> ExitCode {
 }
 
 async fn measure(members: &Members, endpoint: &str) -> anyhow::Result<Value> {
-    let ask = async || {
-        members
-            .usage(endpoint)
-            .await
-            .map_err(|status| match status.code() {
-                Code::Unimplemented => anyhow!(
-                    "{endpoint} does not count usage: it is an etcd, a proxy, or an older Cairn"
-                ),
-                _ => anyhow!("{endpoint}: {}", status.message()),
-            })
-    };
-    let before = ask().await?;
+    let before = members.usage(endpoint).await?;
     let began = Instant::now();
     tokio::time::sleep(INTERVAL).await;
-    let after = ask().await?;
+    let after = members.usage(endpoint).await?;
     Ok(to_report(endpoint, &before, &after, began.elapsed()))
 }
 

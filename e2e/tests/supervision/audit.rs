@@ -1,6 +1,6 @@
 //! The audit stream.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command, thread};
 
 use e2e::{
     Collector, Kind, Process, Server, Volume,
@@ -254,6 +254,31 @@ async fn the_file_is_rotated_between_lines() {
     );
 }
 
+#[tokio::test]
+async fn a_named_pipe_is_not_rotated() {
+    let folder = tempfile::tempdir().unwrap();
+    let pipe = folder.path().join("pipe");
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let path = pipe.clone();
+    let reader = thread::spawn(move || records(&path).len());
+    let flags = [
+        r#"--cairn-audit-log-rotation={"maxsize": 1}"#,
+        "--cairn-audit-values",
+    ];
+    let mut server = start(folder.path(), &pipe, &flags);
+    for _ in 0..3 {
+        client::put(server.url(), "k", &"v".repeat(700_000)).await;
+    }
+    server.stop();
+    assert_eq!((reader.join().unwrap(), pipe.is_file()), (3, false));
+}
+
 #[test]
 fn flags_that_cannot_work_are_refused() {
     let folder = tempfile::tempdir().unwrap();
@@ -277,6 +302,7 @@ fn flags_that_cannot_work_are_refused() {
             "--cairn-audit-log-rotation=daily",
             "--cairn-audit-log-rotation",
         ),
+        ("--cairn-audit-log=/dev/stderr", "give stdout or a file"),
         (&into_folder, "--cairn-audit-log cannot be used"),
     ] {
         let flags = [&data, &listen[0], &listen[1], &listen[2], flag];

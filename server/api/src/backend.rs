@@ -197,6 +197,8 @@ pub trait Supervision: Backend {
         key: &[u8],
         range_end: &[u8],
     ) -> bool;
+    /// An upper bound of the number of keys in `[key, range_end)`. It does no I/O.
+    fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64;
     /// The length of a key's value in this member's state; `None` if the key does not exist.
     fn value_length(&self, key: &[u8]) -> Option<usize>;
 }

@@ -179,10 +179,17 @@ impl Call {
                 .filter(|of| of.value.is_some() && under(prefix, of));
             growth_of(backend, puts)
         };
+        let scans = description.scans.iter();
+        let scanned = scans.map(|of| {
+            backend
+                .key_count_at_most(&of.key, &of.range_end)
+                .min(of.max_keys)
+        });
         let demand = Demand {
             client: limiter.client(self.subject()),
             prefixes: limiter.prefixes(|prefix| operations.iter().any(|of| under(prefix, of))),
             bytes,
+            scanned_keys: scanned.sum(),
             is_short: description.is_short,
             deadline: self.source.deadline,
             growth: &growth,
@@ -308,7 +315,28 @@ fn growth_of<'a, B: Permissions>(backend: &B, puts: impl Iterator<Item = &'a Ope
 
 #[cfg(test)]
 mod tests {
+    use proto::etcdserverpb::RangeRequest;
+
     use super::{description::operation, *};
+
+    #[test]
+    fn a_limit_shortens_a_scan_only_in_the_order_of_keys_and_without_a_filter() {
+        let scanned = |change: fn(&mut RangeRequest)| {
+            let mut request = RangeRequest {
+                range_end: "z".into(),
+                limit: 5,
+                ..RangeRequest::default()
+            };
+            change(&mut request);
+            request.describe().scans.first().map(|scan| scan.max_keys)
+        };
+        assert_eq!(scanned(|_| {}), Some(5));
+        assert_eq!(scanned(|r| r.limit = 0), Some(u64::MAX));
+        assert_eq!(scanned(|r| r.min_mod_revision = 9), Some(u64::MAX));
+        assert_eq!(scanned(|r| r.sort_target = 2), Some(u64::MAX));
+        assert_eq!(scanned(|r| r.count_only = true), None);
+        assert_eq!(scanned(|r| r.range_end.clear()), None);
+    }
 
     #[test]
     fn a_range_counts_for_each_prefix_that_it_overlaps() {

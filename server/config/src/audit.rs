@@ -44,10 +44,17 @@ impl Audit {
     pub(crate) fn of(v: &Values<'_>) -> Result<Option<Self>, Error> {
         let rotation = LogRotation::parse(&v.text("cairn-audit-log-rotation"))
             .map_err(|error| Error::Invalid(format!("--cairn-audit-log-rotation: {error}")))?;
-        let log = v.path("cairn-audit-log").map(|path| match path.to_str() {
-            Some("stdout" | "-") => AuditLog::Stdout,
-            _ => AuditLog::File(path, rotation),
-        });
+        let log = match v.text("cairn-audit-log").as_str() {
+            "" => None,
+            "stdout" | "-" | "/dev/stdout" => Some(AuditLog::Stdout),
+            "stderr" | "/dev/stderr" => {
+                return Err(Error::Invalid(
+                    "--cairn-audit-log cannot share stderr with the log: give stdout or a file"
+                        .to_owned(),
+                ));
+            }
+            path => Some(AuditLog::File(path.into(), rotation)),
+        };
         let collector = collector(&v.text("cairn-audit-otlp-endpoint"))?;
         if log.is_none() && collector.is_none() {
             // A user that sets one of these expects an audit stream.

@@ -133,7 +133,17 @@ impl From<Status> for Error {
             let next = "Check the name and password of the etcd user.";
             Self::new(Code::Unauthenticated, message, next)
         } else if status.code() == tonic::Code::ResourceExhausted {
-            Self::busy(message)
+            // Cairn's limits say how long to wait. A negative time means that waiting does not help.
+            let pushback = status.metadata().get("grpc-retry-pushback-ms");
+            let pushback = pushback.and_then(|text| text.to_str().ok()?.parse::<i64>().ok());
+            match pushback.map(u64::try_from) {
+                None => Self::busy(message),
+                Some(Ok(wait)) => Self::busy(message).retry_after(Duration::from_millis(wait)),
+                Some(Err(_)) => {
+                    let next = "Release claims or delete keys, or ask the administrator to raise this limit.";
+                    Self::new(Code::StoreFull, message, next)
+                }
+            }
         } else if status.code() == tonic::Code::Unavailable || has("lease not found") {
             // A new lease can expire before its transaction, during a leader election.
             Self::unavailable(message)

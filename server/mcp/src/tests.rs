@@ -153,3 +153,14 @@ fn each_tool_has_plain_schemas_and_describes_each_argument() {
         }
     }
 }
+
+#[test]
+fn a_limit_of_the_store_sets_the_time_to_wait() {
+    for (pushback, code, wait) in [(2500, Code::Busy, Some(2500)), (-1, Code::StoreFull, None)] {
+        let mut status = Status::resource_exhausted("a limit");
+        let metadata = status.metadata_mut();
+        metadata.insert("grpc-retry-pushback-ms", i64::into(pushback));
+        let error = Error::from(status);
+        assert_eq!((error.code, error.retry_after_ms), (code, wait));
+    }
+}

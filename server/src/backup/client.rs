@@ -341,15 +341,21 @@ impl Members {
     }
 
     /// What clients use of the member at a configured endpoint.
-    pub async fn usage(&self, endpoint: &str) -> Result<UsageResponse, Status> {
+    pub async fn usage(&self, endpoint: &str) -> anyhow::Result<UsageResponse> {
         let member = self.endpoints.iter().find(|of| of.endpoint == endpoint);
-        let member = member.ok_or_else(|| Status::not_found("it is not among the endpoints"))?;
+        let member = member.with_context(|| format!("{endpoint} is not among the endpoints"))?;
         let usage = self.call(member, self.limit, async |channel, token| {
             UsageClient::new(channel)
                 .list(with_token(token, UsageRequest {}))
                 .await
         });
-        Ok(usage.await?.into_inner())
+        match usage.await {
+            Ok(usage) => Ok(usage.into_inner()),
+            Err(status) if status.code() == Code::Unimplemented => {
+                bail!("{endpoint} does not count usage: it is an etcd, a proxy, or an older Cairn")
+            }
+            Err(status) => bail!("{}", describe_error(member, &status)),
+        }
     }
 
     /// Returns when the member at `endpoint` is cut off from the quorum, or no longer applies entries. Its journal then

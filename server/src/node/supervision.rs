@@ -58,6 +58,11 @@ fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audi
         required: settings.required,
     });
     match &settings.log {
+        // A rotation would rename a pipe or a device.
+        Some(AuditLog::File(path, _)) if path.exists() && !path.is_file() => {
+            let file = File::options().append(true).open(path);
+            audit.add_file(file.context("--cairn-audit-log cannot be used")?)?;
+        }
         Some(AuditLog::File(path, rotation)) => {
             let file = RotatingFile::open(path, rotation);
             audit.add_file(file.context("--cairn-audit-log cannot be used")?)?;
@@ -197,6 +202,11 @@ impl Supervision for NodeBackend {
             state::Auth::check_read
         };
         check(auth, &by, key, range_end).is_ok()
+    }
+
+    fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64 {
+        let view = &self.shared().published.load().view;
+        view.key_count_at_most(key, range_end)
     }
 
     fn value_length(&self, key: &[u8]) -> Option<usize> {

@@ -15,7 +15,9 @@ use std::{
 };
 
 use e2e::Kind;
-use proto::etcdserverpb::kv_client::KvClient;
+use proto::etcdserverpb::{
+    RangeRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op::Request,
+};
 use tokio::{
     task::{LocalSet, spawn_blocking, spawn_local},
     time::sleep,
@@ -37,7 +39,14 @@ pub const AUDIT: &str = "audit";
 const FLOOD_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const FLOOD_CONNECTIONS: usize = 10;
 /// The workloads of a flood, and their callers.
-const FLOODS: [(&str, Work, usize); 2] = [("puts", Work::Put, 1000), ("lists", Work::ListAll, 100)];
+const FLOODS: [(&str, Flood, usize); 4] = [
+    ("puts", Flood::Puts, 1000),
+    ("txns", Flood::Txns, 100),
+    ("lists", Flood::Lists, 100),
+    ("scans", Flood::Scans, 32),
+];
+/// The puts in each transaction of a flood.
+const TXN_PUTS: u64 = 100;
 /// The share of one core that the flood's client may use. More would take the machine from the quiet client, whatever
 /// the server does.
 const FLOOD_CPU: f64 = 0.5;
@@ -47,8 +56,8 @@ const PAUSE: Duration = Duration::from_millis(2);
 const LIMITS: [(&str, &str); 2] = [
     ("fair share", "fairShare: {}"),
     (
-        "rates",
-        "clients: [{name: 127.0.0.2, requestsPerSecond: 1000, bytesPerSecond: 20MiB}]",
+        "all limits",
+        "{fairShare: {}, clients: [{name: 127.0.0.2, requestsPerSecond: 1000, bytesPerSecond: 2MiB}]}",
     ),
 ];
 /// Limits of each kind that no line reaches.
@@ -56,6 +65,17 @@ const HIGH_LIMITS: &str = "
 clients: [{name: '*', requestsPerSecond: 10000000, bytesPerSecond: 100GiB, concurrentRequests: 10000}]
 prefixes: [{prefix: put/, requestsPerSecond: 10000000}, {prefix: many/, requestsPerSecond: 10000000}]
 fairShare: {}";
+
+/// The first of these costs its client more than the server, and the last one costs it nearly nothing.
+#[derive(Clone, Copy)]
+enum Flood {
+    Puts,
+    Txns,
+    /// Of [`PAGE`] keys.
+    Lists,
+    /// Lists of [`MANY`] keys with a filter that none of them passes.
+    Scans,
+}
 
 async fn start(kind: Kind, flags: &[String]) -> Side {
     let side = Side::start_with(kind, 1, VALUE, flags).await;
@@ -187,7 +207,7 @@ fn run_client<T: Send + 'static>(
     async { done.await.unwrap() }
 }
 
-async fn turn(url: &str, flood: Option<(Work, usize)>, time: Duration, samples: &mut Samples) {
+async fn turn(url: &str, flood: Option<(Flood, usize)>, time: Duration, samples: &mut Samples) {
     let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
     let (stop, answered) = (
         Arc::new(AtomicBool::new(false)),
@@ -236,10 +256,20 @@ async fn quiet(endpoint: &Endpoint, time: Duration) -> [Vec<f64>; 2] {
     taken
 }
 
+fn puts(prefix: &str, keys: std::ops::Range<u64>) -> TxnRequest {
+    let op = |key| RequestOp {
+        request: Some(Request::RequestPut(put(prefix, key, VALUE))),
+    };
+    TxnRequest {
+        success: keys.map(op).collect(),
+        ..TxnRequest::default()
+    }
+}
+
 /// Each caller sends its next request at once, also after a refusal.
 async fn flood_until(
     endpoint: &Endpoint,
-    work: Work,
+    work: Flood,
     callers: usize,
     stop: &AtomicBool,
     answered: Arc<AtomicU64>,
@@ -254,8 +284,18 @@ async fn flood_until(
             for n in 0.. {
                 let key = caller as u64 * 100 + n % 100;
                 let is_answered = match work {
-                    Work::Put => kv.put(put("put/", key, VALUE)).await.is_ok(),
-                    _ => work::outline(channel.clone(), work, key).await.is_ok(),
+                    Flood::Puts => kv.put(put("put/", key, VALUE)).await.is_ok(),
+                    Flood::Txns => kv.txn(puts("put/", key..key + TXN_PUTS)).await.is_ok(),
+                    Flood::Lists => work::outline(channel.clone(), Work::ListAll, key)
+                        .await
+                        .is_ok(),
+                    Flood::Scans => {
+                        let scan = RangeRequest {
+                            min_mod_revision: i64::MAX,
+                            ..work::range(Work::ListSome, key)
+                        };
+                        kv.range(scan).await.is_ok()
+                    }
                 };
                 answered.fetch_add(u64::from(is_answered), Relaxed);
                 cap.enforce();

@@ -5,7 +5,10 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{
     cairnpb::{FollowRequest, UsageRequest, UsageResponse},
-    etcdserverpb::{alarm_request::AlarmAction, request_op::Request, response_op::Response, *},
+    etcdserverpb::{
+        alarm_request::AlarmAction, range_request::SortTarget, request_op::Request,
+        response_op::Response, *,
+    },
     framed, v3electionpb as election, v3lockpb as lock,
 };
 use serde_json::{Value, json};
@@ -17,6 +20,8 @@ use crate::concurrency::{first, key_of, prefix_of};
 pub(crate) struct Description {
     pub operations: Vec<Operation>,
     pub details: Details,
+    /// The ranges that it goes through.
+    pub scans: Vec<Scan>,
     /// Whether it is recorded only with `--cairn-audit-reads`, or when it is denied.
     pub is_read: bool,
     /// Whether it ends as soon as the server can answer, and so takes a seat.
@@ -27,6 +32,13 @@ pub(crate) struct Description {
     pub lease: Option<i64>,
     /// The transaction, to find the operations that ran. The clone shares keys and values.
     txn: Option<TxnRequest>,
+}
+
+/// A range whose keys a request reads or deletes one by one, however short its response is.
+pub(crate) struct Scan {
+    pub key: Bytes,
+    pub range_end: Bytes,
+    pub max_keys: u64,
 }
 
 pub(crate) trait Describe: Message {
@@ -50,6 +62,45 @@ impl Description {
     fn on(mut self, operation: Operation) -> Self {
         self.operations.push(operation);
         self
+    }
+
+    fn scan(&mut self, key: &Bytes, range_end: &Bytes, max_keys: u64) {
+        if !range_end.is_empty() {
+            self.scans.push(Scan {
+                key: key.clone(),
+                range_end: range_end.clone(),
+                max_keys,
+            });
+        }
+    }
+
+    fn get(&mut self, r: &RangeRequest) {
+        let filters = [
+            r.min_mod_revision,
+            r.max_mod_revision,
+            r.min_create_revision,
+            r.max_create_revision,
+        ];
+        // With another order or a filter, the limit applies only after all keys are read.
+        let stops_early = r.limit > 0 && r.sort_target() == SortTarget::Key && filters == [0; 4];
+        if !r.count_only {
+            self.scan(
+                &r.key,
+                &r.range_end,
+                if stops_early {
+                    r.limit as u64
+                } else {
+                    u64::MAX
+                },
+            );
+        }
+        self.operations
+            .push(operation(OperationKind::Get, &r.key, &r.range_end));
+    }
+
+    fn delete(&mut self, r: &DeleteRangeRequest) {
+        self.scan(&r.key, &r.range_end, u64::MAX);
+        self.operations.push(delete(&r.key, &r.range_end));
     }
 
     fn with(mut self, name: &'static str, value: impl Into<Value>) -> Self {
@@ -90,8 +141,10 @@ pub(super) fn operation(kind: OperationKind, key: &Bytes, range_end: &Bytes) -> 
     }
 }
 
-fn get(r: &RangeRequest) -> Operation {
-    operation(OperationKind::Get, &r.key, &r.range_end)
+fn range(r: &RangeRequest) -> Description {
+    let mut description = read().short();
+    description.get(r);
+    description
 }
 
 fn delete(key: &Bytes, range_end: &Bytes) -> Operation {
@@ -116,18 +169,22 @@ fn join(name: &[u8], value: &Bytes, lease: i64) -> Operation {
 }
 
 /// Lists the operations of a transaction: those that ran, or without a response those of both branches.
-fn flatten(r: &TxnRequest, response: Option<&TxnResponse>, into: &mut Vec<Operation>) {
-    let compared = r.compare.iter();
-    into.extend(compared.map(|of| operation(OperationKind::Compare, &of.key, &of.range_end)));
+fn flatten(r: &TxnRequest, response: Option<&TxnResponse>, into: &mut Description) {
+    for compare in &r.compare {
+        let (key, range_end) = (&compare.key, &compare.range_end);
+        into.scan(key, range_end, u64::MAX);
+        into.operations
+            .push(operation(OperationKind::Compare, key, range_end));
+    }
     for (ops, succeeded) in [(&r.success, true), (&r.failure, false)] {
         if response.is_some_and(|response| response.succeeded != succeeded) {
             continue;
         }
         for (at, op) in ops.iter().enumerate() {
             match &op.request {
-                Some(Request::RequestRange(r)) => into.push(get(r)),
-                Some(Request::RequestPut(r)) => into.push(put(r)),
-                Some(Request::RequestDeleteRange(r)) => into.push(delete(&r.key, &r.range_end)),
+                Some(Request::RequestRange(r)) => into.get(r),
+                Some(Request::RequestPut(r)) => into.operations.push(put(r)),
+                Some(Request::RequestDeleteRange(r)) => into.delete(r),
                 Some(Request::RequestTxn(r)) => {
                     let nested = response.and_then(|of| of.responses.get(at)?.response.as_ref());
                     match nested {
@@ -143,7 +200,7 @@ fn flatten(r: &TxnRequest, response: Option<&TxnResponse>, into: &mut Vec<Operat
 
 fn txn(r: &TxnRequest) -> Description {
     let mut description = change().short();
-    flatten(r, None, &mut description.operations);
+    flatten(r, None, &mut description);
     let is_write = |of: &Operation| matches!(of.kind, OperationKind::Put | OperationKind::Delete);
     description.is_read = !description.operations.iter().any(is_write);
     description.txn = Some(r.clone());
@@ -162,9 +219,13 @@ macro_rules! describe {
 }
 
 describe! {
-    RangeRequest => |r| read().short().on(get(r)),
+    RangeRequest => |r| range(r),
     PutRequest => |r| change().short().on(put(r)),
-    DeleteRangeRequest => |r| change().short().on(delete(&r.key, &r.range_end)),
+    DeleteRangeRequest => |r| {
+        let mut description = change().short();
+        description.delete(r);
+        description
+    },
     TxnRequest => |r| txn(r),
     CompactionRequest => |r| change().with("compactRevision", r.revision),
     WatchCreateRequest => |r| read().on(operation(OperationKind::Watch, &r.key, &r.range_end)),
@@ -185,9 +246,9 @@ describe! {
         let leader = r.leader.clone().unwrap_or_default();
         change().short().on(delete(&leader.key, &Bytes::new()))
     },
-    election::LeaderRequest => |r| read().short().on(get(&first(&prefix_of(&r.name)))),
+    election::LeaderRequest => |r| range(&first(&prefix_of(&r.name))),
 
-    AuthenticateRequest => |r| Description { is_login: true, ..change().with("name", &*r.name) },
+    AuthenticateRequest => |r| Description { is_login: true, ..change().short().with("name", &*r.name) },
     AuthEnableRequest => |_| change(),
     AuthDisableRequest => |_| change(),
     AuthStatusRequest => |_| read(),
@@ -258,7 +319,7 @@ outcomes! {
     DeleteRangeResponse => |r, description| description.details.push(("deleted", json!(r.deleted))),
     TxnResponse => |r, description| {
         description.operations.clear();
-        flatten(&description.txn.take().unwrap_or_default(), Some(r), &mut description.operations);
+        flatten(&description.txn.take().unwrap_or_default(), Some(r), description);
         description.details.push(("succeeded", json!(r.succeeded)));
     },
     LeaseGrantResponse => |r, description| {
