@@ -108,7 +108,9 @@ async fn serve_http(
         ..listen::Options::PAGES
     };
     let (stop, stopped) = watch::channel(false);
-    let (bound, router) = (BoundSockets::Tcp(listener), server.router(options));
+    // A refusal comes before the body is read, and curl would lose it to the reset of its stream.
+    let router = api::with_draining(server.router(options));
+    let bound = BoundSockets::Tcp(listener);
     let stopping = async {
         signalled.await;
         server.stop();

@@ -100,6 +100,9 @@ fn calls_run_with_the_permissions_of_their_etcd_user() {
         let mcp = Instance::start(folder, server.url(), &flags);
         let list = request("tools/list", json!({}));
         assert_eq!(curl(folder, &mcp, &list, &[]).0, 401);
+        // The refusal is sent long before the end of this request.
+        let long = request("tools/list", json!({"cursor": "c".repeat(100_000)}));
+        assert_eq!(curl(folder, &mcp, &long, &["--limit-rate", "200k"]).0, 401);
         assert_eq!(
             curl(folder, &mcp, &list, &["--user", "writer:wrong"]).0,
             401

@@ -69,6 +69,7 @@ pub use backend::{Backend, Keys, Leases, Membership, Permissions, Services, Supe
 pub use caller::{Caller, CommonName};
 pub use endpoints::{error_response, get, versions_json};
 pub use hot::{HotCalls, Origin};
+pub use linger::with_draining;
 pub use meter::Meter;
 pub use slow::{Remote, SlowThresholds, format_timestamp};
 pub use snapshot::SnapshotFile;

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use axum::body::Body;
+use axum::{Router, body::Body, extract::Request, middleware::map_request};
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use tokio::{runtime::Handle, sync::Semaphore, time::timeout};
@@ -23,6 +23,13 @@ const MAX_DRAIN_BYTES: usize = 32 << 20;
 const MAX_DRAINS: usize = 1000;
 
 static DRAINS: Semaphore = Semaphore::const_new(MAX_DRAINS);
+
+/// Wraps a router whose handlers can respond before they have read the request.
+pub fn with_draining(router: Router) -> Router {
+    router.layer(map_request(async |request: Request| {
+        request.map(|body| Body::new(DrainingBody::new(body)))
+    }))
+}
 
 /// A request body that is drained if it is dropped before its end.
 #[derive(Debug)]
