@@ -116,6 +116,9 @@ pub fn outage(pairs: &[Pair<'_>], server: &mut Server) {
         (name, [follower, worker, holder, waiter, brief])
     });
     let prepared: Vec<_> = prepared.collect();
+    // etcd's Go client sends a lease's first renewal within half a second. If that gets no response within 5 s, the
+    // client gives the lease up, however long its TTL is.
+    std::thread::sleep(std::time::Duration::from_secs(2));
 
     server.kill();
     for (_, [.., brief]) in &prepared {
