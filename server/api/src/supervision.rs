@@ -189,6 +189,7 @@ impl Call {
             client: limiter.client(self.subject()),
             prefixes: limiter.prefixes(|prefix| operations.iter().any(|of| under(prefix, of))),
             bytes,
+            operations: operations.len(),
             scanned_keys: scanned.sum(),
             is_short: description.is_short,
             deadline: self.source.deadline,

@@ -17,6 +17,8 @@ const CALL_BYTES: usize = 4 << 10;
 const SEAT_BYTES: usize = 16 << 10;
 /// Or for each of this many keys that it goes through, if that is more.
 const SEAT_KEYS: u64 = 256;
+/// And another one for each of this many operations of a transaction.
+const SEAT_OPERATIONS: usize = 4;
 /// A refusal for a rate is held back this long. A client that retries at once then costs little.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 /// The time to wait after a refusal that no rate caused.
@@ -32,6 +34,8 @@ pub struct Demand<'a> {
     pub prefixes: Vec<Arc<Account>>,
     /// The size of its request.
     pub bytes: usize,
+    /// The number of its operations on keys.
+    pub operations: usize,
     /// How many keys of ranges it goes through, at most.
     pub scanned_keys: u64,
     /// Whether it ends as soon as the server can answer. Other calls, such as locks and streams, count only for rates.
@@ -248,7 +252,8 @@ impl Limiter {
         }
 
         let more = (demand.scanned_keys / SEAT_KEYS).max((bytes / SEAT_BYTES) as u64);
-        let width = u32::try_from(1 + more).unwrap_or(u32::MAX);
+        let width = 1 + more + (demand.operations / SEAT_OPERATIONS) as u64;
+        let width = u32::try_from(width).unwrap_or(u32::MAX);
         let shares = Some(&self.shares).filter(|_| demand.is_short);
         let mut seat = shares.and_then(|shares| shares.ask(client.id, weight, width, now));
         if let Some(seat) = seat.as_mut().filter(|seat| !seat.is_granted()) {

@@ -27,6 +27,7 @@ async fn write(limiter: &Limiter, name: &str, key: &str, bytes: usize) -> Result
         client: limiter.client(user(name)),
         prefixes: limiter.prefixes(has),
         bytes,
+        operations: 1,
         scanned_keys: 0,
         is_short: true,
         deadline: None,
@@ -179,6 +180,7 @@ async fn a_refusal_arrives_before_the_deadline() {
         client: limiter.client(user("a")),
         prefixes: Vec::new(),
         bytes: 0,
+        operations: 1,
         scanned_keys: 0,
         is_short: true,
         deadline: Some(deadline),
@@ -287,23 +289,26 @@ async fn large_responses_take_more_seats() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scans_of_many_keys_run_one_at_a_time() {
+async fn long_scans_and_transactions_run_one_at_a_time() {
     let limiter = limiter("fairShare: {}");
-    call(&limiter, "other").await.unwrap();
-    let scan = || {
-        limiter.admit(Demand {
-            client: limiter.client(user("scans")),
-            prefixes: Vec::new(),
-            bytes: 0,
-            scanned_keys: 100_000,
-            is_short: true,
-            deadline: None,
-            growth: &|_| 0,
-        })
-    };
-    let _running = scan().await.unwrap();
-    assert_eq!(reason(scan().await), Reason::Share);
-    assert!(call(&limiter, "other").now_or_never().unwrap().is_ok());
+    for (operations, scanned_keys) in [(1, 100_000), (100, 0)] {
+        call(&limiter, "other").await.unwrap();
+        let long = || {
+            limiter.admit(Demand {
+                client: limiter.client(user("long")),
+                prefixes: Vec::new(),
+                bytes: 0,
+                operations,
+                scanned_keys,
+                is_short: true,
+                deadline: None,
+                growth: &|_| 0,
+            })
+        };
+        let _running = long().await.unwrap();
+        assert_eq!(reason(long().await), Reason::Share);
+        assert!(call(&limiter, "other").now_or_never().unwrap().is_ok());
+    }
 }
 
 #[tokio::test(start_paused = true)]

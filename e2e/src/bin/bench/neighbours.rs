@@ -56,8 +56,8 @@ const PAUSE: Duration = Duration::from_millis(2);
 const LIMITS: [(&str, &str); 2] = [
     ("fair share", "fairShare: {}"),
     (
-        "all limits",
-        "{fairShare: {}, clients: [{name: 127.0.0.2, requestsPerSecond: 1000, bytesPerSecond: 2MiB}]}",
+        "and a rate",
+        "{fairShare: {}, clients: [{name: 127.0.0.2, requestsPerSecond: 200}]}",
     ),
 ];
 /// Limits of each kind that no line reaches.
