@@ -13,6 +13,16 @@ use e2e::{Etcdctl, Kind, Member, Server, etcdctl::ok, pages, process::signal, pr
 
 use crate::snapshots::{revision, state, text, work};
 
+/// Restores `s.db` of the parent folder as the member that [`Server::start`] runs.
+const RESTORE: [&str; 6] = [
+    "restore",
+    "../s.db",
+    "--data-dir=data",
+    "--name=m",
+    "--initial-cluster=m=http://127.0.0.1:2",
+    "--initial-advertise-peer-urls=http://127.0.0.1:2",
+];
+
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -125,15 +135,7 @@ fn a_snapshot_is_as_long_as_its_rows_and_etcd_compacts_in_it() {
 
     let inner = folder.join("restored");
     fs::create_dir(&inner).unwrap();
-    let restore = [
-        "restore",
-        "../s.db",
-        "--data-dir=data",
-        "--name=m",
-        "--initial-cluster=m=http://127.0.0.1:2",
-        "--initial-advertise-peer-urls=http://127.0.0.1:2",
-    ];
-    done(run("etcdutl", &inner, &restore, &[]));
+    done(run("etcdutl", &inner, &RESTORE, &[]));
     let restored = Server::start(Kind::Etcd, &inner, &[]);
     let [ours, theirs] = [&server, &restored].map(|server| {
         overwrite(server, 8);
@@ -274,18 +276,7 @@ fn a_restored_member_has_all_that_the_old_one_had() {
         let inner = folder.join(format!("{kind:?}"));
         fs::create_dir(&inner).unwrap();
         let wal = format!("--wal-dir={}", inner.join("log-dir/wal").display());
-        let result = cairn(
-            &inner,
-            &[
-                "restore",
-                "../s.db",
-                "--data-dir=data",
-                "--name=m",
-                "--initial-cluster=m=http://127.0.0.1:2",
-                "--initial-advertise-peer-urls=http://127.0.0.1:2",
-                &wal,
-            ],
-        );
+        let result = cairn(&inner, &[&RESTORE[..], &[&wal]].concat());
         done(result);
         let mut restored = Server::start(kind, &inner, &[&wal]);
         assert_eq!(state(&restored), expected, "{kind:?}");

@@ -88,14 +88,7 @@ pub(crate) fn get(key: &Bytes) -> RangeRequest {
 
 /// The end of the range of all keys that begin with a prefix.
 fn end_of(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < u8::MAX {
-            end.push(last + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(b"\0")
+    limiter::prefix_end(prefix).map_or(Bytes::from_static(b"\0"), Bytes::from)
 }
 
 /// Reads the first key in the queue.

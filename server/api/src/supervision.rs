@@ -168,7 +168,7 @@ impl Call {
         let (description, user) = (&self.description, self.user.as_deref());
         // A caller cannot use up, or learn the size of, a prefix that it has no permission for.
         let under = |prefix: &[u8], operation: &Operation| {
-            let is_write = matches!(operation.kind, OperationKind::Put | OperationKind::Delete);
+            let is_write = operation.is_write();
             overlaps(operation, prefix)
                 && backend.is_permitted(user, is_write, &operation.key, &operation.range_end)
         };

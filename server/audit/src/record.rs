@@ -44,6 +44,13 @@ pub struct Operation {
     pub lease: i64,
 }
 
+impl Operation {
+    /// Whether it changes keys.
+    pub fn is_write(&self) -> bool {
+        matches!(self.kind, OperationKind::Put | OperationKind::Delete)
+    }
+}
+
 /// The other facts of a call, by name.
 pub type Details = Vec<(&'static str, Value)>;
 

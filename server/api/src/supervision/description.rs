@@ -201,8 +201,7 @@ fn flatten(r: &TxnRequest, response: Option<&TxnResponse>, into: &mut Descriptio
 fn txn(r: &TxnRequest) -> Description {
     let mut description = change().short();
     flatten(r, None, &mut description);
-    let is_write = |of: &Operation| matches!(of.kind, OperationKind::Put | OperationKind::Delete);
-    description.is_read = !description.operations.iter().any(is_write);
+    description.is_read = !description.operations.iter().any(Operation::is_write);
     description.txn = Some(r.clone());
     description
 }
