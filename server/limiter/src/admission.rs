@@ -2,6 +2,7 @@
 
 use std::{fmt, iter::once, sync::Arc, time::Duration};
 
+use scopeguard::{ScopeGuard, guard};
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{Instant, sleep, sleep_until, timeout_at},
@@ -229,10 +230,15 @@ impl Limiter {
                 return Err(account.refuse(reason, Some(left)));
             }
             is_counted?;
-            take_tokens(accounts(), bytes, now);
+            take_tokens(accounts(), 1.0, bytes, now);
+            // Otherwise a client that reconnects would wait for the calls that its old connection has lost.
+            let refund = guard((), |()| {
+                take_tokens(accounts(), -1.0, bytes, Instant::now())
+            });
             sleep_until(now + wait).await;
+            ScopeGuard::into_inner(refund);
         } else {
-            take_tokens(accounts(), bytes, now);
+            take_tokens(accounts(), 1.0, bytes, now);
         }
 
         let mut permits = Vec::new();
@@ -320,14 +326,21 @@ fn longest_wait<'a>(
     longest.filter(|(wait, ..)| !wait.is_zero())
 }
 
+/// Takes the tokens of `calls` calls of `bytes` each. A negative number returns them.
+///
 /// Calls on other threads can take the same tokens between [`longest_wait`] and this. Later calls pay that debt.
-fn take_tokens<'a>(accounts: impl Iterator<Item = &'a Arc<Account>>, bytes: usize, now: Instant) {
+fn take_tokens<'a>(
+    accounts: impl Iterator<Item = &'a Arc<Account>>,
+    calls: f64,
+    bytes: usize,
+    now: Instant,
+) {
     for account in accounts {
         let state = &mut *account.lock();
         let rates = [(&mut state.request_rate, 1), (&mut state.byte_rate, bytes)];
         for (bucket, tokens) in rates {
             if let Some(bucket) = bucket {
-                bucket.take(tokens as f64, now);
+                bucket.take(calls * tokens as f64, now);
             }
         }
     }

@@ -172,6 +172,20 @@ async fn calls_above_a_rate_wait_and_are_then_refused_with_the_time_to_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn calls_that_are_canceled_while_they_wait_use_none_of_a_rate() {
+    for rate in ["requestsPerSecond: 1", "bytesPerSecond: 100"] {
+        let limiter = limiter(&format!("clients: [{{name: a, {rate}}}]"));
+        let began = Instant::now();
+        write(&limiter, "a", "k", 200).await.unwrap();
+        for _ in 0..10 {
+            assert!(write(&limiter, "a", "k", 200).now_or_never().is_none());
+        }
+        call(&limiter, "a").await.unwrap();
+        assert_eq!(began.elapsed(), Duration::from_secs(1), "{rate}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_arrives_before_the_deadline() {
     let limiter = limiter("clients: [{name: a, requestsPerSecond: 1}]");
     call(&limiter, "a").await.unwrap();
