@@ -141,6 +141,16 @@ pub struct CompactionHash<S> {
 }
 
 impl<S: Read> CompactionHash<S> {
+    /// The same hash over another handle of its snapshot, as [`View::map_snapshot`].
+    #[must_use]
+    pub fn map_snapshot(self, map: impl FnOnce(&S) -> S) -> Self
+    where
+        S: Clone,
+    {
+        let view = self.view.map_snapshot(map);
+        Self { view, ..self }
+    }
+
     /// Computes the hash and keeps it for [`View::hash_kv`].
     ///
     /// # Errors

@@ -247,6 +247,8 @@ impl Applier {
             let _ = self.chores.send(Chore::RaiseNoSpace(outcome.beyond_quota));
         }
         if let Some(hash) = outcome.compaction_hash {
+            // It reads the whole store once, which would evict what clients read from the block cache.
+            let hash = hash.map_snapshot(Snapshot::without_cache_fill);
             let _ = self.chores.send(Chore::Hash(hash));
         }
         if outcome.removed_self {

@@ -39,7 +39,7 @@ impl NodeBackend {
     pub async fn hash_at(&self, revision: i64) -> Result<MemberHash, Error> {
         let began = Instant::now();
         let hash = move |published: &Published<Snapshot>| {
-            let view = &published.view;
+            let view = published.view.map_snapshot(Snapshot::without_cache_fill);
             view.hash_kv(revision).map(|hash| (hash, view.revision()))
         };
         let (hash, current) = self.read_blocking(self.published(), hash).await?;
