@@ -7,11 +7,11 @@ use super::shared::Shared;
 
 /// How long the latency of clients is averaged.
 const WINDOW: Duration = Duration::from_millis(50);
-/// Above this average latency, the work gets its smallest share of the time.
+/// From this average latency on, the work gets its smallest share of the time.
 const SLOW_CLIENTS: Duration = Duration::from_millis(10);
-/// The pause for each unit of work, while clients are fast and while they are slow. Even the smaller share compacts
-/// faster than clients can write.
-const PAUSES: [f64; 2] = [0.5, 3.0];
+/// The pause for each unit of work at that latency. Even this share compacts faster than clients can write. Below it,
+/// the pause shrinks with the square of the latency, so that clients that hardly notice the work hardly slow it.
+const MAX_FACTOR: f64 = 3.0;
 /// Shorter pauses are collected, because each costs a wake-up.
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 /// A step that waited for the disk has used no CPU meanwhile, so a pause has a limit.
@@ -60,7 +60,7 @@ impl Pace {
                 0 => 0.0,
                 count => {
                     let average = (seconds - seconds_before) / count as f64;
-                    PAUSES[usize::from(average > SLOW_CLIENTS.as_secs_f64())]
+                    MAX_FACTOR * (average / SLOW_CLIENTS.as_secs_f64()).min(1.0).powi(2)
                 }
             };
         }
@@ -91,8 +91,9 @@ mod tests {
             (0..10).map(|_| pace.pause(STEP, now, || totals)).sum()
         };
         assert_eq!(paused(0, 0.0), Duration::ZERO);
-        assert_eq!(paused(100, 0.002), 5 * STEP);
         assert_eq!(paused(100, 0.020), 30 * STEP);
+        assert_eq!(paused(100, 0.005).as_micros(), 15_000);
+        assert_eq!(paused(100, 0.002).as_micros(), 2160);
         assert_eq!(paused(0, 0.0), Duration::ZERO);
     }
 }
