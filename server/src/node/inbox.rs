@@ -5,11 +5,10 @@
 
 use std::{future::poll_fn, task::Poll};
 
-use crossbeam_channel::Sender;
 use parking_lot::Mutex;
 use state::Error;
 
-use super::raft::{Applied, Proposal, RaftInput, Reader};
+use super::raft::{Applied, Proposal, RaftInput, RaftQueue, Reader};
 
 /// The queue. The raft thread empties it in each round, whatever woke it.
 #[derive(Default)]
@@ -42,11 +41,11 @@ impl Inbox {
         self.0.lock().applied.push(applied);
     }
 
-    /// Lets the other calls of the caller's connection run, and then wakes the raft thread unless one of them has.
+    /// Lets the other calls of the caller's connection run, and then starts a round of raft unless one of them has.
     ///
     /// # Errors
     /// The raft thread has stopped.
-    pub async fn announce(&self, to_raft: &Sender<RaftInput>) -> Result<(), Error> {
+    pub async fn announce(&self, to_raft: &RaftQueue) -> Result<(), Error> {
         // Tokio's `yield_now` would wait for all other tasks of the thread, and for a poll of the sockets.
         let mut has_yielded = false;
         poll_fn(|cx| {
@@ -62,7 +61,7 @@ impl Inbox {
             let has_requests = !queued.proposals.is_empty() || !queued.readers.is_empty();
             has_requests && !std::mem::replace(&mut queued.is_announced, true)
         };
-        if is_first && to_raft.send(RaftInput::Inbox).is_err() {
+        if is_first && to_raft.run_or_send(RaftInput::Inbox).is_err() {
             // Dropping the requests lets the next caller fail too.
             self.take();
             return Err(Error::Stopped);
@@ -85,7 +84,7 @@ mod tests {
 
     #[tokio::test]
     async fn requests_that_arrive_together_wake_the_thread_once() {
-        let (inbox, (to_raft, inputs)) = (Inbox::default(), crossbeam_channel::unbounded());
+        let (inbox, (to_raft, inputs)) = (Inbox::default(), RaftQueue::new());
         let read = async || {
             inbox.push_reader(oneshot::channel().0);
             let announced = inbox.announce(&to_raft).await;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use consensus::{Append, FetchRequest};
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 use proto::raftpb::Entry;
 use tracing::warn;
@@ -92,7 +92,8 @@ pub(crate) fn run(
         }
         let number = gathered[last].number;
         // Notify raft first: a response to these messages may arrive at once.
-        if shared.to_raft.send(RaftInput::Persisted(number)).is_err() {
+        let persisted = RaftInput::Persisted(number);
+        if shared.to_raft.run_or_send(persisted).is_err() {
             return;
         }
         let messages: Vec<_> = gathered.into_iter().flat_map(|a| a.then_send).collect();
@@ -118,12 +119,12 @@ pub(crate) fn serve_fetches(
     reader: &Reader<OsVfs>,
     shared: &Shared,
     requests: &Receiver<FetchRequest>,
-    to_raft: &Sender<RaftInput>,
 ) {
     while let Ok(request) = requests.recv() {
         match fetch(reader, &request) {
             Ok(entries) => {
-                if to_raft.send(RaftInput::Fetched(request, entries)).is_err() {
+                let fetched = RaftInput::Fetched(request, entries);
+                if shared.to_raft.send(fetched).is_err() {
                     return;
                 }
             }

@@ -127,10 +127,7 @@ async fn promote_here(shared: &Shared, id: u64) -> Result<Vec<MemberProto>, Erro
 
 async fn is_ready(shared: &Shared, id: u64) -> Result<bool, Error> {
     let (asker, status) = oneshot::channel();
-    shared
-        .to_raft
-        .send(RaftInput::Status(asker))
-        .map_err(|_| Error::Stopped)?;
+    shared.to_raft.send(RaftInput::Status(asker))?;
     let status = status.await.map_err(|_| Error::Stopped)?;
     let matched = |id| {
         let mut peers = status.peers.iter();

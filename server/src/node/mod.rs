@@ -61,7 +61,7 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use self::{
     apply::{Applier, ApplyInput},
-    raft::{Outbox, Pending, RaftInput, RaftThread},
+    raft::{Outbox, Pending, Raft, RaftInput, RaftQueue},
     shared::{Settings, Shared, SharedParts},
 };
 
@@ -151,7 +151,7 @@ impl Node {
         if config.election_tick_advance {
             driver.advance_election_clock(config.election_ticks.saturating_sub(2));
         }
-        let (to_raft, raft_inputs) = unbounded::<RaftInput>();
+        let (to_raft, raft_inputs) = RaftQueue::new();
         let (to_apply, apply_inputs) = unbounded::<ApplyInput>();
         let (to_log, appends) = unbounded();
         let (to_fetch, fetches) = unbounded();
@@ -169,7 +169,7 @@ impl Node {
             tls: secured.all(),
             extensive_metrics: config.extensive_metrics,
             budget: Budget::new(config.client_memory_bytes),
-            to_raft: to_raft.clone(),
+            to_raft,
             to_apply,
         }));
         let peer_runtime = peer_runtime::start().context("could not start the peer thread")?;
@@ -194,11 +194,10 @@ impl Node {
             is_drained: true,
             is_failed: false,
         }));
-        let raft = RaftThread {
+        let raft = Raft {
             driver,
             wal: Arc::clone(&wal),
             shared: Arc::clone(&shared),
-            inputs: raft_inputs,
             to_log,
             to_fetch,
             outbox: Arc::clone(&outbox),
@@ -212,12 +211,12 @@ impl Node {
         // The start can no longer be refused, and the state changes from here on.
         parts.leftovers.clear()?;
         let threads = vec![
-            spawn(&shared, "raft", move || raft.run())?,
+            spawn(&shared, "raft", move || raft::run(raft, &raft_inputs))?,
             spawn(&shared, "log", move || {
                 log::run(&wal, &for_log, &appends, &outbox);
             })?,
             spawn(&shared, "fetch", move || {
-                log::serve_fetches(&reader, &for_fetches, &fetches, &to_raft);
+                log::serve_fetches(&reader, &for_fetches, &fetches);
             })?,
             spawn(&shared, "apply", move || {
                 apply::run(&applier, &apply_inputs)

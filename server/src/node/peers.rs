@@ -246,7 +246,9 @@ impl Handler for NodeHandler {
             let units = (length / STEP_UNIT + 1).min(STEP_BYTES / STEP_UNIT);
             let permit = Arc::clone(&self.shared.step_budget);
             if let Ok(permit) = permit.acquire_many_owned(units as u32).await {
-                self.send_to_raft(RaftInput::Step(Box::new(message), permit));
+                let step = RaftInput::Step(Box::new(message), permit);
+                // Fails only during shutdown.
+                let _ = self.shared.to_raft.run_or_send(step);
             }
         })
     }

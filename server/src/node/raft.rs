@@ -1,6 +1,7 @@
-//! The raft thread, the only user of the driver. Each round takes all queued inputs, and sends the outputs to the WAL,
-//! the peers and the apply thread.
+//! The rounds of raft, the only user of the driver. Each round takes its inputs, and sends the outputs to the WAL, the
+//! peers and the apply thread. `queue.rs` says which thread runs it.
 
+mod queue;
 mod rounds;
 mod stall;
 
@@ -16,7 +17,7 @@ use std::{
 use budget::WriteReservation;
 use bytes::Bytes;
 use consensus::{Append, Driver, FetchRequest, Output, Status};
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::Sender;
 use parking_lot::Mutex;
 use proto::raftpb::{ConfChange, Entry, Message};
 use state::Error;
@@ -24,7 +25,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tracing::{debug, info, warn};
 use wal::{OsVfs, Wal};
 
-pub(crate) use self::rounds::Reader;
+pub(crate) use self::{
+    queue::{RaftQueue, run},
+    rounds::Reader,
+};
 use self::{
     rounds::{RETRY_TIMEOUT, Rounds},
     stall::StallDetector,
@@ -35,8 +39,6 @@ use super::{
     shared::Shared,
 };
 
-/// Maximum number of inputs in one round, so that ticks and outputs are not delayed.
-const INPUTS_PER_ROUND: usize = 4096;
 /// Maximum number of entries that this thread applies itself. Larger batches are applied while it writes the next ones.
 const MAX_ENTRIES_HERE: usize = 4;
 /// A heartbeat is late after more than this many ticks, as in etcd.
@@ -137,11 +139,11 @@ pub(crate) type SnapshotAck = oneshot::Sender<Result<(), String>>;
 /// Sends messages to other members; never blocks.
 pub(crate) type Outbox = Arc<dyn Fn(Vec<Message>) + Send + Sync>;
 
-pub(crate) struct RaftThread {
+/// The driver, and the ways to the other threads.
+pub(crate) struct Raft {
     pub driver: Driver,
     pub wal: Arc<Mutex<Wal<OsVfs>>>,
     pub shared: Arc<Shared>,
-    pub inputs: Receiver<RaftInput>,
     pub to_log: Sender<Append>,
     pub to_fetch: Sender<FetchRequest>,
     pub outbox: Outbox,
@@ -149,7 +151,7 @@ pub(crate) struct RaftThread {
     pub pending: Pending,
 }
 
-/// Pending work of the raft thread.
+/// Pending work of raft.
 #[derive(Default)]
 pub(crate) struct Pending {
     proposals: VecDeque<Proposal>,
@@ -166,40 +168,37 @@ pub(crate) struct Pending {
     received: Option<(Option<u64>, SnapshotAck)>,
     /// When a stalled leader resumed ticking. Cleared once a quorum confirms its leadership.
     resumed: Option<Instant>,
+    /// The entries in the messages of this round.
+    received_entries: usize,
+    /// Whether the load was not light in some round since the last tick.
+    was_busy: bool,
+    /// Whether this round runs in the raft thread. No other thread may wait for a disk.
+    may_block: bool,
     stop: bool,
 }
 
-impl RaftThread {
-    /// Runs until it is stopped, or a fatal error occurs.
-    pub fn run(mut self) {
-        let tick = self.shared.settings.tick;
-        let mut next_tick = Instant::now() + tick;
-        let mut last_tick = Instant::now();
-        let mut inputs = Vec::new();
-        while !self.pending.stop {
-            let wait = next_tick.saturating_duration_since(Instant::now());
-            match self.inputs.recv_timeout(wait) {
-                Ok(input) => inputs.push(input),
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
-            }
-            inputs.extend(self.inputs.try_iter().take(INPUTS_PER_ROUND));
-            // In this order, an input is handled after every report of applied entries that was made before it.
-            self.take_inbox();
-            for input in inputs.drain(..) {
-                self.take(input);
-            }
-            if Instant::now() >= next_tick {
-                self.note_late(last_tick.elapsed(), tick);
-                last_tick = Instant::now();
-                next_tick = last_tick + tick;
-                self.tick(tick);
-            }
-            self.propose_timed_requests();
-            self.propose();
-            self.request_read_index();
-            self.poll();
+impl Raft {
+    fn take_inputs(&mut self, inputs: impl IntoIterator<Item = RaftInput>) {
+        self.pending.received_entries = 0;
+        // In this order, an input is handled after every report of applied entries that was made before it.
+        self.take_inbox();
+        for input in inputs {
+            self.take(input);
         }
+    }
+
+    /// The requests of this round, and the WAL writes and ReadIndex rounds that earlier ones have left unfinished.
+    fn load(&self) -> usize {
+        let pending = &self.pending;
+        let new = pending.proposals.len() + pending.readers.len() + pending.received_entries;
+        new + pending.appends.len() + pending.rounds.count()
+    }
+
+    fn finish_round(&mut self) {
+        self.propose_timed_requests();
+        self.propose();
+        self.request_read_index();
+        self.poll();
     }
 
     fn take_inbox(&mut self) {
@@ -224,6 +223,7 @@ impl RaftThread {
                 self.pending.changes.push_back((change, deadline));
             }
             RaftInput::Step(message, permit) => {
+                self.pending.received_entries += message.entries.len();
                 let stepped = self.driver.step(*message);
                 drop(permit);
                 self.handle_result("take a message", stepped);
@@ -516,6 +516,7 @@ impl RaftThread {
     /// whether it did. With other members, a data disk that hangs must not stop the heartbeats.
     fn apply_here(&self, entries: &[Entry]) -> bool {
         entries.len() <= MAX_ENTRIES_HERE
+            && self.pending.may_block
             && self.is_only_voter()
             && self
                 .applier
@@ -532,7 +533,7 @@ impl RaftThread {
     /// Writes to the WAL. A single member writes in this thread, and all others use the log thread.
     fn append(&mut self, append: Append) {
         let alone = append.then_send.is_empty() && self.pending.appends.is_empty();
-        if alone && self.is_only_voter() {
+        if alone && self.pending.may_block && self.is_only_voter() {
             let number = append.number;
             // This saves two wake-ups, and nothing else could run meanwhile.
             match log::write(&self.wal, &self.shared, &append) {

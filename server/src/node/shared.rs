@@ -26,7 +26,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use wal::{OsVfs, Reader};
 
 use super::{
-    apply::ApplyInput, auth::Access, inbox::Inbox, journal::Journal, peers, raft::RaftInput,
+    apply::ApplyInput, auth::Access, inbox::Inbox, journal::Journal, peers, raft::RaftQueue,
     snapshots::Snapshots, telemetry::Counters, watches::Watches,
 };
 use crate::failure::Failure;
@@ -126,7 +126,7 @@ pub(crate) struct Shared {
     pub watches: Watches,
     pub counters: Counters,
     pub meter: Arc<api::Meter>,
-    pub to_raft: Sender<RaftInput>,
+    pub to_raft: RaftQueue,
     pub to_apply: Sender<ApplyInput>,
     pub inbox: Inbox,
     /// The memory budget for clients.
@@ -172,7 +172,7 @@ pub(crate) struct SharedParts {
     pub extensive_metrics: bool,
     /// The memory budget for clients.
     pub budget: Budget,
-    pub to_raft: Sender<RaftInput>,
+    pub to_raft: RaftQueue,
     pub to_apply: Sender<ApplyInput>,
 }
 

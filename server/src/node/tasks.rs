@@ -161,7 +161,7 @@ async fn propose_as_leader(
     let waiting = shared.wait_for(id);
     let data = request.encode_to_vec().into();
     let input = RaftInput::Decide(Decision { id, term, data });
-    shared.to_raft.send(input).map_err(|_| Error::Stopped)?;
+    shared.to_raft.send(input)?;
     let reply = timeout(shared.settings.request_timeout(), waiting.wait_for_reply()).await;
     let took = shared.now().saturating_sub(began);
     let through = !matches!(reply, Err(_) | Ok(Err(Error::Stopped | Error::NotLeader)));

@@ -213,7 +213,7 @@ impl api::Upkeep for NodeBackend {
             return Ok(());
         }
         let input = RaftInput::Transfer(target);
-        shared.to_raft.send(input).map_err(|_| Error::Stopped)?;
+        shared.to_raft.send(input)?;
         let moved = async {
             while shared.leader() != target {
                 sleep(POLL_INTERVAL).await;

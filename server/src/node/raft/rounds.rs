@@ -37,6 +37,11 @@ impl Rounds {
         self.0.insert(number, round);
     }
 
+    /// The number of requests without a response.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
     /// Removes an answered round. Returns its start time and its readers.
     pub fn take_round(&mut self, number: u64) -> Option<(Instant, Vec<Reader>)> {
         let round = self.0.remove(&number)?;
