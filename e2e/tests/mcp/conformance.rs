@@ -1,7 +1,6 @@
-//! The conformance suite and the inspector of the MCP project. The suite is the last release that runs on Node 20. It
-//! tests the specification 2025-11-25; the inspector and the Python client also speak 2026-07-28.
+//! The conformance suite and the inspector of the MCP project, for the specifications 2026-07-28 and 2025-11-25.
 
-use std::{collections::BTreeSet, fs, path::PathBuf, process::Command, sync::LazyLock};
+use std::{env, fs, iter::once, path::PathBuf, process::Command, sync::LazyLock};
 
 use e2e::{Kind, programs};
 use serde_json::{Value, json};
@@ -12,14 +11,34 @@ use super::{
 };
 use crate::clients::{FETCH, fetched, run};
 
-/// Scenarios that do not apply, with the reason.
-const EXCUSED: [(&str, &[&str]); 4] = [
+/// The suite needs this major version of Node, or a newer one. Debian's is older.
+const MIN_NODE: u32 = 22;
+/// The package of conda-forge that is installed then.
+const NODE_PACKAGE: &str = "nodejs=22.22.3";
+
+/// Scenarios that do not apply, or single checks as `scenario:check`, with the reason.
+const EXCUSED: [(&str, &[&str]); 5] = [
     (
         "they call a tool of the suite's own fixture server",
         &[
             "elicitation-sep1034-defaults",
             "elicitation-sep1330-enums",
+            "input-required-result-basic-elicitation",
+            "input-required-result-basic-list-roots",
+            "input-required-result-basic-sampling",
+            "input-required-result-capability-check",
+            "input-required-result-ignore-extra-params",
+            "input-required-result-missing-input-response",
+            "input-required-result-multi-round",
+            "input-required-result-multiple-input-requests",
+            "input-required-result-request-state",
+            "input-required-result-result-type",
+            "input-required-result-tampered-state",
             "json-schema-2020-12",
+            "server-stateless:sep-2575-http-server-no-independent-requests-on-stream",
+            "server-stateless:sep-2575-missing-capability-http-400",
+            "server-stateless:sep-2575-server-no-log-without-loglevel",
+            "server-stateless:sep-2575-server-rejects-undeclared-capability",
             "tools-call-audio",
             "tools-call-elicitation",
             "tools-call-embedded-resource",
@@ -35,6 +54,10 @@ const EXCUSED: [(&str, &[&str]); 4] = [
     (
         "the server declares no prompts and no resources",
         &[
+            "caching:sep-2549-prompts-list-caching-hints",
+            "caching:sep-2549-resources-list-caching-hints",
+            "caching:sep-2549-resources-templates-list-caching-hints",
+            "input-required-result-non-tool-request",
             "prompts-get-embedded-resource",
             "prompts-get-simple",
             "prompts-get-with-args",
@@ -46,6 +69,7 @@ const EXCUSED: [(&str, &[&str]); 4] = [
             "resources-subscribe",
             "resources-templates-read",
             "resources-unsubscribe",
+            "sep-2164-resource-not-found",
         ],
     ),
     (
@@ -53,21 +77,65 @@ const EXCUSED: [(&str, &[&str]); 4] = [
         &["completion-complete", "logging-set-level"],
     ),
     (
+        "no tool takes an argument from a header",
+        &["http-custom-header-server-validation"],
+    ),
+    (
         "they warn that the server has no sessions, which are optional",
-        &["server-sse-multiple-streams", "server-sse-polling"],
+        &[
+            "server-sse-multiple-streams:server-sse-multiple-streams-session",
+            "server-sse-polling",
+        ],
     ),
 ];
 
-const PASSED: [&str; 4] = [
-    "dns-rebinding-protection",
-    "ping",
-    "server-initialize",
-    "tools-list",
+/// For each specification, the scenarios that apply and the number of their checks that pass.
+const PASSED: [(&str, &[(&str, usize)]); 2] = [
+    (
+        "2026-07-28",
+        &[
+            ("caching", 4),
+            ("dns-rebinding-protection", 2),
+            ("http-header-validation", 14),
+            ("server-sse-multiple-streams", 1),
+            ("server-stateless", 21),
+            ("tools-list", 4),
+        ],
+    ),
+    (
+        "2025-11-25",
+        &[
+            ("dns-rebinding-protection", 2),
+            ("ping", 2),
+            ("server-initialize", 2),
+            ("tools-list", 3),
+        ],
+    ),
 ];
 
+fn has_recent_node() -> bool {
+    let version = Command::new("node").arg("--version").output().unwrap();
+    let version = String::from_utf8(version.stdout).unwrap();
+    let major = version.trim_start_matches('v').split('.').next().unwrap();
+    major.parse::<u32>().unwrap() >= MIN_NODE
+}
+
+/// The folder with the packages, and with a Node of its own if the system's is too old.
 static PACKAGES: LazyLock<PathBuf> = LazyLock::new(|| {
     let pins = ["package.json", "package-lock.json"];
     fetched(&sources("mcp-tools"), &pins, |folder| {
+        if !has_recent_node() {
+            let found = Command::new("micromamba").arg("--version").output();
+            assert!(
+                found.is_ok(),
+                "install Node {MIN_NODE} or newer, or micromamba"
+            );
+            let mut create = Command::new("micromamba");
+            create
+                .args(["create", "-y", "-c", "conda-forge", NODE_PACKAGE, "-p"])
+                .arg(folder.join("node"));
+            run(create, folder, FETCH);
+        }
         let mut install = Command::new("npm");
         install
             .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
@@ -81,9 +149,11 @@ fn run_package(site: &Site, program: &str, arguments: &[&str]) -> String {
     let folder = site.folder.path();
     let mut command = Command::new(PACKAGES.join("node_modules/.bin").join(program));
     command.args(arguments).current_dir(folder).env_clear();
+    let path = env::var_os("PATH").unwrap();
+    let path = once(PACKAGES.join("node/bin")).chain(env::split_paths(&path));
     command
         .env("HOME", folder)
-        .env("PATH", std::env::var_os("PATH").unwrap());
+        .env("PATH", env::join_paths(path).unwrap());
     run(command, folder, LIMIT)
 }
 
@@ -91,22 +161,25 @@ fn run_package(site: &Site, program: &str, arguments: &[&str]) -> String {
 #[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
 fn the_suite_passes_but_for_the_excused_scenarios() {
     let site = Site::start(Kind::Cairn, &[]);
-    let excused = EXCUSED.iter().flat_map(|(_, names)| names.iter().copied());
-    let excused: BTreeSet<&str> = excused.collect();
+    let excused: Vec<_> = EXCUSED.iter().flat_map(|(_, names)| *names).collect();
     // JSON is YAML.
     let baseline = json!({"server": excused}).to_string();
     fs::write(site.folder.path().join("excused.yml"), baseline).unwrap();
     let url = format!("--url={}", site.mcp.url());
-    let arguments = [
-        "server",
-        &url,
-        "--suite=all",
-        "--expected-failures=excused.yml",
-    ];
-    let output = run_package(&site, "conformance", &arguments);
-    // The suite fails if an excused scenario passes, or another one fails.
-    for scenario in PASSED {
-        assert!(output.contains(&format!("✓ {scenario}:")), "{output}");
+    for (version, passed) in PASSED {
+        let arguments = [
+            "server",
+            &url,
+            "--suite=all",
+            &format!("--spec-version={version}"),
+            "--expected-failures=excused.yml",
+        ];
+        // The suite fails if an excused scenario passes, or another one fails.
+        let output = run_package(&site, "conformance", &arguments);
+        for (scenario, checks) in passed {
+            let line = format!(" {scenario}: {checks} passed");
+            assert!(output.contains(&line), "{version}:{line} in {output}");
+        }
     }
 }
 
