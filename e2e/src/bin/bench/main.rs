@@ -58,7 +58,7 @@ struct Arguments {
     /// Use short turns, and measure only one small member with our load generator unless --only names other lines
     #[arg(long)]
     quick: bool,
-    /// The lines to measure, separated by commas [default: all]
+    /// The lines to measure, or the parts of --scale, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Length of one turn, in seconds [default: 2, quick: 1]
@@ -356,7 +356,11 @@ async fn main() -> ExitCode {
             .chain([RESTART, neighbours::FLOOD, neighbours::AUDIT]);
     let foreign = LINES.iter().filter(|line| foreign::has(line));
     let foreign = foreign.map(|line| format!("{}{}", foreign::PREFIX, line.name));
-    let known: Vec<String> = own.map(str::to_owned).chain(foreign).collect();
+    let known: Vec<String> = if arguments.scale {
+        scale::PARTS.map(str::to_owned).into()
+    } else {
+        own.map(str::to_owned).chain(foreign).collect()
+    };
     if let Some(unknown) = arguments.only.iter().find(|name| !known.contains(name)) {
         eprintln!("there is no line {unknown}; there are {}", known.join(", "));
         return ExitCode::from(2);
@@ -367,7 +371,8 @@ async fn main() -> ExitCode {
     bench.report.machine(bench.rounds(), bench.time());
     let (rounds, time) = (bench.rounds(), bench.time());
     let kept = if bench.arguments.scale {
-        scale::run(&mut bench.report, bench.arguments.quick).await;
+        let Arguments { quick, only, .. } = &bench.arguments;
+        scale::run(&mut bench.report, *quick, only).await;
         scale::verdict(&mut bench.report)
     } else if let Some(megabytes) = bench.arguments.backups {
         backups::measure_leader(&mut bench.report, rounds, time).await;

@@ -168,6 +168,8 @@ pub async fn measure_floods(report: &mut Report, rounds: u64, time: Duration) {
         let mut samples: Vec<_> = floods().map(|_| Samples::default()).collect();
         for _ in 0..rounds {
             for (flood, samples) in floods().zip(&mut samples) {
+                // A flood of writes leaves flushes and compactions behind, which are not the next flood's.
+                side.settle().await;
                 turn(
                     side.url(),
                     flood.map(|(_, work, callers)| (work, callers)),

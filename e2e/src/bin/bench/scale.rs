@@ -28,11 +28,6 @@ const COMPACTION_TURNS: usize = 20;
 /// Timeout for a learner to catch up.
 const CATCH_UP: Duration = Duration::from_secs(900);
 
-/// A server is idle when it uses less than this share of a core for this long.
-const IDLE: (f64, Duration) = (0.1, Duration::from_millis(500));
-/// Timeout for a server to become idle.
-const SETTLE: Duration = Duration::from_secs(300);
-
 /// The number of watch streams and of leases. `--quick` has a tenth of each.
 const WATCH_STREAMS: usize = 10_000;
 const LEASES: usize = 1_000_000;
@@ -75,8 +70,13 @@ const LINES: [(&str, Work, usize); 5] = [
     ("count", Work::Count, 8),
 ];
 
-/// Measures all stores.
-pub async fn run(report: &mut Report, quick: bool) {
+/// The names of the parts, for `--only`: the two large stores, then the streams and the leases.
+pub const PARTS: [&str; 4] = ["short-values", "long-values", "streams", "leases"];
+
+/// Measures the parts in `only`, or all if that is empty.
+pub async fn run(report: &mut Report, quick: bool, only: &[String]) {
+    let [short, long, streams, many_leases] =
+        PARTS.map(|part| only.is_empty() || only.iter().any(|name| name == part));
     let large = if quick { QUICK } else { LARGE };
     let (turns, time) = if quick {
         (3, Duration::from_secs(1))
@@ -87,7 +87,8 @@ pub async fn run(report: &mut Report, quick: bool) {
         "{:<14} {:<10} {:>9} {:>9} {:>6} {:>8} {:>8}",
         "store", "line", "per s", "cpu us", "ratio", "p50", "p99"
     ));
-    for (small, large) in BASE.iter().zip(&large) {
+    let stores = BASE.iter().zip(&large).zip([short, long]);
+    for ((small, large), _) in stores.filter(|(_, is_measured)| *is_measured) {
         let mut base = Vec::new();
         for store in [small, large] {
             let mut side = Side::start(e2e::Kind::Cairn, 1, store.value).await;
@@ -113,8 +114,12 @@ pub async fn run(report: &mut Report, quick: bool) {
         }
     }
     let divisor = if quick { 10 } else { 1 };
-    watch_streams(report, WATCH_STREAMS / divisor, time).await;
-    leases(report, LEASES / divisor, turns, time).await;
+    if streams {
+        watch_streams(report, WATCH_STREAMS / divisor, time).await;
+    }
+    if many_leases {
+        leases(report, LEASES / divisor, turns, time).await;
+    }
 }
 
 /// Measures streams with one watcher each, which all get every event.
@@ -174,7 +179,7 @@ async fn fill(report: &mut Report, side: &Side, store: &Store) {
     // Values of one byte would leave almost nothing on the disk.
     side.fill_with("many/", store.keys, half_random_put).await;
     let seconds = began.elapsed().as_secs_f64();
-    settle(side).await;
+    side.settle().await;
     report.print(&format!(
         "{:<14} filled in {seconds:.1} s, idle after {:.1} s, {:.1} us of CPU for a key, rss {:.0} MiB",
         store.name,
@@ -184,22 +189,9 @@ async fn fill(report: &mut Report, side: &Side, store: &Store) {
     ));
 }
 
-/// Waits until the engine has merged the files of earlier writes, whose CPU would count for the next requests.
-async fn settle(side: &Side) {
-    let (began, (share, time)) = (Instant::now(), IDLE);
-    loop {
-        let before = side.cpu();
-        tokio::time::sleep(time).await;
-        if side.cpu() - before < share * time.as_secs_f64() {
-            return;
-        }
-        assert!(began.elapsed() < SETTLE, "the server does not become idle");
-    }
-}
-
 /// Runs several turns on an idle server, and returns their medians.
 async fn measure(side: &Side, work: Work, clients: usize, turns: usize, time: Duration) -> Turn {
-    settle(side).await;
+    side.settle().await;
     work::turn(side, work, clients, time / 4).await;
     let mut all = Vec::new();
     for _ in 0..turns {

@@ -21,6 +21,10 @@ use crate::threads::Threads;
 
 /// Bytes of a value, as in the figures of etcd's own reports.
 pub const VALUE: usize = 256;
+/// A server is idle when it uses less than this share of a core for this long.
+const IDLE: (f64, Duration) = (0.1, Duration::from_millis(500));
+/// Timeout for a server to become idle.
+const SETTLE: Duration = Duration::from_secs(300);
 /// Connections of the client until a line sets its own number.
 const CONNECTIONS: usize = 8;
 /// Puts per transaction when filling the store. etcd allows 128.
@@ -197,6 +201,19 @@ impl Side {
         }
         self.connect(CONNECTIONS).await;
         began.elapsed().as_secs_f64()
+    }
+
+    /// Waits until the engine has merged the files of earlier writes. That work would count for the next requests.
+    pub async fn settle(&self) {
+        let (began, (share, time)) = (Instant::now(), IDLE);
+        loop {
+            let before = self.cpu();
+            tokio::time::sleep(time).await;
+            if self.cpu() - before < share * time.as_secs_f64() {
+                return;
+            }
+            assert!(began.elapsed() < SETTLE, "the server does not become idle");
+        }
     }
 
     /// Seconds of CPU that the servers have used.
