@@ -35,7 +35,8 @@ const CRATES: &[(&str, Part, &[&str])] = &[
     ("config", Core, &["address"]),
     ("record", Core, &[]),
     ("engine", Edge, &["failpoint", "mvcc"]),
-    ("tls", Edge, &[]),
+    ("reload", Edge, &[]),
+    ("tls", Edge, &["reload"]),
     (
         "peer",
         Edge,
@@ -45,7 +46,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
     ("spans", Edge, &[]),
     ("budget", Edge, &[]),
     ("http2", Edge, &[]),
-    ("oidc", Edge, &["address", "tls"]),
+    ("oidc", Edge, &["address", "reload", "tls"]),
     ("limiter", Edge, &[]),
     ("audit", Edge, &[]),
     (
@@ -91,6 +92,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
             "proto",
             "proxy",
             "record",
+            "reload",
             "restore",
             "spans",
             "state",

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, DirBuilder, File},
-    io::{self, Read, Write},
+    io::{self, Write},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
@@ -25,16 +25,7 @@ const MAX_SAVED_BYTES: usize = 2 * MAX_DOCUMENT_BYTES;
 
 /// Reads a file of at most [`MAX_DOCUMENT_BYTES`].
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    read_up_to(path, MAX_DOCUMENT_BYTES)
-}
-
-fn read_up_to(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let mut file = File::open(path)?.take(limit as u64 + 1);
-    if file.read_to_end(&mut bytes)? > limit {
-        return Err(io::Error::other(format!("it has more than {limit} bytes")));
-    }
-    Ok(bytes)
+    reload::read(path, MAX_DOCUMENT_BYTES)
 }
 
 /// Runs file I/O on a blocking thread.
@@ -80,7 +71,7 @@ impl SavedKeys {
     /// The saved keys, if they are of the same issuer and from the same URL.
     pub fn load(&self, source: &Source) -> Option<KeySet> {
         let (from, path) = (fetched_from(source)?, self.path(source));
-        let bytes = match read_up_to(&path, MAX_SAVED_BYTES) {
+        let bytes = match reload::read(&path, MAX_SAVED_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             read => read.map_err(|error| error.to_string()),
         };
@@ -107,7 +98,7 @@ impl SavedKeys {
         })?;
         let _writing = self.writing.lock();
         let path = self.path(source);
-        if read_up_to(&path, MAX_SAVED_BYTES).is_ok_and(|saved| saved == bytes) {
+        if reload::read(&path, MAX_SAVED_BYTES).is_ok_and(|saved| saved == bytes) {
             return Ok(());
         }
         DirBuilder::new()

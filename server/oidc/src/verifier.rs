@@ -9,17 +9,15 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use tokio::{
-    task::{AbortHandle, JoinSet},
-    time::sleep,
-};
+use reload::{Changes, Content};
+use tokio::task::{AbortHandle, JoinSet};
 use tracing::{info, warn};
 
 use crate::{
     cache::{Cache, Digest, digest},
     files::{self, SavedKeys, blocking},
     keys::{IssuerStatus, Keys},
-    limits::FILE_POLL,
+    limits::MAX_DOCUMENT_BYTES,
     refusal::{Reason, Refusal, Refusals, quote},
     settings,
     token::{Token, now},
@@ -52,9 +50,6 @@ struct Issuer {
     settings: settings::Issuer,
     keys: Arc<Keys>,
 }
-
-/// The content of the file, or why it is unreadable.
-type Content = Result<Vec<u8>, String>;
 
 /// Verifies tokens. [`Verifier::run`] must be running, because it fetches the keys.
 pub struct Verifier {
@@ -155,20 +150,11 @@ impl Verifier {
     /// Fetches keys and reloads the file, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let (mut tasks, mut running) = (JoinSet::new(), Vec::new());
-        let mut handled: Content = Ok(self.first.clone());
-        let mut previous = handled.clone();
+        let known = Some(self.first.clone());
+        let mut changes = Changes::new(self.path.clone(), MAX_DOCUMENT_BYTES, known);
         loop {
             self.reconcile_tasks(&mut tasks, &mut running);
-            sleep(FILE_POLL).await;
-            // By content, because Kubernetes swaps a symlink and file times can be equal.
-            let path = self.path.clone();
-            let content = blocking(move || read(&path)).await;
-            // Two equal reads in a row: half of a file can be valid, and lack its requiredClaims.
-            if content == previous && content != handled {
-                handled = content.clone();
-                self.reload(content.clone()).await;
-            }
-            previous = content;
+            self.reload(changes.wait().await).await;
         }
     }
 

@@ -2,19 +2,20 @@
 
 use std::{
     fs::File,
-    io::{self, Read},
-    path::{Path, PathBuf},
+    io,
+    path::PathBuf,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use api::{Caller, Supervision, Supervisor};
 use audit::Audit;
 use bytes::Bytes;
 use config::{AuditLog, Config};
 use limiter::{Limiter, Rules};
 use proto::etcdserverpb::RangeRequest;
+use reload::Changes;
 use state::AuthInfo;
 use tls::Tls;
 use tokio::{
@@ -24,13 +25,13 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{NodeBackend, Snapshot, lock_lessor, shared::Shared};
-use crate::{backup::channel, failure, rotation::RotatingFile};
+use crate::{backup::channel, rotation::RotatingFile};
 
-/// How often the file of limits is read, and idle accounts are dropped.
-const POLL: Duration = Duration::from_millis(500);
+/// How often idle accounts are dropped.
+const IDLE_POLL: Duration = Duration::from_millis(500);
 /// How often ended leases are looked for.
 const LEASE_POLL: Duration = Duration::from_millis(100);
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_FILE_BYTES: usize = 1 << 20;
 const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The supervisor that the flags describe, if any.
@@ -40,7 +41,8 @@ const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn open(config: &Config) -> anyhow::Result<Option<Supervisor>> {
     let limiter = config.limits_file.as_deref().map(|path| {
         let limiter = Limiter::default();
-        let rules = read(path).and_then(|bytes| Ok(Rules::parse(&bytes)?));
+        let rules = reload::read(path, MAX_FILE_BYTES).map_err(anyhow::Error::from);
+        let rules = rules.and_then(|bytes| Ok(Rules::parse(&bytes)?));
         let unusable = || format!("--cairn-limits-file={} cannot be used", path.display());
         limiter.set_rules(rules.with_context(unusable)?);
         anyhow::Ok(Arc::new(limiter))
@@ -85,29 +87,24 @@ fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audi
     Ok(Arc::new(audit))
 }
 
-fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let length = File::open(path)?
-        .take(MAX_FILE_BYTES + 1)
-        .read_to_end(&mut bytes)?;
-    ensure!(
-        length as u64 <= MAX_FILE_BYTES,
-        "it has more than {MAX_FILE_BYTES} bytes"
-    );
-    Ok(bytes)
-}
-
 /// Starts the tasks of the limiter, if there is one.
 pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Config) {
     let (Some(limiter), Some(path)) = (shared.limiter(), &config.limits_file) else {
         return;
     };
-    tasks.spawn(reload(
+    tasks.spawn(apply_changes(
         Arc::clone(shared),
         Arc::clone(limiter),
         path.clone(),
     ));
     tasks.spawn(count_prefixes(Arc::clone(shared), Arc::clone(limiter)));
+    let accounts = Arc::clone(limiter);
+    tasks.spawn(async move {
+        loop {
+            sleep(IDLE_POLL).await;
+            accounts.drop_idle();
+        }
+    });
     let (shared, limiter) = (Arc::clone(shared), Arc::clone(limiter));
     tasks.spawn(async move {
         loop {
@@ -120,21 +117,10 @@ pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Conf
 }
 
 /// Applies the file when it changes. An unusable file leaves the limits as they are.
-async fn reload(shared: Arc<Shared>, limiter: Arc<Limiter>, path: PathBuf) {
-    let (mut last, mut applied) = (None, None);
+async fn apply_changes(shared: Arc<Shared>, limiter: Arc<Limiter>, path: PathBuf) {
+    let mut changes = Changes::new(path.clone(), MAX_FILE_BYTES, None);
     loop {
-        sleep(POLL).await;
-        limiter.drop_idle();
-        let file = path.clone();
-        let content =
-            spawn_blocking(move || read(&file).map_err(|error| failure::describe(&error)));
-        let content = content.await.ok();
-        // An editor that writes in place leaves the file empty for a moment, which would lift all limits.
-        let is_settled = std::mem::replace(&mut last, content) == last;
-        let Some(content) = last.as_ref().filter(|_| is_settled && last != applied) else {
-            continue;
-        };
-        let rules = content.clone();
+        let rules = changes.wait().await;
         let rules = rules.and_then(|bytes| Rules::parse(&bytes).map_err(|error| error.to_string()));
         let unusable = &shared.counters.limits_file_unusable;
         unusable.store(rules.is_err(), Ordering::Relaxed);
@@ -147,7 +133,6 @@ async fn reload(shared: Arc<Shared>, limiter: Arc<Limiter>, path: PathBuf) {
                 warn!(path = %path.display(), error, "the file of limits cannot be used; the previous limits stay");
             }
         }
-        applied.clone_from(&last);
     }
 }
 

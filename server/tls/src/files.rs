@@ -1,6 +1,6 @@
 //! Parses TLS files: certificates with their keys, CA bundles and revocation lists (CRLs).
 
-use std::{fs::File, io::Read, path::PathBuf, sync::Arc, time::Duration};
+use std::{io::ErrorKind, path::PathBuf, sync::Arc, time::Duration};
 
 use rustls::{
     DistinguishedName,
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Maximum file size. The largest revocation lists have a few hundred thousand entries.
-const MAX_FILE_BYTES: u64 = 16 << 20;
+const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// The first byte of every DER structure used here.
 const DER_SEQUENCE: u8 = 0x30;
@@ -37,23 +37,19 @@ pub(crate) struct Source {
 
 impl Source {
     pub fn read(&self) -> Result<Vec<u8>, Error> {
-        let unreadable = |error: std::io::Error| Error::Unreadable {
-            what: self.what,
-            path: self.path.clone(),
-            problem: error.to_string(),
-        };
-        let file = File::open(&self.path).map_err(unreadable)?;
-        let mut bytes = Vec::new();
-        let mut file = file.take(MAX_FILE_BYTES + 1);
-        file.read_to_end(&mut bytes).map_err(unreadable)?;
-        if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(Error::TooLong {
-                what: self.what,
-                path: self.path.clone(),
-                limit: MAX_FILE_BYTES,
-            });
-        }
-        Ok(bytes)
+        let (what, path) = (self.what, self.path.clone());
+        ::reload::read(&self.path, MAX_FILE_BYTES).map_err(|error| match error.kind() {
+            ErrorKind::FileTooLarge => Error::TooLong {
+                what,
+                path,
+                limit: MAX_FILE_BYTES as u64,
+            },
+            _ => Error::Unreadable {
+                what,
+                path,
+                problem: error.to_string(),
+            },
+        })
     }
 
     fn unusable_error(&self, problem: impl Into<String>) -> Error {
