@@ -532,12 +532,7 @@ fn keys_of(permission: &Permission) -> Keys {
             (bytes(&range.start), end)
         }
         (_, Some(prefix), None) if prefix.is_empty() => (vec![0], vec![0]),
-        (_, Some(prefix), None) => {
-            let mut end = bytes(prefix);
-            // UTF-8 has no byte 0xff, so there is no carry.
-            end.iter_mut().rev().take(1).for_each(|last| *last += 1);
-            (bytes(prefix), end)
-        }
+        (_, Some(prefix), None) => (bytes(prefix), proto::keys::range_end(prefix.as_bytes())),
         (key, None, None) => (key.as_ref().map(bytes).unwrap_or_default(), Vec::new()),
     };
     Keys { key, end }

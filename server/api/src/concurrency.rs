@@ -86,15 +86,10 @@ pub(crate) fn get(key: &Bytes) -> RangeRequest {
     }
 }
 
-/// The end of the range of all keys that begin with a prefix.
-fn end_of(prefix: &[u8]) -> Bytes {
-    limiter::prefix_end(prefix).map_or(Bytes::from_static(b"\0"), Bytes::from)
-}
-
 /// Reads the first key in the queue.
 pub(crate) fn first(prefix: &Bytes) -> RangeRequest {
     RangeRequest {
-        range_end: end_of(prefix),
+        range_end: proto::keys::range_end(prefix).into(),
         limit: 1,
         sort_order: SortOrder::Ascend as i32,
         sort_target: SortTarget::Create as i32,
@@ -209,7 +204,8 @@ impl<B: Keys + Leases> Client<B> {
 
     /// Watches all keys that begin with a prefix.
     pub async fn watch_prefix(&self, prefix: &Bytes, revision: i64) -> Result<Changes<B>, Error> {
-        self.watch(prefix, end_of(prefix), revision).await
+        self.watch(prefix, proto::keys::range_end(prefix).into(), revision)
+            .await
     }
 
     /// Waits until all keys of the queue that were created at or before `revision` are deleted.
@@ -342,12 +338,5 @@ mod tests {
         assert_eq!(key(-2), "n/-2");
         assert_eq!(key(i64::MIN), "n/-8000000000000000");
         assert_eq!(prefix_of(b""), "/");
-    }
-
-    #[test]
-    fn a_prefix_ends_where_the_next_one_begins() {
-        assert_eq!(end_of(b"n/"), "n0");
-        assert_eq!(end_of(b"n\xff\xff"), "o");
-        assert_eq!(end_of(b"\xff"), "\0");
     }
 }

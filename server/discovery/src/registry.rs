@@ -183,7 +183,11 @@ impl Registry {
     /// The registered members in order, and the revision of the read; `None` if no endpoint responds.
     async fn read_members(&mut self) -> Option<(Vec<DiscoveredMember>, i64)> {
         let prefix = self.members();
-        match self.client.get(&prefix, &end_of(&prefix)).await {
+        match self
+            .client
+            .get(&prefix, &proto::keys::range_end(prefix.as_bytes()))
+            .await
+        {
             Ok(RangeResponse { header, kvs, .. }) => {
                 let mut found = Vec::new();
                 for kv in kvs {
@@ -261,7 +265,11 @@ impl Registry {
         let prefix = self.members();
         let watched = self
             .client
-            .watch(&prefix, &end_of(&prefix), known.revision + 1)
+            .watch(
+                &prefix,
+                &proto::keys::range_end(prefix.as_bytes()),
+                known.revision + 1,
+            )
             .await;
         if let Ok(mut watching) = watched {
             while known.found.len() < known.size {
@@ -343,15 +351,6 @@ fn add(
     Ok(())
 }
 
-/// The range end for all keys with `prefix`, which must not contain the byte 0xff.
-fn end_of(prefix: &str) -> Vec<u8> {
-    let mut end = prefix.as_bytes().to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end
-}
-
 /// Cleans a path as Go does, so that a token with slashes and dots gives the same keys as in etcd.
 fn clean_path(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
@@ -404,6 +403,5 @@ mod tests {
             clean_path("/_etcd/registry//a/./b/../c"),
             "/_etcd/registry/a/c"
         );
-        assert_eq!(end_of("/members"), b"/membert");
     }
 }

@@ -35,7 +35,7 @@ pub use self::{
     admission::{Demand, Permit, Reason, Refusal},
     leases::Leases,
     rules::{Error, Rule, Rules},
-    stored::{Count, Growth, Stored, prefix_end},
+    stored::{Count, Growth, Stored},
 };
 
 /// Maximum number of accounts of users, and of addresses. Further clients of that kind share one account.

@@ -58,12 +58,6 @@ impl Count {
     }
 }
 
-/// The first key after all keys with a prefix; `None` if there is none.
-pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
-    Some([&prefix[..last], &[prefix[last] + 1]].concat())
-}
-
 impl Stored {
     pub(crate) fn meter(&self, prefix: &str) -> Meter {
         let mut state = self.state.lock();

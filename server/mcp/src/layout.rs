@@ -73,12 +73,7 @@ impl Layout {
             check_text("prefix", prefix, space.max_key_bytes())?;
         }
         let mut span = self.span(space, prefix);
-        let mut end = span.start.to_vec();
-        if let Some(last) = end.last_mut() {
-            // UTF-8 has no byte 0xff.
-            *last += 1;
-        }
-        span.end = end.into();
+        span.end = proto::keys::range_end(&span.start).into();
         Ok(span)
     }
 

@@ -148,7 +148,7 @@ async fn count_prefixes(shared: Arc<Shared>, limiter: Arc<Limiter>) {
         };
         let (count, view) = limiter.stored().begin_count(load).await;
         let prefix = count.prefix().to_vec();
-        let end = limiter::prefix_end(&prefix);
+        let end = proto::keys::prefix_end(&prefix);
         match spawn_blocking(move || view.stored_bytes(&prefix, end.as_deref())).await {
             Ok(Ok(bytes)) => limiter.stored().finish_count(&count, bytes),
             Ok(Err(error)) => return shared.fail_node(error),

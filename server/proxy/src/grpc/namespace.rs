@@ -47,12 +47,9 @@ impl Namespace {
 
     /// The first key after all keys with the prefix; a zero byte if there is none.
     fn prefix_end(&self) -> Bytes {
-        let last = self.0.iter().rposition(|byte| *byte != u8::MAX);
-        let Some(last) = last else {
+        let Some(mut end) = proto::keys::prefix_end(&self.0) else {
             return Bytes::from_static(&[0]);
         };
-        let mut end = self.0[..=last].to_vec();
-        end[last] += 1;
         // As in etcd's package, the trailing bytes stay, as zeros.
         end.resize(self.0.len(), 0);
         end.into()

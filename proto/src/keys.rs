@@ -1,0 +1,25 @@
+//! How requests write a range of keys.
+
+/// The first key after all keys with a prefix; `None` if there is none.
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+}
+
+/// The `range_end` of a request for all keys with a prefix. A zero byte means that the range has no end.
+pub fn range_end(prefix: &[u8]) -> Vec<u8> {
+    prefix_end(prefix).unwrap_or_else(|| vec![0])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_ends_where_the_next_one_begins() {
+        assert_eq!(range_end(b"n/"), b"n0");
+        assert_eq!(range_end(b"n\xff\xff"), b"o");
+        assert_eq!(range_end(b"\xff"), b"\0");
+        assert_eq!(range_end(b""), b"\0");
+    }
+}
