@@ -204,7 +204,7 @@ endif
 .PHONY: bench
 bench bench-foreign: export CAIRN_PROGRAMS = $(RELEASE)
 bench bench-foreign: export CAIRN_ETCD ?= newest
-bench: release-server bench-client ## Measure Cairn beside the newest etcd, with its load generator and ours (a quarter of an hour); fails when a rule is broken.
+bench: release-server bench-client ## Measure Cairn beside the newest etcd, with its load generator and ours (twenty minutes); fails when a rule is broken.
 	$(PROGRAMS)/bench $(BENCH)
 
 .PHONY: bench-foreign
