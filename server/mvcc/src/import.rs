@@ -17,6 +17,8 @@ use crate::{
     counts::{self, IMPORTED_KEYS},
     engine::{Direction, Engine, Family, Read},
     error::Error,
+    key_value::KeyValueRef,
+    newest::Newest,
     revision::{Revision, RowKey},
     rows::{self, Counters, Superseded},
     store,
@@ -53,16 +55,6 @@ struct Version {
     row: Bytes,
     value: Bytes,
     kv: KeyValue,
-}
-
-/// The newest version of a key so far.
-#[derive(Clone, Debug)]
-struct Newest {
-    revision: Revision,
-    /// The length of its KeyValue.
-    length: usize,
-    version: i64,
-    lease: i64,
 }
 
 impl<'a, E: Engine> Import<'a, E> {
@@ -231,7 +223,7 @@ impl<'a, E: Engine> Import<'a, E> {
 
     fn derive(&self, derived: &mut DerivedRows, version: &Version) -> Result<(), Error> {
         let Version { at, row, value, kv } = version;
-        let before = derived.newest.get(&kv.key).cloned().flatten();
+        let before = derived.newest.get(&kv.key).copied().flatten();
         self.check(version, before.as_ref())?;
         // A tombstone without a predecessor is what an interrupted compaction has left of a key.
         if at.revision.main > self.finished && (!at.tombstone || before.is_some()) {
@@ -258,12 +250,8 @@ impl<'a, E: Engine> Import<'a, E> {
         if !at.tombstone {
             derived.attach(kv.lease, &kv.key, true);
         }
-        let newest = (!at.tombstone).then(|| Newest {
-            revision: at.revision,
-            length: value.len(),
-            version: kv.version,
-            lease: kv.lease,
-        });
+        let newest =
+            (!at.tombstone).then(|| Newest::of(at.revision, &KeyValueRef::of(kv), value.len()));
         derived.newest.insert(kv.key.clone(), newest);
         let cur = (!at.tombstone).then(|| rows::encode_cur(at.revision, kv, value));
         derived.cur.insert(kv.key.clone(), cur);
@@ -378,34 +366,8 @@ fn newest<R: Read>(
     let mut keys: Vec<&Bytes> = keys.into_iter().collect();
     keys.sort_unstable();
     let sought: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-    let found = rows.multi_get(Family::Cur, &sought)?;
-    let mut newest = FxHashMap::default();
-    let mut long = Vec::new();
-    for (key, row) in keys.into_iter().zip(found) {
-        let Some(row) = row else {
-            newest.insert(key.clone(), None);
-            continue;
-        };
-        let current = rows::decode_cur(row)?;
-        if current.encoded.is_none() {
-            long.push((key, current.revision.encode()));
-        }
-        let found = Newest {
-            revision: current.revision,
-            length: current.encoded.map_or(0, |encoded| encoded.len()),
-            version: current.kv.version,
-            lease: current.kv.lease,
-        };
-        newest.insert(key.clone(), Some(found));
-    }
-    let sought: Vec<&[u8]> = long.iter().map(|(_, row)| &row[..]).collect();
-    let found = rows.multi_get(Family::Key, &sought)?;
-    for ((key, _), row) in long.into_iter().zip(found) {
-        if let (Some(Some(newest)), Some(row)) = (newest.get_mut(key), row) {
-            newest.length = row.len();
-        }
-    }
-    Ok(newest)
+    let found = Newest::read_all(rows, &sought)?;
+    Ok(keys.into_iter().cloned().zip(found).collect())
 }
 
 /// Those leases of a batch that exist.

@@ -1,15 +1,22 @@
-//! The writer's cache of the keys that it changed. A put needs a few numbers of the version that it supersedes, and
-//! reading them from the engine costs as much as the rest of the put.
+//! The writer's cache of the keys that it changed, or is about to change. A put needs a few numbers of the version that
+//! it supersedes, and reading them from the engine costs as much as the rest of the put.
 //!
 //! The cache holds no values. Its records lie in one buffer, so a lookup touches two places in memory. When that buffer
 //! is full, the cache begins again.
 
-use std::hash::BuildHasher;
+use std::{hash::BuildHasher, hint::black_box};
 
 use proto::mvccpb::KeyValue;
 use rustc_hash::FxBuildHasher;
 
-use crate::{key_value::KeyValueRef, revision::Revision};
+use crate::{
+    engine::{Family, Read},
+    error::Error,
+    key_value::KeyValueRef,
+    reader::missing_row_error,
+    revision::Revision,
+    rows,
+};
 
 /// The bits of a slot that hold the position of a record. The others hold a part of the key's hash.
 const POSITION_BITS: u32 = 24;
@@ -20,6 +27,10 @@ const MAX_KEY_BYTES: usize = if cfg!(test) { 3 } else { 512 };
 const MIN_SLOTS: usize = if cfg!(test) { 4 } else { 256 };
 /// A key is in one of this many slots in a row. So keys that are chosen to collide only evict each other.
 const PROBES: usize = if cfg!(test) { 2 } else { 16 };
+/// Keys that are looked up in one read. RocksDB then overlaps their cache misses, and prepares the read only once.
+const KEYS_PER_READ: usize = if cfg!(test) { 3 } else { 256 };
+/// The same for long values, of which each can have megabytes.
+const VALUES_PER_READ: usize = if cfg!(test) { 2 } else { 8 };
 
 /// A record has these numbers, two bytes with the length of its key, and the key.
 const NUMBERS: usize = 6;
@@ -49,6 +60,34 @@ impl Newest {
         }
     }
 
+    /// Reads the newest version of each key; `None` for a key that does not exist.
+    pub fn read_all<R: Read>(rows: &R, keys: &[&[u8]]) -> Result<Vec<Option<Self>>, Error> {
+        let mut all = Vec::with_capacity(keys.len());
+        // Only family `key` has the length of a long value.
+        let mut long = Vec::new();
+        for keys in keys.chunks(KEYS_PER_READ) {
+            for row in rows.multi_get(Family::Cur, keys)? {
+                let current = row.map(rows::decode_cur).transpose()?;
+                all.push(current.map(|of| {
+                    if of.encoded.is_none() {
+                        long.push((all.len(), of.revision));
+                    }
+                    let length = of.encoded.map_or(0, |encoded| encoded.len());
+                    Self::of(of.revision, &KeyValueRef::of(&of.kv), length)
+                }));
+            }
+        }
+        for long in long.chunks(VALUES_PER_READ) {
+            let keys: Vec<_> = long.iter().map(|(_, revision)| revision.encode()).collect();
+            let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+            for ((at, revision), row) in long.iter().zip(rows.multi_get(Family::Key, &keys)?) {
+                let length = row.ok_or_else(|| missing_row_error(*revision))?.len();
+                all[*at] = all[*at].map(|newest| Self { length, ..newest });
+            }
+        }
+        Ok(all)
+    }
+
     pub fn to_key_value(self) -> KeyValue {
         KeyValue {
             create_revision: self.create_revision,
@@ -70,7 +109,7 @@ pub(crate) struct NewestCache {
 }
 
 impl NewestCache {
-    /// `None` if the key is not cached, and `Some(None)` if it was deleted.
+    /// `None` if the key is not cached, and `Some(None)` if it does not exist.
     pub fn get(&self, key: &[u8]) -> Option<Option<Newest>> {
         let record = &self.records[self.find(key).ok()?..];
         let (numbers, _) = record.as_chunks();
@@ -94,6 +133,24 @@ impl NewestCache {
             Err(_) if newest.is_none() || key.len() > MAX_KEY_BYTES => return,
             Err(_) => self.add(key),
         };
+        self.write(position, newest);
+    }
+
+    /// Caches those of `keys` that it lacks. `rows` must have all changes that were passed to [`NewestCache::set`].
+    pub fn fill<R: Read>(&mut self, rows: &R, mut keys: Vec<&[u8]>) -> Result<(), Error> {
+        // These loads do not depend on each other, so the processor waits for all of them at once.
+        let mask = self.slots.len().saturating_sub(1);
+        let slots = keys.iter().map(|key| hash_and_tag(key).0 & mask);
+        black_box(slots.filter_map(|at| self.slots.get(at)).max());
+        keys.retain(|key| key.len() <= MAX_KEY_BYTES && self.find(key).is_err());
+        for (key, newest) in keys.iter().zip(Newest::read_all(rows, &keys)?) {
+            let position = self.find(key).unwrap_or_else(|_| self.add(key));
+            self.write(position, newest);
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, position: usize, newest: Option<Newest>) {
         let numbers = newest.map_or([0; NUMBERS], |of| {
             let Revision { main, sub } = of.revision;
             let length = of.length as i64;

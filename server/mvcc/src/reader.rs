@@ -700,7 +700,7 @@ fn sort(r: &RangeRequest, kvs: &mut [KeyValue]) {
     }
 }
 
-fn missing_row_error(revision: Revision) -> Error {
+pub(crate) fn missing_row_error(revision: Revision) -> Error {
     Error::Damaged(format!(
         "family key has no row for revision {}/{}",
         revision.main, revision.sub

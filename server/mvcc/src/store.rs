@@ -23,6 +23,9 @@ use crate::{
     write::{Writer, lease_keys},
 };
 
+/// Fewer keys are looked up as fast one by one.
+const MIN_PREFETCHED: usize = 4;
+
 /// The revision store on an engine. One thread writes to it; readers use its views.
 #[derive(Debug)]
 pub struct Store<E: Engine> {
@@ -100,6 +103,17 @@ impl<E: Engine> Store<E> {
     /// The engine below.
     pub fn engine(&self) -> &E {
         &self.engine
+    }
+
+    /// Looks up the keys that the next batch will probably write. That costs less than a lookup for each put.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn prefetch(&mut self, keys: Vec<&[u8]>) -> Result<(), Error> {
+        if keys.len() < MIN_PREFETCHED {
+            return Ok(());
+        }
+        self.newest.fill(self.view.snapshot(), keys)
     }
 
     /// Begins a batch.

@@ -452,6 +452,12 @@ impl Pair {
             Store::open(Arc::new(MemEngine::default())).unwrap(),
         );
         let before = store.view().stored_bytes(b"", None).unwrap() as i64;
+        let guessed: Vec<_> = (0..self.rng.random_range(0..10))
+            .map(|_| self.key())
+            .collect();
+        store
+            .prefetch(guessed.iter().map(|key| &key[..]).collect())
+            .unwrap();
         let mut writer = store.begin();
         for _ in 0..self.rng.random_range(1..6) {
             match self.rng.random_range(0..10) {

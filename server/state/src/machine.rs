@@ -30,6 +30,7 @@ use crate::{
     fatal::Fatal,
     lessor::Lessor,
     members::{MemberChange, Members},
+    request,
     version::{Downgrade, Version},
 };
 
@@ -272,6 +273,7 @@ impl<E: Engine> Machine<E> {
         wanted: &dyn Fn(u64) -> bool,
     ) -> Result<Outcome<E::Snapshot>, Fatal> {
         let lessor = Arc::clone(&self.lessor);
+        self.store.prefetch(put_keys(entries))?;
         let mut writer = self.store.begin();
         writer.reserve(entries.len(), data_bytes(entries));
         let mut batch = Batch {
@@ -409,6 +411,15 @@ impl<E: Engine> Machine<E> {
 pub fn data_bytes(entries: &[Entry]) -> usize {
     let data = entries.iter().filter_map(|entry| entry.data.as_ref());
     data.map(Bytes::len).sum()
+}
+
+/// The keys that entries will probably put.
+fn put_keys(entries: &[Entry]) -> Vec<&[u8]> {
+    let mut keys = Vec::with_capacity(entries.len());
+    for data in entries.iter().filter_map(|entry| entry.data.as_ref()) {
+        request::add_put_keys(data, &mut keys);
+    }
+    keys
 }
 
 /// Loads everything except leases from the rows.

@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use prost::{
     DecodeError, Message,
-    encoding::{DecodeContext, decode_key, decode_varint, skip_field},
+    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
 };
 use proto::etcdserverpb::{InternalRaftRequest, RequestOp, TxnRequest, request_op::Request};
 
@@ -17,6 +17,10 @@ const REQUEST_TXN: u32 = 6;
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
 const OP_TXN: u32 = 4;
+/// Numbers of fields that lead to the key of a put.
+const REQUEST_PUT: u32 = 4;
+const OP_PUT: u32 = 2;
+const PUT_KEY: u32 = 1;
 
 /// Reads a request.
 ///
@@ -28,6 +32,38 @@ pub fn decode(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
         // Retries after any error: one that is not about the depth occurs again.
         Err(_) => deep_request(data),
     }
+}
+
+/// Adds the keys that a request puts, if it passes its comparisons. It is only a hint, so it reads no more than it must,
+/// and skips nested transactions and what is malformed.
+pub fn add_put_keys<'a>(data: &'a [u8], keys: &mut Vec<&'a [u8]>) {
+    let only = |number, data| fields(data).filter_map(move |of| (of.0 == number).then_some(of.1));
+    let key_of = |put| only(PUT_KEY, put).next();
+    for (number, request) in fields(data) {
+        match number {
+            REQUEST_PUT => keys.extend(key_of(request)),
+            REQUEST_TXN => {
+                let puts = only(SUCCESS, request).flat_map(|op| only(OP_PUT, op));
+                keys.extend(puts.filter_map(key_of));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The fields of a message that are bytes or messages, with their numbers, up to the first error.
+fn fields(mut data: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        while !data.is_empty() {
+            let (number, kind) = decode_key(&mut data).ok()?;
+            if kind == WireType::LengthDelimited {
+                let length = usize::try_from(decode_varint(&mut data).ok()?).ok()?;
+                return Some((number, data.split_off(..length)?));
+            }
+            skip_field(kind, number, &mut data, DecodeContext::default()).ok()?;
+        }
+        None
+    })
 }
 
 fn deep_request(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
@@ -128,6 +164,26 @@ mod tests {
             assert_eq!(decode(data).unwrap(), request, "{depth}");
         }
         assert!(decode(nested(2 * MAX_DEPTH).encode_to_vec().into()).is_err());
+    }
+
+    #[test]
+    fn the_keys_of_puts_are_found_without_decoding() {
+        let put = InternalRaftRequest {
+            id: 9,
+            put: Some(PutRequest {
+                key: "k".into(),
+                value: "v".into(),
+                lease: 3,
+                ..PutRequest::default()
+            }),
+            ..InternalRaftRequest::default()
+        };
+        let (put, txn) = (put.encode_to_vec(), nested(2).encode_to_vec());
+        let mut keys = Vec::new();
+        for data in [&put[..], &txn, &put[..put.len() - 1], &[0xff; 9], &[]] {
+            add_put_keys(data, &mut keys);
+        }
+        assert_eq!(keys, [b"k", b"a", b"b"]);
     }
 
     #[test]
