@@ -192,6 +192,7 @@ impl Call {
             operations: operations.len(),
             scanned_keys: scanned.sum(),
             is_short: description.is_short,
+            is_write: !description.is_read,
             deadline: self.source.deadline,
             growth: &growth,
         };

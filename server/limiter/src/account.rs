@@ -105,6 +105,8 @@ pub(crate) struct State {
     pub waiting_bytes: usize,
     /// A moving average of its responses.
     pub response_bytes: usize,
+    /// A moving average of how long its writes run.
+    pub write_time: Duration,
     pub called_at: Option<Instant>,
     pub requests: u64,
     pub delayed: u64,

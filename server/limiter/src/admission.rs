@@ -20,12 +20,17 @@ const SEAT_BYTES: usize = 16 << 10;
 const SEAT_KEYS: u64 = 256;
 /// And another one for each of this many operations of a transaction.
 const SEAT_OPERATIONS: usize = 4;
+/// A write that is faster than this takes more seats, in proportion. A slow write mostly waits for disks and other
+/// members, and many can share that wait. A fast one is mostly work, and 32 of them would keep the processors busy.
+const SLOW_WRITE: Duration = Duration::from_millis(4);
+/// So with the default seats, at least four small writes share a sync.
+const MAX_WRITE_SEATS: u64 = 8;
 /// A refusal for a rate is held back this long. A client that retries at once then costs little.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 /// The time to wait after a refusal that no rate caused.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The weight of the newest response in the moving average is one in this many.
-const AVERAGED: usize = 8;
+/// The weight of the newest call in a moving average is one in this many.
+const AVERAGED: u32 = 8;
 
 /// What a call needs.
 pub struct Demand<'a> {
@@ -41,10 +46,25 @@ pub struct Demand<'a> {
     pub scanned_keys: u64,
     /// Whether it ends as soon as the server can answer. Other calls, such as locks and streams, count only for rates.
     pub is_short: bool,
+    /// Whether it goes through the log.
+    pub is_write: bool,
     /// When the client gives up.
     pub deadline: Option<Instant>,
     /// What it can add to the keys under a prefix. It is called only for prefixes that have a limit.
     pub growth: Growth<'a>,
+}
+
+impl Demand<'_> {
+    /// Its seats, if request and response have `bytes` together, and the client's writes take `write_time`.
+    fn seats(&self, bytes: usize, write_time: Duration) -> u32 {
+        let more = (self.scanned_keys / SEAT_KEYS).max((bytes / SEAT_BYTES) as u64);
+        let mut seats = 1 + more + (self.operations / SEAT_OPERATIONS) as u64;
+        if self.is_write {
+            let for_speed = SLOW_WRITE.div_duration_f64(write_time).ceil() as u64;
+            seats = seats.max(for_speed.min(MAX_WRITE_SEATS));
+        }
+        u32::try_from(seats).unwrap_or(u32::MAX)
+    }
 }
 
 /// The limit that refused a call.
@@ -123,6 +143,8 @@ pub struct Permit {
     is_short: bool,
     /// The size of the response that the accounts were charged for.
     expected_bytes: usize,
+    /// When it was admitted, if it is a short write.
+    write_began: Option<Instant>,
     _permits: Vec<OwnedSemaphorePermit>,
     _seat: Option<Seat>,
     _reserved: Vec<Reserved>,
@@ -141,8 +163,13 @@ impl Permit {
             let mut state = account.lock();
             state.bytes += response_bytes as u64;
             if self.is_short {
-                let kept = state.response_bytes - state.response_bytes / AVERAGED;
-                state.response_bytes = kept + response_bytes / AVERAGED;
+                let kept = state.response_bytes - state.response_bytes / AVERAGED as usize;
+                state.response_bytes = kept + response_bytes / AVERAGED as usize;
+            }
+            if let Some(began) = self.write_began {
+                let kept = state.write_time - state.write_time / AVERAGED;
+                // One stall must not make the next hundred writes look slow.
+                state.write_time = kept + (now - began).min(2 * SLOW_WRITE) / AVERAGED;
             }
             if let Some(bucket) = &mut state.byte_rate {
                 bucket.take(response_bytes as f64 - self.expected_bytes as f64, now);
@@ -209,7 +236,7 @@ impl Limiter {
             cost: CALL_BYTES + demand.bytes,
             has_begun: false,
         };
-        let (expected_bytes, weight) = {
+        let (expected_bytes, write_time, weight) = {
             let mut state = client.lock();
             state.called_at = Some(now);
             let expected = if demand.is_short {
@@ -217,7 +244,7 @@ impl Limiter {
             } else {
                 0
             };
-            (expected, state.rule.weight())
+            (expected, state.write_time, state.rule.weight())
         };
         let bytes = demand.bytes + expected_bytes;
 
@@ -230,15 +257,13 @@ impl Limiter {
                 return Err(account.refuse(reason, Some(left)));
             }
             is_counted?;
-            take_tokens(accounts(), 1.0, bytes, now);
+            take_tokens(accounts(), bytes, now);
             // Otherwise a client that reconnects would wait for the calls that its old connection has lost.
-            let refund = guard((), |()| {
-                take_tokens(accounts(), -1.0, bytes, Instant::now())
-            });
+            let refund = guard((), |()| return_tokens(accounts(), bytes));
             sleep_until(now + wait).await;
             ScopeGuard::into_inner(refund);
         } else {
-            take_tokens(accounts(), 1.0, bytes, now);
+            take_tokens(accounts(), bytes, now);
         }
 
         let mut permits = Vec::new();
@@ -257,9 +282,7 @@ impl Limiter {
             permits.push(permit);
         }
 
-        let more = (demand.scanned_keys / SEAT_KEYS).max((bytes / SEAT_BYTES) as u64);
-        let width = 1 + more + (demand.operations / SEAT_OPERATIONS) as u64;
-        let width = u32::try_from(width).unwrap_or(u32::MAX);
+        let width = demand.seats(bytes, write_time);
         let shares = Some(&self.shares).filter(|_| demand.is_short);
         let mut seat = shares.and_then(|shares| shares.ask(client.id, weight, width, now));
         if let Some(seat) = seat.as_mut().filter(|seat| !seat.is_granted()) {
@@ -300,6 +323,7 @@ impl Limiter {
             prefixes: demand.prefixes,
             is_short: demand.is_short,
             expected_bytes,
+            write_began: (demand.is_short && demand.is_write).then(Instant::now),
             _permits: permits,
             _seat: seat,
             _reserved: reserved,
@@ -326,10 +350,19 @@ fn longest_wait<'a>(
     longest.filter(|(wait, ..)| !wait.is_zero())
 }
 
-/// Takes the tokens of `calls` calls of `bytes` each. A negative number returns them.
+/// Takes the tokens of a call of `bytes`.
 ///
 /// Calls on other threads can take the same tokens between [`longest_wait`] and this. Later calls pay that debt.
-fn take_tokens<'a>(
+fn take_tokens<'a>(accounts: impl Iterator<Item = &'a Arc<Account>>, bytes: usize, now: Instant) {
+    charge(accounts, 1.0, bytes, now);
+}
+
+/// Undoes [`take_tokens`].
+fn return_tokens<'a>(accounts: impl Iterator<Item = &'a Arc<Account>>, bytes: usize) {
+    charge(accounts, -1.0, bytes, Instant::now());
+}
+
+fn charge<'a>(
     accounts: impl Iterator<Item = &'a Arc<Account>>,
     calls: f64,
     bytes: usize,

@@ -30,6 +30,7 @@ async fn write(limiter: &Limiter, name: &str, key: &str, bytes: usize) -> Result
         operations: 1,
         scanned_keys: 0,
         is_short: true,
+        is_write: false,
         deadline: None,
         growth: &|prefix| if has(prefix) { bytes as u64 } else { 0 },
     };
@@ -197,6 +198,7 @@ async fn a_refusal_arrives_before_the_deadline() {
         operations: 1,
         scanned_keys: 0,
         is_short: true,
+        is_write: false,
         deadline: Some(deadline),
         growth: &|_| 0,
     };
@@ -303,6 +305,34 @@ async fn large_responses_take_more_seats() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn fast_writes_take_more_seats_than_those_that_wait_for_a_slow_disk() {
+    let limiter = limiter("fairShare: {}");
+    let put = || {
+        limiter.admit(Demand {
+            client: limiter.client(user("writer")),
+            prefixes: Vec::new(),
+            bytes: 100,
+            operations: 1,
+            scanned_keys: 0,
+            is_short: true,
+            is_write: true,
+            deadline: None,
+            growth: &|_| 0,
+        })
+    };
+    for (micros, at_once) in [(300, 4), (5000, 32), (1100, 8), (100_000, 32), (20, 4)] {
+        for _ in 0..50 {
+            let permit = put().await.unwrap();
+            advance(Duration::from_micros(micros)).await;
+            permit.finish(0);
+        }
+        call(&limiter, "other").await.unwrap();
+        let running: Vec<_> = std::iter::from_fn(|| put().now_or_never()).collect();
+        assert_eq!(running.len(), at_once, "{micros} us");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn long_scans_and_transactions_run_one_at_a_time() {
     let limiter = limiter("fairShare: {}");
     for (operations, scanned_keys) in [(1, 100_000), (100, 0)] {
@@ -315,6 +345,7 @@ async fn long_scans_and_transactions_run_one_at_a_time() {
                 operations,
                 scanned_keys,
                 is_short: true,
+                is_write: false,
                 deadline: None,
                 growth: &|_| 0,
             })
