@@ -141,7 +141,10 @@ impl Node {
                 client: &client,
                 limit: settings.request_timeout(),
             };
-            local.check(parts.machine.published().view.clone()).await?;
+            let view = &parts.machine.published().view;
+            local
+                .check(view.map_snapshot(Snapshot::without_cache_fill))
+                .await?;
         }
         let mut raft_config = consensus::Config::new(settings.member_id);
         raft_config.election_ticks = config.election_ticks;
