@@ -15,7 +15,7 @@ use crate::{
     fetch::fetch,
     files::{SavedKeys, blocking},
     key_set::KeySet,
-    limits::{FETCH_WAIT, FILE_POLL, MIN_DEMAND_INTERVAL, RETRY_DELAYS},
+    limits::{FETCH_WAIT, MIN_DEMAND_INTERVAL, RETRY_DELAYS},
     settings::{Place, Source},
     token::now,
 };
@@ -122,7 +122,7 @@ impl Keys {
 
     fn interval(&self) -> Duration {
         match self.source.place {
-            Place::File(_) => FILE_POLL,
+            Place::File(_) => reload::POLL,
             Place::Discovery(_) | Place::KeySet(_) => self.source.refresh,
         }
     }

@@ -19,8 +19,6 @@ pub const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 pub const MAX_KEYS: usize = 256;
 /// Maximum number of keys that one token is tried with. Only a token without `kid` fits more than one.
 pub const MAX_KEYS_TRIED: usize = 8;
-/// How often files are checked for changes.
-pub const FILE_POLL: Duration = reload::POLL;
 
 /// Timeout for discovery and the fetch of the keys together.
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
