@@ -28,7 +28,7 @@ pub struct ClientLimits {
 /// Fair shares of a busy member.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct FairShare {
-    /// Number of small calls that run at once. If unset, it is 32.
+    /// Number of small calls that run at once. Large calls and fast writes count as several. If unset, it is 32.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1_000_000))]
     pub seats: Option<i32>,
