@@ -831,7 +831,9 @@ spec:
                     nullable: true
                     properties:
                       seats:
-                        description: Number of small calls that run at once. Large calls and fast writes count as several. If unset, it is 32.
+                        description: >-
+                          Number of small calls that run at once. Large calls and fast writes count as
+                          several. If unset, it is 32.
                         format: int32
                         maximum: 1000000.0
                         minimum: 1.0
