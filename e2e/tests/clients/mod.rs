@@ -187,6 +187,15 @@ pub(crate) fn fetched(sources: &Path, pins: &[&str], fetch: impl Fn(&Path)) -> P
     folder
 }
 
+/// Installs what the `package-lock.json` in a folder pins.
+pub(crate) fn install_npm_packages(folder: &Path) {
+    let mut install = Command::new("npm");
+    install
+        .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+        .current_dir(folder);
+    run(install, folder, FETCH);
+}
+
 // The tests of `recipes` use these folders at the same time, so each one is filled only once.
 
 /// The folder with the virtual environment of the Python client.
@@ -208,13 +217,7 @@ pub(crate) static NODE: LazyLock<PathBuf> = LazyLock::new(|| {
     fetched(
         &sources("node"),
         &["package.json", "package-lock.json"],
-        |folder| {
-            let mut install = Command::new("npm");
-            install
-                .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
-                .current_dir(folder);
-            run(install, folder, FETCH);
-        },
+        install_npm_packages,
     )
 });
 

@@ -9,7 +9,7 @@ use super::{
     clients::{LIMIT, sources},
     harness::{Site, column},
 };
-use crate::clients::{FETCH, fetched, run};
+use crate::clients::{FETCH, fetched, install_npm_packages, run};
 
 /// The suite needs this major version of Node, or a newer one. Debian's is older.
 const MIN_NODE: u32 = 22;
@@ -136,11 +136,7 @@ static PACKAGES: LazyLock<PathBuf> = LazyLock::new(|| {
                 .arg(folder.join("node"));
             run(create, folder, FETCH);
         }
-        let mut install = Command::new("npm");
-        install
-            .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
-            .current_dir(folder);
-        run(install, folder, FETCH);
+        install_npm_packages(folder);
     })
 });
 

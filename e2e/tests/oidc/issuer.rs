@@ -12,7 +12,7 @@ use e2e::{Authority, Issue, Process, client::LIMIT, free_port, replace};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::clients::{FETCH, fetched, run};
+use crate::clients::{fetched, install_npm_packages, run};
 
 /// The audience of tokens for the store.
 pub const AUDIENCE: &str = "urn:cairn";
@@ -20,13 +20,7 @@ pub const AUDIENCE: &str = "urn:cairn";
 static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/oidc-issuer");
     let pins = ["package.json", "package-lock.json", "main.js"];
-    let folder = fetched(&sources, &pins, |folder| {
-        let mut install = Command::new("npm");
-        install
-            .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
-            .current_dir(folder);
-        run(install, folder, FETCH);
-    });
+    let folder = fetched(&sources, &pins, install_npm_packages);
     folder.join("main.js")
 });
 
