@@ -15,6 +15,7 @@ use e2e::{
         LIMIT, agree, channel, eventually, get, grow, ids, lead, leader, put, short, shrink, status,
     },
 };
+use futures::future::join_all;
 use proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, MemberAddRequest,
     MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, PutRequest, RangeRequest,
@@ -109,6 +110,54 @@ async fn three_members_lose_nothing_to_kills_in_turns() {
         "{KILLS} kills, {} acknowledged writes, none lost",
         book.len()
     );
+}
+
+/// Under a light load, the thread that has an input runs raft's round. Under a heavy one, the raft thread does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_write_is_applied_once_while_the_load_changes() {
+    const BURSTS: i64 = 8;
+    const BURST_WRITES: i64 = 50;
+    /// More than the two ticks after which the load counts as light.
+    const CALM: Duration = Duration::from_millis(300);
+    let folder = tempfile::tempdir().unwrap();
+    // No election, which could lose a request, even on a busy machine.
+    let member = |name| {
+        Member::new(Kind::Cairn, name).with_flags(vec!["--election-timeout=5000".to_owned()])
+    };
+    let servers = Server::found(folder.path(), &["a", "b", "c"].map(member));
+    let urls: Vec<&str> = servers.iter().map(Server::url).collect();
+    agree(&urls).await;
+    let channels: Vec<Channel> = urls.iter().map(|url| channel(url)).collect();
+    let kv = |n: i64| KvClient::new(channels[n as usize % channels.len()].clone());
+    // Puts a key through one member, and returns its version at the next one.
+    let put_and_get = async |key: &'static str, n: i64| {
+        let put = PutRequest {
+            key: key.into(),
+            ..PutRequest::default()
+        };
+        kv(n).put(put).await.unwrap();
+        let get = RangeRequest {
+            key: key.into(),
+            ..RangeRequest::default()
+        };
+        kv(n + 1).range(get).await.unwrap().into_inner().kvs[0].version
+    };
+    let is_over = AtomicBool::new(false);
+    let lone = async {
+        for version in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+            assert_eq!(put_and_get("lone", version).await, version);
+        }
+    };
+    let bursts = async {
+        for burst in 1..=BURSTS {
+            tokio::time::sleep(CALM).await;
+            let versions = join_all((0..BURST_WRITES).map(|n| put_and_get("burst", n))).await;
+            assert_eq!(versions.into_iter().max(), Some(burst * BURST_WRITES));
+        }
+        is_over.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(lone, bursts);
+    agree(&urls).await;
 }
 
 /// The other members need not wait for the election timeout, and no member logs an error.
