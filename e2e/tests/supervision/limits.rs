@@ -537,3 +537,30 @@ fn usage_says_why_a_member_has_none() {
         assert!(code == Some(1) && errors.contains(part), "{errors}");
     }
 }
+
+#[tokio::test]
+async fn a_flood_waits_for_its_share_and_a_quiet_client_does_not() {
+    let limited = Limited::start("fairShare: {}\nmaxWaitSeconds: 60");
+    let url = limited.server.url();
+    let flooder = Ipv4Addr::new(127, 0, 0, 2);
+    let endpoint = client::endpoint(url);
+    let kv = KvClient::new(endpoint.local_address(Some(flooder.into())).connect_lazy());
+    let request = PutRequest {
+        key: "flood".into(),
+        ..PutRequest::default()
+    };
+    eventually("a call that waits", async || {
+        put(url, "quiet", 1).await.unwrap();
+        let flood = (0..500).map(|_| async { kv.clone().put(request.clone()).await.unwrap() });
+        let quiet = async {
+            for _ in 0..20 {
+                put(url, "quiet", 1).await.unwrap();
+            }
+        };
+        tokio::join!(join_all(flood), quiet);
+        let delayed = account(url, &flooder.to_string()).await.delayed;
+        (delayed > 0).then_some(()).ok_or(())
+    })
+    .await;
+    assert_eq!(account(url, "127.0.0.1").await.delayed, 0);
+}

@@ -39,8 +39,9 @@ pub const AUDIT: &str = "audit";
 const FLOOD_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const FLOOD_CONNECTIONS: usize = 10;
 /// The workloads of a flood, and their callers.
-const FLOODS: [(&str, Flood, usize); 4] = [
+const FLOODS: [(&str, Flood, usize); 5] = [
     ("puts", Flood::Puts, 1000),
+    ("gets", Flood::Gets, 1000),
     ("txns", Flood::Txns, 100),
     ("lists", Flood::Lists, 100),
     ("scans", Flood::Scans, 32),
@@ -66,10 +67,11 @@ clients: [{name: '*', requestsPerSecond: 10000000, bytesPerSecond: 100GiB, concu
 prefixes: [{prefix: put/, requestsPerSecond: 10000000}, {prefix: many/, requestsPerSecond: 10000000}]
 fairShare: {}";
 
-/// The first of these costs its client more than the server, and the last one costs it nearly nothing.
+/// The first two of these cost their client more than the server, and the last one costs it nearly nothing.
 #[derive(Clone, Copy)]
 enum Flood {
     Puts,
+    Gets,
     Txns,
     /// Of [`PAGE`] keys.
     Lists,
@@ -287,6 +289,7 @@ async fn flood_until(
                 let key = caller as u64 * 100 + n % 100;
                 let is_answered = match work {
                     Flood::Puts => kv.put(put("put/", key, VALUE)).await.is_ok(),
+                    Flood::Gets => kv.range(work::range(Work::Get, key)).await.is_ok(),
                     Flood::Txns => kv.txn(puts("put/", key..key + TXN_PUTS)).await.is_ok(),
                     Flood::Lists => work::outline(channel.clone(), Work::ListAll, key)
                         .await
