@@ -109,7 +109,8 @@ build: deps $(ROCKSDB)/librocksdb.a ## Build all programs, quickly; the last lin
 # Profile-guided optimization needs clang of rustc's LLVM, and a server that runs on this machine. PGO=no leaves it out.
 export LLVM := $(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 PGO_PACKAGES := clang-$(LLVM) lld-$(LLVM) llvm-$(LLVM)
-PGO ?= $(if $(RUST_TARGET),no,$(shell apt-cache show $(PGO_PACKAGES) 2>/dev/null | grep -q '^Package: clang' && echo yes || echo no))
+# No `grep -q` here: it ends at the first match, and apt-cache then fails on the closed pipe if it is still writing.
+PGO ?= $(if $(RUST_TARGET),no,$(if $(shell apt-cache show $(PGO_PACKAGES) 2>/dev/null | grep '^Package: clang'),yes,no))
 # $(call split,built,name): the program without symbols, and its symbols beside it.
 split = $(CROSS_COMPILE)objcopy --only-keep-debug $(1) $(RELEASE)/$(2).debug && \
 	$(CROSS_COMPILE)objcopy --strip-all --add-gnu-debuglink=$(RELEASE)/$(2).debug $(1) $(RELEASE)/$(2) && echo $(RELEASE)/$(2)
