@@ -164,23 +164,26 @@ pub async fn measure_floods(report: &mut Report, rounds: u64, time: Duration) {
     report.print(
         "a quiet client beside a flood: p50 and p99 in ms, and the p99 as a multiple of that alone",
     );
+    let floods = || [None].into_iter().chain(FLOODS.map(Some));
+    let mut sides = Vec::new();
     for (name, kind, flags) in servers {
+        let samples: Vec<_> = floods().map(|_| Samples::default()).collect();
         let side = start(kind, &flags).await;
-        let floods = || [None].into_iter().chain(FLOODS.map(Some));
-        let mut samples: Vec<_> = floods().map(|_| Samples::default()).collect();
-        for _ in 0..rounds {
-            for (flood, samples) in floods().zip(&mut samples) {
+        side.settle().await;
+        sides.push((name, side, samples));
+    }
+    // The servers take turns, so that a slow minute of the machine is not one server's.
+    for _ in 0..rounds {
+        for (_, side, samples) in &mut sides {
+            for (flood, samples) in floods().zip(samples) {
+                let flood = flood.map(|(_, work, callers)| (work, callers));
+                turn(side.url(), flood, time, samples).await;
                 // A flood of writes leaves flushes and compactions behind, which are not the next flood's.
                 side.settle().await;
-                turn(
-                    side.url(),
-                    flood.map(|(_, work, callers)| (work, callers)),
-                    time,
-                    samples,
-                )
-                .await;
             }
         }
+    }
+    for (name, _, mut samples) in sides {
         let alone = [0, 1].map(|of| samples[0].percentile(of, 0.99));
         for (flood, samples) in floods().zip(&mut samples) {
             let [puts, gets] = [0, 1].map(|of| {
