@@ -156,7 +156,15 @@ fn downgrades(both: &mut Both) {
     both.same(&["downgrade", "cancel"]);
     both.same(&["downgrade", "enable", "3.5"]);
     both.same(&["downgrade", "enable", "3.6"]);
-    both.same(&["downgrade", "enable", "3.6"]);
+    // Each server lowers its cluster version on a timer of its own. After that, 3.6 is no longer a valid target.
+    let refusals = [
+        "Error: etcdserver: cluster has a downgrade job in progress\n",
+        "Error: etcdserver: invalid downgrade target version\n",
+    ];
+    for etcdctl in &both.etcdctl {
+        let again = etcdctl.masked(&etcdctl.run(&["downgrade", "enable", "3.6"]));
+        assert!(refusals.contains(&again.errors.as_str()), "{again:?}");
+    }
     both.same(&["downgrade", "cancel"]);
     both.same(&["downgrade"]);
 }
