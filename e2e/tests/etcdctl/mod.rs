@@ -155,18 +155,29 @@ fn downgrades(both: &mut Both) {
     }
     both.same(&["downgrade", "cancel"]);
     both.same(&["downgrade", "enable", "3.5"]);
-    both.same(&["downgrade", "enable", "3.6"]);
-    // Each server lowers its cluster version on a timer of its own. After that, 3.6 is no longer a valid target.
-    let refusals = [
-        "Error: etcdserver: cluster has a downgrade job in progress\n",
-        "Error: etcdserver: invalid downgrade target version\n",
-    ];
-    for etcdctl in &both.etcdctl {
-        let again = etcdctl.masked(&etcdctl.run(&["downgrade", "enable", "3.6"]));
-        assert!(refusals.contains(&again.errors.as_str()), "{again:?}");
-    }
+    let [cairn, etcd] = both.etcdctl.each_ref().map(enable_downgrade_twice);
+    assert_eq!(cairn, etcd, "cairn left, etcd right");
+    assert!(cairn[1].errors.contains("job in progress"), "{cairn:?}");
     both.same(&["downgrade", "cancel"]);
     both.same(&["downgrade"]);
+}
+
+/// The outcomes of two requests for the same downgrade. A server lowers its cluster version on a timer, and then calls
+/// the target invalid. If that happens between the two, they are repeated.
+fn enable_downgrade_twice(etcdctl: &Etcdctl) -> [Outcome; 2] {
+    const ATTEMPTS: usize = 100;
+    for _ in 0..ATTEMPTS {
+        let enable = |()| etcdctl.masked(&etcdctl.run(&["downgrade", "enable", "3.6"]));
+        let outcomes = [(); 2].map(enable);
+        let is_invalid = |outcome: &Outcome| outcome.errors.contains("invalid downgrade target");
+        if !outcomes.iter().any(is_invalid) {
+            return outcomes;
+        }
+        etcdctl.run(&["downgrade", "cancel"]);
+        // The same timer raises the version again.
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    panic!("the cluster version was lowered in each of {ATTEMPTS} attempts");
 }
 
 fn keys(both: &mut Both) {
