@@ -1,7 +1,6 @@
 //! `--cairn-limits-file` and `cairn usage`.
 
 use std::{
-    net::Ipv4Addr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -27,13 +26,14 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status, Streaming, transport::Channel};
 use tonic_types::StatusExt;
 
 use super::{ANN, BOB, CHEAP_HASHES, ROOT, add_users, etcdctl, port, post, run};
 
 const TOO_MANY: &str = "etcdserver: too many requests";
 const LOADED: &str = "loaded the limits";
+const OTHER_ADDRESS: &str = "127.0.0.2";
 
 /// A member with a file of limits.
 struct Limited {
@@ -85,6 +85,13 @@ async fn put(url: &str, key: &str, bytes: usize) -> Result<(), Status> {
         .put(request)
         .await
         .map(drop)
+}
+
+/// A client with an address, and so an account, of its own.
+fn other_client(url: &str) -> KvClient<Channel> {
+    let address = OTHER_ADDRESS.parse().unwrap();
+    let endpoint = client::endpoint(url).local_address(Some(address));
+    KvClient::new(endpoint.connect_lazy())
 }
 
 async fn account(url: &str, name: &str) -> Account {
@@ -157,15 +164,11 @@ async fn a_refusal_has_etcds_text_and_the_time_to_wait() {
         assert!(outcome.errors.contains(TOO_MANY), "{line}: {outcome:?}");
     }
 
-    let other = client::endpoint(url).local_address(Some(Ipv4Addr::new(127, 0, 0, 2).into()));
     let get = RangeRequest {
         key: "k".into(),
         ..RangeRequest::default()
     };
-    let found = KvClient::new(other.connect_lazy())
-        .range(get)
-        .await
-        .unwrap();
+    let found = other_client(url).range(get).await.unwrap();
     assert_eq!(
         found.get_ref().kvs[0].value,
         "v",
@@ -542,9 +545,7 @@ fn usage_says_why_a_member_has_none() {
 async fn a_flood_waits_for_its_share_and_a_quiet_client_does_not() {
     let limited = Limited::start("fairShare: {}\nmaxWaitSeconds: 60");
     let url = limited.server.url();
-    let flooder = Ipv4Addr::new(127, 0, 0, 2);
-    let endpoint = client::endpoint(url);
-    let kv = KvClient::new(endpoint.local_address(Some(flooder.into())).connect_lazy());
+    let kv = other_client(url);
     let request = PutRequest {
         key: "flood".into(),
         ..PutRequest::default()
@@ -558,7 +559,7 @@ async fn a_flood_waits_for_its_share_and_a_quiet_client_does_not() {
             }
         };
         tokio::join!(join_all(flood), quiet);
-        let delayed = account(url, &flooder.to_string()).await.delayed;
+        let delayed = account(url, OTHER_ADDRESS).await.delayed;
         (delayed > 0).then_some(()).ok_or(())
     })
     .await;
