@@ -20,9 +20,11 @@
 //!
 //! Must never know: what a row means, raft, sockets, flags.
 //!
-//! Start reading in `rocks.rs`, then `queue.rs` for the way of a batch. `layout.rs` is the folder, `manifest.rs` the
-//! repair after a power cut, `files.rs` checkpoints that move an engine to another member.
+//! Start reading in `rocks.rs`, then `queue.rs` for the way of a batch, and `backlog.rs` for what slows it down.
+//! `layout.rs` is the folder, `manifest.rs` the repair after a power cut, `files.rs` checkpoints that move an engine to
+//! another member.
 
+mod backlog;
 mod fault;
 mod files;
 mod layout;

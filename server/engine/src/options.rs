@@ -5,6 +5,8 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
 };
 
+use crate::backlog::STOP_FILES;
+
 /// The default size of the block cache.
 const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 /// Bytes of the memtables of all families together; past it RocksDB flushes all families.
@@ -12,8 +14,10 @@ pub const MEMTABLE_BYTES: usize = 64 << 20;
 /// Writes slow down when all but one of this many memtables of a family wait for their flush, and stop at the last. With
 /// RocksDB's two, any flush that begins during another one stops all writes until that has ended.
 const MAX_MEMTABLES: i32 = 4;
-/// Family `hist` is merged when it has this many new files, instead of RocksDB's four. Each file has keys from all over,
-/// so a merge rewrites most of the family, and few requests read it.
+/// A family is merged when it has this many new files.
+const FILES_PER_MERGE: i32 = 4;
+/// The same for family `hist`. Each file has keys from all over, so a merge rewrites most of the family, and few requests
+/// read it.
 const HIST_FILES_PER_MERGE: i32 = 12;
 /// More bits would cost more than the reads that they save.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
@@ -27,11 +31,15 @@ const OPTIONS_AS_TEXT: &str =
 /// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
 /// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
 const SCANNED_BLOCK_BYTES: usize = 16 << 10;
-/// Flush and compaction jobs together: a flush must never wait for a compaction.
-const BACKGROUND_JOBS: i32 = 2;
-/// The ceiling of background writes; RocksDB tunes itself below it by what is queued.
-const BACKGROUND_BYTES_PER_SECOND: i64 = 256 << 20;
-const REFILL_PERIOD_MICROS: i64 = 100_000;
+/// One flush and two merges. The second merge runs only when files pile up, so a long one does not hold up all families.
+const BACKGROUND_JOBS: i32 = 3;
+/// The most that a merge below level 0 reads. With RocksDB's 1.6 GB, it could keep its thread for a minute.
+const MAX_MERGE_BYTES: u64 = 512 << 20;
+/// The ceiling of background writes. After a quiet second or two RocksDB allows a twentieth of it, which must be enough for a
+/// burst of writes: the rate rises only by 5 % in a hundred refill periods.
+const BACKGROUND_BYTES_PER_SECOND: i64 = 20 * (64 << 20);
+/// At the lowest rate, one period still has room for a whole write of 1 MiB.
+const REFILL_PERIOD_MICROS: i64 = 20_000;
 const FAIRNESS: i32 = 10;
 /// How many of RocksDB's own text logs are kept. They are rarely needed.
 const INFO_LOGS: usize = 2;
@@ -82,6 +90,14 @@ pub(crate) fn database_options(
     (db, families)
 }
 
+/// The number of files in level 0 at which a family is merged.
+pub(crate) fn files_per_merge(family: Family) -> i32 {
+    match family {
+        Family::Hist => HIST_FILES_PER_MERGE,
+        _ => FILES_PER_MERGE,
+    }
+}
+
 fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
@@ -108,12 +124,12 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     }
-    if family == Family::Hist {
-        options.set_level_zero_file_num_compaction_trigger(HIST_FILES_PER_MERGE);
-        // As far from the merge as in RocksDB's defaults.
-        options.set_level_zero_slowdown_writes_trigger(HIST_FILES_PER_MERGE + 16);
-        options.set_level_zero_stop_writes_trigger(HIST_FILES_PER_MERGE + 32);
-    }
+    let files = files_per_merge(family);
+    options.set_level_zero_file_num_compaction_trigger(files);
+    // With equal triggers RocksDB does not slow writes down. `backlog.rs` does.
+    options.set_level_zero_slowdown_writes_trigger(files + STOP_FILES);
+    options.set_level_zero_stop_writes_trigger(files + STOP_FILES);
+    options.set_max_compaction_bytes(MAX_MERGE_BYTES);
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(MEMTABLE_BYTES);

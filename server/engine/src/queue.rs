@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rocksdb::WriteOptions;
 
 use crate::{
+    backlog::Backlog,
     rocks::{Database, engine_error, handle},
     snapshot::Stored,
 };
@@ -43,6 +44,7 @@ pub(crate) struct Queue {
     state: Mutex<State>,
     /// Held while batches are inserted, so that they reach RocksDB in their order.
     draining: Mutex<()>,
+    backlog: Backlog,
 }
 
 struct State {
@@ -66,11 +68,16 @@ impl Queue {
                 waiting: Size::default(),
             }),
             draining: Mutex::new(()),
+            backlog: Backlog::default(),
         }
     }
 
     pub fn database(&self) -> &Database {
         &self.database
+    }
+
+    pub fn backlog(&self) -> &Backlog {
+        &self.backlog
     }
 
     /// The state after the last batch.
@@ -83,7 +90,8 @@ impl Queue {
         self.state.lock().bytes
     }
 
-    /// Queues a batch, and returns whether [`Queue::drain`] is due. Waits while the queue is full.
+    /// Queues a batch, and returns whether [`Queue::drain`] is due. Waits while the queue is full, and pauses while
+    /// RocksDB is far behind.
     pub fn push(&self, batch: Arc<WriteBatch>) -> Result<bool, EngineError> {
         if self.is_full() {
             let draining = self.draining.lock();
@@ -92,6 +100,10 @@ impl Queue {
             }
         }
         let bytes = batch.memory_bytes();
+        let pause = self.backlog.pause(bytes);
+        if !pause.is_zero() {
+            std::thread::sleep(pause);
+        }
         let mut state = self.state.lock();
         state.bytes += bytes;
         state.waiting.bytes += bytes;
@@ -113,6 +125,8 @@ impl Queue {
     }
 
     fn insert_all(&self, _draining: &MutexGuard<'_, ()>) -> Result<(), EngineError> {
+        let db = &self.database.db;
+        self.backlog.update(db);
         let (batches, bytes) = {
             let mut state = self.state.lock();
             state.waiting = Size::default();
@@ -121,7 +135,6 @@ impl Queue {
         if batches.is_empty() {
             return Ok(());
         }
-        let db = &self.database.db;
         let mut rows = rocksdb::WriteBatch::with_capacity_bytes(bytes);
         for family in Family::ALL {
             let handle = handle(db, family)?;

@@ -20,6 +20,7 @@ use rocksdb::{
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use crate::{
+    backlog,
     fault::fault_of_message,
     layout::{self, OpenError},
     manifest,
@@ -249,6 +250,17 @@ impl RocksEngine {
     /// it falls behind.
     pub fn write_time(&self) -> Duration {
         Duration::from_nanos(self.write_nanos.load(Relaxed))
+    }
+
+    /// The number of files that wait for a merge beyond the usual ones, in the family that has the most.
+    pub fn unmerged_files(&self) -> i32 {
+        backlog::count_files(self.db())
+    }
+
+    /// Whether merges were behind at a recent write or drain. Writes that can wait should then, before all are slowed
+    /// down.
+    pub fn is_behind(&self) -> bool {
+        self.queue.backlog().is_behind()
     }
 
     /// The number of snapshots that are still held.

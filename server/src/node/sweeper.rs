@@ -1,7 +1,10 @@
 //! The thread that reads what a compaction deletes. The apply thread only queues each step in the engine, so clients
 //! wait neither for the reads nor for RocksDB.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use mvcc::{Sweep, SweepStep};
@@ -11,6 +14,10 @@ use super::{
     pace::Pace,
     shared::{Shared, Snapshot},
 };
+
+/// The pause after each step while the engine's merges are behind. Steps still follow each other faster than clients can
+/// write.
+const BEHIND_PAUSE: Duration = Duration::from_millis(50);
 
 /// A compaction, and the state that it reads.
 pub(crate) struct Job {
@@ -56,7 +63,12 @@ fn sweep(shared: &Shared, mut job: Job) -> Result<(), mvcc::Error> {
         }
         // Otherwise the steps could fill the engine's queue, and the writes of clients would wait for all of them.
         let began = Instant::now();
-        shared.engine.load_full().drain()?;
-        pace.rest(shared, read + began.elapsed());
+        let engine = shared.engine.load_full();
+        engine.drain()?;
+        if engine.is_behind() {
+            std::thread::sleep(BEHIND_PAUSE);
+        } else {
+            pace.rest(shared, read + began.elapsed());
+        }
     }
 }

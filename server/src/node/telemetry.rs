@@ -797,6 +797,11 @@ fn write_cairn_metrics(shared: &Shared, text: &mut Text) {
         "Bytes of the engine in memory that no flush has made durable.",
         shared.engine.load().unflushed_bytes() as f64,
     );
+    text.gauge(
+        "cairn_engine_unmerged_files",
+        "Files of the engine that are overdue for a merge. From 20 on, writes are slowed down.",
+        shared.engine.load().unmerged_files().into(),
+    );
     if let Some(room) = shared.snapshots.recorded_space() {
         text.gauge(
             "cairn_disk_free_bytes",
