@@ -156,8 +156,12 @@ impl WriteBatch {
         Some(self.change(*row))
     }
 
-    pub(crate) fn reserve(&mut self, bytes: usize) {
+    /// Reserves memory for `bytes`, and for the rows of this many puts.
+    pub(crate) fn reserve(&mut self, bytes: usize, puts: usize) {
         self.bytes.reserve(bytes);
+        for family in [Family::Cur, Family::Key, Family::Hist] {
+            self.families[family as usize].written.reserve(puts);
+        }
     }
 
     /// Stores the bytes that `write` appends.

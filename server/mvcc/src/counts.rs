@@ -11,6 +11,7 @@ use bytes::Bytes;
 use crate::{
     engine::{Direction, Family, Read},
     error::Error,
+    firsts::Firsts,
     overlay::{Overlaid, Overlay},
 };
 
@@ -31,7 +32,7 @@ type Bucket = (Bytes, u32);
 #[derive(Clone, Debug, Default)]
 struct Chunk {
     /// The first key of each bucket. Most changes copy only the numbers.
-    firsts: Arc<Vec<Bytes>>,
+    firsts: Arc<Firsts>,
     counts: Vec<u32>,
     keys: u64,
 }
@@ -76,11 +77,8 @@ impl Counts {
     pub fn buckets(&self) -> impl Iterator<Item = Bucket> {
         let chunks = self.chunks.iter();
         chunks.flat_map(|chunk| {
-            chunk
-                .firsts
-                .iter()
-                .cloned()
-                .zip(chunk.counts.iter().copied())
+            let firsts = chunk.firsts.iter().map(Bytes::copy_from_slice);
+            firsts.zip(chunk.counts.iter().copied())
         })
     }
 
@@ -137,10 +135,9 @@ impl Counts {
     }
 
     fn find_bucket(&self, key: &[u8]) -> BucketPosition {
-        let after = |chunk: &Arc<Chunk>| chunk.firsts.first().is_some_and(|at| at <= key);
+        let after = |chunk: &Arc<Chunk>| chunk.firsts.get(0) <= key;
         let chunk = self.chunks.partition_point(after).saturating_sub(1);
-        let firsts = &self.chunks[chunk].firsts;
-        let bucket = firsts.partition_point(|first| first <= key);
+        let bucket = self.chunks[chunk].firsts.count_until(key);
         BucketPosition {
             chunk,
             bucket: bucket.saturating_sub(1),
@@ -161,9 +158,9 @@ impl Counts {
         })
     }
 
-    fn bucket(&self, place: BucketPosition) -> (&Bytes, u32) {
+    fn bucket(&self, place: BucketPosition) -> (&[u8], u32) {
         let chunk = &self.chunks[place.chunk];
-        (&chunk.firsts[place.bucket], chunk.counts[place.bucket])
+        (chunk.firsts.get(place.bucket), chunk.counts[place.bucket])
     }
 
     /// Accounts for a created key. The overlay must already have its row in `cur`.
@@ -179,11 +176,11 @@ impl Counts {
             self.set(place, keys, overlay);
             return Ok(());
         }
-        let first = self.bucket(place).0.clone();
-        let end = self.next(place).map(|next| self.bucket(next).0.clone());
+        let first = self.bucket(place).0;
+        let end = self.next(place).map(|next| self.bucket(next).0);
         let half = keys / 2;
         let rows = Overlaid { base, overlay };
-        let middle = nth_key(&rows, &first, end.as_deref(), half)?;
+        let middle = nth_key(&rows, first, end, half)?;
         self.set(place, half, overlay);
         self.insert(place, (middle, keys - half), overlay);
         Ok(())
@@ -217,30 +214,31 @@ impl Counts {
         let chunk = self.chunk_mut(place.chunk);
         let before = std::mem::replace(&mut chunk.counts[place.bucket], keys);
         chunk.keys = chunk.keys - u64::from(before) + u64::from(keys);
-        let first = &chunk.firsts[place.bucket];
+        let first = chunk.firsts.get(place.bucket);
         overlay.batch.put(Family::Count, first, encode(keys));
     }
 
     fn insert(&mut self, behind: BucketPosition, (first, keys): Bucket, overlay: &mut Overlay) {
         overlay.batch.put(Family::Count, &first, encode(keys));
         let chunk = self.chunk_mut(behind.chunk);
-        let firsts = Arc::make_mut(&mut chunk.firsts);
         chunk.keys += u64::from(keys);
-        firsts.insert(behind.bucket + 1, first);
+        chunk.firsts = Arc::new(chunk.firsts.with(behind.bucket + 1, &first));
         chunk.counts.insert(behind.bucket + 1, keys);
-        if firsts.len() > CHUNK_BUCKETS {
+        if chunk.counts.len() > CHUNK_BUCKETS {
             let half = CHUNK_BUCKETS / 2;
-            let tail = Chunk::of(firsts.drain(half..).zip(chunk.counts.drain(half..)));
-            chunk.keys -= tail.keys;
+            let buckets = || chunk.firsts.iter().zip(chunk.counts.iter().copied());
+            let tail = Chunk::of(buckets().skip(half));
+            *chunk = Chunk::of(buckets().take(half));
             Arc::make_mut(&mut self.chunks).insert(behind.chunk + 1, Arc::new(tail));
         }
     }
 
     fn remove(&mut self, place: BucketPosition, overlay: &mut Overlay) {
         let chunk = self.chunk_mut(place.chunk);
-        let first = Arc::make_mut(&mut chunk.firsts).remove(place.bucket);
-        chunk.keys -= u64::from(chunk.counts.remove(place.bucket));
+        let first = chunk.firsts.get(place.bucket);
         overlay.batch.delete(Family::Count, first);
+        chunk.firsts = Arc::new(chunk.firsts.without(place.bucket));
+        chunk.keys -= u64::from(chunk.counts.remove(place.bucket));
         if chunk.counts.is_empty() {
             Arc::make_mut(&mut self.chunks).remove(place.chunk);
         }
@@ -248,11 +246,11 @@ impl Counts {
 }
 
 impl Chunk {
-    fn of(buckets: impl Iterator<Item = Bucket>) -> Self {
-        let (firsts, counts): (Vec<Bytes>, Vec<u32>) = buckets.unzip();
+    fn of<K: AsRef<[u8]>>(buckets: impl Iterator<Item = (K, u32)>) -> Self {
+        let (firsts, counts): (Vec<K>, Vec<u32>) = buckets.unzip();
         Self {
             keys: counts.iter().map(|keys| u64::from(*keys)).sum(),
-            firsts: Arc::new(firsts),
+            firsts: Arc::new(firsts.into_iter().collect()),
             counts,
         }
     }

@@ -22,6 +22,7 @@ mod counts;
 mod engine;
 mod error;
 mod event;
+mod firsts;
 mod hash;
 mod history;
 mod import;

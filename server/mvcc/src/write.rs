@@ -83,7 +83,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// Reserves memory for this many requests, of `bytes` together. Growing in steps would copy the batch again.
     pub fn reserve(&mut self, requests: usize, bytes: usize) {
         let bytes = bytes + requests * PUT_BYTES + BATCH_BYTES;
-        self.overlay.batch.reserve(bytes);
+        self.overlay.batch.reserve(bytes, requests);
         self.changes.reserve(requests);
     }
 

@@ -26,6 +26,8 @@ use crate::{
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 /// Maximum number of segments that one call of [`Wal::release`] deletes, since appends wait for it.
 pub const RELEASE_AT_ONCE: usize = 8;
+/// The most that a frame adds to the data of an entry, and the most that a hard state takes.
+const FRAME_BYTES: usize = 64;
 
 /// How the log is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -269,18 +271,19 @@ impl<V: Vfs> Wal<V> {
         sync: bool,
     ) -> Result<(), Error> {
         self.check_order(entries)?;
-        let mut frames = Vec::new();
+        // Growing in steps would copy the frames again.
+        let data = entries.iter().filter_map(|entry| entry.data.as_ref());
+        let data_bytes: usize = data.map(|data| data.len()).sum();
+        let mut frames = Vec::with_capacity(data_bytes + (entries.len() + 1) * FRAME_BYTES);
         let mut places = Vec::with_capacity(entries.len());
-        let mut chain = self.chain;
+        let (mut chain, mut record) = (self.chain, Vec::new());
         for entry in entries {
             let offset = self.offset + frames.len() as u64;
             places.push((entry, offset, chain));
-            chain = encode(
-                &mut frames,
-                chain,
-                frame::ENTRY,
-                Some(&entry.encode_to_vec()),
-            );
+            record.clear();
+            // A vector always has room.
+            let _ = entry.encode(&mut record);
+            chain = encode(&mut frames, chain, frame::ENTRY, Some(&record));
         }
         let hard_state = hard_state.map(|state| with_commit_at_least(*state, self.commit()));
         if let Some(state) = &hard_state {
