@@ -21,6 +21,9 @@ const MAX_SENDING_CPU_RATIO: f64 = 3.0;
 /// Maximum put latency during a compaction, as a multiple of the normal figure. The latency is the median of p99 over
 /// turns of half a second, because a shared disk stalls occasionally.
 const MAX_COMPACTION_LATENCY_RATIO: f64 = 3.0;
+/// Maximum milliseconds of any put beside a compaction. A stall holds up only one put of each client, which the p99 of a
+/// turn does not show.
+const MAX_STALL_MILLIS: f64 = 1000.0;
 /// The number of keys that are overwritten before the compaction.
 const SUPERSEDED: u64 = 200_000;
 /// The number of baseline turns before a compaction.
@@ -163,7 +166,8 @@ pub fn verdict(report: &mut Report) -> bool {
     report.conclude(&format!(
         "CPU per request at most {MAX_CPU_RATIO} times that of 10k keys, a start in {MAX_START_SECONDS} s, at most \
          {MAX_SENDING_CPU_RATIO} times the CPU while a snapshot is sent, puts answered at most \
-         {MAX_COMPACTION_LATENCY_RATIO} times later beside a compaction; larger stores are not tested"
+         {MAX_COMPACTION_LATENCY_RATIO} times later beside a compaction, and none after {MAX_STALL_MILLIS} ms; \
+         larger stores are not tested"
     ))
 }
 
@@ -225,19 +229,21 @@ async fn restart(report: &mut Report, side: &mut Side, name: &str) {
 /// the machine as often as by the compaction, so the report also shows the turns before it.
 async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Duration) {
     side.fill("many/", SUPERSEDED.min(store.keys)).await;
-    let p99 = async || work::turn(side, Work::Put, 64, time / 4).await.p99_millis;
+    let puts = || work::turn(side, Work::Put, 64, time / 4);
     let mut before = Vec::new();
     for _ in 0..COMPACTION_TURNS {
-        before.push(p99().await);
+        before.push(puts().await.p99_millis);
     }
     let (began, compacted) = (Instant::now(), side.compact());
     let compaction = tokio::spawn(async move {
         compacted.await;
         began.elapsed()
     });
-    let mut beside = Vec::new();
+    let (mut beside, mut slowest) = (Vec::new(), 0.0);
     while !compaction.is_finished() {
-        beside.push(p99().await);
+        let turn = puts().await;
+        beside.push(turn.p99_millis);
+        slowest = turn.worst_millis.max(slowest);
     }
     let taken = compaction.await.unwrap().as_secs_f64();
     let summarize = |turns: &[f64]| {
@@ -249,7 +255,7 @@ async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Durat
         )
     };
     report.print(&format!(
-        "{:<14} compaction {taken:.1} s; p99 of puts {} before, {} beside it",
+        "{:<14} compaction {taken:.1} s; p99 of puts {} before, {} beside it; slowest put {slowest:.0} ms",
         store.name,
         summarize(&before),
         summarize(&beside)
@@ -257,6 +263,8 @@ async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Durat
     let [before, beside] = [before, beside].map(|turns| median(turns.into_iter()));
     let what = format!("p99 of puts while {} is compacted", store.name);
     report.check_limit(&what, beside / before, MAX_COMPACTION_LATENCY_RATIO);
+    let what = format!("slowest put while {} is compacted", store.name);
+    report.check_limit(&what, slowest, MAX_STALL_MILLIS);
 }
 
 /// Adds a learner that needs a full snapshot, while clients continue.
