@@ -51,7 +51,11 @@ impl Backlog {
     }
 
     /// How long a write of `bytes` must wait.
-    pub fn pause(&self, bytes: usize) -> Duration {
+    pub fn pause(&self, db: &DB, bytes: usize) -> Duration {
+        // After a time without writes, the count is older than the merges that have ended since.
+        if self.is_behind() {
+            self.update(db);
+        }
         pause_at(self.files.load(Relaxed), bytes)
     }
 }

@@ -100,7 +100,7 @@ impl Queue {
             }
         }
         let bytes = batch.memory_bytes();
-        let pause = self.backlog.pause(bytes);
+        let pause = self.backlog.pause(&self.database.db, bytes);
         if !pause.is_zero() {
             std::thread::sleep(pause);
         }
