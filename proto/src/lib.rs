@@ -9,6 +9,7 @@
 //! Start reading in `proto/etcdserverpb/rpc.proto`, then `raft_internal.proto`. `framed.rs` has the two responses that
 //! servers send without decoding them. `text.rs` formats requests for logs, and `keys.rs` turns a prefix into a range.
 
+pub mod entries;
 pub mod framed;
 pub mod keys;
 pub mod text;

@@ -9,11 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mvcc::Family;
 use parking_lot::Mutex;
 use rocksdb::{DB, properties::num_files_at_level};
 
-use crate::{options::files_per_merge, rocks::handle};
+use crate::{options::files_per_merge, rocks::figures};
 
 /// From this backlog on, work that can wait should.
 const BEHIND_FILES: i32 = 12;
@@ -34,6 +33,8 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Backlog {
     files: AtomicI32,
     counted: Mutex<Option<Instant>>,
+    #[cfg(test)]
+    pauses: Mutex<Vec<Duration>>,
 }
 
 impl Backlog {
@@ -50,25 +51,27 @@ impl Backlog {
         self.files.load(Relaxed) >= BEHIND_FILES
     }
 
-    /// How long a write of `bytes` must wait.
-    pub fn pause(&self, db: &DB, bytes: usize) -> Duration {
+    /// Pauses this thread before a write of `bytes`, if the backlog requires it.
+    pub fn pause(&self, db: &DB, bytes: usize) {
         // After a time without writes, the count is older than the merges that have ended since.
         if self.is_behind() {
             self.update(db);
         }
-        pause_at(self.files.load(Relaxed), bytes)
+        let pause = pause_at(self.files.load(Relaxed), bytes);
+        if !pause.is_zero() {
+            #[cfg(test)]
+            self.pauses.lock().push(pause);
+            std::thread::sleep(pause);
+        }
     }
 }
 
 /// The most files that a family has in level 0, beyond those that start its merge.
 pub(crate) fn count_files(db: &DB) -> i32 {
     let property = num_files_at_level(0);
-    // A figure that is missing slows nothing down. RocksDB's limit holds without it.
-    let of = |family| {
-        let files = db.property_int_value_cf(handle(db, family).ok()?, &*property);
-        Some(i32::try_from(files.ok()??).ok()? - files_per_merge(family))
-    };
-    Family::ALL.into_iter().filter_map(of).fold(0, i32::max)
+    figures(db, property.as_str())
+        .map(|(family, files)| i32::try_from(files).unwrap_or(i32::MAX) - files_per_merge(family))
+        .fold(0, i32::max)
 }
 
 fn pause_at(files: i32, bytes: usize) -> Duration {
@@ -84,10 +87,10 @@ fn pause_at(files: i32, bytes: usize) -> Duration {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use mvcc::{Engine, WriteBatch};
+    use mvcc::{Engine, Family, WriteBatch};
 
     use super::*;
-    use crate::{Options, RocksEngine};
+    use crate::{Options, RocksEngine, rocks::handle};
 
     #[test]
     fn the_rate_falls_in_small_steps_and_never_to_nothing() {
@@ -124,15 +127,20 @@ mod tests {
             engine.flush_all(true).unwrap();
         }
         assert_eq!(count(), (STOP_FILES - 1, true));
-        let before = engine.write_time();
-        engine.write(batch(10_000)).unwrap();
-        // A sleep is never shorter than it was asked to be.
-        assert!(engine.write_time() - before >= pause_at(STOP_FILES - 1, 10_000));
+        let pauses_of_a_write = || {
+            let pauses = &engine.backlog().pauses;
+            pauses.lock().clear();
+            engine.write(batch(10_000)).unwrap();
+            pauses.lock().clone()
+        };
+        let bytes = batch(10_000).memory_bytes();
+        assert_eq!(pauses_of_a_write(), [pause_at(STOP_FILES - 1, bytes)]);
 
         set("disable_auto_compactions", "false").unwrap();
         let delayed = db.property_int_value("rocksdb.actual-delayed-write-rate");
         assert_eq!(delayed.unwrap(), Some(0), "RocksDB's own brake is on");
         engine.defragment().unwrap();
         assert_eq!(count(), (0, false));
+        assert_eq!(pauses_of_a_write(), []);
     }
 }

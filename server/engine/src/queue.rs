@@ -100,10 +100,7 @@ impl Queue {
             }
         }
         let bytes = batch.memory_bytes();
-        let pause = self.backlog.pause(&self.database.db, bytes);
-        if !pause.is_zero() {
-            std::thread::sleep(pause);
-        }
+        self.backlog.pause(&self.database.db, bytes);
         let mut state = self.state.lock();
         state.bytes += bytes;
         state.waiting.bytes += bytes;

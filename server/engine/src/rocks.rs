@@ -20,7 +20,7 @@ use rocksdb::{
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use crate::{
-    backlog,
+    backlog::{self, Backlog},
     fault::fault_of_message,
     layout::{self, OpenError},
     manifest,
@@ -260,7 +260,11 @@ impl RocksEngine {
     /// Whether merges were behind at a recent write or drain. Writes that can wait should then, before all are slowed
     /// down.
     pub fn is_behind(&self) -> bool {
-        self.queue.backlog().is_behind()
+        self.backlog().is_behind()
+    }
+
+    pub(crate) fn backlog(&self) -> &Backlog {
+        self.queue.backlog()
     }
 
     /// The number of snapshots that are still held.
@@ -273,17 +277,17 @@ impl RocksEngine {
     }
 
     fn sum_of(&self, property: &str) -> u64 {
-        let of = |family| {
-            let handle = handle(self.db(), family)?;
-            let value = self.db().property_int_value_cf(handle, property);
-            value.map_err(|cause| EngineError::new(format!("read the property {property}"), cause))
-        };
-        // Both are figures for decisions about when to flush and for metrics: a missing one is 0.
-        Family::ALL
-            .into_iter()
-            .filter_map(|family| of(family).ok().flatten())
-            .sum()
+        figures(self.db(), property).map(|(_, figure)| figure).sum()
     }
+}
+
+/// A property of each family. Such figures steer flushes and pauses, and feed metrics. RocksDB's own limits hold without
+/// them, so a family whose figure is missing is left out.
+pub(crate) fn figures(db: &DB, property: &str) -> impl Iterator<Item = (Family, u64)> {
+    Family::ALL.into_iter().filter_map(move |family| {
+        let figure = db.property_int_value_cf(handle(db, family).ok()?, property);
+        Some((family, figure.ok()??))
+    })
 }
 
 fn open(path: &Path, options: &Options, direct: bool) -> Result<DB, rocksdb::Error> {

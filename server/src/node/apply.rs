@@ -13,11 +13,12 @@ use mvcc::{CompactionProgress, Engine};
 use parking_lot::Mutex;
 use prost::Message;
 use proto::{
+    entries::data_bytes,
     etcdserverpb::InternalRaftRequest,
     raftpb::{ConfChange, Entry, SnapshotMetadata},
     text::Text,
 };
-use state::{Machine, Outcome, data_bytes};
+use state::{Machine, Outcome};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 

@@ -45,7 +45,7 @@ pub use error::{Code, Error};
 pub use fatal::Fatal;
 pub use lessor::{CHECKPOINTS_PER_ENTRY, Lessor, MAX_TTL, REVOKES_PER_SCAN, TimeToLive};
 pub use machine::{
-    Applied, ConfChangeOutcome, Machine, Options, Outcome, Published, Replaced, Reply, data_bytes,
+    Applied, ConfChangeOutcome, Machine, Options, Outcome, Published, Replaced, Reply,
 };
 pub use members::{Member, MemberChange, Members};
 pub use mvcc::is_read_only;

@@ -13,6 +13,7 @@ use mvcc::{
 };
 use prost::Message;
 use proto::{
+    entries::data_bytes,
     etcdserverpb::{
         AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse,
         LeaseRevokeResponse, PutResponse, RangeResponse, ResponseHeader, TxnResponse,
@@ -405,12 +406,6 @@ impl<E: Engine> Machine<E> {
         next.view = self.store.view();
         self.published = Arc::new(next);
     }
-}
-
-/// The bytes of the requests in entries.
-pub fn data_bytes(entries: &[Entry]) -> usize {
-    let data = entries.iter().filter_map(|entry| entry.data.as_ref());
-    data.map(Bytes::len).sum()
 }
 
 /// The keys that entries will probably put.

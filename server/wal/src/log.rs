@@ -9,6 +9,7 @@ use std::{
 use parking_lot::RwLock;
 use prost::Message;
 use proto::{
+    entries::data_bytes,
     etcdserverpb,
     raftpb::{ConfState, Entry, HardState},
     walpb,
@@ -272,9 +273,8 @@ impl<V: Vfs> Wal<V> {
     ) -> Result<(), Error> {
         self.check_order(entries)?;
         // Growing in steps would copy the frames again.
-        let data = entries.iter().filter_map(|entry| entry.data.as_ref());
-        let data_bytes: usize = data.map(|data| data.len()).sum();
-        let mut frames = Vec::with_capacity(data_bytes + (entries.len() + 1) * FRAME_BYTES);
+        let mut frames =
+            Vec::with_capacity(data_bytes(entries) + (entries.len() + 1) * FRAME_BYTES);
         let mut places = Vec::with_capacity(entries.len());
         let (mut chain, mut record) = (self.chain, Vec::new());
         for entry in entries {

@@ -270,6 +270,8 @@ async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Durat
 /// Adds a learner that needs a full snapshot, while clients continue.
 async fn catch_up(report: &mut Report, side: &mut Side, store: &Store, time: Duration) {
     let work = [Work::Put, Work::Get];
+    // The merges that follow the compaction would count for the baseline.
+    side.settle().await;
     let mut before = Vec::new();
     for work in work {
         before.push(leader_turn(side, work, time).await);

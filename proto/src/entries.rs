@@ -1,0 +1,9 @@
+//! The size of raft entries.
+
+use crate::raftpb::Entry;
+
+/// The bytes of the requests in entries.
+pub fn data_bytes(entries: &[Entry]) -> usize {
+    let data = entries.iter().filter_map(|entry| entry.data.as_ref());
+    data.map(|data| data.len()).sum()
+}
