@@ -32,6 +32,8 @@ pub(crate) struct Compactions {
     pub finished: i64,
     /// The revision of the last scheduled one.
     scheduled: i64,
+    /// Whether a sweep may have deleted rows without finishing.
+    is_partly_swept: bool,
     /// The progress of [`Store::compaction_step`].
     sweep: Option<Sweep>,
     /// Rows of family `key` deleted since the start.
@@ -44,6 +46,7 @@ impl Compactions {
         Self {
             finished,
             scheduled,
+            is_partly_swept: scheduled > finished,
             sweep: None,
             deleted: 0,
         }
@@ -69,11 +72,12 @@ impl<E: Engine> Store<E> {
         let Compactions {
             finished,
             scheduled,
+            is_partly_swept,
             ..
         } = self.compactions;
         self.compactions
             .has_work()
-            .then(|| Sweep::new(finished, scheduled))
+            .then(|| Sweep::new(finished, scheduled, is_partly_swept))
     }
 
     /// Deletes the rows of a step.
@@ -82,6 +86,7 @@ impl<E: Engine> Store<E> {
     /// An engine error.
     pub fn apply_sweep(&mut self, step: SweepStep) -> Result<CompactionProgress, Error> {
         let to = step.to;
+        self.compactions.is_partly_swept = true;
         let mut counters = self.view_ref().counters;
         counters.count_row(-step.freed);
         self.compactions.deleted += step.rows;
@@ -107,6 +112,7 @@ impl<E: Engine> Store<E> {
         let progress = if step.is_last {
             failpoint::COMPACT_AFTER_SET_FINISHED.hit();
             self.compactions.finished = to;
+            self.compactions.is_partly_swept = false;
             CompactionProgress::Finished(to)
         } else {
             failpoint::COMPACT_AFTER_COMMIT_BATCH.hit();

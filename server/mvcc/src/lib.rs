@@ -36,6 +36,7 @@ mod revision;
 mod rows;
 mod size;
 mod store;
+mod suspects;
 mod sweep;
 #[cfg(test)]
 mod tests;

@@ -2,12 +2,16 @@
 //!
 //! Both of its passes are sequential. The first reads the history, in the order of keys: each change up to the compacted
 //! revision names the version that it superseded. The second reads the versions since the last compaction, for their
-//! tombstones. Looking each version up in the history instead would read at random, which costs ten times as much.
+//! tombstones. Looking each version up in the history instead would read at random, which costs ten times as much. It
+//! skips the versions among which the first pass has ruled tombstones out (`suspects.rs`).
 //!
 //! The order survives a crash after any step, and an export in between. The versions of a key go oldest first, each
 //! with the row of the history that names it. A tombstone goes only after all versions before it, so no key comes back.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
+use itertools::Either;
 
 use crate::{
     batch::WriteBatch,
@@ -16,12 +20,15 @@ use crate::{
     reader::decode_row_key,
     revision::Revision,
     rows,
+    suspects::Suspects,
 };
 
 /// Rows that one step deletes. The writes of clients queue behind at most one step.
 const STEP_DELETIONS: usize = if cfg!(test) { 7 } else { 4096 };
 /// Bytes of rows that one step reads.
 const STEP_BYTES: usize = if cfg!(test) { 1000 } else { 4 << 20 };
+/// What opening a cursor counts for, of those bytes.
+const CURSOR_BYTES: usize = STEP_BYTES / 64;
 
 /// The progress of one compaction.
 #[derive(Debug)]
@@ -29,9 +36,18 @@ pub struct Sweep {
     /// The revision of the last finished compaction; -1 before the first.
     from: i64,
     to: i64,
-    /// The family that is being read, and where the next step begins.
+    /// What the first pass learns for the second.
+    suspects: Option<Suspects>,
+    /// What is left of the current pass.
+    scans: VecDeque<Scan>,
+}
+
+/// Rows to read, from `next` to before `end`.
+#[derive(Debug)]
+struct Scan {
     family: Family,
     next: Bytes,
+    end: Option<Bytes>,
 }
 
 /// What one step deletes. Pass the steps to [`crate::Store::apply_sweep`] in their order.
@@ -54,13 +70,18 @@ impl SweepStep {
 }
 
 impl Sweep {
-    /// After a start, an unfinished compaction is repeated. It then finds only the rows that are left.
-    pub(crate) fn new(from: i64, to: i64) -> Self {
+    /// An interrupted sweep is repeated, and then finds only the rows that are left. It may have deleted the history
+    /// that leads to a tombstone, so it reads all versions.
+    pub(crate) fn new(from: i64, to: i64, is_repeated: bool) -> Self {
         Self {
             from,
             to,
-            family: Family::Hist,
-            next: Bytes::new(),
+            suspects: (!is_repeated).then(|| Suspects::since(from)),
+            scans: VecDeque::from([Scan {
+                family: Family::Hist,
+                next: Bytes::new(),
+                end: None,
+            }]),
         }
     }
 
@@ -77,43 +98,63 @@ impl Sweep {
             rows: 0,
             is_last: false,
         };
-        let is_history = self.family == Family::Hist;
-        // Tombstones at the compacted revision itself stay until the next compaction.
-        let upper = (!is_history).then(|| Revision::start(self.to.max(0)).encode());
-        let mut cursor = rows.scan(
-            self.family,
-            &self.next,
-            upper.as_deref(),
-            Direction::Ascending,
-        )?;
         let mut bytes = 0;
-        while cursor.is_valid() && bytes < STEP_BYTES && step.batch.len() < STEP_DELETIONS {
-            bytes += cursor.key().len() + cursor.value().len();
-            if is_history {
-                self.take_change(&*cursor, &mut step)?;
-            } else {
-                take_tombstone(&*cursor, &mut step)?;
+        let has_room =
+            |bytes, step: &SweepStep| bytes < STEP_BYTES && step.batch.len() < STEP_DELETIONS;
+        while has_room(bytes, &step)
+            && let Some(scan) = self.scans.pop_front()
+        {
+            let is_history = scan.family == Family::Hist;
+            let end = scan.end.as_deref();
+            let mut cursor = rows.scan(scan.family, &scan.next, end, Direction::Ascending)?;
+            while cursor.is_valid() && has_room(bytes, &step) {
+                bytes += cursor.key().len() + cursor.value().len();
+                if is_history {
+                    self.take_change(&*cursor, &mut step)?;
+                } else {
+                    take_tombstone(&*cursor, &mut step)?;
+                }
+                cursor.next()?;
             }
-            cursor.next()?;
+            if cursor.is_valid() {
+                let next = Bytes::copy_from_slice(cursor.key());
+                self.scans.push_front(Scan { next, ..scan });
+            } else if is_history {
+                self.plan_versions();
+            }
+            bytes += CURSOR_BYTES;
         }
-        if cursor.is_valid() {
-            self.next = Bytes::copy_from_slice(cursor.key());
-        } else if is_history {
-            self.family = Family::Key;
-            self.next = Revision::start(self.from.max(0)).encode();
-        } else {
-            step.is_last = true;
-        }
+        step.is_last = self.scans.is_empty();
         Ok(step)
     }
 
+    /// Plans the second pass. Tombstones at the compacted revision itself stay until the next compaction.
+    fn plan_versions(&mut self) {
+        let (from, to) = (self.from.max(0), self.to);
+        let ranges = match self.suspects.take() {
+            Some(suspects) => Either::Left(suspects.into_ranges()),
+            None => Either::Right(std::iter::once(from..to)),
+        };
+        let ranges = ranges.map(|range| range.start.max(from)..range.end.min(to));
+        let scans = ranges.filter(|range| !range.is_empty()).map(|range| Scan {
+            family: Family::Key,
+            next: Revision::start(range.start).encode(),
+            end: Some(Revision::start(range.end).encode()),
+        });
+        self.scans = scans.collect();
+    }
+
     /// Deletes a row of the history if it is compacted, and the version that it superseded.
-    fn take_change(&self, row: &dyn Cursor, step: &mut SweepStep) -> Result<(), Error> {
-        if rows::superseding_of(row.key())?.main > self.to {
+    fn take_change(&mut self, row: &dyn Cursor, step: &mut SweepStep) -> Result<(), Error> {
+        let change = rows::superseding_of(row.key())?;
+        if change.main > self.to {
             return Ok(());
         }
         step.batch.delete(Family::Hist, row.key());
         let superseded = rows::decode_superseded(row.value())?;
+        if let Some(suspects) = &mut self.suspects {
+            suspects.add(change, superseded.revision);
+        }
         if superseded.revision != Revision::NONE {
             step.freed += i64::from(superseded.row_bytes);
             step.rows += 1;

@@ -1059,6 +1059,48 @@ fn a_sweep_may_read_the_state_at_its_start() {
 }
 
 #[test]
+fn a_sweep_skips_versions_that_cannot_be_tombstones_unless_it_is_repeated() {
+    const KEYS: usize = 100;
+    let steps = [false, true].map(|restarts| {
+        let engine = Arc::new(MemEngine::default());
+        let mut store = Store::open(engine.clone()).unwrap();
+        let mut writer = store.begin();
+        for key in 0..KEYS {
+            // Each value fills a step.
+            let request = PutRequest {
+                key: key.to_string().into(),
+                value: vec![0; 1000].into(),
+                ..PutRequest::default()
+            };
+            writer.put(&request).unwrap();
+            if key == KEYS / 2 {
+                let request = DeleteRangeRequest {
+                    key: "0".into(),
+                    ..DeleteRangeRequest::default()
+                };
+                writer.delete_range(&request).unwrap();
+            }
+        }
+        writer.compact(KEYS as i64).unwrap();
+        writer.commit().unwrap();
+        // This step deletes the history of the deleted key.
+        store.compaction_step().unwrap();
+        if restarts {
+            store = Store::open(engine).unwrap();
+        }
+        let steps = std::iter::repeat_with(|| store.compaction_step().unwrap());
+        let steps = steps.take_while(|step| *step != CompactionProgress::Idle);
+        let steps = steps.count();
+        assert_eq!(
+            all_rows(store.view().snapshot(), Family::Key).len(),
+            KEYS - 1
+        );
+        steps
+    });
+    assert!(steps[0] < KEYS / 4 && steps[1] > KEYS, "{steps:?}");
+}
+
+#[test]
 fn the_store_is_the_model() {
     // One that once found a key that a transaction put twice.
     for seed in (0..60).chain([533]) {
