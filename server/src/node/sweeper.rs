@@ -1,10 +1,7 @@
 //! The thread that reads what a compaction deletes. The apply thread only queues each step in the engine, so clients
 //! wait neither for the reads nor for RocksDB.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use mvcc::{Sweep, SweepStep};
@@ -14,10 +11,6 @@ use super::{
     pace::Pace,
     shared::{Shared, Snapshot},
 };
-
-/// The pause after each step while the engine's merges are behind. Steps still follow each other faster than clients can
-/// write.
-const BEHIND_PAUSE: Duration = Duration::from_millis(50);
 
 /// A compaction, and the state that it reads.
 pub(crate) struct Job {
@@ -66,7 +59,7 @@ fn sweep(shared: &Shared, mut job: Job) -> Result<(), mvcc::Error> {
         let engine = shared.engine.load_full();
         engine.drain()?;
         if engine.is_behind() {
-            std::thread::sleep(BEHIND_PAUSE);
+            pace.rest_longest();
         } else {
             pace.rest(shared, read + began.elapsed());
         }
