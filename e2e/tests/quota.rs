@@ -416,6 +416,36 @@ fn sorted((status, body): (u16, String)) -> (u16, Vec<String>) {
     (status, lines)
 }
 
+/// People compact a store that is nearly full, and the hash of a large one takes minutes.
+#[tokio::test]
+async fn the_alarm_does_not_wait_for_the_hash_of_a_compaction() {
+    let folder = tempfile::tempdir().unwrap();
+    // The other member takes the puts, so the small one finds that it is full only when it applies them.
+    let small = Member::new(Kind::Cairn, "small").with_flags(vec![QUOTA.to_owned()]);
+    let small = small.with_failpoints("compactBeforeHash=sleep(\"1000s\")");
+    let members = [Member::new(Kind::Cairn, "large"), small];
+    let servers = Server::found(folder.path(), &members);
+    let url = servers[0].url();
+    put(url, "k", "v").await;
+    let mut kv = KvClient::new(channel(url));
+    let compact = CompactionRequest {
+        revision: 2,
+        physical: false,
+    };
+    kv.compact(compact).await.unwrap();
+    let value = "v".repeat(VALUE);
+    for _ in 0..30 {
+        // Once the alarm is raised, puts are refused.
+        let _ = kv.put(put_request("k", &value)).await;
+    }
+    eventually("the alarm", async || {
+        let answer = word(kv.put(put_request("k", "v")).await);
+        let is_full = answer.contains("database space exceeded");
+        is_full.then_some(()).ok_or(answer)
+    })
+    .await;
+}
+
 /// As in etcd, the space is reclaimed even if the client has disconnected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_defragmentation_continues_after_its_client_disconnects() {

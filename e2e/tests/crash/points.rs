@@ -114,6 +114,7 @@ const ALONE: &[&str] = &[
 ];
 /// Failpoints in a compaction of more than one batch.
 const COMPACTION: &[&str] = &[
+    "compactBeforeHash=panic",
     "compactBeforeCommitBatch=panic",
     "compactAfterCommitBatch=panic",
     "compactAfterCommitBatch=1*off->panic",

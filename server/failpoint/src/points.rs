@@ -82,6 +82,8 @@ points! {
     COMPACT_BEFORE_COMMIT_SCHEDULED = "compactBeforeCommitScheduledCompact";
     /// The scheduled compaction is recorded in the engine.
     COMPACT_AFTER_COMMIT_SCHEDULED = "compactAfterCommitScheduledCompact";
+    /// Before the hash of a compaction is computed.
+    COMPACT_BEFORE_HASH = "compactBeforeHash";
     /// Before the last batch of a compaction, which marks it as finished, is written.
     COMPACT_BEFORE_SET_FINISHED = "compactBeforeSetFinishedCompact";
     /// After the last batch of a compaction is written.

@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use super::{
+    hasher::Compaction,
     peers,
     raft::{Applied, RaftInput},
     shared::{Shared, Snapshot, StopReason},
@@ -68,12 +69,8 @@ pub(crate) enum ApplyInput {
 pub(crate) enum Chore {
     /// Raise the NOSPACE alarm, then fail these requests.
     RaiseNoSpace(Vec<u64>),
-    /// Compute the hash of a compaction.
-    Hash(mvcc::CompactionHash<Snapshot>),
     /// Stop the node, because the member was removed.
     Removed,
-    /// Notify waiters that the rows of a compaction are deleted.
-    Compacted(i64),
 }
 
 /// Applies entries. The apply thread locks it for each input, and the raft thread may for a short batch.
@@ -85,6 +82,7 @@ pub(crate) struct Applier {
     /// Bytes of entries applied at which the engine is flushed.
     pub flush_at: usize,
     pub chores: mpsc::UnboundedSender<Chore>,
+    pub compactions: mpsc::UnboundedSender<Compaction>,
     /// Entry bytes since the last flush.
     pub log_bytes: usize,
     /// When the last flush was requested.
@@ -250,7 +248,7 @@ impl Applier {
         if let Some(hash) = outcome.compaction_hash {
             // It reads the whole store once, which would evict what clients read from the block cache.
             let hash = hash.map_snapshot(Snapshot::without_cache_fill);
-            let _ = self.chores.send(Chore::Hash(hash));
+            let _ = self.compactions.send(Compaction::Scheduled(hash));
         }
         if outcome.removed_self {
             let _ = self.chores.send(Chore::Removed);
@@ -319,8 +317,7 @@ impl Applier {
                 "compact-revision" = revision,
                 "finished scheduled compaction"
             );
-            // Chores run in order, so this follows the compaction's hash, if it has one.
-            let _ = self.chores.send(Chore::Compacted(revision));
+            let _ = self.compactions.send(Compaction::Swept(revision));
         }
         Ok(())
     }
@@ -404,7 +401,7 @@ impl Applier {
         self.report_applied(index, Vec::new(), true);
         let finished = published.view.compact_revision();
         if !self.machine.compaction_pending() {
-            let _ = self.chores.send(Chore::Compacted(finished));
+            let _ = self.compactions.send(Compaction::Swept(finished));
         }
         if replaced.removed_self {
             let _ = self.chores.send(Chore::Removed);

@@ -7,7 +7,8 @@
 //! - `backend.rs` serves clients, and `peers.rs` serves other members.
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
 //! - `corruption.rs` compares hashes between members, and `disk.rs` handles low disk space.
-//! - `sweeper.rs` reads what compactions delete, `pace.rs` slows background work, and `reclaim.rs` frees memory.
+//! - `sweeper.rs` reads what compactions delete, and `hasher.rs` computes their hashes.
+//! - `pace.rs` slows background work, and `reclaim.rs` frees memory.
 //! - `compactor.rs` is auto-compaction, and `downgrade.rs` is the cluster downgrade.
 
 mod apply;
@@ -20,6 +21,7 @@ mod disk;
 mod downgrade;
 mod forced;
 mod founding;
+mod hasher;
 mod inbox;
 mod journal;
 mod jwt;
@@ -182,6 +184,7 @@ impl Node {
         let reader = parts.wal.reader();
         let wal = Arc::new(Mutex::new(parts.wal));
         let (chores, chores_inbox) = mpsc::unbounded_channel();
+        let (compactions, to_hash) = mpsc::unbounded_channel();
         let (sweeps, sweep_jobs) = unbounded();
         let applier = Arc::new(Mutex::new(Applier {
             machine: parts.machine,
@@ -189,6 +192,7 @@ impl Node {
             engines: parts.engines,
             flush_at: apply::FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
             chores,
+            compactions,
             log_bytes: 0,
             flushed_at: Instant::now(),
             sweeps,
@@ -229,6 +233,7 @@ impl Node {
             })?,
         ];
         let mut tasks = tasks::spawn(&shared, config.progress_interval, chores_inbox);
+        tasks.spawn(hasher::run(Arc::clone(&shared), to_hash));
         let policy = truncate::Policy {
             folder: DataPaths::of(config).log,
             segment_bytes: config.wal_segment_bytes,

@@ -263,23 +263,6 @@ async fn do_chores(shared: Arc<Shared>, mut chores: mpsc::UnboundedReceiver<Chor
                     shared.stop_node(StopReason::Removed);
                 });
             }
-            Chore::Compacted(revision) => {
-                shared.compacted.send_replace(revision);
-            }
-            Chore::Hash(hash) => {
-                let shared = Arc::clone(&shared);
-                // No request waits for the result. A failure is fatal, like any failed read.
-                let computed = tokio::task::spawn_blocking(move || match hash.compute() {
-                    Ok(hash) => info!(
-                        hash = hash.hash,
-                        "compact-revision" = hash.compact_revision,
-                        revision = hash.revision,
-                        "storing new hash"
-                    ),
-                    Err(error) => shared.fail_node(error),
-                });
-                let _ = computed.await;
-            }
         }
     }
 }
