@@ -325,7 +325,6 @@ fn compaction(both: &mut Both) {
 fn leases(both: &mut Both) {
     both.same(&["lease", "list"]);
     both.same(&["lease", "grant", "600"]);
-    both.same(&["lease", "grant", "0"]);
     both.same(&["lease", "grant", "x"]);
     let ids = both.words(&["lease", "grant", "1000", "-w", "simple"], 1);
     let option = ids.clone().map(|id| format!("--lease={id}"));
@@ -342,6 +341,8 @@ fn leases(both: &mut Both) {
     both.same(&["lease", "revoke", "xyz"]);
     both.same(&["lease", "timetolive"]);
     both.same(&["lock", "name", "echo", "held"]);
+    // Last, because it expires within seconds: a list could show it on one server only.
+    both.same(&["lease", "grant", "0"]);
 }
 
 fn members(both: &mut Both) {
