@@ -159,11 +159,13 @@ fn downgrades(both: &mut Both) {
     assert_eq!(cairn, etcd, "cairn left, etcd right");
     assert!(cairn[1].errors.contains("job in progress"), "{cairn:?}");
     // It prints the cluster version, which a timer may have lowered on one server only.
-    for etcdctl in &both.etcdctl {
-        let output = etcdctl.run(&["downgrade", "cancel"]).output;
-        assert!(output.contains("Downgrade cancel success"), "{output}");
-    }
-    both.compared += 1;
+    let [cairn, etcd] = both.etcdctl.each_ref().map(|etcdctl| {
+        let outcome = etcdctl.masked(&etcdctl.run(&["downgrade", "cancel"]));
+        let output = outcome.output.replace("version 3.6", "version 3.7");
+        Outcome { output, ..outcome }
+    });
+    assert_eq!(cairn, etcd, "cairn left, etcd right");
+    assert!(cairn.output.contains("version 3.7"), "{cairn:?}");
     both.same(&["downgrade"]);
 }
 
