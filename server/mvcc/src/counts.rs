@@ -247,15 +247,10 @@ impl Counts {
 
 impl Chunk {
     fn of<K: AsRef<[u8]>>(buckets: impl Iterator<Item = (K, u32)>) -> Self {
-        let mut counts = Vec::with_capacity(buckets.size_hint().0);
-        let firsts = buckets.map(|(first, keys)| {
-            counts.push(keys);
-            first
-        });
-        let firsts = Arc::new(firsts.collect());
+        let (firsts, counts): (Vec<K>, Vec<u32>) = buckets.unzip();
         Self {
             keys: counts.iter().map(|keys| u64::from(*keys)).sum(),
-            firsts,
+            firsts: Arc::new(firsts.into_iter().collect()),
             counts,
         }
     }

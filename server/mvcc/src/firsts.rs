@@ -40,14 +40,14 @@ impl Firsts {
 
 impl<K: AsRef<[u8]>> FromIterator<K> for Firsts {
     fn from_iter<I: IntoIterator<Item = K>>(keys: I) -> Self {
-        let mut bytes = Vec::new();
-        let places = keys.into_iter().map(|key| {
+        let (mut bytes, mut places) = (Vec::new(), Vec::new());
+        for key in keys {
             let start = bytes.len();
             bytes.extend_from_slice(key.as_ref());
-            start..bytes.len()
-        });
-        let places = places.collect();
+            places.push(start..bytes.len());
+        }
         bytes.shrink_to_fit();
+        places.shrink_to_fit();
         Self { bytes, places }
     }
 }

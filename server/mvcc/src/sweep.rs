@@ -60,12 +60,17 @@ pub struct SweepStep {
     pub(crate) freed: i64,
     pub(crate) rows: u64,
     pub(crate) is_last: bool,
+    read_bytes: usize,
 }
 
 impl SweepStep {
     /// Whether it finishes the compaction.
     pub fn is_last(&self) -> bool {
         self.is_last
+    }
+
+    fn has_room(&self) -> bool {
+        self.read_bytes < STEP_BYTES && self.batch.len() < STEP_DELETIONS
     }
 }
 
@@ -97,35 +102,43 @@ impl Sweep {
             freed: 0,
             rows: 0,
             is_last: false,
+            read_bytes: 0,
         };
-        let mut bytes = 0;
-        let has_room =
-            |bytes, step: &SweepStep| bytes < STEP_BYTES && step.batch.len() < STEP_DELETIONS;
-        while has_room(bytes, &step)
+        while step.has_room()
             && let Some(scan) = self.scans.pop_front()
         {
-            let is_history = scan.family == Family::Hist;
-            let end = scan.end.as_deref();
-            let mut cursor = rows.scan(scan.family, &scan.next, end, Direction::Ascending)?;
-            while cursor.is_valid() && has_room(bytes, &step) {
-                bytes += cursor.key().len() + cursor.value().len();
-                if is_history {
-                    self.take_change(&*cursor, &mut step)?;
-                } else {
-                    take_tombstone(&*cursor, &mut step)?;
-                }
-                cursor.next()?;
+            match self.read_scan(rows, &scan, &mut step)? {
+                Some(next) => self.scans.push_front(Scan { next, ..scan }),
+                None if scan.family == Family::Hist => self.plan_versions(),
+                None => {}
             }
-            if cursor.is_valid() {
-                let next = Bytes::copy_from_slice(cursor.key());
-                self.scans.push_front(Scan { next, ..scan });
-            } else if is_history {
-                self.plan_versions();
-            }
-            bytes += CURSOR_BYTES;
         }
         step.is_last = self.scans.is_empty();
         Ok(step)
+    }
+
+    /// Reads as much of a scan as the step has room for. Returns the first row that is left.
+    fn read_scan(
+        &mut self,
+        rows: &impl Read,
+        scan: &Scan,
+        step: &mut SweepStep,
+    ) -> Result<Option<Bytes>, Error> {
+        let end = scan.end.as_deref();
+        let mut cursor = rows.scan(scan.family, &scan.next, end, Direction::Ascending)?;
+        while cursor.is_valid() {
+            if !step.has_room() {
+                return Ok(Some(Bytes::copy_from_slice(cursor.key())));
+            }
+            step.read_bytes += cursor.key().len() + cursor.value().len();
+            match scan.family {
+                Family::Hist => self.take_change(&*cursor, step)?,
+                _ => take_tombstone(&*cursor, step)?,
+            }
+            cursor.next()?;
+        }
+        step.read_bytes += CURSOR_BYTES;
+        Ok(None)
     }
 
     /// Plans the second pass. Tombstones at the compacted revision itself stay until the next compaction.
