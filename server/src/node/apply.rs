@@ -19,7 +19,10 @@ use proto::{
     text::Text,
 };
 use state::{Machine, Outcome};
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    runtime::Handle,
+    sync::{mpsc, oneshot},
+};
 use tracing::{info, warn};
 
 use super::{
@@ -28,6 +31,7 @@ use super::{
     raft::{Applied, RaftInput},
     shared::{Shared, Snapshot, StopReason},
     sweeper::{Job, Swept},
+    tasks,
 };
 use crate::{
     database::{Engines, Source},
@@ -65,14 +69,6 @@ pub(crate) enum ApplyInput {
     Stop,
 }
 
-/// Work that the apply thread delegates to a task.
-pub(crate) enum Chore {
-    /// Raise the NOSPACE alarm, then fail these requests.
-    RaiseNoSpace(Vec<u64>),
-    /// Stop the node, because the member was removed.
-    Removed,
-}
-
 /// Applies entries. The apply thread locks it for each input, and the raft thread may for a short batch.
 pub(crate) struct Applier {
     pub machine: Machine<RocksEngine>,
@@ -81,7 +77,8 @@ pub(crate) struct Applier {
     pub engines: Engines,
     /// Bytes of entries applied at which the engine is flushed.
     pub flush_at: usize,
-    pub chores: mpsc::UnboundedSender<Chore>,
+    /// Runs the work that must not hold up this thread.
+    pub runtime: Handle,
     pub compactions: mpsc::UnboundedSender<Compaction>,
     /// Entry bytes since the last flush.
     pub log_bytes: usize,
@@ -243,7 +240,8 @@ impl Applier {
         self.report_applied(applied.index, changes.collect(), is_urgent);
         if !outcome.beyond_quota.is_empty() {
             warn!("the store is beyond its quota; raising the NOSPACE alarm");
-            let _ = self.chores.send(Chore::RaiseNoSpace(outcome.beyond_quota));
+            let raise = tasks::raise_no_space(Arc::clone(shared), outcome.beyond_quota);
+            self.runtime.spawn(raise);
         }
         if let Some(hash) = outcome.compaction_hash {
             // It reads the whole store once, which would evict what clients read from the block cache.
@@ -251,7 +249,7 @@ impl Applier {
             let _ = self.compactions.send(Compaction::Scheduled(hash));
         }
         if outcome.removed_self {
-            let _ = self.chores.send(Chore::Removed);
+            self.runtime.spawn(tasks::stop_removed(Arc::clone(shared)));
         }
         Ok(())
     }
@@ -404,7 +402,7 @@ impl Applier {
             let _ = self.compactions.send(Compaction::Swept(finished));
         }
         if replaced.removed_self {
-            let _ = self.chores.send(Chore::Removed);
+            self.runtime.spawn(tasks::stop_removed(Arc::clone(&shared)));
         }
         if let Err(error) = shared.snapshots.delete_received(index) {
             warn!(%error, "could not remove snapshots that were installed");

@@ -177,7 +177,7 @@ impl NodeBackend {
         if !raised {
             warn!("a request would go beyond the quota; raising the NOSPACE alarm");
             // Boxed: few calls get here, but the future would enlarge all of them.
-            Box::pin(tasks::raise_no_space(&self.shared, Vec::new())).await;
+            Box::pin(tasks::raise_no_space(Arc::clone(&self.shared), Vec::new())).await;
         }
         Err(Error::NoSpace)
     }

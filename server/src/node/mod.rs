@@ -183,7 +183,6 @@ impl Node {
         let outbox: Outbox = Arc::new(move |messages| sender.send(messages));
         let reader = parts.wal.reader();
         let wal = Arc::new(Mutex::new(parts.wal));
-        let (chores, chores_inbox) = mpsc::unbounded_channel();
         let (compactions, to_hash) = mpsc::unbounded_channel();
         let (sweeps, sweep_jobs) = unbounded();
         let applier = Arc::new(Mutex::new(Applier {
@@ -191,7 +190,7 @@ impl Node {
             shared: Arc::clone(&shared),
             engines: parts.engines,
             flush_at: apply::FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
-            chores,
+            runtime: tokio::runtime::Handle::current(),
             compactions,
             log_bytes: 0,
             flushed_at: Instant::now(),
@@ -232,7 +231,7 @@ impl Node {
                 sweeper::run(&for_sweeps, &sweep_jobs)
             })?,
         ];
-        let mut tasks = tasks::spawn(&shared, config.progress_interval, chores_inbox);
+        let mut tasks = tasks::spawn(&shared, config.progress_interval);
         tasks.spawn(hasher::run(Arc::clone(&shared), to_hash));
         let policy = truncate::Policy {
             folder: DataPaths::of(config).log,

@@ -15,14 +15,12 @@ use proto::{
 };
 use state::{CHECKPOINTS_PER_ENTRY, Error, REVOKES_PER_SCAN, Reply, version};
 use tokio::{
-    sync::mpsc,
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 use tracing::{info, warn};
 
 use super::{
-    apply::Chore,
     backend::NodeBackend,
     journal, peers, probes,
     raft::{Decision, RaftInput},
@@ -47,17 +45,12 @@ const WATCHES_CHECK: Duration = Duration::from_secs(5);
 
 /// Starts all tasks. Dropping the set stops them. `progress` is the interval of progress notifications, for which each
 /// watch stream has its own timer.
-pub(crate) fn spawn(
-    shared: &Arc<Shared>,
-    progress: Duration,
-    chores: mpsc::UnboundedReceiver<Chore>,
-) -> JoinSet<()> {
+pub(crate) fn spawn(shared: &Arc<Shared>, progress: Duration) -> JoinSet<()> {
     shared.watches.set_progress_interval(progress);
     let mut tasks = JoinSet::new();
     tasks.spawn(expire_leases(Arc::clone(shared)));
     tasks.spawn(decide_versions(Arc::clone(shared)));
     tasks.spawn(probes::run(Arc::clone(shared)));
-    tasks.spawn(do_chores(Arc::clone(shared), chores));
     tasks.spawn(catch_up(Arc::clone(shared)));
     tasks.spawn(disconnect_slow_watchers(Arc::clone(shared)));
     tasks.spawn(journal::record_times(Arc::clone(shared)));
@@ -248,27 +241,15 @@ async fn decide_versions(shared: Arc<Shared>) {
     }
 }
 
-async fn do_chores(shared: Arc<Shared>, mut chores: mpsc::UnboundedReceiver<Chore>) {
-    while let Some(chore) = chores.recv().await {
-        match chore {
-            Chore::RaiseNoSpace(callers) => {
-                let shared = Arc::clone(&shared);
-                tokio::spawn(async move { raise_no_space(&shared, callers).await });
-            }
-            Chore::Removed => {
-                let shared = Arc::clone(&shared);
-                tokio::spawn(async move {
-                    // Give the peers time to learn that the removal is committed.
-                    tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
-                    shared.stop_node(StopReason::Removed);
-                });
-            }
-        }
-    }
+/// Stops the node, because its member was removed.
+pub(crate) async fn stop_removed(shared: Arc<Shared>) {
+    // Give the peers time to learn that the removal is committed.
+    tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
+    shared.stop_node(StopReason::Removed);
 }
 
 /// Raises the NOSPACE alarm through the log, then fails the requests that exceeded the quota.
-pub(crate) async fn raise_no_space(shared: &Arc<Shared>, callers: Vec<u64>) {
+pub(crate) async fn raise_no_space(shared: Arc<Shared>, callers: Vec<u64>) {
     let request = InternalRaftRequest {
         alarm: Some(AlarmRequest {
             action: AlarmAction::Activate as i32,
@@ -277,7 +258,7 @@ pub(crate) async fn raise_no_space(shared: &Arc<Shared>, callers: Vec<u64>) {
         }),
         ..InternalRaftRequest::default()
     };
-    let backend = NodeBackend::new(Arc::clone(shared));
+    let backend = NodeBackend::new(Arc::clone(&shared));
     if let Err(error) = backend.propose(request).await {
         warn!(%error, "could not raise the NOSPACE alarm");
     }
