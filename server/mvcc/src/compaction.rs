@@ -157,23 +157,31 @@ impl<S: Read> CompactionHash<S> {
         Self { view, ..self }
     }
 
-    /// Computes the hash and keeps it for [`View::hash_kv`].
+    /// The revision of its compaction.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Computes the hash and keeps it for [`View::hash_kv`]. `on_row` gets the bytes of each row that is read, and may
+    /// pause the thread.
     ///
     /// # Errors
     /// An engine error, or damage.
-    pub fn compute(self) -> Result<KeyValueHash, Error> {
+    pub fn compute(self, mut on_row: impl FnMut(usize)) -> Result<KeyValueHash, Error> {
         let rows = &self.view.snapshot;
         let upper = Revision::start(self.revision + 1).encode();
-        let gone = superseded_until(rows, self.revision, self.previous)?;
+        let gone = superseded_until(rows, self.revision, self.previous, &mut on_row)?;
         let keeps_any = self.keeps_any()?;
         let mut hasher = Hasher::new(self.previous, self.revision);
         let mut cursor = rows.scan(Family::Key, b"", Some(&upper), Direction::Ascending)?;
         while cursor.is_valid() {
-            let row = decode_row_key(cursor.key())?;
+            let (key, value) = (cursor.key(), cursor.value());
+            let row = decode_row_key(key)?;
             let old = row.revision.main <= self.previous;
             if !(old && keeps_any && gone.contains(&row.revision)) {
-                hasher.add(row, cursor.key(), cursor.value());
+                hasher.add(row, key, value);
             }
+            on_row(key.len() + value.len());
             cursor.next()?;
         }
         let hash = hasher.finish();
@@ -211,6 +219,7 @@ pub(crate) fn superseded_until<R: Read>(
     rows: &R,
     until: i64,
     compacted: i64,
+    mut on_row: impl FnMut(usize),
 ) -> Result<FxHashSet<Revision>, Error> {
     let mut found = FxHashSet::default();
     if compacted < 0 {
@@ -219,12 +228,14 @@ pub(crate) fn superseded_until<R: Read>(
     }
     let mut cursor = rows.scan(Family::Hist, b"", None, Direction::Ascending)?;
     while cursor.is_valid() {
-        let superseding = rows::superseding_of(cursor.key())?;
-        let superseded = rows::decode_superseded(cursor.value())?.revision;
+        let (key, value) = (cursor.key(), cursor.value());
+        let superseding = rows::superseding_of(key)?;
+        let superseded = rows::decode_superseded(value)?.revision;
         if superseding.main <= until && superseded != Revision::NONE && superseded.main <= compacted
         {
             found.insert(superseded);
         }
+        on_row(key.len() + value.len());
         cursor.next()?;
     }
     Ok(found)

@@ -89,7 +89,7 @@ impl<S: Read> View<S> {
         // finished compaction leaves count.
         let any_alive = self.reader().count(Keys::new(b"", &[0]), at)? > 0;
         let counts_until = if any_alive { at } else { compacted };
-        let gone = superseded_until(&self.snapshot, counts_until, compacted)?;
+        let gone = superseded_until(&self.snapshot, counts_until, compacted, drop)?;
         let mut hasher = Hasher::new(compacted, at);
         let upper = Revision::start(at + 1).encode();
         let mut cursor =

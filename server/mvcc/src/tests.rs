@@ -651,7 +651,7 @@ impl Pair {
             expected.is_ok() && keep_hash
         );
         if let Some(hash) = committed.compaction_hash {
-            let computed = hash.compute().unwrap();
+            let computed = hash.compute(drop).unwrap();
             let model = self
                 .model
                 .hashes

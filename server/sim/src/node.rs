@@ -602,7 +602,9 @@ impl Node {
         if outcome.term_began && self.leads && applied.term == self.driver.status().term {
             self.with_leases(|leases| leases.promote(now, ELECTION));
         }
-        let hash = outcome.compaction_hash.map(|hash| hash.compute().unwrap());
+        let hash = outcome
+            .compaction_hash
+            .map(|hash| hash.compute(drop).unwrap());
         let mut members = Vec::new();
         for change in outcome.conf_changes {
             if let Some(change) = change.change {

@@ -7,7 +7,13 @@ use mvcc::CompactionHash;
 use tokio::sync::mpsc;
 use tracing::info;
 
-use super::shared::{Shared, Snapshot};
+use super::{
+    pace::Pace,
+    shared::{Shared, Snapshot},
+};
+
+/// Bytes that a hash reads between two pauses.
+const STEP_BYTES: usize = 256 << 10;
 
 /// What the apply thread reports of compactions, in their order.
 pub(crate) enum Compaction {
@@ -35,7 +41,19 @@ pub(super) async fn run(shared: Arc<Shared>, mut compactions: mpsc::UnboundedRec
 /// No request waits for the result. A failure is fatal, like any failed read.
 fn compute(shared: &Shared, hash: CompactionHash<Snapshot>) {
     failpoint::COMPACT_BEFORE_HASH.hit();
-    match hash.compute() {
+    let (revision, mut pace, mut unpaced) = (hash.revision(), Pace::new(shared), 0);
+    let on_row = |bytes| {
+        unpaced += bytes;
+        if unpaced < STEP_BYTES {
+            return;
+        }
+        unpaced = 0;
+        // Each hash that waits keeps an old state on the disk. So this one hurries once a later compaction has begun.
+        if shared.published.load().view.compact_revision() <= revision {
+            pace.rest(shared);
+        }
+    };
+    match hash.compute(on_row) {
         Ok(hash) => info!(
             hash = hash.hash,
             "compact-revision" = hash.compact_revision,

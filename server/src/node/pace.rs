@@ -7,7 +7,7 @@ use super::shared::Shared;
 
 /// How long the latency of clients is averaged.
 const WINDOW: Duration = Duration::from_millis(50);
-/// From this average latency on, the work gets its smallest share of the time. The p99 is then about 50 ms.
+/// From this average latency on, the work gets its smallest share of the time.
 const SLOW_CLIENTS: Duration = Duration::from_millis(15);
 /// The pause for each unit of work at that latency. Even this share compacts faster than clients can write. Below it,
 /// the pause shrinks with the square of the latency, so that clients that hardly notice the work hardly slow it.
@@ -25,6 +25,10 @@ pub(super) struct Pace {
     /// The pause for each unit of work.
     factor: f64,
     owed: Duration,
+    /// Since when the current step has worked.
+    step_began: Instant,
+    /// Whether the work writes to the engine.
+    adds_merges: bool,
 }
 
 impl Pace {
@@ -32,17 +36,29 @@ impl Pace {
         Self::at(Instant::now(), shared.counters.request_totals())
     }
 
-    /// Pauses this thread after a step that took `worked`.
-    pub fn rest(&mut self, shared: &Shared, worked: Duration) {
-        let pause = self.pause(worked, Instant::now(), || shared.counters.request_totals());
-        std::thread::sleep(pause);
+    /// For work that writes to the engine. It also gives way to a backlog of merges, before the engine slows clients down.
+    pub fn of_writes(shared: &Shared) -> Self {
+        Self {
+            adds_merges: true,
+            ..Self::new(shared)
+        }
     }
 
-    /// Pauses this thread as long as any step may. For work that adds to the engine's backlog of merges: it must give way
-    /// before the engine slows clients down.
-    pub fn rest_longest(&mut self) {
-        self.owed = Duration::ZERO;
-        std::thread::sleep(MAX_PAUSE);
+    /// Ends a step, and pauses this thread.
+    pub fn rest(&mut self, shared: &Shared) {
+        let is_behind = self.adds_merges && shared.engine.load().is_behind();
+        let totals = || shared.counters.request_totals();
+        let pause = self.pause(self.step_began.elapsed(), is_behind, Instant::now(), totals);
+        std::thread::sleep(pause);
+        self.step_began = Instant::now();
+    }
+
+    /// Runs `wait`, whose time does not count as work.
+    pub fn wait<T>(&mut self, wait: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let result = wait();
+        self.step_began += began.elapsed();
+        result
     }
 
     fn at(now: Instant, totals: (u64, f64)) -> Self {
@@ -50,12 +66,15 @@ impl Pace {
             window: (now, totals),
             factor: 0.0,
             owed: Duration::ZERO,
+            step_began: now,
+            adds_merges: false,
         }
     }
 
     fn pause(
         &mut self,
         worked: Duration,
+        is_behind: bool,
         now: Instant,
         totals: impl FnOnce() -> (u64, f64),
     ) -> Duration {
@@ -71,7 +90,11 @@ impl Pace {
                 }
             };
         }
-        self.owed += worked.mul_f64(self.factor);
+        self.owed += if is_behind {
+            MAX_PAUSE
+        } else {
+            worked.mul_f64(self.factor)
+        };
         if self.owed < MIN_PAUSE {
             return Duration::ZERO;
         }
@@ -83,9 +106,18 @@ impl Pace {
 mod tests {
     use super::*;
 
+    const STEP: Duration = Duration::from_millis(2);
+
+    #[test]
+    fn a_backlog_of_merges_gives_the_longest_pause_also_without_clients() {
+        let now = Instant::now();
+        let mut pace = Pace::at(now, (0, 0.0));
+        assert_eq!(pace.pause(STEP, true, now, || (0, 0.0)), MAX_PAUSE);
+        assert_eq!(pace.pause(STEP, false, now, || (0, 0.0)), Duration::ZERO);
+    }
+
     #[test]
     fn the_pauses_follow_the_latency_of_clients() {
-        const STEP: Duration = Duration::from_millis(2);
         let (mut now, mut totals) = (Instant::now(), (500, 9.0));
         let mut pace = Pace::at(now, totals);
         // The pauses of ten steps after a window with these requests.
@@ -95,7 +127,9 @@ mod tests {
                 totals.0 + requests,
                 totals.1 + requests as f64 * seconds_each,
             );
-            (0..10).map(|_| pace.pause(STEP, now, || totals)).sum()
+            (0..10)
+                .map(|_| pace.pause(STEP, false, now, || totals))
+                .sum()
         };
         assert_eq!(paused(0, 0.0), Duration::ZERO);
         assert_eq!(paused(100, 0.020), 30 * STEP);

@@ -429,8 +429,8 @@ fn finish(
 struct Pieces {
     piece: BytesMut,
     pieces: mpsc::Sender<io::Result<Bytes>>,
-    /// If the writer gives way to clients: its pace, and when it began the current piece.
-    pace: Option<(Arc<Shared>, Pace, Instant)>,
+    /// If the writer gives way to clients.
+    pace: Option<(Arc<Shared>, Pace)>,
 }
 
 impl Pieces {
@@ -443,7 +443,7 @@ impl Pieces {
     }
 
     fn paced(self, shared: &Arc<Shared>) -> Self {
-        let pace = Some((Arc::clone(shared), Pace::new(shared), Instant::now()));
+        let pace = Some((Arc::clone(shared), Pace::new(shared)));
         Self { pace, ..self }
     }
 }
@@ -461,15 +461,18 @@ impl Write for Pieces {
 
     fn flush(&mut self) -> io::Result<()> {
         let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(PIECE_BYTES));
-        if let Some((shared, pace, began)) = &mut self.pace {
-            pace.rest(shared, began.elapsed());
-        }
-        failpoint::SNAP_BEFORE_SEND_PIECE.hit();
-        let sending = self.pieces.send_timeout(Ok(piece.freeze()), STALL_TIMEOUT);
-        let sent = Handle::current().block_on(sending);
-        if let Some((_, _, began)) = &mut self.pace {
-            *began = Instant::now();
-        }
+        let send = || {
+            failpoint::SNAP_BEFORE_SEND_PIECE.hit();
+            let sending = self.pieces.send_timeout(Ok(piece.freeze()), STALL_TIMEOUT);
+            Handle::current().block_on(sending)
+        };
+        let sent = match &mut self.pace {
+            Some((shared, pace)) => {
+                pace.rest(shared);
+                pace.wait(send)
+            }
+            None => send(),
+        };
         sent.map_err(|error| {
             let kind = match error {
                 SendTimeoutError::Timeout(_) => ErrorKind::TimedOut,

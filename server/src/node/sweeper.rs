@@ -1,7 +1,7 @@
 //! The thread that reads what a compaction deletes. The apply thread only queues each step in the engine, so clients
 //! wait neither for the reads nor for RocksDB.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use mvcc::{Sweep, SweepStep};
@@ -38,11 +38,10 @@ pub(crate) fn run(shared: &Arc<Shared>, jobs: &Receiver<Job>) {
 }
 
 fn sweep(shared: &Shared, mut job: Job) -> Result<(), mvcc::Error> {
-    let mut pace = Pace::new(shared);
+    let mut pace = Pace::of_writes(shared);
     loop {
-        let began = Instant::now();
         let step = job.sweep.read_step(&job.rows)?;
-        let (read, is_last) = (began.elapsed(), step.is_last());
+        let is_last = step.is_last();
         let (done, written) = bounded(1);
         let swept = Swept {
             job: job.number,
@@ -51,17 +50,11 @@ fn sweep(shared: &Shared, mut job: Job) -> Result<(), mvcc::Error> {
         };
         // After the apply thread has stopped, the step is dropped here or with its queue.
         let _ = shared.to_apply.send(ApplyInput::Swept(Box::new(swept)));
-        if written.recv().is_err() || is_last {
+        if pace.wait(|| written.recv()).is_err() || is_last {
             return Ok(());
         }
         // Otherwise the steps could fill the engine's queue, and the writes of clients would wait for all of them.
-        let began = Instant::now();
-        let engine = shared.engine.load_full();
-        engine.drain()?;
-        if engine.is_behind() {
-            pace.rest_longest();
-        } else {
-            pace.rest(shared, read + began.elapsed());
-        }
+        shared.engine.load_full().drain()?;
+        pace.rest(shared);
     }
 }

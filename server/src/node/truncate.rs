@@ -10,6 +10,7 @@ use wal::{OsVfs, SnapshotMark, Wal};
 
 use super::{
     disk::free_bytes,
+    pace::Pace,
     raft::RaftInput,
     shared::{Shared, StopReason},
 };
@@ -106,13 +107,14 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     wal.save_snapshot_mark(mark, persisted.conf_state)
         .context("could not write a snapshot record to the log")?;
     let (mut segments, mut bytes) = (0, 0);
+    let mut pace = Pace::new(shared);
     loop {
         let files = wal.hold_oldest();
         let released = wal.release(keep).context("could not shorten the log")?;
         segments += released.segments;
         bytes += released.bytes;
         // Appends go on while the system frees the files.
-        MutexGuard::unlocked_fair(&mut wal, || drop(files));
+        MutexGuard::unlocked_fair(&mut wal, || files.free(|| pace.rest(shared)));
         if !released.more {
             break;
         }

@@ -12,6 +12,7 @@
 
 mod error;
 mod frame;
+mod held;
 mod index;
 mod log;
 mod mem;
@@ -24,6 +25,7 @@ mod vfs;
 mod tests;
 
 pub use error::Error;
+pub use held::HeldSegments;
 pub use log::{
     Metadata, Options, RELEASE_AT_ONCE, ReleasedSegments, SEGMENT_BYTES, SnapshotMark, Start, Wal,
 };

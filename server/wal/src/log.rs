@@ -16,7 +16,7 @@ use proto::{
 };
 
 use crate::{
-    Error, Reader, Vfs, VfsFile,
+    Error, HeldSegments, Reader, Vfs, VfsFile,
     frame::{self, encode},
     index::{Checkpoint, Index},
     segment::{Name, Segment, Source, extend},
@@ -29,6 +29,8 @@ pub const SEGMENT_BYTES: u64 = 64 << 20;
 pub const RELEASE_AT_ONCE: usize = 8;
 /// The most that a frame adds to the data of an entry, and the most that a hard state takes.
 const FRAME_BYTES: usize = 64;
+/// The unit in which the system caches a file.
+pub(crate) const PAGE_BYTES: u64 = 4096;
 
 /// How the log is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -273,8 +275,8 @@ impl<V: Vfs> Wal<V> {
     ) -> Result<(), Error> {
         self.check_order(entries)?;
         // Growing in steps would copy the frames again.
-        let mut frames =
-            Vec::with_capacity(data_bytes(entries) + (entries.len() + 1) * FRAME_BYTES);
+        let bytes = data_bytes(entries) + (entries.len() + 1) * FRAME_BYTES;
+        let mut frames = Vec::with_capacity(bytes + PAGE_BYTES as usize);
         let mut places = Vec::with_capacity(entries.len());
         let (mut chain, mut record) = (self.chain, Vec::new());
         for entry in entries {
@@ -294,7 +296,7 @@ impl<V: Vfs> Wal<V> {
                 Some(&state.encode_to_vec()),
             );
         }
-        self.write(&frames, chain, sync)?;
+        self.write(frames, chain, sync)?;
         {
             let mut index = self.index.write();
             for (entry, offset, chain) in places {
@@ -358,7 +360,7 @@ impl<V: Vfs> Wal<V> {
         failpoint::RAFT_BEFORE_WAL_SAVE_SNAPSHOT.hit();
         let data = mark_record(mark, Some(conf_state));
         let chain = encode(&mut frames, chain, frame::SNAPSHOT, Some(&data));
-        self.write(&frames, chain, true)?;
+        self.write(frames, chain, true)?;
         self.hard_state = state;
         self.anchor_at(mark.index);
         Ok(())
@@ -403,11 +405,11 @@ impl<V: Vfs> Wal<V> {
         })
     }
 
-    /// Keeps the segments that [`Self::release`] may delete open, until the result is dropped. The system frees a file's
-    /// blocks and cached pages when it is closed, and appends need not wait for that.
-    pub fn hold_oldest(&self) -> impl Sized + use<V> {
+    /// Keeps the segments that [`Self::release`] may delete open, so that appends need not wait while their blocks and
+    /// cached pages are freed.
+    pub fn hold_oldest(&self) -> HeldSegments<V::File> {
         let oldest = self.closed.iter().take(RELEASE_AT_ONCE);
-        oldest.cloned().collect::<Vec<_>>()
+        HeldSegments(oldest.cloned().collect())
     }
 
     /// Whether [`Self::release`] of `index` would delete a segment, once a snapshot record at or above `index` is
@@ -502,19 +504,26 @@ impl<V: Vfs> Wal<V> {
         Ok(())
     }
 
-    fn write(&mut self, frames: &[u8], chain: u32, sync: bool) -> Result<(), Error> {
+    fn write(&mut self, mut frames: Vec<u8>, chain: u32, sync: bool) -> Result<(), Error> {
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(Error::Poisoned);
         }
         let Segment { file, path, .. } = &*self.segment;
-        let end = self.offset + frames.len() as u64;
+        let bytes = frames.len() as u64;
+        let end = self.offset + bytes;
         if end > self.length {
             // Otherwise a power cut could keep a frame's first sector but lose the file's new length, and recovery
             // reports such an end as damage.
             extend(file, end).map_err(Error::io("extend", path))?;
             self.length = end;
         }
-        let written = file.write_at(frames, self.offset);
+        // Before the system writes a part of a page that has left its cache, it reads the page, and the append would wait
+        // for the disk twice. So a new page is written whole. Its rest was zeros already.
+        if end > self.offset.next_multiple_of(PAGE_BYTES) {
+            let page_end = end.next_multiple_of(PAGE_BYTES).min(self.length);
+            frames.resize((page_end - self.offset) as usize, 0);
+        }
+        let written = file.write_at(&frames, self.offset);
         written.map_err(Error::io("write", path))?;
         if sync {
             failpoint::WAL_BEFORE_SYNC.hit();
@@ -522,8 +531,8 @@ impl<V: Vfs> Wal<V> {
             failpoint::WAL_AFTER_SYNC.hit();
         }
         self.offset = end;
-        self.appended += frames.len() as u64;
-        self.source.count_appended(frames.len() as u64);
+        self.appended += bytes;
+        self.source.count_appended(bytes);
         self.chain = chain;
         self.poisoned = false;
         Ok(())

@@ -105,6 +105,29 @@ fn what_was_written_is_found_on_a_real_disk() {
 }
 
 #[test]
+fn a_page_is_written_whole_when_the_log_enters_it() {
+    use crate::log::PAGE_BYTES;
+    let options = Options {
+        segment_bytes: 3 * PAGE_BYTES - 100,
+        ..SMALL
+    };
+    let mut wal = create(&Arc::new(MemVfs::new()), Path::new(DIR), options);
+    let segment = Arc::clone(&wal.segment);
+    // Whether an append overwrites the byte before `end`.
+    let mut reaches = |end: u64, entry: Entry| {
+        segment.file.write_at(&[1], end - 1).unwrap();
+        wal.append(&[entry], None, true).unwrap();
+        let mut byte = [1];
+        segment.file.read_at(&mut byte, end - 1).unwrap();
+        byte == [0]
+    };
+    assert!(!reaches(PAGE_BYTES, entry(1, 1, 100)));
+    assert!(reaches(2 * PAGE_BYTES, entry(2, 1, 4096)));
+    assert!(reaches(options.segment_bytes, entry(3, 1, 4096)));
+    assert_eq!(segment.file.len().unwrap(), options.segment_bytes);
+}
+
+#[test]
 fn entries_are_replaced_and_gaps_refused() {
     let vfs = Arc::new(MemVfs::new());
     let mut wal = create(&vfs, Path::new(DIR), SMALL);

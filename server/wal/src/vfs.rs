@@ -68,6 +68,10 @@ pub trait VfsFile: Send + Sync + 'static {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
+    /// Whether the file is known to have no name any more.
+    fn is_deleted(&self) -> bool {
+        false
+    }
 }
 
 /// The operating system's file system.
@@ -312,5 +316,9 @@ impl VfsFile for OsFile {
 
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|file| file.nlink() == 0)
     }
 }

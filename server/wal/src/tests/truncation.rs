@@ -676,3 +676,29 @@ fn whether_anything_would_go_is_known_before_the_record_is_written() {
     }
     assert!(!wal.is_releasable(second));
 }
+
+#[test]
+fn only_deleted_segments_that_nothing_else_uses_are_freed_in_pieces() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().join("wal");
+    let mut wal = create(&Arc::new(OsVfs::new()), &dir, SMALL);
+    for index in 1..=100 {
+        wal.append(&[entry(index, 1, 200)], None, false).unwrap();
+    }
+    let [plain, linked, read, kept] = [0, 1, 2, 3].map(|at| wal.closed[at].path.clone());
+    fs::hard_link(&linked, folder.path().join("copy")).unwrap();
+    let of_reader = Arc::clone(&wal.closed[2]);
+    let files = [plain, linked, read, kept].map(|path| fs::File::open(path).unwrap());
+    let lengths = || files.each_ref().map(|file| file.metadata().unwrap().len());
+    let mut before = lengths();
+
+    wal.save_snapshot_mark(mark(100, 1), members(&[1])).unwrap();
+    let held = wal.hold_oldest();
+    assert_eq!(wal.release(wal.closed[3].name.index).unwrap().segments, 3);
+    let mut steps = Vec::new();
+    held.free(|| steps.push(lengths()[0]));
+    assert_eq!(steps, [4000, 3000, 2000, 1000, 0]);
+    before[0] = 0;
+    assert_eq!(lengths(), before);
+    drop(of_reader);
+}
