@@ -22,7 +22,7 @@
 //!
 //! Start reading in `rocks.rs`, then `queue.rs` for the way of a batch, and `backlog.rs` for what slows it down.
 //! `layout.rs` is the folder, `manifest.rs` the repair after a power cut, `files.rs` checkpoints that move an engine to
-//! another member.
+//! another member, and `trash.rs` the deletion of files.
 
 mod backlog;
 mod fault;
@@ -33,6 +33,7 @@ mod options;
 mod queue;
 mod rocks;
 mod snapshot;
+mod trash;
 mod worker;
 
 pub use fault::fault_of;

@@ -35,6 +35,8 @@ const SCANNED_BLOCK_BYTES: usize = 16 << 10;
 const BACKGROUND_JOBS: i32 = 3;
 /// The most that a merge below level 0 reads. With RocksDB's 1.6 GB, it could keep its thread for a minute.
 const MAX_MERGE_BYTES: u64 = 512 << 20;
+/// The size of the files that a merge writes. Each is deleted in one piece, which may block the disk: see `trash.rs`.
+const TABLE_BYTES: u64 = 32 << 20;
 /// The ceiling of background writes. After a quiet second or two RocksDB allows a twentieth of it, which must be enough for a
 /// burst of writes: the rate rises only by 5 % in a hundred refill periods.
 const BACKGROUND_BYTES_PER_SECOND: i64 = 20 * (64 << 20);
@@ -130,6 +132,7 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
     options.set_level_zero_slowdown_writes_trigger(files + STOP_FILES);
     options.set_level_zero_stop_writes_trigger(files + STOP_FILES);
     options.set_max_compaction_bytes(MAX_MERGE_BYTES);
+    options.set_target_file_size_base(TABLE_BYTES);
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(MEMTABLE_BYTES);

@@ -27,6 +27,7 @@ use crate::{
     options::{Options, database_options},
     queue::Queue,
     snapshot::{RocksSnapshot, get, multi_get, scan},
+    trash,
     worker::Worker,
 };
 
@@ -294,6 +295,7 @@ fn open(path: &Path, options: &Options, direct: bool) -> Result<DB, rocksdb::Err
     let (mut db, families) = database_options(options, direct);
     db.create_if_missing(true);
     db.create_missing_column_families(true);
+    trash::limit_deletions(&mut db)?;
     DB::open_cf_descriptors(&db, path, families)
 }
 
