@@ -227,7 +227,7 @@ impl Driver {
             return Err(self.malformed_input("an empty proposal"));
         }
         let leads = self.node.raft.state == StateRole::Leader;
-        let (mut message, mut bytes) = (Vec::new(), 0);
+        let (mut message, mut bytes) = (Vec::with_capacity(entries.len()), 0);
         for data in entries {
             // Heartbeat responses use the same connection, and must not wait long behind proposals. If raft accepts the
             // first message it accepts the next: nothing happens in between.

@@ -7,6 +7,7 @@
 
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -20,6 +21,9 @@ use crate::{Error, Vfs, VfsFile};
 
 /// Zeros are written and synced in pieces of this many bytes. It bounds how long a sync of the log waits behind them.
 const PIECE_BYTES: u64 = 1 << 20;
+/// Bytes of zeros in one write. Linux may cache a write as one large folio, and each later append and sync then walks all
+/// blocks of that folio.
+const WRITE_BYTES: usize = 64 << 10;
 /// Zeros written to the next segment for each byte appended to the current one. The next segment is filled when a
 /// quarter of the current one is used. An idle member fills nothing.
 const FILL_RATE: u64 = 4;
@@ -72,6 +76,14 @@ pub(crate) fn extend<F: VfsFile>(file: &F, length: u64) -> io::Result<()> {
     file.sync_data()
 }
 
+fn write_zeros<F: VfsFile>(file: &F, range: Range<u64>) -> io::Result<()> {
+    let (zeros, end) = (vec![0; WRITE_BYTES], range.end);
+    range.step_by(WRITE_BYTES).try_for_each(|at| {
+        let length = (end - at).min(WRITE_BYTES as u64);
+        file.write_at(&zeros[..length as usize], at)
+    })
+}
+
 /// Clears a file from `from` to its end and extends it to at least `length` bytes, durably. Returns the new length.
 /// Only pieces that hold other bytes than zeros are written: usually none.
 ///
@@ -89,7 +101,7 @@ pub(crate) fn clear_end<F: VfsFile>(file: &F, from: u64, length: u64) -> io::Res
             break;
         }
         if piece[..read] != zeros[..read] {
-            file.write_at(&zeros[..read], at)?;
+            write_zeros(file, at..at + read as u64)?;
         }
         at += read as u64;
     }
@@ -359,7 +371,7 @@ impl<V: Vfs> Filler<V> {
             }
         };
         let piece = self.piece.min(self.bytes - next.filled);
-        let written = next.file.write_at(&vec![0; piece as usize], next.filled);
+        let written = write_zeros(&next.file, next.filled..next.filled + piece);
         // Each piece is synced: one long writeback would delay the log's own syncs.
         let synced = written.and_then(|()| next.file.sync_data());
         synced.map_err(Error::io("fill", &next.path))?;
