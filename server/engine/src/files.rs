@@ -6,6 +6,7 @@
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Write},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
@@ -17,6 +18,7 @@ use crate::{
     Options, RocksEngine,
     layout::{self, OpenError, io_error},
     rocks::engine_error,
+    trash,
 };
 
 /// The folder of checkpoints, beside the databases. It is named like a database at an index that no log reaches, so the
@@ -54,6 +56,19 @@ impl Checkpoint {
         }
         files.sort();
         Ok(files)
+    }
+
+    /// Removes the files, and pauses after each one that the engine has replaced. After a long transfer those are
+    /// gigabytes, and freeing them at once could block the disk.
+    pub fn remove_slowly(self) {
+        // Dropping it removes what fails here.
+        for (name, bytes) in self.files().unwrap_or_default() {
+            let path = self.folder.join(name);
+            let is_last_link = path.metadata().is_ok_and(|file| file.nlink() == 1);
+            if fs::remove_file(path).is_ok() && is_last_link {
+                std::thread::sleep(trash::pause_after(bytes));
+            }
+        }
     }
 }
 

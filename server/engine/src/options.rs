@@ -35,12 +35,16 @@ const SCANNED_BLOCK_BYTES: usize = 16 << 10;
 const BACKGROUND_JOBS: i32 = 3;
 /// The most that a merge below level 0 reads. With RocksDB's 1.6 GB, it could keep its thread for a minute.
 const MAX_MERGE_BYTES: u64 = 512 << 20;
-/// The size of the files that a merge writes. Each is deleted in one piece, which may block the disk: see `trash.rs`.
+/// The size of the files that a merge writes. Above the last level, RocksDB lets them grow to twice that.
 const TABLE_BYTES: u64 = 32 << 20;
+/// Bytes that a flush or a merge writes, and that a merge reads, in one request to the disk. A sync of the log is several
+/// requests, and each may wait behind one of these. RocksDB's own sizes are 1 and 2 MiB.
+const WRITE_REQUEST_BYTES: u64 = 256 << 10;
+const READ_REQUEST_BYTES: usize = 512 << 10;
 /// The ceiling of background writes. After a quiet second or two RocksDB allows a twentieth of it, which must be enough for a
 /// burst of writes: the rate rises only by 5 % in a hundred refill periods.
 const BACKGROUND_BYTES_PER_SECOND: i64 = 20 * (64 << 20);
-/// At the lowest rate, one period still has room for a whole write of 1 MiB.
+/// At the lowest rate, one period still has room for a whole write.
 const REFILL_PERIOD_MICROS: i64 = 20_000;
 const FAIRNESS: i32 = 10;
 /// How many of RocksDB's own text logs are kept. They are rarely needed.
@@ -75,6 +79,8 @@ pub(crate) fn database_options(
     db.set_db_write_buffer_size(MEMTABLE_BYTES);
     db.set_max_background_jobs(BACKGROUND_JOBS);
     db.set_use_direct_io_for_flush_and_compaction(direct);
+    db.set_writable_file_max_buffer_size(WRITE_REQUEST_BYTES);
+    db.set_compaction_readahead_size(READ_REQUEST_BYTES);
     db.set_bytes_per_sync(1 << 20);
     db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND, REFILL_PERIOD_MICROS, FAIRNESS);
     db.set_keep_log_file_num(INFO_LOGS);

@@ -295,7 +295,7 @@ fn open(path: &Path, options: &Options, direct: bool) -> Result<DB, rocksdb::Err
     let (mut db, families) = database_options(options, direct);
     db.create_if_missing(true);
     db.create_missing_column_families(true);
-    trash::limit_deletions(&mut db)?;
+    trash::limit_deletions(&mut db, path);
     DB::open_cf_descriptors(&db, path, families)
 }
 
@@ -407,8 +407,9 @@ impl Engine for RocksEngine {
         failpoint::DEFRAG_BEFORE_COPY.hit();
         self.drain()?;
         let mut options = CompactOptions::default();
-        // A file that holds no deleted row at the last level would be skipped otherwise.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        // A file that holds no deleted row at the last level would be skipped otherwise. Plain `Force` would rewrite
+        // the files that this call has just written.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         // RocksDB's own compactions go on beside it: writes must not wait for this one.
         options.set_exclusive_manual_compaction(false);
         for family in Family::ALL {

@@ -1,31 +1,58 @@
-//! Deletes table files one after the other. A merge makes hundreds of megabytes obsolete at once. A file system that is
-//! mounted with `discard` tells the disk about each freed range, and the syncs of the log wait behind that.
+//! Frees table files in pieces. A merge makes hundreds of megabytes obsolete at once. A file system that is mounted with
+//! `discard` tells the disk about each freed range, and the syncs of the log wait behind that.
 //!
-//! RocksDB does the work: it renames each file to `*.trash`, and one thread deletes those. While they exceed a quarter
-//! of all files, further ones are deleted at once. What a stop or a crash leaves is deleted by the next start, also of
-//! an earlier version.
+//! RocksDB does the work: it renames each file to `*.trash`, and one thread shortens and deletes those. A file that a
+//! checkpoint links to stays whole. What a stop or a crash leaves is deleted by the next start, also of an earlier
+//! version.
 
-use librocksdb_sys as ffi;
-use rocksdb::{AsRawPtr, Env, Options};
+use std::{path::Path, time::Duration};
+
+use librocksdb_sys::rocksdb_options_t;
+use rocksdb::{AsRawPtr, Options};
 
 /// This takes a sixth of the time of a disk that discards 64 MiB in 40 ms.
 const BYTES_PER_SECOND: i64 = 256 << 20;
+/// Bytes that are freed at once. A table has up to 64 MiB.
+const PIECE_BYTES: u64 = 4 << 20;
+/// While the trash exceeds this share of all files, further ones are deleted at once. A defragmentation replaces a whole
+/// family in one step, so half of all files is normal.
+const MAX_SHARE: f64 = 0.75;
+/// The magic numbers of ext4, XFS, Btrfs, F2FS and OverlayFS.
+const LOCAL_FILE_SYSTEMS: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x794c_7630];
 
-/// Makes the database that is opened with `options` delete its files at a limited rate.
-// The crate has no wrapper for `SstFileManager`.
+/// The pause after freeing `bytes` that RocksDB does not know of.
+pub(crate) fn pause_after(bytes: u64) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)
+}
+
+/// Whether a file's number of links can be trusted. Some FUSE and network file systems always report one, and RocksDB
+/// would then shorten the file of a checkpoint.
+fn counts_links(folder: &Path) -> bool {
+    rustix::fs::statfs(folder).is_ok_and(|disk| LOCAL_FILE_SYSTEMS.contains(&(disk.f_type as u32)))
+}
+
+/// Makes the database in `folder` free its files at a limited rate, when it is opened with `options`.
 #[allow(unsafe_code)]
-pub(crate) fn limit_deletions(options: &mut Options) -> Result<(), rocksdb::Error> {
-    let env = Env::new()?;
-    // SAFETY: `env` and `options` live until after the calls, and `options` is borrowed exclusively. The manager keeps
-    // only the default environment behind `env`, which lives as long as the process. The options take their own
-    // reference to the manager, so destroying this handle does not end it.
-    unsafe {
-        let manager = ffi::rocksdb_sst_file_manager_create(env.as_raw_ptr());
-        ffi::rocksdb_sst_file_manager_set_delete_rate_bytes_per_second(manager, BYTES_PER_SECOND);
-        ffi::rocksdb_options_set_sst_file_manager(options.as_raw_ptr(), manager);
-        ffi::rocksdb_sst_file_manager_destroy(manager);
+pub(crate) fn limit_deletions(options: &mut Options, folder: &Path) {
+    unsafe extern "C" {
+        /// In `trash.cc`. With `piece_bytes` of 0, files are deleted whole.
+        fn cairn_limit_deletions(
+            options: *mut rocksdb_options_t,
+            bytes_per_second: i64,
+            piece_bytes: u64,
+            max_share: f64,
+        );
     }
-    Ok(())
+    let piece_bytes = if counts_links(folder) { PIECE_BYTES } else { 0 };
+    // SAFETY: `options` is borrowed exclusively, and the function does not keep the pointer.
+    unsafe {
+        cairn_limit_deletions(
+            options.as_raw_ptr(),
+            BYTES_PER_SECOND,
+            piece_bytes,
+            MAX_SHARE,
+        )
+    }
 }
 
 #[cfg(test)]
@@ -33,7 +60,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use std::{
-        fs,
+        fs::{self, File},
+        hash::{BuildHasher, RandomState},
         path::{Path, PathBuf},
         thread::sleep,
         time::Duration,
@@ -42,6 +70,7 @@ mod tests {
     use mvcc::{Engine, Family, Read, WriteBatch};
     use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
+    use super::{PIECE_BYTES, counts_links};
     use crate::{Options, RocksEngine};
 
     fn files(database: &Path, extension: &str) -> Vec<PathBuf> {
@@ -51,11 +80,15 @@ mod tests {
             .collect()
     }
 
-    fn wait_for_empty_trash(database: &Path) {
-        let is_empty = (0..6000).any(|_| {
+    fn eventually(mut holds: impl FnMut() -> bool) -> bool {
+        (0..6000).any(|_| {
             sleep(Duration::from_millis(10));
-            files(database, "trash").is_empty()
-        });
+            holds()
+        })
+    }
+
+    fn wait_for_empty_trash(database: &Path) {
+        let is_empty = eventually(|| files(database, "trash").is_empty());
         assert!(is_empty, "{:?}", files(database, "trash"));
     }
 
@@ -63,6 +96,10 @@ mod tests {
         let engine = RocksEngine::open(folder, &Options::default()).unwrap();
         let mut batch = WriteBatch::default();
         batch.put(Family::Key, "a", "b");
+        // Three pieces that do not compress.
+        let random = RandomState::new();
+        let words = (0..3 * PIECE_BYTES / 8).flat_map(|n| random.hash_one(n).to_le_bytes());
+        batch.put(Family::Key, "long", words.collect::<Vec<u8>>());
         engine.write(batch).unwrap();
         engine.flush_all(true).unwrap();
         engine
@@ -79,15 +116,38 @@ mod tests {
 
         engine.defragment().unwrap();
         // RocksDB may report the end of a merge before it has removed the inputs.
-        let was_renamed = (0..6000).any(|_| {
-            sleep(Duration::from_millis(10));
-            rustix::io::read(&renames, &mut [0; 1024]).is_ok()
-        });
+        let was_renamed = eventually(|| rustix::io::read(&renames, &mut [0; 1024]).is_ok());
         assert!(was_renamed);
         wait_for_empty_trash(engine.path());
         assert!(!table.exists());
         let copy = RocksEngine::open_files(checkpoint.folder(), &Options::default()).unwrap();
         assert_eq!(copy.get(Family::Key, b"a").unwrap().unwrap(), "b");
+    }
+
+    #[test]
+    fn a_table_is_freed_in_pieces_where_links_are_counted() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = engine_with_a_table(folder.path());
+        let [table] = files(engine.path(), "sst").try_into().unwrap();
+        let held = File::open(&table).unwrap();
+        let is_short = || held.metadata().unwrap().len() <= PIECE_BYTES;
+        assert!(!is_short());
+
+        engine.defragment().unwrap();
+        assert!(eventually(|| !table.exists()));
+        wait_for_empty_trash(engine.path());
+        assert_eq!(is_short(), counts_links(folder.path()));
+    }
+
+    #[test]
+    fn a_slow_removal_of_a_checkpoint_leaves_the_tables_of_the_engine() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = engine_with_a_table(folder.path());
+        let checkpoint = engine.checkpoint().unwrap();
+        let links = checkpoint.folder().to_owned();
+        checkpoint.remove_slowly();
+        assert!(!links.exists());
+        assert_eq!(engine.verify().unwrap(), 2);
     }
 
     #[test]
