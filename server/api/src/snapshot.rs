@@ -4,6 +4,10 @@ use std::{io, time::Instant};
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use proto::etcdserverpb::SnapshotResponse;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,10 +16,8 @@ use tracing::info;
 
 use crate::{Upkeep, status};
 
-/// Bytes of the file in one response, as in etcd. Clients may limit the message size.
-const BLOB_BYTES: usize = 32 << 10;
-/// Responses buffered for the connection.
-const WAITING: usize = 8;
+/// Hashed pieces that wait for the connection.
+const WAITING_PIECES: usize = 8;
 
 /// A database file that is being generated.
 #[derive(Debug)]
@@ -28,20 +30,31 @@ pub struct SnapshotFile {
     pub pieces: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-pub(crate) type Blobs = ReceiverStream<Result<SnapshotResponse, Status>>;
-type Sender = mpsc::Sender<Result<SnapshotResponse, Status>>;
+impl SnapshotFile {
+    /// Maximum bytes of the file in one response, so that the whole message has at most 32 KiB. For each longer one, Go's
+    /// gRPC client clears a buffer of 1 MiB, which doubles the user time of etcdctl.
+    pub const BLOB_BYTES: usize = (32 << 10) - 512;
+}
+
+pub(crate) type Blobs = BoxStream<'static, Result<SnapshotResponse, Status>>;
+/// Takes the responses of one piece at a time.
+type Sender = mpsc::Sender<Vec<Result<SnapshotResponse, Status>>>;
 
 /// Starts the stream.
 pub(crate) async fn open<B: Upkeep>(backend: &B) -> Result<Response<Blobs>, Status> {
     let file = backend.snapshot().await.map_err(status::of)?;
-    let (blobs, receiver) = mpsc::channel(WAITING);
+    Ok(Response::new(stream_blobs(file)))
+}
+
+fn stream_blobs(file: SnapshotFile) -> Blobs {
+    let (blobs, receiver) = mpsc::channel(WAITING_PIECES);
     tokio::spawn(async move {
         if let Err(status) = serve(file, &blobs).await {
             // The send fails only if the client has disconnected.
-            let _ = blobs.send(Err(status)).await;
+            let _ = blobs.send(vec![Err(status)]).await;
         }
     });
-    Ok(Response::new(ReceiverStream::new(receiver)))
+    ReceiverStream::new(receiver).flat_map(stream::iter).boxed()
 }
 
 async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
@@ -52,16 +65,22 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
         "sending database snapshot to client"
     );
     let mut sum = digest::Context::new(&digest::SHA256);
+    let response = |remaining_bytes, blob| SnapshotResponse {
+        header: None,
+        remaining_bytes,
+        blob,
+        version: file.version.clone(),
+    };
     let mut left = file.bytes;
     while let Some(piece) = file.pieces.recv().await {
-        let mut piece = piece.map_err(|error| Status::unavailable(error.to_string()))?;
+        let piece = piece.map_err(|error| Status::unavailable(error.to_string()))?;
         sum.update(&piece);
-        while !piece.is_empty() {
-            let blob = piece.split_to(piece.len().min(BLOB_BYTES));
+        let responses = piece.chunks(SnapshotFile::BLOB_BYTES).map(|blob| {
             left = left.saturating_sub(blob.len() as u64);
-            if !send(blobs, left, blob, &file.version).await {
-                return Ok(());
-            }
+            Ok(response(left, piece.slice_ref(blob)))
+        });
+        if blobs.send(responses.collect()).await.is_err() {
+            return Ok(());
         }
     }
     if left > 0 {
@@ -69,7 +88,7 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
         return Err(Status::unavailable(text));
     }
     let sum = Bytes::copy_from_slice(sum.finish().as_ref());
-    if send(blobs, 0, sum, &file.version).await {
+    if blobs.send(vec![Ok(response(0, sum))]).await.is_ok() {
         info!(
             "total-bytes" = file.bytes,
             took = ?began.elapsed(),
@@ -79,13 +98,51 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
     Ok(())
 }
 
-/// Returns whether the client is still connected.
-async fn send(blobs: &Sender, remaining_bytes: u64, blob: Bytes, version: &str) -> bool {
-    let response = SnapshotResponse {
-        header: None,
-        remaining_bytes,
-        blob,
-        version: version.to_owned(),
-    };
-    blobs.send(Ok(response)).await.is_ok()
+#[cfg(test)]
+mod tests {
+    use futures::TryStreamExt;
+    use prost::Message;
+
+    use super::*;
+
+    /// Streams `content` as a file that announces `bytes`.
+    fn blobs_of(content: &[u8], bytes: u64) -> Blobs {
+        let (sender, pieces) = mpsc::channel(100);
+        for piece in content.chunks(100_000) {
+            sender.try_send(Ok(Bytes::copy_from_slice(piece))).unwrap();
+        }
+        let version = "3.7.0".to_owned();
+        stream_blobs(SnapshotFile {
+            bytes,
+            version,
+            pieces,
+        })
+    }
+
+    #[tokio::test]
+    async fn messages_of_up_to_32_kib_carry_the_file_and_then_its_hash() {
+        let content: Vec<u8> = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
+        let blobs = blobs_of(&content, content.len() as u64);
+        let mut responses: Vec<_> = blobs.try_collect().await.unwrap();
+        let sum = responses.pop().unwrap().blob;
+        assert_eq!(sum, digest::digest(&digest::SHA256, &content).as_ref());
+        let mut rest = &content[..];
+        for response in responses {
+            assert!(response.encoded_len() <= 32 << 10);
+            rest = rest.strip_prefix(&response.blob[..]).unwrap();
+            assert_eq!(response.remaining_bytes, rest.len() as u64);
+        }
+        assert!(rest.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_file_that_ends_early_gets_an_error_instead_of_a_hash() {
+        let responses: Vec<_> = blobs_of(b"page", 10).collect().await;
+        let [blob, end] = responses.try_into().unwrap();
+        assert_eq!(blob.unwrap().blob, "page");
+        assert_eq!(
+            end.unwrap_err().message(),
+            "the snapshot lacks its last 6 bytes"
+        );
+    }
 }

@@ -1,6 +1,8 @@
 //! Sends and receives snapshots. Clients and lagging members get a database file in etcd's format. Members that support
 //! it get the engine's own files instead. A received snapshot is stored until it is installed.
 
+mod pieces;
+
 use std::{
     collections::{HashMap, HashSet},
     fs::{self, File},
@@ -14,28 +16,21 @@ use std::{
 use anyhow::{Context, ensure};
 use api::backend::SnapshotRoom;
 use aws_lc_rs::digest;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
-use peer::{OutgoingSnapshot, STALL_TIMEOUT, SnapshotBody, SnapshotForm, snapshot_index};
+use peer::{OutgoingSnapshot, SnapshotBody, SnapshotForm, snapshot_index};
 use proto::raftpb::{self, Message};
 use record::room::{self, Transfer};
 use state::Published;
-use tokio::{
-    runtime::Handle,
-    sync::{
-        OwnedSemaphorePermit, Semaphore,
-        mpsc::{self, error::SendTimeoutError},
-        oneshot,
-    },
-};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tracing::{info, warn};
 use wal::{OsVfs, Vfs};
 
+use self::pieces::{Pieces, WAITING_PIECES};
 use super::{
     bootstrap::sync_folder,
     disk::free_bytes,
-    pace::Pace,
     raft::RaftInput,
     shared::{Shared, Snapshot},
 };
@@ -48,10 +43,8 @@ const MAX_FOR_CLIENTS: usize = 2;
 /// The entries after a snapshot are kept this long after the transfer, because the receiver installs it before it
 /// requests them. An offer that raft does not use is held equally long.
 const KEPT_AFTER: Duration = Duration::from_secs(30);
-/// Size of each chunk of a snapshot.
-const PIECE_BYTES: usize = 256 << 10;
-/// Maximum number of queued chunks.
-const WAITING_PIECES: usize = 4;
+/// Bytes of a received snapshot that are written at once.
+const WRITE_BYTES: usize = 256 << 10;
 /// Backoff after a member refuses a snapshot, for example for lack of disk space. It doubles with each refusal, up to
 /// [`MAX_BACKOFF`].
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
@@ -425,64 +418,6 @@ fn finish(
     }
 }
 
-/// Buffers writes into chunks.
-struct Pieces {
-    piece: BytesMut,
-    pieces: mpsc::Sender<io::Result<Bytes>>,
-    /// If the writer gives way to clients.
-    pace: Option<(Arc<Shared>, Pace)>,
-}
-
-impl Pieces {
-    fn new(pieces: &mpsc::Sender<io::Result<Bytes>>) -> Self {
-        Self {
-            piece: BytesMut::with_capacity(PIECE_BYTES),
-            pieces: pieces.clone(),
-            pace: None,
-        }
-    }
-
-    fn paced(self, shared: &Arc<Shared>) -> Self {
-        let pace = Some((Arc::clone(shared), Pace::new(shared)));
-        Self { pace, ..self }
-    }
-}
-
-impl Write for Pieces {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // More would move the chunk to a larger buffer.
-        let taken = bytes.len().min(PIECE_BYTES - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..taken]);
-        if self.piece.len() == PIECE_BYTES {
-            self.flush()?;
-        }
-        Ok(taken)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(PIECE_BYTES));
-        let send = || {
-            failpoint::SNAP_BEFORE_SEND_PIECE.hit();
-            let sending = self.pieces.send_timeout(Ok(piece.freeze()), STALL_TIMEOUT);
-            Handle::current().block_on(sending)
-        };
-        let sent = match &mut self.pace {
-            Some((shared, pace)) => {
-                pace.rest(shared);
-                pace.wait(send)
-            }
-            None => send(),
-        };
-        sent.map_err(|error| {
-            let kind = match error {
-                SendTimeoutError::Timeout(_) => ErrorKind::TimedOut,
-                SendTimeoutError::Closed(_) => ErrorKind::BrokenPipe,
-            };
-            io::Error::new(kind, "the receiver stopped reading the snapshot")
-        })
-    }
-}
-
 /// Opens the state of a snapshot message, in the best format that the receiver supports.
 pub(crate) async fn open(
     shared: &Arc<Shared>,
@@ -550,6 +485,9 @@ async fn open_files(shared: &Arc<Shared>, message: &Message) -> anyhow::Result<O
         };
         let sent = engine_files::send(&checkpoint, Pieces::new(&pieces));
         finish(&shared, &pieces, began, sent);
+        // The receiver waits for the end of the stream.
+        drop(pieces);
+        checkpoint.remove_slowly();
     });
     let snapshot = snapshot.await.context("its thread ended")??;
     let message = Message {
@@ -738,7 +676,7 @@ fn save_database(
     let mut file = File::create(part)?;
     let (mut bytes, mut checked_at) = (0, 0);
     let mut sum = digest::Context::new(&digest::SHA256);
-    let mut chunk = vec![0; PIECE_BYTES];
+    let mut chunk = vec![0; WRITE_BYTES];
     loop {
         let n = source.read(&mut chunk)?;
         if n == 0 {
