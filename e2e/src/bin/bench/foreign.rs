@@ -1,7 +1,7 @@
 //! The cross-check: the same lines with etcd's own load generator. A different client, in a different language, should
-//! give the same results.
+//! give the same results. The generator takes no snapshots, so etcdctl does.
 
-use std::process::Command;
+use std::{process::Command, time::Instant};
 
 use e2e::tool;
 
@@ -17,6 +17,8 @@ pub const PREFIX: &str = "foreign-";
 /// The generator's watch lines put this many keys, at this rate per second.
 const WATCHED_PUTS: usize = 200;
 const WATCHED_RATE: usize = 100;
+/// Snapshots are saved in memory, if this folder has this much space. On a disk, the line would measure that disk.
+const MEMORY_FOLDER: (&str, u64) = ("/dev/shm", 1 << 30);
 
 /// The generator's command for a line, and its units of work. A turn takes etcd about two seconds. `None` if the
 /// generator has no such workload.
@@ -46,11 +48,14 @@ fn command_of(line: &Line) -> Option<(String, usize)> {
 
 /// Whether the generator can measure a line.
 pub fn has(line: &Line) -> bool {
-    command_of(line).is_some()
+    line.work == Work::Snapshot || command_of(line).is_some()
 }
 
 /// Runs one turn of a line that the generator has.
 pub fn turn(side: &Side, line: &Line) -> Turn {
+    if line.work == Work::Snapshot {
+        return save_snapshot(side);
+    }
     let (arguments, units) = command_of(line).unwrap();
     let mut command = Command::new(tool("benchmark"));
     command.args(arguments.split_whitespace());
@@ -63,6 +68,32 @@ pub fn turn(side: &Side, line: &Line) -> Turn {
     let is_clean = output.status.success() && !text.contains("Error distribution");
     assert!(is_clean, "{}: {text}{failed}", line.name);
     read(line.name, &text, units as f64, cpu)
+}
+
+/// Runs `etcdctl snapshot save`. The units are megabytes.
+fn save_snapshot(side: &Side) -> Turn {
+    let (memory, needed) = MEMORY_FOLDER;
+    let folder = match rustix::fs::statvfs(memory) {
+        Ok(disk) if disk.f_bavail * disk.f_frsize >= needed => tempfile::tempdir_in(memory),
+        _ => tempfile::tempdir(),
+    };
+    let folder = folder.unwrap();
+    let file = folder.path().join("snapshot.db");
+    let mut command = Command::new(tool("etcdctl"));
+    command.args(["--endpoints", side.url(), "snapshot", "save"]);
+    let (before, began) = (side.cpu(), Instant::now());
+    let output = command.arg(&file).output().unwrap();
+    let (seconds, cpu) = (began.elapsed().as_secs_f64(), side.cpu() - before);
+    assert!(output.status.success(), "{output:?}");
+    let units = file.metadata().unwrap().len() as f64 / 1e6;
+    Turn {
+        per_second: units / seconds,
+        units,
+        cpu_micros: cpu * 1e6 / units,
+        p50_millis: seconds * 1e3,
+        p99_millis: seconds * 1e3,
+        worst_millis: seconds * 1e3,
+    }
 }
 
 /// Takes the figures from the generator's last summary.

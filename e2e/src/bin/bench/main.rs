@@ -227,7 +227,7 @@ impl Bench {
             cairn.connect(line.connections).await;
             other.connect(line.connections).await;
             self.measure(line, is_foreign, &cairn, &other).await;
-            if line.work == Work::Snapshot {
+            if line.work == Work::Snapshot && !is_foreign {
                 self.put_beside_snapshots(&cairn, &other).await;
             }
         }

@@ -1,6 +1,6 @@
-//! Measures how Cairn alone scales: the same workloads on a small store and on large ones, a restart, a compaction
-//! under write load, and a member that catches up from a snapshot while the leader serves. Then many watch streams, and
-//! many leases.
+//! Measures how Cairn alone scales: the same workloads on a small store and on large ones, a restart, a compaction and
+//! a defragmentation under write load, and a member that catches up from a snapshot while the leader serves. Then many
+//! watch streams, and many leases.
 
 use std::time::{Duration, Instant};
 
@@ -18,16 +18,16 @@ const MAX_START_SECONDS: f64 = 5.0;
 /// Maximum CPU per request while the leader sends a snapshot, as a multiple of the normal figure. It includes the
 /// sending.
 const MAX_SENDING_CPU_RATIO: f64 = 3.0;
-/// Maximum put latency during a compaction, as a multiple of the normal figure. The latency is the median of p99 over
-/// turns of half a second, because a shared disk stalls occasionally.
-const MAX_COMPACTION_LATENCY_RATIO: f64 = 3.0;
-/// Maximum milliseconds of any put beside a compaction. A stall holds up only one put of each client, which the p99 of a
+/// Maximum put latency during a compaction or a defragmentation, as a multiple of the normal figure. The latency is the
+/// median of p99 over turns of half a second, because a shared disk stalls occasionally.
+const MAX_LATENCY_RATIO: f64 = 3.0;
+/// Maximum milliseconds of any put beside either. A stall holds up only one put of each client, which the p99 of a
 /// turn does not show.
 const MAX_STALL_MILLIS: f64 = 1000.0;
 /// The number of keys that are overwritten before the compaction.
 const SUPERSEDED: u64 = 200_000;
-/// The number of baseline turns before a compaction.
-const COMPACTION_TURNS: usize = 20;
+/// The number of baseline turns before a long operation.
+const BASELINE_TURNS: usize = 20;
 /// Timeout for a learner to catch up.
 const CATCH_UP: Duration = Duration::from_secs(900);
 
@@ -112,7 +112,10 @@ pub async fn run(report: &mut Report, quick: bool, only: &[String]) {
                 continue;
             }
             restart(report, &mut side, store.name).await;
-            compaction(report, &side, store, time).await;
+            side.fill("many/", SUPERSEDED.min(store.keys)).await;
+            puts_beside(report, &side, store, time, "compaction", side.compact()).await;
+            side.settle().await;
+            puts_beside(report, &side, store, time, "defrag", side.defragment()).await;
             catch_up(report, &mut side, store, time).await;
         }
     }
@@ -166,7 +169,7 @@ pub fn verdict(report: &mut Report) -> bool {
     report.conclude(&format!(
         "CPU per request at most {MAX_CPU_RATIO} times that of 10k keys, a start in {MAX_START_SECONDS} s, at most \
          {MAX_SENDING_CPU_RATIO} times the CPU while a snapshot is sent, puts answered at most \
-         {MAX_COMPACTION_LATENCY_RATIO} times later beside a compaction, and none after {MAX_STALL_MILLIS} ms; \
+         {MAX_LATENCY_RATIO} times later beside a compaction or a defrag, and none after {MAX_STALL_MILLIS} ms; \
          larger stores are not tested"
     ))
 }
@@ -225,27 +228,33 @@ async fn restart(report: &mut Report, side: &mut Side, name: &str) {
     report.check_limit(&format!("start of {name}"), seconds, MAX_START_SECONDS);
 }
 
-/// Measures a physical compaction of many superseded revisions under write load. One slow turn in a minute is caused by
-/// the machine as often as by the compaction, so the report also shows the turns before it.
-async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Duration) {
-    side.fill("many/", SUPERSEDED.min(store.keys)).await;
+/// Measures a long operation under write load. One slow turn in a minute is caused by the machine as often as by the
+/// operation, so the report also shows the turns before it.
+async fn puts_beside(
+    report: &mut Report,
+    side: &Side,
+    store: &Store,
+    time: Duration,
+    name: &str,
+    operation: impl Future<Output = ()> + Send + 'static,
+) {
     let puts = || work::turn(side, Work::Put, 64, time / 4);
     let mut before = Vec::new();
-    for _ in 0..COMPACTION_TURNS {
+    for _ in 0..BASELINE_TURNS {
         before.push(puts().await.p99_millis);
     }
-    let (began, compacted) = (Instant::now(), side.compact());
-    let compaction = tokio::spawn(async move {
-        compacted.await;
+    let began = Instant::now();
+    let running = tokio::spawn(async move {
+        operation.await;
         began.elapsed()
     });
     let (mut beside, mut slowest) = (Vec::new(), 0.0);
-    while !compaction.is_finished() {
+    while !running.is_finished() {
         let turn = puts().await;
         beside.push(turn.p99_millis);
         slowest = turn.worst_millis.max(slowest);
     }
-    let taken = compaction.await.unwrap().as_secs_f64();
+    let taken = running.await.unwrap().as_secs_f64();
     let summarize = |turns: &[f64]| {
         let worst = turns.iter().copied().fold(0.0, f64::max);
         format!(
@@ -255,15 +264,15 @@ async fn compaction(report: &mut Report, side: &Side, store: &Store, time: Durat
         )
     };
     report.print(&format!(
-        "{:<14} compaction {taken:.1} s; p99 of puts {} before, {} beside it; slowest put {slowest:.0} ms",
+        "{:<14} {name} {taken:.1} s; p99 of puts {} before, {} beside it; slowest put {slowest:.0} ms",
         store.name,
         summarize(&before),
         summarize(&beside)
     ));
     let [before, beside] = [before, beside].map(|turns| median(turns.into_iter()));
-    let what = format!("p99 of puts while {} is compacted", store.name);
-    report.check_limit(&what, beside / before, MAX_COMPACTION_LATENCY_RATIO);
-    let what = format!("slowest put while {} is compacted", store.name);
+    let what = format!("p99 of puts beside the {name} of {}", store.name);
+    report.check_limit(&what, beside / before, MAX_LATENCY_RATIO);
+    let what = format!("slowest put beside the {name} of {}", store.name);
     report.check_limit(&what, slowest, MAX_STALL_MILLIS);
 }
 

@@ -10,8 +10,8 @@ use std::{
 
 use e2e::{Kind, Member, Server};
 use proto::etcdserverpb::{
-    CompactionRequest, MemberAddRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
-    TxnRequest, cluster_client::ClusterClient, kv_client::KvClient,
+    CompactionRequest, DefragmentRequest, MemberAddRequest, PutRequest, RangeRequest, RequestOp,
+    StatusRequest, TxnRequest, cluster_client::ClusterClient, kv_client::KvClient,
     maintenance_client::MaintenanceClient, request_op::Request,
 };
 use rand::RngCore;
@@ -182,6 +182,14 @@ impl Side {
                 physical: true,
             };
             kv.compact(request).await.unwrap();
+        }
+    }
+
+    /// Defragments the leader.
+    pub fn defragment(&self) -> impl Future<Output = ()> + use<> {
+        let mut client = MaintenanceClient::new(self.channel(0));
+        async move {
+            client.defragment(DefragmentRequest {}).await.unwrap();
         }
     }
 
