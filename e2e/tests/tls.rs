@@ -264,12 +264,16 @@ async fn three_members_trust_only_each_other() {
     ctl(&client, &list, &["put", "by", "etcdctl"]);
     agree(&client, &urls).await;
     for server in &servers {
-        assert!(server.log().contains("serving client traffic securely"));
-        assert!(
-            !server.log().contains("rejected connection"),
-            "{}",
-            server.log()
-        );
+        let log = server.log();
+        assert!(log.contains("serving client traffic securely"));
+        for line in log
+            .lines()
+            .filter(|line| line.contains("rejected connection"))
+        {
+            // etcdctl exits after the response of one endpoint, also during its handshakes with the others.
+            let has_left = line.contains("Connection reset") || line.contains("Broken pipe");
+            assert!(has_left && line.contains("on client endpoint"), "{log}");
+        }
     }
 
     // Clients without a certificate, with a certificate of another CA, or without TLS are rejected.
