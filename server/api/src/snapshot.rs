@@ -1,16 +1,20 @@
 //! Maintenance.Snapshot: streams the state as an etcd database file, followed by its SHA-256.
 
-use std::{io, time::Instant};
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use futures::{
-    StreamExt,
+    StreamExt, TryFutureExt,
     stream::{self, BoxStream},
 };
+use parking_lot::Mutex;
 use proto::etcdserverpb::SnapshotResponse;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 use tracing::info;
 
@@ -28,6 +32,8 @@ pub struct SnapshotFile {
     pub version: String,
     /// Its chunks; an error ends them.
     pub pieces: mpsc::Receiver<io::Result<Bytes>>,
+    /// The stream fails when the client takes no chunk for this long.
+    pub stall_timeout: Duration,
 }
 
 impl SnapshotFile {
@@ -48,13 +54,21 @@ pub(crate) async fn open<B: Upkeep>(backend: &B) -> Result<Response<Blobs>, Stat
 
 fn stream_blobs(file: SnapshotFile) -> Blobs {
     let (blobs, receiver) = mpsc::channel(WAITING_PIECES);
+    let receiver = Arc::new(Mutex::new(receiver));
+    let unsent = Arc::downgrade(&receiver);
     tokio::spawn(async move {
-        if let Err(status) = serve(file, &blobs).await {
-            // The send fails only if the client has disconnected.
-            let _ = blobs.send(vec![Err(status)]).await;
+        if let Err(status) = serve(file, &blobs).await
+            && let Some(unsent) = unsent.upgrade()
+        {
+            // The queued blobs are of no use now, and a stalled client would keep them until it disconnects.
+            let mut unsent = unsent.lock();
+            while unsent.try_recv().is_ok() {}
+            // The queue is open and empty.
+            let _ = blobs.try_send(vec![Err(status)]);
         }
     });
-    ReceiverStream::new(receiver).flat_map(stream::iter).boxed()
+    let pieces = stream::poll_fn(move |cx| receiver.lock().poll_recv(cx));
+    pieces.flat_map(stream::iter).boxed()
 }
 
 async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
@@ -71,6 +85,11 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
         blob,
         version: file.version.clone(),
     };
+    let stall_timeout = file.stall_timeout;
+    let send = |responses| {
+        let sent = blobs.send_timeout(responses, stall_timeout);
+        sent.map_err(|_| Status::unavailable("the receiver stopped reading the snapshot"))
+    };
     let mut left = file.bytes;
     while let Some(piece) = file.pieces.recv().await {
         let piece = piece.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -79,22 +98,19 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
             left = left.saturating_sub(blob.len() as u64);
             Ok(response(left, piece.slice_ref(blob)))
         });
-        if blobs.send(responses.collect()).await.is_err() {
-            return Ok(());
-        }
+        send(responses.collect()).await?;
     }
     if left > 0 {
         let text = format!("the snapshot lacks its last {left} bytes");
         return Err(Status::unavailable(text));
     }
     let sum = Bytes::copy_from_slice(sum.finish().as_ref());
-    if blobs.send(vec![Ok(response(0, sum))]).await.is_ok() {
-        info!(
-            "total-bytes" = file.bytes,
-            took = ?began.elapsed(),
-            "successfully sent database snapshot to client"
-        );
-    }
+    send(vec![Ok(response(0, sum))]).await?;
+    info!(
+        "total-bytes" = file.bytes,
+        took = ?began.elapsed(),
+        "successfully sent database snapshot to client"
+    );
     Ok(())
 }
 
@@ -105,23 +121,26 @@ mod tests {
 
     use super::*;
 
+    const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
     /// Streams `content` as a file that announces `bytes`.
-    fn blobs_of(content: &[u8], bytes: u64) -> Blobs {
+    fn blobs_of(content: &Bytes, bytes: u64) -> Blobs {
         let (sender, pieces) = mpsc::channel(100);
         for piece in content.chunks(100_000) {
-            sender.try_send(Ok(Bytes::copy_from_slice(piece))).unwrap();
+            sender.try_send(Ok(content.slice_ref(piece))).unwrap();
         }
         let version = "3.7.0".to_owned();
         stream_blobs(SnapshotFile {
             bytes,
             version,
             pieces,
+            stall_timeout: STALL_TIMEOUT,
         })
     }
 
     #[tokio::test]
     async fn messages_of_up_to_32_kib_carry_the_file_and_then_its_hash() {
-        let content: Vec<u8> = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
+        let content: Bytes = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
         let blobs = blobs_of(&content, content.len() as u64);
         let mut responses: Vec<_> = blobs.try_collect().await.unwrap();
         let sum = responses.pop().unwrap().blob;
@@ -135,11 +154,25 @@ mod tests {
         assert!(rest.is_empty());
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_client_keeps_no_queued_blobs() {
+        let content = Bytes::from(vec![7; 2_000_000]);
+        let mut blobs = blobs_of(&content, content.len() as u64);
+        tokio::time::sleep(STALL_TIMEOUT / 2).await;
+        assert!(!content.is_unique());
+        tokio::time::sleep(STALL_TIMEOUT).await;
+        assert!(content.is_unique());
+        let status = blobs.try_next().await.unwrap_err();
+        assert_eq!(
+            status.message(),
+            "the receiver stopped reading the snapshot"
+        );
+    }
+
     #[tokio::test]
     async fn a_file_that_ends_early_gets_an_error_instead_of_a_hash() {
-        let responses: Vec<_> = blobs_of(b"page", 10).collect().await;
-        let [blob, end] = responses.try_into().unwrap();
-        assert_eq!(blob.unwrap().blob, "page");
+        let responses: Vec<_> = blobs_of(&"page".into(), 10).collect().await;
+        let [end] = responses.try_into().unwrap();
         assert_eq!(
             end.unwrap_err().message(),
             "the snapshot lacks its last 6 bytes"

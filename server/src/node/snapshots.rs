@@ -45,6 +45,8 @@ const MAX_FOR_CLIENTS: usize = 2;
 const KEPT_AFTER: Duration = Duration::from_secs(30);
 /// Bytes of a received snapshot that are written at once.
 const WRITE_BYTES: usize = 256 << 10;
+/// Received pieces that wait for the disk.
+const UNWRITTEN_PIECES: usize = 4;
 /// Backoff after a member refuses a snapshot, for example for lack of disk space. It doubles with each refusal, up to
 /// [`MAX_BACKOFF`].
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
@@ -585,7 +587,7 @@ async fn save(
     form: SnapshotForm,
     mut body: SnapshotBody,
 ) -> Result<SavedSnapshot, SaveError> {
-    let (pieces, receiver) = mpsc::channel::<Bytes>(WAITING_PIECES);
+    let (pieces, receiver) = mpsc::channel::<Bytes>(UNWRITTEN_PIECES);
     let folder = folder.to_owned();
     let saved = tokio::task::spawn_blocking(move || {
         let path = received_path(&folder, index, form);

@@ -175,6 +175,7 @@ impl api::Upkeep for NodeBackend {
                 .map(|version| version.to_string())
                 .unwrap_or_default(),
             pieces: made.pieces,
+            stall_timeout: peer::STALL_TIMEOUT,
         })
     }
 

@@ -33,7 +33,7 @@ pub(super) struct Pieces {
 impl Pieces {
     pub fn new(pieces: &mpsc::Sender<io::Result<Bytes>>) -> Self {
         Self {
-            batch: BytesMut::with_capacity(BATCH_BYTES),
+            batch: BytesMut::new(),
             pieces: pieces.clone(),
             pace: None,
         }
@@ -47,8 +47,10 @@ impl Pieces {
 
 impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let room = BATCH_BYTES - self.batch.len();
+        self.batch.reserve(room);
         // More would move the batch to a larger buffer.
-        let taken = bytes.len().min(BATCH_BYTES - self.batch.len());
+        let taken = bytes.len().min(room);
         self.batch.extend_from_slice(&bytes[..taken]);
         if self.batch.len() == BATCH_BYTES {
             self.flush()?;
@@ -72,7 +74,6 @@ impl Write for Pieces {
             }
             None => send(),
         };
-        self.batch.reserve(BATCH_BYTES);
         sent.map_err(|error| {
             let kind = match error {
                 SendTimeoutError::Timeout(_) => ErrorKind::TimedOut,
