@@ -3,6 +3,9 @@
 //! The raft thread takes all queued inputs in one round, which is cheapest under load. For a lone client, each wake-up
 //! of that thread is only a delay. So while the load is light, the thread that has an input runs the round itself. Such
 //! a round does no I/O.
+//!
+//! Crossbeam's channels yield the core a few times before they sleep. On a busy machine, that lets a batch gather. With
+//! those of the standard library, a get on three members costs nearly twice the CPU.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
