@@ -25,6 +25,7 @@
 //! another member, and `trash.rs` the deletion of files.
 
 mod backlog;
+mod deletions;
 mod fault;
 mod files;
 mod layout;

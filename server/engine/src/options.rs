@@ -26,8 +26,10 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.005;
 /// The options that the crate has no setter for.
 /// - Blocks of deleted files leave the cache. They would otherwise fill it, however small the store is.
 /// - An insert into a memtable searches from the previous one, because the rows of a write are sorted.
-const OPTIONS_AS_TEXT: &str =
-    "uncache_aggressiveness=300;memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0";
+/// - A memtable is flushed at 1000 range tombstones. After each new one, the next read sorts them all.
+const OPTIONS_AS_TEXT: &str = "uncache_aggressiveness=300;\
+    memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0;\
+    memtable_max_range_deletions=1000";
 /// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
 /// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
 const SCANNED_BLOCK_BYTES: usize = 16 << 10;

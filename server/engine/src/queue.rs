@@ -6,12 +6,14 @@
 
 use std::sync::Arc;
 
-use mvcc::{Direction, EngineError, Family, Layered, WriteBatch, last_changes};
+use itertools::{Either, Itertools};
+use mvcc::{Direction, EngineError, Family, Layered, RowChange, WriteBatch, last_changes};
 use parking_lot::{Mutex, MutexGuard};
-use rocksdb::WriteOptions;
+use rocksdb::{ColumnFamily, WriteOptions};
 
 use crate::{
     backlog::Backlog,
+    deletions,
     rocks::{Database, engine_error, handle},
     snapshot::Stored,
 };
@@ -135,11 +137,18 @@ impl Queue {
         let mut rows = rocksdb::WriteBatch::with_capacity_bytes(bytes);
         for family in Family::ALL {
             let handle = handle(db, family)?;
-            for (key, value) in last_changes(&batches, family, b"", None, Direction::Ascending) {
-                match value {
-                    Some(value) => rows.put_cf(handle, key, value),
-                    None => rows.delete_cf(handle, key),
-                }
+            let changes = last_changes(&batches, family, b"", None, Direction::Ascending);
+            // Range tombstones would slow the lookups in the other families.
+            if family == Family::Hist {
+                let (deleted, puts): (Vec<_>, Vec<_>) =
+                    changes.partition_map(|change| match change {
+                        (key, None) => Either::Left(key),
+                        put => Either::Right(put),
+                    });
+                deletions::add(db, handle, &deleted, &mut rows);
+                add_changes(handle, puts, &mut rows);
+            } else {
+                add_changes(handle, changes, &mut rows);
             }
         }
         let mut options = WriteOptions::default();
@@ -156,6 +165,19 @@ impl Queue {
         drop(state);
         drop(before);
         Ok(())
+    }
+}
+
+fn add_changes<'a>(
+    family: &ColumnFamily,
+    changes: impl IntoIterator<Item = RowChange<'a>>,
+    rows: &mut rocksdb::WriteBatch,
+) {
+    for (key, value) in changes {
+        match value {
+            Some(value) => rows.put_cf(family, key, value),
+            None => rows.delete_cf(family, key),
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use itertools::Either;
 
 use crate::{
     batch::WriteBatch,
-    engine::{Cursor, Direction, Family, Read},
+    engine::{Direction, Family, Read},
     error::Error,
     reader::decode_row_key,
     revision::Revision,
@@ -130,10 +130,11 @@ impl Sweep {
             if !step.has_room() {
                 return Ok(Some(Bytes::copy_from_slice(cursor.key())));
             }
-            step.read_bytes += cursor.key().len() + cursor.value().len();
+            let (key, value) = (cursor.key(), cursor.value());
+            step.read_bytes += key.len() + value.len();
             match scan.family {
-                Family::Hist => self.take_change(&*cursor, step)?,
-                _ => take_tombstone(&*cursor, step)?,
+                Family::Hist => self.take_change(key, value, step)?,
+                _ => take_tombstone(key, value, step)?,
             }
             cursor.next()?;
         }
@@ -158,13 +159,13 @@ impl Sweep {
     }
 
     /// Deletes a row of the history if it is compacted, and the version that it superseded.
-    fn take_change(&mut self, row: &dyn Cursor, step: &mut SweepStep) -> Result<(), Error> {
-        let change = rows::superseding_of(row.key())?;
+    fn take_change(&mut self, key: &[u8], value: &[u8], step: &mut SweepStep) -> Result<(), Error> {
+        let change = rows::superseding_of(key)?;
         if change.main > self.to {
             return Ok(());
         }
-        step.batch.delete(Family::Hist, row.key());
-        let superseded = rows::decode_superseded(row.value())?;
+        step.batch.delete(Family::Hist, key);
+        let superseded = rows::decode_superseded(value)?;
         if let Some(suspects) = &mut self.suspects {
             suspects.add(change, superseded.revision);
         }
@@ -178,11 +179,11 @@ impl Sweep {
     }
 }
 
-fn take_tombstone(row: &dyn Cursor, step: &mut SweepStep) -> Result<(), Error> {
-    if decode_row_key(row.key())?.tombstone {
-        step.freed += rows::row_bytes(row.key().len(), row.value().len());
+fn take_tombstone(key: &[u8], value: &[u8], step: &mut SweepStep) -> Result<(), Error> {
+    if decode_row_key(key)?.tombstone {
+        step.freed += rows::row_bytes(key.len(), value.len());
         step.rows += 1;
-        step.batch.delete(Family::Key, row.key());
+        step.batch.delete(Family::Key, key);
     }
     Ok(())
 }
