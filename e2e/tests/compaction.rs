@@ -1,10 +1,11 @@
-//! Auto-compaction, compared with real etcd.
+//! Compactions, automatic and long ones, compared with real etcd.
 
 use std::time::{Duration, Instant};
 
-use e2e::{Kind, Member, Server, client};
+use e2e::{Kind, Member, Server, client, previous};
 use proto::etcdserverpb::{
-    RangeRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient, watch_client::WatchClient,
+    CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest, kv_client::KvClient, request_op::Request, watch_client::WatchClient,
     watch_request::RequestUnion,
 };
 use tonic::Code;
@@ -122,4 +123,79 @@ async fn one_leader_compacts() -> bool {
     }
     assert_eq!(compact, [before.leader]);
     true
+}
+
+/// Puts the keys with these numbers in one transaction.
+async fn put_all(url: &str, keys: impl Iterator<Item = usize>) {
+    let put = |key| RequestOp {
+        request: Some(Request::RequestPut(PutRequest {
+            key: format!("k{key:05}").into(),
+            ..PutRequest::default()
+        })),
+    };
+    let txn = TxnRequest {
+        success: keys.map(put).collect(),
+        ..TxnRequest::default()
+    };
+    KvClient::new(client::channel(url)).txn(txn).await.unwrap();
+}
+
+async fn assert_same_history(servers: [&Server; 2], revisions: [i64; 3]) {
+    for revision in revisions {
+        let read = async |server: &Server| {
+            let all = RangeRequest {
+                key: "k".into(),
+                range_end: "l".into(),
+                revision,
+                ..RangeRequest::default()
+            };
+            let mut kv = KvClient::new(client::channel(server.url()));
+            kv.range(all).await.unwrap().into_inner().kvs
+        };
+        assert!(
+            read(servers[0]).await == read(servers[1]).await,
+            "at {revision}"
+        );
+    }
+    client::agree(&servers.map(Server::url)).await;
+}
+
+/// The engine deletes such a history in ranges, between the keys that change meanwhile. A rollback must read those too.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_compaction_keeps_the_changes_beside_it() {
+    const KEYS: usize = 20_000;
+    const TXN_KEYS: usize = 100;
+    const COMPACTED: i64 = 1 + (2 * KEYS / TXN_KEYS) as i64;
+    let [of_etcd, of_cairn] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let etcd = Server::start(Kind::Etcd, of_etcd.path(), &[]);
+    let mut cairn = Server::start(Kind::Cairn, of_cairn.path(), &[]);
+    for url in [etcd.url(), cairn.url()] {
+        for first in (0..2 * KEYS).step_by(TXN_KEYS) {
+            put_all(url, (first % KEYS..).take(TXN_KEYS)).await;
+        }
+        let mut kv = KvClient::new(client::channel(url));
+        let compaction = kv.compact(CompactionRequest {
+            revision: COMPACTED,
+            physical: true,
+        });
+        let changes = async {
+            for key in (0..KEYS).step_by(KEYS / 20).rev() {
+                put_all(url, key..=key).await;
+            }
+        };
+        tokio::join!(compaction, changes).0.unwrap();
+    }
+    let revisions = [0, 10, 20].map(|changes| COMPACTED + changes);
+    assert_same_history([&etcd, &cairn], revisions).await;
+    cairn.kill();
+    cairn.relaunch();
+    cairn.wait_ready();
+    assert_same_history([&etcd, &cairn], revisions).await;
+    assert!(cairn.stop().success());
+    let release = previous::newest();
+    if release.program("cairn").is_none() {
+        return println!("{} is not in this clone: not tried", release.commit());
+    }
+    let before = Server::start(Kind::CairnBefore(release), of_cairn.path(), &[]);
+    assert_same_history([&etcd, &before], revisions).await;
 }
