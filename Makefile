@@ -222,7 +222,7 @@ pictures: release-server bench-client ## Draw the pictures of docs/performance.m
 SCALE := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores-scale.txt
 .PHONY: scale
 scale: export CAIRN_PROGRAMS = $(RELEASE)
-scale: release-server bench-client ## Measure how Cairn grows up to 10 million keys and 20 GB: start, CPU per request, compaction, a member that catches up; many watches and leases (twenty minutes, 30 GB).
+scale: release-server bench-client ## Measure how Cairn grows up to 10 million keys and 20 GB: start, CPU per request, compaction, a member that catches up; many watches and leases (25 minutes, 30 GB).
 	$(PROGRAMS)/bench --scale $(SCALE)
 
 # Worlds of the simulator; SEED=n is one of them again.
