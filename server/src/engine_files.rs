@@ -9,7 +9,7 @@ use std::{
     path::Path,
     sync::Arc,
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, ensure};
@@ -17,7 +17,7 @@ use engine::{Checkpoint, RocksEngine};
 use peer::ListedFile;
 use state::{Applied, Machine, Published};
 
-use crate::node::{SaveError, SavedSnapshot, Snapshot};
+use crate::node::{ReceivedFile, SaveError, SavedSnapshot, Snapshot};
 
 /// The list of checksums, in the format of the list that comes before the files.
 const SUMS: &str = "CAIRN_SUMS";
@@ -93,18 +93,16 @@ pub(crate) fn receive(
     let (mut left, mut checked_at, mut sync) = (bytes, u64::MAX, Duration::ZERO);
     let mut sums = Vec::new();
     for file in &files {
-        let mut target = File::create_new(folder.join(&file.name))?;
+        let mut target = ReceivedFile::new(File::create_new(folder.join(&file.name))?);
         let sum = peer::read_content(source, file.bytes, |chunk| {
             if checked_at - left >= SPACE_CHECK_BYTES {
                 checked_at = left;
                 check_space(left).map_err(io::Error::other)?;
             }
             left -= chunk.len() as u64;
-            target.write_all(chunk)
+            target.append(chunk)
         })?;
-        let began = Instant::now();
-        target.sync_all().map_err(SaveError::of_sync)?;
-        sync += began.elapsed();
+        sync += target.finish()?;
         sums.push((file, sum));
     }
     ensure_end(source)?;

@@ -76,7 +76,7 @@ pub(crate) use self::{
     forced::Unfit,
     founding::NoAnswer,
     shared::{Snapshot, StopReason},
-    snapshots::{SaveError, SavedSnapshot, list_received},
+    snapshots::{ReceivedFile, SaveError, SavedSnapshot, list_received},
     telemetry::{Text, process_metrics},
 };
 

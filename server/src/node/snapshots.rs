@@ -2,11 +2,12 @@
 //! it get the engine's own files instead. A received snapshot is stored until it is installed.
 
 mod pieces;
+mod received_file;
 
 use std::{
     collections::{HashMap, HashSet},
     fs::{self, File},
-    io::{self, ErrorKind, Read, Write},
+    io::{self, ErrorKind, Read},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -28,6 +29,7 @@ use tracing::{info, warn};
 use wal::{OsVfs, Vfs};
 
 use self::pieces::{Pieces, WAITING_PIECES};
+pub(crate) use self::received_file::ReceivedFile;
 use super::{
     bootstrap::sync_folder,
     disk::free_bytes,
@@ -544,7 +546,7 @@ pub(crate) async fn receive(
 /// A received snapshot that is durable.
 pub(crate) struct SavedSnapshot {
     pub bytes: u64,
-    /// How long its sync took.
+    /// How long its syncs took.
     pub sync: Duration,
 }
 
@@ -561,7 +563,9 @@ pub(crate) enum SaveError {
 
 impl From<io::Error> for SaveError {
     fn from(error: io::Error) -> Self {
-        Self::Refused(error.into())
+        // See `ReceivedFile::append`.
+        let of_sync = error.downcast();
+        of_sync.unwrap_or_else(|error| Self::Refused(error.into()))
     }
 }
 
@@ -675,7 +679,7 @@ fn save_database(
     index: u64,
     source: &mut Incoming,
 ) -> Result<SavedSnapshot, SaveError> {
-    let mut file = File::create(part)?;
+    let mut file = ReceivedFile::new(File::create(part)?);
     let (mut bytes, mut checked_at) = (0, 0);
     let mut sum = digest::Context::new(&digest::SHA256);
     let mut chunk = vec![0; WRITE_BYTES];
@@ -686,18 +690,16 @@ fn save_database(
         }
         bytes += n as u64;
         sum.update(&chunk[..n]);
-        file.write_all(&chunk[..n])?;
+        file.append(&chunk[..n])?;
         if bytes >= checked_at + SPACE_CHECK_BYTES {
             checked_at = bytes;
             check_space(folder, bytes)?;
         }
     }
     // The file may wait here for some time, and bbolt has no row checksums.
-    file.write_all(sum.finish().as_ref())?;
+    file.append(sum.finish().as_ref())?;
     failpoint::SNAP_BEFORE_BODY_SYNC.hit();
-    let began = Instant::now();
-    file.sync_all().map_err(SaveError::of_sync)?;
-    let sync = began.elapsed();
+    let sync = file.finish()?;
     check_space(folder, bytes)?;
     database::check_sent(part, index)?;
     Ok(SavedSnapshot { bytes, sync })
