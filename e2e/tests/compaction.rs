@@ -188,8 +188,7 @@ async fn a_long_compaction_keeps_the_changes_beside_it() {
     let revisions = [0, 10, 20].map(|changes| COMPACTED + changes);
     assert_same_history([&etcd, &cairn], revisions).await;
     cairn.kill();
-    cairn.relaunch();
-    cairn.wait_ready();
+    cairn.restart();
     assert_same_history([&etcd, &cairn], revisions).await;
     assert!(cairn.stop().success());
     let release = previous::newest();
