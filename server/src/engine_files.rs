@@ -97,7 +97,7 @@ pub(crate) fn receive(
         let sum = peer::read_content(source, file.bytes, |chunk| {
             if checked_at - left >= SPACE_CHECK_BYTES {
                 checked_at = left;
-                check_space(left).map_err(io::Error::other)?;
+                check_space(left)?;
             }
             left -= chunk.len() as u64;
             target.append(chunk)

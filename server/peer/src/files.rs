@@ -106,7 +106,7 @@ pub fn write_content(
     let sum = copy(file, bytes, |chunk, took| {
         sink.write_all(chunk)?;
         pace(took);
-        Ok(())
+        io::Result::Ok(())
     })?;
     sink.write_all(&sum.to_be_bytes())
 }
@@ -115,25 +115,25 @@ pub fn write_content(
 ///
 /// # Errors
 /// `InvalidData` if the content differs from its checksum, and the errors of both sides.
-pub fn read_content(
+pub fn read_content<E: From<io::Error>>(
     source: &mut impl Read,
     bytes: u64,
-    mut write: impl FnMut(&[u8]) -> io::Result<()>,
-) -> io::Result<u32> {
+    mut write: impl FnMut(&[u8]) -> Result<(), E>,
+) -> Result<u32, E> {
     let sum = copy(source, bytes, |chunk, _| write(chunk))?;
     let expected = u32::from_be_bytes(read_array(source)?);
     if sum == expected {
         Ok(sum)
     } else {
-        Err(invalid_data("a file differs from its checksum"))
+        Err(invalid_data("a file differs from its checksum").into())
     }
 }
 
-fn copy(
+fn copy<E: From<io::Error>>(
     source: &mut impl Read,
     bytes: u64,
-    mut write: impl FnMut(&[u8], Duration) -> io::Result<()>,
-) -> io::Result<u32> {
+    mut write: impl FnMut(&[u8], Duration) -> Result<(), E>,
+) -> Result<u32, E> {
     let mut chunk = vec![0; bytes.min(CHUNK_BYTES) as usize];
     let (mut left, mut sum) = (bytes, 0);
     while left > 0 {

@@ -563,9 +563,7 @@ pub(crate) enum SaveError {
 
 impl From<io::Error> for SaveError {
     fn from(error: io::Error) -> Self {
-        // See `ReceivedFile::append`.
-        let of_sync = error.downcast();
-        of_sync.unwrap_or_else(|error| Self::Refused(error.into()))
+        Self::Refused(error.into())
     }
 }
 

@@ -108,7 +108,7 @@ pub(super) fn files(mut input: &[u8]) {
     };
     for file in &files {
         assert!(!file.name.contains('/') && !file.name.starts_with('.'));
-        if read_content(&mut input, file.bytes, |_| Ok(())).is_err() {
+        if read_content(&mut input, file.bytes, |_| std::io::Result::Ok(())).is_err() {
             return;
         }
     }

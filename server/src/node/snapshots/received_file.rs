@@ -3,7 +3,7 @@
 
 use std::{
     fs::File,
-    io::{self, Write},
+    io::Write,
     time::{Duration, Instant},
 };
 
@@ -27,12 +27,12 @@ impl ReceivedFile {
         }
     }
 
-    /// The error of a sync contains its [`SaveError`]. The system reports a lost write only once, so it must stay fatal.
-    pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// The system reports a lost write only once, so the error of a sync is as fatal here as at the end.
+    pub fn append(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
         self.file.write_all(bytes)?;
         self.unsynced_bytes += bytes.len();
         if self.unsynced_bytes >= SYNC_BYTES {
-            self.sync().map_err(io::Error::other)?;
+            self.sync()?;
         }
         Ok(())
     }
@@ -68,8 +68,8 @@ mod tests {
         let mut file = open("/dev/null");
         file.append(&vec![0; SYNC_BYTES - 1]).unwrap();
         let error = file.append(&[0]).unwrap_err();
-        assert!(matches!(error.into(), SaveError::NotSynced(_)));
+        assert!(matches!(error, SaveError::NotSynced(_)));
         let error = open("/dev/full").append(&[0]).unwrap_err();
-        assert!(matches!(error.into(), SaveError::Refused(_)));
+        assert!(matches!(error, SaveError::Refused(_)));
     }
 }
