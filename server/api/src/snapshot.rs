@@ -14,14 +14,14 @@ use futures::{
 };
 use parking_lot::Mutex;
 use proto::etcdserverpb::SnapshotResponse;
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::timeout};
 use tonic::{Response, Status};
 use tracing::info;
 
 use crate::{Upkeep, status};
 
-/// Hashed pieces that wait for the connection.
-const WAITING_PIECES: usize = 8;
+/// Hashed pieces that wait for the connection. With fewer, a core idles while the client waits for the other one.
+const WAITING_PIECES: usize = 16;
 
 /// A database file that is being generated.
 #[derive(Debug)]
@@ -86,9 +86,11 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
         version: file.version.clone(),
     };
     let stall_timeout = file.stall_timeout;
+    let stalled = || Status::unavailable("the receiver stopped reading the snapshot");
     let send = |responses| {
-        let sent = blobs.send_timeout(responses, stall_timeout);
-        sent.map_err(|_| Status::unavailable("the receiver stopped reading the snapshot"))
+        blobs
+            .send_timeout(responses, stall_timeout)
+            .map_err(|_| stalled())
     };
     let mut left = file.bytes;
     while let Some(piece) = file.pieces.recv().await {
@@ -106,6 +108,13 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
     }
     let sum = Bytes::copy_from_slice(sum.finish().as_ref());
     send(vec![Ok(response(0, sum))]).await?;
+    // The client may also stall on the last pieces. Each place of the queue that becomes free shows that it reads.
+    for places in 1..=WAITING_PIECES {
+        // The inner error means that the client has left.
+        let _ = timeout(stall_timeout, blobs.reserve_many(places))
+            .await
+            .map_err(|_| stalled())?;
+    }
     info!(
         "total-bytes" = file.bytes,
         took = ?began.elapsed(),
@@ -156,17 +165,31 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_client_keeps_no_queued_blobs() {
-        let content = Bytes::from(vec![7; 2_000_000]);
-        let mut blobs = blobs_of(&content, content.len() as u64);
-        tokio::time::sleep(STALL_TIMEOUT / 2).await;
-        assert!(!content.is_unique());
-        tokio::time::sleep(STALL_TIMEOUT).await;
-        assert!(content.is_unique());
-        let status = blobs.try_next().await.unwrap_err();
-        assert_eq!(
-            status.message(),
-            "the receiver stopped reading the snapshot"
-        );
+        // The second file fits into the queue, with its hash.
+        for bytes in [4_000_000, 300_000] {
+            let content = Bytes::from(vec![7; bytes]);
+            let mut blobs = blobs_of(&content, content.len() as u64);
+            tokio::time::sleep(STALL_TIMEOUT / 2).await;
+            assert!(!content.is_unique());
+            tokio::time::sleep(STALL_TIMEOUT).await;
+            assert!(content.is_unique());
+            let status = blobs.try_next().await.unwrap_err();
+            assert_eq!(
+                status.message(),
+                "the receiver stopped reading the snapshot"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_gets_the_whole_file() {
+        let mut blobs = blobs_of(&vec![7; 4_000_000].into(), 4_000_000);
+        let mut bytes = 0;
+        while let Some(response) = blobs.try_next().await.unwrap() {
+            bytes += response.blob.len();
+            tokio::time::sleep(STALL_TIMEOUT / 5).await;
+        }
+        assert_eq!(bytes, 4_000_000 + digest::SHA256_OUTPUT_LEN);
     }
 
     #[tokio::test]

@@ -12,8 +12,6 @@
 
 use std::{mem, ops::Range};
 
-use bytes::BufMut;
-
 use crate::{
     Error,
     format::{
@@ -177,17 +175,14 @@ impl Draft {
         };
         header.put(out);
         for (i, element) in self.elements.iter().enumerate() {
-            let position = ELEMENT * (count - i) + element.at;
-            if self.kind == LEAF_PAGE {
-                out.put_u32_le(element.flags);
-                out.put_u32_le(position as u32);
-                out.put_u32_le(element.key as u32);
-                out.put_u32_le(element.value as u32);
+            let position = (ELEMENT * (count - i) + element.at) as u32;
+            let (key, child) = (element.key as u32, element.child);
+            let words = if self.kind == LEAF_PAGE {
+                [element.flags, position, key, element.value as u32]
             } else {
-                out.put_u32_le(position as u32);
-                out.put_u32_le(element.key as u32);
-                out.put_u64_le(element.child);
-            }
+                [position, key, child as u32, (child >> 32) as u32]
+            };
+            out.extend_from_slice(words.map(u32::to_le_bytes).as_flattened());
         }
     }
 }

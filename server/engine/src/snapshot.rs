@@ -1,6 +1,6 @@
 //! Reads of RocksDB, and the immutable states that readers hold.
 
-use std::sync::Arc;
+use std::{ptr::NonNull, sync::Arc};
 
 use bytes::Bytes;
 use mvcc::{Cursor, Direction, EngineError, Family, Layered, Read};
@@ -8,6 +8,9 @@ use rocksdb::{DB, DBRawIterator, ReadOptions, Snapshot};
 use self_cell::self_cell;
 
 use crate::rocks::{Database, engine_error, handle};
+
+/// What a scan of all revisions reads at once, if it bypasses the cache. Each block would otherwise be a system call.
+const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// An immutable state of the engine. Clones share it; the last one releases it.
 #[derive(Clone)]
@@ -102,7 +105,12 @@ impl Read for Stored {
         upper: Option<&[u8]>,
         direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-        scan(self.db(), self.options(), family, lower, upper, direction)
+        let mut options = self.options();
+        let is_long = family == Family::Key && upper.is_none();
+        if is_long && !self.fills_cache && direction == Direction::Ascending {
+            options.set_readahead_size(READ_AHEAD_BYTES);
+        }
+        scan(self.db(), options, family, lower, upper, direction)
     }
 }
 
@@ -164,9 +172,9 @@ pub(crate) fn scan<'a>(
         rows,
         family,
         direction,
-        valid: false,
+        row: None,
     };
-    cursor.update_valid()?;
+    cursor.update_row()?;
     Ok(Box::new(cursor))
 }
 
@@ -191,15 +199,26 @@ struct RocksCursor<'a> {
     rows: DBRawIterator<'a>,
     family: Family,
     direction: Direction,
-    /// Cached after each move: asking RocksDB costs a noticeable part of a move.
-    valid: bool,
+    /// The key and the value that `rows` is on. Each question to RocksDB costs a noticeable part of a move.
+    row: Option<[NonNull<[u8]>; 2]>,
 }
 
 impl RocksCursor<'_> {
-    /// Updates `valid` after a move. An iterator that hit an error looks like one at its end; only its status differs.
-    fn update_valid(&mut self) -> Result<(), EngineError> {
-        self.valid = self.rows.valid();
-        if self.valid {
+    #[allow(unsafe_code)]
+    fn row(&self) -> [&[u8]; 2] {
+        // SAFETY: RocksDB keeps both slices until the iterator moves or is dropped. Either needs `self` exclusively, and
+        // each move is followed by `update_row`.
+        self.row
+            .map_or([&[]; 2], |row| row.map(|part| unsafe { part.as_ref() }))
+    }
+
+    /// Updates `row` after a move. An iterator that hit an error looks like one at its end; only its status differs.
+    fn update_row(&mut self) -> Result<(), EngineError> {
+        self.row = self
+            .rows
+            .item()
+            .map(|(key, value)| [key.into(), value.into()]);
+        if self.is_valid() {
             Ok(())
         } else {
             self.rows
@@ -211,25 +230,25 @@ impl RocksCursor<'_> {
 
 impl Cursor for RocksCursor<'_> {
     fn is_valid(&self) -> bool {
-        self.valid
+        self.row.is_some()
     }
 
     fn key(&self) -> &[u8] {
-        self.rows.key().unwrap_or_default()
+        self.row()[0]
     }
 
     fn value(&self) -> &[u8] {
-        self.rows.value().unwrap_or_default()
+        self.row()[1]
     }
 
     fn next(&mut self) -> Result<(), EngineError> {
-        if !self.valid {
+        if !self.is_valid() {
             return Ok(());
         }
         match self.direction {
             Direction::Ascending => self.rows.next(),
             Direction::Descending => self.rows.prev(),
         }
-        self.update_valid()
+        self.update_row()
     }
 }

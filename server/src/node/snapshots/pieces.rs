@@ -20,7 +20,7 @@ const PIECE_BYTES: usize = 8 * SnapshotFile::BLOB_BYTES;
 /// Bytes that are queued together, so that they wake the receiver once.
 const BATCH_BYTES: usize = 4 * PIECE_BYTES;
 /// Maximum number of queued pieces.
-pub(super) const WAITING_PIECES: usize = 2 * BATCH_BYTES / PIECE_BYTES;
+pub(super) const WAITING_PIECES: usize = 4 * BATCH_BYTES / PIECE_BYTES;
 
 /// A writer for a blocking thread of the runtime.
 pub(super) struct Pieces {
