@@ -159,7 +159,7 @@ impl WriteBatch {
     /// Reserves memory for `bytes`, and for the rows of this many puts.
     pub(crate) fn reserve(&mut self, bytes: usize, puts: usize) {
         self.bytes.reserve(bytes);
-        for family in [Family::Cur, Family::Key, Family::Hist] {
+        for family in [Family::Cur, Family::Key, Family::Hist, Family::Count] {
             self.families[family as usize].written.reserve(puts);
         }
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
+    bucket_keys::{BucketKeys, KeyList},
     engine::{Direction, Family, Read},
     error::Error,
     firsts::Firsts,
@@ -163,32 +164,53 @@ impl Counts {
         (chunk.firsts.get(place.bucket), chunk.counts[place.bucket])
     }
 
+    /// Whether `cached` shows that a key does not exist.
+    pub fn lacks(&self, cached: &BucketKeys, key: &[u8]) -> bool {
+        let list = || cached.get(self.bucket(self.find_bucket(key)).0);
+        !cached.is_empty() && list().is_some_and(|list| list.lacks(key))
+    }
+
     /// Accounts for a created key. The overlay must already have its row in `cur`.
     pub fn count_created<R: Read>(
         &mut self,
         base: &R,
         overlay: &mut Overlay,
+        cached: &mut BucketKeys,
         key: &[u8],
     ) -> Result<(), Error> {
         let place = self.find_bucket(key);
-        let keys = self.bucket(place).1 + 1;
+        let (first, before) = self.bucket(place);
+        cached.update(first, |list| list.add(key));
+        let keys = before + 1;
         if keys <= BUCKET_KEYS {
             self.set(place, keys, overlay);
             return Ok(());
         }
-        let first = self.bucket(place).0;
         let end = self.next(place).map(|next| self.bucket(next).0);
         let half = keys / 2;
         let rows = Overlaid { base, overlay };
-        let middle = nth_key(&rows, first, end, half)?;
+        let list = match cached.take(first) {
+            None if cached.admits(key) => read_list(&rows, first, end)?,
+            list => list,
+        };
+        let middle = match list {
+            Some(list) => split_list(cached, first, &list, half)?,
+            None => nth_key(&rows, first, end, half)?,
+        };
         self.set(place, half, overlay);
         self.insert(place, (middle, keys - half), overlay);
         Ok(())
     }
 
     /// Accounts for a deleted key.
-    pub fn count_deleted(&mut self, overlay: &mut Overlay, key: &[u8]) -> Result<(), Error> {
+    pub fn count_deleted(
+        &mut self,
+        overlay: &mut Overlay,
+        cached: &mut BucketKeys,
+        key: &[u8],
+    ) -> Result<(), Error> {
         let place = self.find_bucket(key);
+        cached.update(self.bucket(place).0, |list| list.remove(key));
         let keys = self.bucket(place).1.checked_sub(1).ok_or_else(|| {
             Error::Damaged("a bucket of family count holds fewer keys than there are".to_owned())
         })?;
@@ -199,6 +221,10 @@ impl Counts {
         if let Some(next) = self.next(place) {
             let joined = keys + self.bucket(next).1;
             if joined <= JOINED_KEYS {
+                let added = cached.take(self.bucket(next).0);
+                cached.update(self.bucket(place).0, |list| {
+                    added.is_some_and(|added| added.iter().all(|key| list.add(key)))
+                });
                 self.remove(next, overlay);
                 self.set(place, joined, overlay);
             }
@@ -274,6 +300,47 @@ fn scan_count<R: Read>(rows: &R, lower: &[u8], upper: &[u8]) -> Result<u64, Erro
     Ok(keys)
 }
 
+/// The keys of a bucket that splits; `None` if one is too long for a list, or if their number is not the counted one.
+fn read_list<R: Read>(
+    rows: &R,
+    first: &[u8],
+    end: Option<&[u8]>,
+) -> Result<Option<KeyList>, Error> {
+    let mut list = KeyList::default();
+    let mut cursor = rows.scan(Family::Cur, first, end, Direction::Ascending)?;
+    for _ in 0..=BUCKET_KEYS {
+        if !cursor.is_valid() || !list.add(cursor.key()) {
+            return Ok(None);
+        }
+        cursor.next()?;
+    }
+    Ok((!cursor.is_valid()).then_some(list))
+}
+
+/// Caches the lowest `n` keys of a bucket and its others as two buckets. Returns the first key of the second.
+fn split_list(
+    cached: &mut BucketKeys,
+    first: &[u8],
+    list: &KeyList,
+    n: u32,
+) -> Result<Bytes, Error> {
+    let (mut keys, n) = (list.iter().collect::<Vec<_>>(), n as usize);
+    if keys.len() <= n {
+        return Err(missing_keys_error());
+    }
+    let middle = *keys.select_nth_unstable(n).1;
+    for (first, keys) in [(first, &keys[..n]), (middle, &keys[n..])] {
+        if let Some(list) = KeyList::of(keys) {
+            cached.insert(first, list);
+        }
+    }
+    Ok(Bytes::copy_from_slice(middle))
+}
+
+fn missing_keys_error() -> Error {
+    Error::Damaged("a bucket of family count says more keys than there are".to_owned())
+}
+
 /// The key that has `n` keys before it in the range.
 fn nth_key<R: Read>(rows: &R, lower: &[u8], upper: Option<&[u8]>, n: u32) -> Result<Bytes, Error> {
     let mut cursor = rows.scan(Family::Cur, lower, upper, Direction::Ascending)?;
@@ -281,8 +348,7 @@ fn nth_key<R: Read>(rows: &R, lower: &[u8], upper: Option<&[u8]>, n: u32) -> Res
         cursor.next()?;
     }
     if !cursor.is_valid() {
-        let what = "a bucket of family count says more keys than there are";
-        return Err(Error::Damaged(what.to_owned()));
+        return Err(missing_keys_error());
     }
     Ok(Bytes::copy_from_slice(cursor.key()))
 }
@@ -294,16 +360,22 @@ mod tests {
     use rand::{Rng, SeedableRng, rngs::StdRng};
 
     use super::*;
-    use crate::{engine::Engine, mem::MemEngine};
+    use crate::{bucket_keys::MAX_KEY_BYTES, engine::Engine, mem::MemEngine};
 
     fn key(n: u32) -> Vec<u8> {
-        format!("k{n:05}").into_bytes()
+        let padding = if n.is_multiple_of(997) {
+            MAX_KEY_BYTES
+        } else {
+            0
+        };
+        format!("k{n:05}{}", "-".repeat(padding)).into_bytes()
     }
 
     #[test]
     fn counts_are_those_of_a_set_through_growth_shrinking_and_restart() {
         let engine = MemEngine::default();
         let mut counts = Counts::load(&engine).unwrap();
+        let (mut cached, mut spared) = (BucketKeys::default(), 0);
         let mut set = BTreeSet::new();
         let mut rng = StdRng::seed_from_u64(7);
         // Grows to where buckets and chunks have split, then shrinks to where they have joined.
@@ -312,14 +384,22 @@ mod tests {
             let mut overlay = Overlay::default();
             for _ in 0..4000 {
                 let key = key(rng.random_range(0..80_000));
+                if counts.lacks(&cached, &key) {
+                    assert!(!set.contains(&key));
+                    spared += 1;
+                }
                 if rng.random_bool(grow) {
                     if set.insert(key.clone()) {
                         overlay.batch.put(Family::Cur, &key, "");
-                        counts.count_created(&engine, &mut overlay, &key).unwrap();
+                        counts
+                            .count_created(&engine, &mut overlay, &mut cached, &key)
+                            .unwrap();
                     }
                 } else if set.remove(&key) {
                     overlay.batch.delete(Family::Cur, &key);
-                    counts.count_deleted(&mut overlay, &key).unwrap();
+                    counts
+                        .count_deleted(&mut overlay, &mut cached, &key)
+                        .unwrap();
                 }
             }
             engine.write(overlay.batch).unwrap();
@@ -327,6 +407,13 @@ mod tests {
                 counts = Counts::load(&engine).unwrap();
             }
             assert_eq!(counts.total(), set.len() as u64);
+            let mut live = set.iter().map(Vec::as_slice);
+            for (first, keys) in counts.buckets() {
+                let keys: Vec<_> = live.by_ref().take(keys as usize).collect();
+                if let Some(list) = cached.get(&first) {
+                    itertools::assert_equal(itertools::sorted(list.iter()), keys);
+                }
+            }
             for _ in 0..5 {
                 let (a, b) = (rng.random_range(0..80_000), rng.random_range(0..80_000));
                 let (lower, upper) = (key(a), key(b));
@@ -344,6 +431,7 @@ mod tests {
                 assert_eq!(counted, set.range(lower..).count() as u64);
             }
         }
+        assert!(spared > 10_000, "{spared}");
         assert!(set.len() < 8000);
         let buckets = counts.buckets().count();
         assert!(buckets < 200, "{buckets} buckets for {} keys", set.len());

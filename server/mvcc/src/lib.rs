@@ -13,6 +13,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod batch;
+mod bucket_keys;
 mod changes;
 mod check;
 mod compaction;

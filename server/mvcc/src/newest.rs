@@ -2,7 +2,7 @@
 //! it supersedes, and reading them from the engine costs as much as the rest of the put.
 //!
 //! The cache holds no values. Its records lie in one buffer, so a lookup touches two places in memory. When that buffer
-//! is full, the cache begins again.
+//! is full, its older half is dropped.
 
 use std::{hash::BuildHasher, hint::black_box};
 
@@ -137,13 +137,22 @@ impl NewestCache {
     }
 
     /// Caches those of `keys` that it lacks. `rows` must have all changes that were passed to [`NewestCache::set`].
-    pub fn fill<R: Read>(&mut self, rows: &R, mut keys: Vec<&[u8]>) -> Result<(), Error> {
+    /// They are not read for a key that `is_absent`.
+    pub fn fill<R: Read>(
+        &mut self,
+        rows: &R,
+        mut keys: Vec<&[u8]>,
+        is_absent: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), Error> {
         // These loads do not depend on each other, so the processor waits for all of them at once.
         let mask = self.slots.len().saturating_sub(1);
         let slots = keys.iter().map(|key| hash_and_tag(key).0 & mask);
         black_box(slots.filter_map(|at| self.slots.get(at)).max());
         keys.retain(|key| key.len() <= MAX_KEY_BYTES && self.find(key).is_err());
-        for (key, newest) in keys.iter().zip(Newest::read_all(rows, &keys)?) {
+        let absent = itertools::partition(&mut keys, |key| is_absent(key));
+        let (absent, unknown) = keys.split_at(absent);
+        let read = unknown.iter().zip(Newest::read_all(rows, unknown)?);
+        for (key, newest) in read.chain(absent.iter().map(|key| (key, None))) {
             let position = self.find(key).unwrap_or_else(|_| self.add(key));
             self.write(position, newest);
         }
@@ -188,13 +197,10 @@ impl NewestCache {
     /// Adds a record, and returns its position.
     fn add(&mut self, key: &[u8]) -> usize {
         if self.records.len() + KEY_AT + key.len() > MAX_BYTES {
-            self.records.clear();
-            self.slots.fill(EMPTY);
-            self.count = 0;
+            self.rebuild(self.slots.len(), MAX_BYTES / 2);
         }
-        self.count += 1;
-        if self.count * 2 > self.slots.len() {
-            self.grow();
+        if self.count * 2 >= self.slots.len() {
+            self.rebuild((self.slots.len() * 2).max(MIN_SLOTS), 0);
         }
         let position = self.records.len();
         self.records.extend_from_slice(&[0; NUMBERS * 8]);
@@ -205,17 +211,26 @@ impl NewestCache {
         position
     }
 
-    /// Doubles the table. Only linked records move: the record of an evicted key misses its later changes.
-    fn grow(&mut self) {
-        let slots = vec![EMPTY; (self.slots.len() * 2).max(MIN_SLOTS)];
-        let before = std::mem::replace(&mut self.slots, slots);
-        for slot in before.into_iter().filter(|slot| *slot != EMPTY) {
-            self.link(position_of(slot));
+    /// Drops the first `dropped` bytes of the records, and builds a table of `slots` for the rest. Only linked records
+    /// move: the record of an evicted key misses its later changes.
+    fn rebuild(&mut self, slots: usize, dropped: usize) {
+        let before = std::mem::replace(&mut self.slots, vec![EMPTY; slots]);
+        self.records.drain(..dropped);
+        self.count = 0;
+        let linked = before.into_iter().filter(|slot| *slot != EMPTY);
+        let mut kept: Vec<_> = linked
+            .filter_map(|slot| position_of(slot).checked_sub(dropped))
+            .collect();
+        // Otherwise each record would miss the processor's caches.
+        kept.sort_unstable();
+        for position in kept {
+            self.link(position);
         }
     }
 
     /// Gives a slot to a record whose key has none.
     fn link(&mut self, position: usize) {
+        self.count += 1;
         let key = self.key_at(position);
         if let Err(at) = self.find(key) {
             self.slots[at] = hash_and_tag(key).1 << POSITION_BITS | position as u32;
@@ -239,6 +254,19 @@ mod tests {
     use rand::{Rng, SeedableRng, rngs::StdRng};
 
     use super::*;
+
+    #[test]
+    fn a_full_cache_keeps_its_newer_records() {
+        let mut cache = NewestCache::default();
+        let newest = Newest::of(Revision::start(2), &KeyValueRef::default(), 0);
+        for last in 0..=u8::MAX {
+            cache.set(&[last], Some(newest));
+            // Some are evicted by collisions.
+            let cached = (0..=last).filter(|key| cache.get(&[*key]).is_some());
+            assert!(last < 20 || cached.count() >= 10, "{last}");
+        }
+        assert_eq!(cache.get(&[0]), None);
+    }
 
     #[test]
     fn what_is_cached_is_never_stale() {

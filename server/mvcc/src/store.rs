@@ -11,6 +11,7 @@ use proto::{
 
 use crate::{
     batch::WriteBatch,
+    bucket_keys::BucketKeys,
     compaction::{CompactionHash, Compactions},
     counts::Counts,
     engine::{Direction, Engine, Family, Read},
@@ -34,6 +35,8 @@ pub struct Store<E: Engine> {
     pub(crate) compactions: Compactions,
     /// A batch takes it, and returns it with its commit. So it never has the changes of a batch that was dropped.
     pub(crate) newest: NewestCache,
+    /// Taken and returned in the same way.
+    pub(crate) bucket_keys: BucketKeys,
 }
 
 /// The store as it was after a batch. It never changes; a clone is cheap and any thread may read.
@@ -81,6 +84,7 @@ impl<E: Engine> Store<E> {
             view,
             compactions: Compactions::resume(finished, scheduled),
             newest: NewestCache::default(),
+            bucket_keys: BucketKeys::default(),
         })
     }
 
@@ -113,7 +117,8 @@ impl<E: Engine> Store<E> {
         if keys.len() < MIN_PREFETCHED {
             return Ok(());
         }
-        self.newest.fill(self.view.snapshot(), keys)
+        let is_absent = |key: &[u8]| self.view.counts.lacks(&self.bucket_keys, key);
+        self.newest.fill(self.view.snapshot(), keys, is_absent)
     }
 
     /// Begins a batch.

@@ -1172,3 +1172,58 @@ fn previous_values_are_read_on_demand_also_if_the_batch_compacts_them() {
         [None, None]
     );
 }
+
+/// With enough keys that buckets split and merge, so that their cached lists decide whether a put creates its key.
+#[test]
+fn puts_find_their_keys_after_splits_merges_and_dropped_batches() {
+    let mut rng = StdRng::seed_from_u64(3);
+    let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
+    let mut versions = BTreeMap::<Bytes, i64>::new();
+    let key_of = |n: u16| Bytes::copy_from_slice(&n.to_be_bytes());
+    let mut listed = 0;
+    for round in 1..400 {
+        let keys: Vec<_> = (0..60).map(|_| key_of(rng.random_range(0..3000))).collect();
+        store
+            .prefetch(keys[..20].iter().map(|key| &key[..]).collect())
+            .unwrap();
+        let (mut writer, mut next) = (store.begin(), versions.clone());
+        if round % 5 == 0 {
+            let from = rng.random_range(0..3000);
+            let deleted = key_of(from)..key_of(from + 400);
+            next.retain(|key, _| !deleted.contains(key));
+            let delete = DeleteRangeRequest {
+                key: deleted.start,
+                range_end: deleted.end,
+                prev_kv: false,
+            };
+            writer.delete_range(&delete).unwrap();
+        }
+        for key in keys {
+            *next.entry(key.clone()).or_default() += 1;
+            writer
+                .put(&PutRequest {
+                    key,
+                    ..PutRequest::default()
+                })
+                .unwrap();
+        }
+        if round % 75 == 0 {
+            continue;
+        }
+        let all = RangeRequest {
+            key: key_of(0),
+            range_end: key_of(u16::MAX),
+            ..RangeRequest::default()
+        };
+        let found = writer.range(&all).unwrap().kvs;
+        versions = found.into_iter().map(|kv| (kv.key, kv.version)).collect();
+        assert_eq!(versions, next);
+        let counts = writer.commit().unwrap().view.counts;
+        assert_eq!(counts.total(), versions.len() as u64);
+        listed += counts
+            .buckets()
+            .filter(|(first, _)| store.bucket_keys.get(first).is_some())
+            .count();
+    }
+    assert!(listed > 1000, "{listed}");
+}

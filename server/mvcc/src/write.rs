@@ -14,6 +14,7 @@ use proto::{
 
 use crate::{
     batch::Span,
+    bucket_keys::BucketKeys,
     changes::{Change, Changes, Previous},
     compaction::CompactionHash,
     counts::Counts,
@@ -46,6 +47,7 @@ pub struct Writer<'a, E: Engine> {
     /// Compactions of this batch, in order.
     compactions: Vec<i64>,
     newest: NewestCache,
+    bucket_keys: BucketKeys,
     changes: Vec<Change>,
     /// Where the changes of the request under way begin. They share one revision.
     request_start: usize,
@@ -66,6 +68,7 @@ pub struct Committed<S> {
 impl<'a, E: Engine> Writer<'a, E> {
     pub(crate) fn new(store: &'a mut Store<E>) -> Self {
         let newest = std::mem::take(&mut store.newest);
+        let bucket_keys = std::mem::take(&mut store.bucket_keys);
         let view = store.view_ref();
         Self {
             counts: view.counts.clone(),
@@ -74,6 +77,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             overlay: Overlay::default(),
             compactions: Vec::new(),
             newest,
+            bucket_keys,
             changes: Vec::new(),
             request_start: 0,
             store,
@@ -274,6 +278,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
         self.store.engine().write(Arc::clone(&batch))?;
         self.store.newest = self.newest;
+        self.store.bucket_keys = self.bucket_keys;
         if compacts {
             failpoint::COMPACT_AFTER_COMMIT_SCHEDULED.hit();
         }
@@ -356,6 +361,7 @@ impl<'a, E: Engine> Writer<'a, E> {
                 newest,
                 encoded: None,
             })),
+            None if self.counts.lacks(&self.bucket_keys, key) => Ok(None),
             None => self.read_old_version(key),
         }
     }
@@ -423,7 +429,8 @@ impl<'a, E: Engine> Writer<'a, E> {
         let create = before.is_none();
         if create {
             let base = self.store.view_ref().snapshot();
-            self.counts.count_created(base, &mut self.overlay, key)?;
+            self.counts
+                .count_created(base, &mut self.overlay, &mut self.bucket_keys, key)?;
         }
         self.move_lease(key, before.map_or(0, |old| old.lease), lease);
         self.record(EventKind::Put { create }, stored_key, encoded, old);
@@ -448,7 +455,8 @@ impl<'a, E: Engine> Writer<'a, E> {
         batch.push(Family::Cur, stored_key, None);
         self.newest.set(key, None);
         self.write_change(revision, true, key, encoded, Some(old.newest))?;
-        self.counts.count_deleted(&mut self.overlay, key)?;
+        self.counts
+            .count_deleted(&mut self.overlay, &mut self.bucket_keys, key)?;
         self.move_lease(key, old.newest.lease, 0);
         self.record(EventKind::Delete, stored_key, for_event, Some(old));
         Ok(())
