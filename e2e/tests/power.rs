@@ -44,6 +44,8 @@ const NEXT_SEGMENT: u64 = 9;
 const CONTROL: u64 = 20;
 /// Writers, each with keys of its own.
 const WRITERS: u64 = 6;
+/// Writers in every third run with small values. Their batches are so large that the log thread takes turns with raft.
+const MANY_WRITERS: u64 = 100;
 /// Keys of one writer.
 const KEYS: u64 = 12;
 /// Every nth operation on a key deletes it.
@@ -575,7 +577,9 @@ impl World {
     async fn load(&mut self, channel: &Channel, life: Life) -> Result<(), Harm> {
         let seed = self.rng.random();
         let book = || Arc::clone(&self.book);
-        let mut tasks: Vec<_> = (0..WRITERS)
+        let is_crowded = life.size == SMALL && self.cuts % 3 == 2;
+        let writers = if is_crowded { MANY_WRITERS } else { WRITERS };
+        let mut tasks: Vec<_> = (0..writers)
             .map(|writer| write(channel.clone(), book(), writer, seed, life.size))
             .map(tokio::spawn)
             .collect();

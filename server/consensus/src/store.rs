@@ -287,20 +287,17 @@ impl LogStore {
 
 /// As many entries as fit into `max_bytes`, but at least one.
 fn take_fitting<'a>(
-    entries: impl Iterator<Item = &'a Entry>,
+    entries: impl Iterator<Item = &'a Entry> + Clone,
     max_bytes: Option<u64>,
 ) -> Vec<Entry> {
     let max_bytes = max_bytes.unwrap_or(u64::MAX);
     let mut bytes = 0;
-    let mut taken = Vec::new();
-    for entry in entries {
+    // Counted first, so that the result is allocated once.
+    let fitting = entries.clone().take_while(|entry| {
         bytes += entry_bytes(entry) as u64;
-        if !taken.is_empty() && bytes > max_bytes {
-            break;
-        }
-        taken.push(entry.clone());
-    }
-    taken
+        bytes <= max_bytes
+    });
+    entries.take(fitting.count().max(1)).cloned().collect()
 }
 
 /// `low..high` out of entries without a gap, when they hold `low`.

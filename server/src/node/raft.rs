@@ -40,7 +40,10 @@ use super::{
 };
 
 /// Maximum number of entries that this thread applies itself. Larger batches are applied while it writes the next ones.
-const MAX_ENTRIES_HERE: usize = 4;
+const MAX_APPLIED_HERE: usize = 4;
+/// Maximum number of entries that this thread writes itself. Larger batches are worth two wake-ups: while the log thread
+/// syncs one, this thread hands out the last and prepares the next.
+const MAX_WRITTEN_HERE: usize = 32;
 /// A heartbeat is late after more than this many ticks, as in etcd.
 const LATE_TICKS: u32 = 2;
 /// A leader transfers leadership when its apply thread has been stalled for this many election timeouts.
@@ -515,7 +518,7 @@ impl Raft {
     /// Applies a few short requests of a single member in this thread, which saves a lone client a wake-up. Returns
     /// whether it did. With other members, a data disk that hangs must not stop the heartbeats.
     fn apply_here(&self, entries: &[Entry]) -> bool {
-        entries.len() <= MAX_ENTRIES_HERE
+        entries.len() <= MAX_APPLIED_HERE
             && self.pending.may_block
             && self.is_only_voter()
             && self
@@ -530,12 +533,12 @@ impl Raft {
         }
     }
 
-    /// Writes to the WAL. A single member writes in this thread, and all others use the log thread.
+    /// Writes to the WAL. A single member writes small batches in this thread. All else goes to the log thread.
     fn append(&mut self, append: Append) {
         let alone = append.then_send.is_empty() && self.pending.appends.is_empty();
-        if alone && self.pending.may_block && self.is_only_voter() {
+        let is_small = append.entries.len() <= MAX_WRITTEN_HERE;
+        if alone && is_small && self.pending.may_block && self.is_only_voter() {
             let number = append.number;
-            // This saves two wake-ups, and nothing else could run meanwhile.
             match log::write(&self.wal, &self.shared, &append) {
                 Ok(()) => self.persisted(number),
                 Err(error) => self.shared.fail_node(error),
