@@ -106,7 +106,8 @@ impl Read for Stored {
         direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
         let mut options = self.options();
-        let is_long = family == Family::Key && upper.is_none();
+        // Hashes read from the first revision, and snapshots up to the last.
+        let is_long = family == Family::Key && (lower.is_empty() || upper.is_none());
         if is_long && !self.fills_cache && direction == Direction::Ascending {
             options.set_readahead_size(READ_AHEAD_BYTES);
         }
