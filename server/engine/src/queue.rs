@@ -6,10 +6,9 @@
 
 use std::sync::Arc;
 
-use itertools::{Either, Itertools};
-use mvcc::{Direction, EngineError, Family, Layered, RowChange, WriteBatch, last_changes};
+use mvcc::{EngineError, Family, Layered, WriteBatch, last_changes};
 use parking_lot::{Mutex, MutexGuard};
-use rocksdb::{ColumnFamily, WriteOptions};
+use rocksdb::WriteOptions;
 
 use crate::{
     backlog::Backlog,
@@ -18,10 +17,11 @@ use crate::{
     snapshot::Stored,
 };
 
-/// From here on the queue is worth a wake-up. Each read searches each queued batch.
+/// From here on the queue is worth a wake-up. In a larger write, each row lies closer to the one before, and costs less.
+/// But each read searches each queued batch.
 const DUE: Size = Size {
-    batches: 16,
-    bytes: 1 << 20,
+    batches: 32,
+    bytes: 2 << 20,
 };
 /// From here on a write waits for RocksDB.
 const FULL: Size = Size {
@@ -137,18 +137,18 @@ impl Queue {
         let mut rows = rocksdb::WriteBatch::with_capacity_bytes(bytes);
         for family in Family::ALL {
             let handle = handle(db, family)?;
-            let changes = last_changes(&batches, family, b"", None, Direction::Ascending);
+            let mut changes = last_changes(&batches, family);
             // Range tombstones would slow the lookups in the other families.
             if family == Family::Hist {
-                let (deleted, puts): (Vec<_>, Vec<_>) =
-                    changes.partition_map(|change| match change {
-                        (key, None) => Either::Left(key),
-                        put => Either::Right(put),
-                    });
+                let deleted = changes.extract_if(.., |(_, value)| value.is_none());
+                let deleted: Vec<_> = deleted.map(|(key, _)| key).collect();
                 deletions::add(db, handle, &deleted, &mut rows);
-                add_changes(handle, puts, &mut rows);
-            } else {
-                add_changes(handle, changes, &mut rows);
+            }
+            for (key, value) in changes {
+                match value {
+                    Some(value) => rows.put_cf(handle, key, value),
+                    None => rows.delete_cf(handle, key),
+                }
             }
         }
         let mut options = WriteOptions::default();
@@ -165,19 +165,6 @@ impl Queue {
         drop(state);
         drop(before);
         Ok(())
-    }
-}
-
-fn add_changes<'a>(
-    family: &ColumnFamily,
-    changes: impl IntoIterator<Item = RowChange<'a>>,
-    rows: &mut rocksdb::WriteBatch,
-) {
-    for (key, value) in changes {
-        match value {
-            Some(value) => rows.put_cf(family, key, value),
-            None => rows.delete_cf(family, key),
-        }
     }
 }
 

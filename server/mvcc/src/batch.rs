@@ -4,7 +4,7 @@ use std::{hash::BuildHasher, ops::Range, sync::OnceLock};
 
 use rustc_hash::FxBuildHasher;
 
-use crate::engine::Family;
+use crate::{engine::Family, sort};
 
 /// The key of a row, and what the row becomes: `None` when it is deleted.
 pub type RowChange<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -150,6 +150,12 @@ impl WriteBatch {
         rows.iter().map(|row| self.change(*row))
     }
 
+    /// All changes of a family, in the order in which they were added.
+    pub(crate) fn changes(&self, family: Family) -> impl ExactSizeIterator<Item = RowChange<'_>> {
+        let rows = &self.families[family as usize].written;
+        rows.iter().map(|row| self.change(*row))
+    }
+
     /// The change of a family that was added as number `position`, counted from 0.
     pub(crate) fn nth(&self, family: Family, position: usize) -> Option<RowChange<'_>> {
         let row = self.families[family as usize].written.get(position)?;
@@ -202,13 +208,8 @@ impl WriteBatch {
         if rows.written.len() <= 1 {
             return &rows.written;
         }
-        rows.sorted.get_or_init(|| {
-            // The sort is stable, so the last change of a key comes first, and stays.
-            let mut sorted: Vec<Row> = rows.written.iter().rev().copied().collect();
-            sorted.sort_by(|a, b| self.read(a.key).cmp(self.read(b.key)));
-            sorted.dedup_by(|a, b| self.read(a.key) == self.read(b.key));
-            sorted
-        })
+        let sort = || sort::last_by_key(rows.written.clone(), |row| self.read(row.key));
+        rows.sorted.get_or_init(sort)
     }
 }
 

@@ -8,6 +8,7 @@ use itertools::Itertools;
 use crate::{
     batch::{Lookup, RowChange, WriteBatch},
     engine::{Cursor, Direction, EngineError, Family, Read},
+    sort,
 };
 
 /// A state, and the batches that follow it. With it, an engine can show a batch before it has stored its rows.
@@ -50,13 +51,21 @@ impl<S: Read> Read for Layered<S> {
         direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
         let base = self.base.scan(family, lower, upper, direction)?;
-        let changes = last_changes(&self.batches, family, lower, upper, direction);
+        let changes = changes_in_range(&self.batches, family, lower, upper, direction);
         merge(base, changes, direction)
     }
 }
 
-/// The last change of each row with `lower <= key < upper` in `batches`, of which the oldest comes first.
-pub fn last_changes<'a>(
+/// The last change of each row in `batches`, of which the oldest comes first. The result is in the order of keys.
+pub fn last_changes(batches: &[Arc<WriteBatch>], family: Family) -> Vec<RowChange<'_>> {
+    let runs = || batches.iter().map(|batch| batch.changes(family));
+    let mut changes = Vec::with_capacity(runs().map(|run| run.len()).sum());
+    runs().for_each(|run| changes.extend(run));
+    sort::last_by_key(changes, |(key, _)| key)
+}
+
+/// The same for the rows with `lower <= key < upper`. Each batch is sorted once for all its readers.
+fn changes_in_range<'a>(
     batches: &'a [Arc<WriteBatch>],
     family: Family,
     lower: &[u8],

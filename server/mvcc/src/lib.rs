@@ -36,6 +36,7 @@ mod reader;
 mod revision;
 mod rows;
 mod size;
+mod sort;
 mod store;
 mod suspects;
 mod sweep;
