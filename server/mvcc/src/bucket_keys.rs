@@ -4,7 +4,7 @@
 //! bucket. Both may wait for the disk. But keys are mostly created where others were created before, and the first split
 //! there has seen them all. So the later ones need neither read.
 
-use std::{collections::HashMap, hash::BuildHasher};
+use std::{collections::HashMap, hash::BuildHasher, hint::black_box};
 
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
@@ -74,6 +74,13 @@ impl KeyList {
     /// Whether a key is certainly not in the list.
     pub fn lacks(&self, key: &[u8]) -> bool {
         !self.tags.contains(&tag_of(key))
+    }
+
+    /// Brings into the processor's caches what a lookup reads, and where the next key is added.
+    pub fn load_ahead(&self) {
+        let tags = [0, self.tags.len() / 2, self.tags.len().saturating_sub(1)];
+        black_box(tags.map(|at| self.tags.get(at).copied()));
+        black_box(self.bytes.last().copied());
     }
 
     fn memory_bytes(&self) -> usize {

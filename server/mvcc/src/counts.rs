@@ -170,6 +170,20 @@ impl Counts {
         !cached.is_empty() && list().is_some_and(|list| list.lacks(key))
     }
 
+    /// Takes the `keys` for which [`Counts::lacks`] holds. Each step is done for all keys, so that their cache misses overlap.
+    pub fn take_absent<'a>(&self, cached: &BucketKeys, keys: &mut Vec<&'a [u8]>) -> Vec<&'a [u8]> {
+        if cached.is_empty() {
+            return Vec::new();
+        }
+        let places: Vec<_> = keys.iter().map(|key| self.find_bucket(key)).collect();
+        let buckets: Vec<_> = places.into_iter().map(|place| self.bucket(place)).collect();
+        let lists: Vec<_> = buckets.iter().map(|(first, _)| cached.get(first)).collect();
+        lists.iter().flatten().for_each(|list| list.load_ahead());
+        let mut lists = lists.into_iter();
+        let mut is_absent = |key| lists.next().flatten().is_some_and(|list| list.lacks(key));
+        keys.extract_if(.., |key| is_absent(key)).collect()
+    }
+
     /// Accounts for a created key. The overlay must already have its row in `cur`.
     pub fn count_created<R: Read>(
         &mut self,
@@ -414,6 +428,10 @@ mod tests {
                     itertools::assert_equal(itertools::sorted(list.iter()), keys);
                 }
             }
+            let asked: Vec<_> = (0..100).map(|_| key(rng.random_range(0..80_000))).collect();
+            let mut asked: Vec<_> = asked.iter().map(Vec::as_slice).collect();
+            let expected = asked.iter().partition(|key| counts.lacks(&cached, key));
+            assert_eq!((counts.take_absent(&cached, &mut asked), asked), expected);
             for _ in 0..5 {
                 let (a, b) = (rng.random_range(0..80_000), rng.random_range(0..80_000));
                 let (lower, upper) = (key(a), key(b));

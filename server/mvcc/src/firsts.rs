@@ -1,28 +1,48 @@
 //! The first keys of a chunk of buckets, in one buffer. Each created key is searched among them. With an allocation for
 //! each, every step of that search would miss the processor's caches.
 
-use std::ops::Range;
+use crate::sort::{abbreviate, common_bytes};
 
 /// Keys in ascending order.
 #[derive(Debug, Default)]
 pub(crate) struct Firsts {
     bytes: Vec<u8>,
-    places: Vec<Range<usize>>,
+    /// Where each key ends.
+    ends: Vec<usize>,
+    /// The length of the prefix that all keys have.
+    common: usize,
+    /// The abbreviation of what follows it in each key. Most searches read only these.
+    abbreviations: Vec<u64>,
 }
 
 impl Firsts {
     pub fn get(&self, at: usize) -> &[u8] {
-        &self.bytes[self.places[at].clone()]
+        let start = at.checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.bytes[start..self.ends[at]]
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.places.len()).map(|at| self.get(at))
+        (0..self.ends.len()).map(|at| self.get(at))
     }
 
     /// The number of keys up to and including `key`.
     pub fn count_until(&self, key: &[u8]) -> usize {
-        self.places
-            .partition_point(|place| &self.bytes[place.clone()] <= key)
+        let prefix = &self.bytes[..self.common];
+        let Some(rest) = key.strip_prefix(prefix) else {
+            return if key < prefix { 0 } else { self.ends.len() };
+        };
+        let abbreviation = abbreviate(rest);
+        let (mut low, mut high) = (0, self.ends.len());
+        while low < high {
+            let at = low.midpoint(high);
+            let order = self.abbreviations[at].cmp(&abbreviation);
+            if order.then_with(|| self.get(at).cmp(key)).is_le() {
+                low = at + 1;
+            } else {
+                high = at;
+            }
+        }
+        low
     }
 
     /// A copy with `key` at position `at`.
@@ -40,14 +60,40 @@ impl Firsts {
 
 impl<K: AsRef<[u8]>> FromIterator<K> for Firsts {
     fn from_iter<I: IntoIterator<Item = K>>(keys: I) -> Self {
-        let (mut bytes, mut places) = (Vec::new(), Vec::new());
+        let mut all = Self::default();
         for key in keys {
-            let start = bytes.len();
-            bytes.extend_from_slice(key.as_ref());
-            places.push(start..bytes.len());
+            all.bytes.extend_from_slice(key.as_ref());
+            all.ends.push(all.bytes.len());
         }
-        bytes.shrink_to_fit();
-        places.shrink_to_fit();
-        Self { bytes, places }
+        all.bytes.shrink_to_fit();
+        all.ends.shrink_to_fit();
+        if let Some(last) = all.ends.len().checked_sub(1) {
+            all.common = common_bytes(all.get(0), all.get(last));
+        }
+        let rests = all.iter().map(|key| &key[all.common..]);
+        all.abbreviations = rests.map(abbreviate).collect();
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use rand::{SeedableRng, rngs::StdRng};
+
+    use super::*;
+    use crate::sort::tests::similar_keys;
+
+    #[test]
+    fn a_search_agrees_with_that_of_a_set() {
+        let mut rng = StdRng::seed_from_u64(1);
+        for count in (0..50).cycle().take(1000) {
+            let set = BTreeSet::from_iter(similar_keys(&mut rng, count));
+            let firsts: Firsts = set.iter().collect();
+            for key in set.iter().cloned().chain(similar_keys(&mut rng, 50)) {
+                assert_eq!(firsts.count_until(&key), set.range(..=key).count());
+            }
+        }
     }
 }

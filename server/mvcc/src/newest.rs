@@ -4,7 +4,7 @@
 //! The cache holds no values. Its records lie in one buffer, so a lookup touches two places in memory. When that buffer
 //! is full, its older half is dropped.
 
-use std::{hash::BuildHasher, hint::black_box};
+use std::{hash::BuildHasher, hint::black_box, ops::BitOr};
 
 use proto::mvccpb::KeyValue;
 use rustc_hash::FxBuildHasher;
@@ -137,26 +137,36 @@ impl NewestCache {
     }
 
     /// Caches those of `keys` that it lacks. `rows` must have all changes that were passed to [`NewestCache::set`].
-    /// They are not read for a key that `is_absent`.
-    pub fn fill<R: Read>(
+    /// They are not read for the keys that `take_absent` takes.
+    pub fn fill<'a, R: Read>(
         &mut self,
         rows: &R,
-        mut keys: Vec<&[u8]>,
-        is_absent: impl Fn(&[u8]) -> bool,
+        mut keys: Vec<&'a [u8]>,
+        take_absent: impl FnOnce(&mut Vec<&'a [u8]>) -> Vec<&'a [u8]>,
     ) -> Result<(), Error> {
-        // These loads do not depend on each other, so the processor waits for all of them at once.
-        let mask = self.slots.len().saturating_sub(1);
-        let slots = keys.iter().map(|key| hash_and_tag(key).0 & mask);
-        black_box(slots.filter_map(|at| self.slots.get(at)).max());
+        self.load_ahead(&keys);
         keys.retain(|key| key.len() <= MAX_KEY_BYTES && self.find(key).is_err());
-        let absent = itertools::partition(&mut keys, |key| is_absent(key));
-        let (absent, unknown) = keys.split_at(absent);
-        let read = unknown.iter().zip(Newest::read_all(rows, unknown)?);
+        let absent = take_absent(&mut keys);
+        let read = keys.iter().zip(Newest::read_all(rows, &keys)?);
         for (key, newest) in read.chain(absent.iter().map(|key| (key, None))) {
             let position = self.find(key).unwrap_or_else(|_| self.add(key));
             self.write(position, newest);
         }
         Ok(())
+    }
+
+    /// Brings the slots of `keys` into the processor's caches, and then their records. The loads of each pass do not depend
+    /// on each other, so the processor waits for all of them at once.
+    fn load_ahead(&self, keys: &[&[u8]]) {
+        let mask = self.slots.len().saturating_sub(1);
+        let hashes: Vec<_> = keys.iter().map(|key| hash_and_tag(key).0 & mask).collect();
+        let slots = || hashes.iter().filter_map(|at| self.slots.get(*at).copied());
+        black_box(slots().fold(0, BitOr::bitor));
+        let ends = slots().flat_map(|slot| [0, KEY_AT].map(|at| position_of(slot) + at));
+        black_box(
+            ends.filter_map(|at| self.records.get(at))
+                .fold(0, u8::bitor),
+        );
     }
 
     fn write(&mut self, position: usize, newest: Option<Newest>) {

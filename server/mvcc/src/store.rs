@@ -117,8 +117,9 @@ impl<E: Engine> Store<E> {
         if keys.len() < MIN_PREFETCHED {
             return Ok(());
         }
-        let is_absent = |key: &[u8]| self.view.counts.lacks(&self.bucket_keys, key);
-        self.newest.fill(self.view.snapshot(), keys, is_absent)
+        self.newest.fill(self.view.snapshot(), keys, |keys| {
+            self.view.counts.take_absent(&self.bucket_keys, keys)
+        })
     }
 
     /// Begins a batch.

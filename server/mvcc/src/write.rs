@@ -309,7 +309,8 @@ impl<'a, E: Engine> Writer<'a, E> {
             let prev = encoded.map(decode).transpose()?;
             (old, prev)
         } else {
-            (self.old_version(&r.key)?, None)
+            let is_absent = || self.counts.lacks(&self.bucket_keys, &r.key);
+            (self.old_version(&r.key, is_absent)?, None)
         };
         let kept = || prev.as_ref().ok_or(Error::KeyNotFound);
         let value = if r.ignore_value {
@@ -355,13 +356,18 @@ impl<'a, E: Engine> Writer<'a, E> {
         })
     }
 
-    fn old_version(&self, key: &[u8]) -> Result<Option<OldVersion>, Error> {
+    /// The version that a change of `key` supersedes. It is not read if it is cached, or if the key `is_absent`.
+    fn old_version(
+        &self,
+        key: &[u8],
+        is_absent: impl FnOnce() -> bool,
+    ) -> Result<Option<OldVersion>, Error> {
         match self.newest.get(key) {
             Some(known) => Ok(known.map(|newest| OldVersion {
                 newest,
                 encoded: None,
             })),
-            None if self.counts.lacks(&self.bucket_keys, key) => Ok(None),
+            None if is_absent() => Ok(None),
             None => self.read_old_version(key),
         }
     }
@@ -438,7 +444,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     fn delete_one(&mut self, key: &[u8]) -> Result<(), Error> {
-        let Some(old) = self.old_version(key)? else {
+        let Some(old) = self.old_version(key, || false)? else {
             return Ok(());
         };
         let revision = self.next_revision();
