@@ -157,7 +157,9 @@ impl Node {
             driver.advance_election_clock(config.election_ticks.saturating_sub(2));
         }
         let (to_raft, raft_inputs) = RaftQueue::new();
-        let (to_apply, apply_inputs) = unbounded::<ApplyInput>();
+        // Crossbeam's receiver yields the core before it sleeps, and a message cannot wake it meanwhile. That lets batches
+        // gather for raft and the log. For apply, it only delays the responses.
+        let (to_apply, apply_inputs) = std::sync::mpsc::channel();
         let (to_log, appends) = unbounded();
         let (to_fetch, fetches) = unbounded();
         let access = auth::Access::of(config, parts.machine.tokens())?;

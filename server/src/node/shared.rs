@@ -7,6 +7,7 @@ use std::{
     sync::{
         Arc, Mutex as StdMutex, OnceLock,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
+        mpsc::Sender,
     },
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -14,7 +15,6 @@ use std::{
 use arc_swap::ArcSwap;
 use budget::Budget;
 use consensus::{Role, SoftState};
-use crossbeam_channel::Sender;
 use engine::RocksEngine;
 use mvcc::Engine;
 use parking_lot::Mutex;

@@ -116,7 +116,7 @@ pub(crate) fn run(raft: Raft, inputs: &Receiver<RaftInput>) {
                     raft.note_late(last_tick.elapsed(), tick);
                     last_tick = Instant::now();
                     raft.tick(tick);
-                    // A single member writes and applies in this thread, which saves it more wake-ups.
+                    // A single member writes and applies small batches in this thread, which saves it more wake-ups.
                     let is_light =
                         !std::mem::take(&mut raft.pending.was_busy) && !raft.is_only_voter();
                     queue.is_light.store(is_light, Ordering::Relaxed);
