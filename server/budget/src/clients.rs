@@ -24,7 +24,11 @@ const MIN_READ_BYTES: usize = 256 << 10;
 
 /// All connections.
 #[derive(Debug, Default)]
-pub(crate) struct Clients(Mutex<Vec<Weak<Client>>>);
+pub(crate) struct Clients {
+    all: Mutex<Vec<Weak<Client>>>,
+    /// Bytes of the small responses that wait in all of them.
+    small_bytes: AtomicUsize,
+}
 
 /// One connection.
 #[derive(Debug)]
@@ -32,6 +36,8 @@ pub struct Client {
     budget: Budget,
     /// Bytes of responses that the client has not read yet.
     unread: AtomicUsize,
+    /// The part of `unread` that is in small responses.
+    small_bytes: AtomicUsize,
     /// How often `unread` dropped to zero.
     emptied: AtomicUsize,
     /// Bytes that the client has read.
@@ -52,16 +58,22 @@ impl Budget {
         let client = Arc::new(Client {
             budget: self.clone(),
             unread: AtomicUsize::new(0),
+            small_bytes: AtomicUsize::new(0),
             emptied: AtomicUsize::new(0),
             read: AtomicUsize::new(0),
             task: OnceLock::new(),
         });
-        let mut clients = self.0.clients.0.lock();
+        let mut clients = self.0.clients.all.lock();
         if clients.len() == clients.capacity() {
             clients.retain(|client| client.strong_count() > 0);
         }
         clients.push(Arc::downgrade(&client));
         client
+    }
+
+    /// Bytes of the small responses that wait in all connections.
+    pub fn small_response_bytes(&self) -> usize {
+        self.0.clients.small_bytes.load(Relaxed)
     }
 
     /// Runs one check for slow clients and disconnects them, even if no response waits.
@@ -87,6 +99,33 @@ impl Client {
             held,
         })
     }
+
+    /// Sets the bytes of the small responses that wait in this connection. Returns those of all connections.
+    pub fn count_small_responses(&self, bytes: usize) -> usize {
+        let before = self.small_bytes.swap(bytes, Relaxed);
+        let all = &self.budget.0.clients.small_bytes;
+        if bytes > before {
+            self.unread.fetch_add(bytes - before, Relaxed);
+            all.fetch_add(bytes - before, Relaxed);
+        } else if bytes < before {
+            self.read.fetch_add(before - bytes, Relaxed);
+            self.release(before - bytes);
+            all.fetch_sub(before - bytes, Relaxed);
+        }
+        all.load(Relaxed)
+    }
+
+    fn release(&self, bytes: usize) {
+        if self.unread.fetch_sub(bytes, Relaxed) == bytes {
+            self.emptied.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.count_small_responses(0);
+    }
 }
 
 impl UnreadResponse {
@@ -98,10 +137,7 @@ impl UnreadResponse {
 
 impl Drop for UnreadResponse {
     fn drop(&mut self) {
-        let before = self.client.unread.fetch_sub(self.held.bytes, Relaxed);
-        if before == self.held.bytes {
-            self.client.emptied.fetch_add(1, Relaxed);
-        }
+        self.client.release(self.held.bytes);
     }
 }
 
@@ -123,7 +159,7 @@ struct Progress {
 impl Clients {
     /// Records the progress of all connections with unread responses.
     pub fn begin_check(&self) -> SlowClientCheck {
-        let clients = self.0.lock();
+        let clients = self.all.lock();
         let clients = clients.iter().filter_map(Weak::upgrade);
         let behind = clients.filter(|client| client.unread.load(Relaxed) > 0);
         let seen = behind.map(|client| Progress {
@@ -195,5 +231,26 @@ mod tests {
         assert!(!reads.is_finished());
         assert_eq!(client.unread.load(Relaxed), RESPONSE);
         reads.abort();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_responses_add_up_and_make_a_client_slow() {
+        let budget = Budget::unlimited();
+        let [reads, sleeps] = [(); 2].map(|()| budget.add_client());
+        let tasks = [&reads, &sleeps].map(|client| {
+            let task = tokio::spawn(std::future::pending::<()>());
+            client.set_task(task.abort_handle());
+            task
+        });
+        assert_eq!(reads.count_small_responses(RESPONSE), RESPONSE);
+        assert_eq!(sleeps.count_small_responses(10), RESPONSE + 10);
+
+        let check = budget.0.clients.begin_check();
+        assert_eq!(reads.count_small_responses(5), 15);
+        check.finish();
+        tokio::task::yield_now().await;
+        assert_eq!(tasks.map(|task| task.is_finished()), [false, true]);
+        drop(sleeps);
+        assert_eq!(budget.small_response_bytes(), 5);
     }
 }

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use self::send::{Chunk, End};
+pub use self::send::{Chunk, End, MAX_SMALL_BYTES};
 use self::{pings::Pings, receive::PartialBlock, send::Queue, window::ReceiveWindow};
 use crate::{
     ErrorCode, Head, Output, ProtocolError,
@@ -89,6 +89,8 @@ pub struct Connection {
     sendable: VecDeque<u32>,
     /// Bytes of small chunks that wait in all streams.
     small_bytes: usize,
+    /// The same in the server's other connections, as last reported.
+    small_bytes_elsewhere: usize,
     pings: Pings,
     output: Output,
 }
@@ -161,6 +163,7 @@ impl Connection {
             window_visits: 0,
             sendable: VecDeque::new(),
             small_bytes: 0,
+            small_bytes_elsewhere: 0,
             pings: Pings::new(now),
             output,
         }

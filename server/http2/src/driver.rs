@@ -58,6 +58,7 @@ where
         calls: Calls::new(service),
         timer: Box::pin(sleep(Duration::ZERO)),
         needs_flush: false,
+        small_bytes: 0,
     };
     let mut stop = pin!(stop);
     let mut is_stopping = false;
@@ -102,6 +103,8 @@ struct Driver<T, S: Service> {
     timer: Pin<Box<Sleep>>,
     /// Whether the stream may still buffer written bytes, as TLS does.
     needs_flush: bool,
+    /// The bytes of small responses that the service has counted.
+    small_bytes: usize,
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
@@ -119,6 +122,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
                 return Poll::Ready(Ok(Ended::Failed(error)));
             }
             self.calls.run(&mut self.connection, now);
+            if let Err(error) = self.count_small_responses() {
+                return Poll::Ready(Ok(Ended::Failed(error)));
+            }
             self.write(cx)?;
             if self.connection.is_drained() && self.connection.output().is_empty() {
                 return Poll::Ready(Ok(Ended::Drained));
@@ -169,6 +175,22 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
             (Ok(()), Read::Ended(_)) => Read::Full,
             (Ok(()), read) => read,
         })
+    }
+
+    /// Shares the limit for small responses with other connections. It costs nothing while the client keeps up.
+    fn count_small_responses(&mut self) -> Result<(), ProtocolError> {
+        let bytes = self.connection.small_bytes();
+        let before = std::mem::replace(&mut self.small_bytes, bytes);
+        if bytes == 0 && before == 0 {
+            return Ok(());
+        }
+        let all = self.calls.service().count_small_responses(bytes);
+        self.connection
+            .set_small_bytes_elsewhere(all.saturating_sub(bytes));
+        if bytes > before {
+            self.connection.check_small_responses()?;
+        }
+        Ok(())
     }
 
     fn write(&mut self, cx: &mut Context<'_>) -> io::Result<()> {

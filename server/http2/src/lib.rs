@@ -13,7 +13,7 @@
 //! | rapid resets, by either side | a reset drops the call at once; a call that is reset in the same read never starts |
 //! | CONTINUATION, HPACK bombs | limits for a header block, and for the headers that it decodes to |
 //! | tiny DATA frames | bodies are joined in one buffer, so the windows bound their memory |
-//! | closed or tiny windows | a stream holds one chunk; new streams are refused while too many small responses wait |
+//! | closed or tiny windows | a stream holds one chunk; new streams are refused while too many small responses wait in all connections |
 //! | PRIORITY, empty and unknown frames | they keep no state, and the task yields after a bounded amount of input |
 //!
 //! Must never know: etcd's API, sockets, TLS.
@@ -30,7 +30,7 @@ mod hpack;
 mod output;
 mod service;
 
-pub use connection::{Chunk, Connection, End, Event, Settings};
+pub use connection::{Chunk, Connection, End, Event, MAX_SMALL_BYTES, Settings};
 pub use driver::{Aborted, RequestBody, serve};
 pub use frame::{ErrorCode, PREFACE, ProtocolError};
 pub use head::Head;

@@ -36,6 +36,12 @@ pub trait Service {
 
     /// Accounts for a chunk of a response, if the application wants to.
     fn count_response(&self, bytes: usize) -> Option<Arc<dyn Receipt>>;
+
+    /// Reports the bytes of the small responses that wait in this connection. Returns those of all connections that
+    /// share a limit with it.
+    fn count_small_responses(&self, bytes: usize) -> usize {
+        bytes
+    }
 }
 
 /// Accounts for a chunk of a response. It is dropped when the connection no longer holds the chunk's memory.

@@ -89,6 +89,11 @@ impl http2::Service for Service {
         let unread = self.client.as_ref()?.count_response(bytes)?;
         Some(Arc::new(Counted(unread)))
     }
+
+    fn count_small_responses(&self, bytes: usize) -> usize {
+        let client = self.client.as_ref();
+        client.map_or(bytes, |client| client.count_small_responses(bytes))
+    }
 }
 
 struct Counted(UnreadResponse);

@@ -282,11 +282,12 @@ async fn catch_up(shared: Arc<Shared>) {
     }
 }
 
-/// Disconnects slow clients while watch streams exceed their memory budget.
+/// Disconnects slow clients while watch streams or small responses exceed their memory budget. No caller waits for these.
 async fn disconnect_slow_watchers(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(WATCHES_CHECK).await;
-        if shared.watches.is_full() {
+        if shared.watches.is_full() || shared.budget.small_response_bytes() > http2::MAX_SMALL_BYTES
+        {
             shared.budget.disconnect_slow_clients().await;
         }
     }

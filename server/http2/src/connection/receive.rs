@@ -5,8 +5,8 @@ use std::time::Instant;
 use http::{HeaderMap, StatusCode};
 
 use super::{
-    Connection, Event, Incoming, Phase, SHUTDOWN_PING, STREAM_WINDOW, Stream, send::Queue,
-    window::ReceiveWindow,
+    Connection, Event, Incoming, MAX_SMALL_BYTES, Phase, SHUTDOWN_PING, STREAM_WINDOW, Stream,
+    send::Queue, window::ReceiveWindow,
 };
 use crate::{
     ErrorCode, Head, ProtocolError,
@@ -20,8 +20,6 @@ use crate::{
 /// Maximum size of a header block with its frame headers, which empty frames count too. A list that is a little too
 /// large still gets a response.
 const MAX_BLOCK_BYTES: usize = 4 * MAX_LIST_BYTES;
-/// New streams are refused while more bytes of small responses than this wait for the client's windows.
-pub(super) const MAX_SMALL_BYTES: usize = 64 << 20;
 /// A change of the initial window visits every open stream. A connection may cause this many visits, and each new stream
 /// earns some more. Clients that adapt their window to the bandwidth stay far below that.
 const MAX_WINDOW_VISITS: usize = 1 << 24;
@@ -305,7 +303,7 @@ impl Connection {
         }
         if self.phase == Phase::Draining
             || self.streams.len() >= self.settings.max_concurrent_streams as usize
-            || self.small_bytes > MAX_SMALL_BYTES
+            || self.has_small_responses_beyond(MAX_SMALL_BYTES)
         {
             return self.push_reset(id, ErrorCode::RefusedStream);
         }

@@ -9,7 +9,7 @@ use http::{HeaderMap, StatusCode};
 use super::{Connection, Stream};
 use crate::{
     Output, Receipt,
-    frame::{DEFAULT_MAX_PAYLOAD, Header, flag, kind},
+    frame::{DEFAULT_MAX_PAYLOAD, ErrorCode, Header, ProtocolError, flag, kind},
     hpack::Encoder,
 };
 
@@ -17,6 +17,13 @@ use crate::{
 const TURN_BYTES: usize = 64 << 10;
 /// A shorter chunk is small: the application does not count it, so the connection does.
 const SMALL_BYTES: usize = DEFAULT_MAX_PAYLOAD;
+/// Beyond this many bytes of small responses that wait in all connections together, those that have a part in it get no
+/// new streams.
+pub const MAX_SMALL_BYTES: usize = 64 << 20;
+/// Streams that were accepted before may still add responses. Beyond this, their connection is closed.
+const MAX_SMALL_BYTES_OF_ACCEPTED: usize = 2 * MAX_SMALL_BYTES;
+/// A connection with no more than this is served whatever the others hold.
+const FEW_SMALL_BYTES: usize = 64 << 10;
 /// Capacity that the buffer for header blocks keeps.
 const IDLE_BLOCK_BYTES: usize = 256;
 
@@ -123,6 +130,32 @@ impl Connection {
         stream.queue.chunks.push_back((chunk, small_bytes));
         stream.schedule(id, &mut self.sendable);
         false
+    }
+
+    /// Bytes of the small responses that wait for the client.
+    pub fn small_bytes(&self) -> usize {
+        self.small_bytes
+    }
+
+    /// Reports the bytes of small responses that wait in the server's other connections.
+    pub fn set_small_bytes_elsewhere(&mut self, bytes: usize) {
+        self.small_bytes_elsewhere = bytes;
+    }
+
+    /// Checks the memory of small responses, after those of this connection have grown.
+    ///
+    /// # Errors
+    /// The connection must be closed.
+    pub fn check_small_responses(&mut self) -> Result<(), ProtocolError> {
+        if !self.has_small_responses_beyond(MAX_SMALL_BYTES_OF_ACCEPTED) {
+            return Ok(());
+        }
+        let error = ErrorCode::EnhanceYourCalm.because("too many responses are not read");
+        Err(self.fail(error))
+    }
+
+    pub(super) fn has_small_responses_beyond(&self, bytes: usize) -> bool {
+        self.small_bytes > FEW_SMALL_BYTES && self.small_bytes + self.small_bytes_elsewhere > bytes
     }
 
     /// Whether a stream has data that is not in the output yet.

@@ -7,7 +7,7 @@ use std::sync::{
 
 use bytes::Bytes;
 
-use super::{pings::ACK_DELAY, receive::MAX_SMALL_BYTES, *};
+use super::{pings::ACK_DELAY, *};
 use crate::{Receipt, frame::Header};
 
 const SETTINGS: Settings = Settings {
@@ -328,6 +328,28 @@ fn streams_are_refused_while_many_small_responses_wait() {
     // Each change of the window visits all these streams.
     let changes = [initial_window(1), initial_window(0)].concat();
     let error = client.send(&changes.repeat(10_000)).unwrap_err();
+    assert_eq!(error.code, ErrorCode::EnhanceYourCalm);
+}
+
+#[test]
+fn small_responses_elsewhere_count_only_against_a_connection_that_has_many() {
+    let mut client = Client::new();
+    client.send(&initial_window(0)).unwrap();
+    client.server.set_small_bytes_elsewhere(MAX_SMALL_BYTES);
+    let mut id = 1;
+    while !client
+        .send(&request(id, flag::END_STREAM))
+        .unwrap()
+        .is_empty()
+    {
+        let (bytes, receipt) = (Bytes::from(vec![0; 16_000]), None);
+        client.server.send_data(id, Chunk { bytes, receipt });
+        id += 2;
+    }
+    assert_eq!(client.server.streams.len(), 5);
+    client.server.check_small_responses().unwrap();
+    client.server.set_small_bytes_elsewhere(2 * MAX_SMALL_BYTES);
+    let error = client.server.check_small_responses().unwrap_err();
     assert_eq!(error.code, ErrorCode::EnhanceYourCalm);
 }
 

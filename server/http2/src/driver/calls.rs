@@ -88,6 +88,10 @@ impl<S: Service> Calls<S> {
         }
     }
 
+    pub fn service(&self) -> &S {
+        &self.service
+    }
+
     pub fn signals(&self) -> &Signals {
         &self.signals
     }
