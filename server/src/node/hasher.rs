@@ -1,10 +1,10 @@
 //! Computes the hash of each compaction, and reports a compaction as finished once its hash is stored. A hash reads all
 //! versions, which takes minutes in a large store, so no other work shares this queue.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
 use mvcc::CompactionHash;
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, task::JoinSet};
 use tracing::info;
 
 use super::{
@@ -14,6 +14,8 @@ use super::{
 
 /// Bytes that a hash reads between two pauses.
 const STEP_BYTES: usize = 256 << 10;
+/// Maximum number of hashes that wait for the running one. Each keeps an old state on the disk.
+const MAX_WAITING_HASHES: usize = 2;
 
 /// What the apply thread reports of compactions, in their order.
 pub(crate) enum Compaction {
@@ -25,16 +27,52 @@ pub(crate) enum Compaction {
 
 /// Runs until the applier is dropped.
 pub(super) async fn run(shared: Arc<Shared>, mut compactions: mpsc::UnboundedReceiver<Compaction>) {
-    while let Some(compaction) = compactions.recv().await {
-        match compaction {
-            Compaction::Scheduled(hash) => {
-                let shared = Arc::clone(&shared);
-                let _ = tokio::task::spawn_blocking(move || compute(&shared, hash)).await;
-            }
-            Compaction::Swept(revision) => {
-                shared.compacted.send_replace(revision);
+    let mut waiting = VecDeque::new();
+    let mut running = JoinSet::new();
+    loop {
+        while running.is_empty()
+            && let Some(compaction) = waiting.pop_front()
+        {
+            match compaction {
+                Compaction::Scheduled(hash) => {
+                    let shared = Arc::clone(&shared);
+                    running.spawn_blocking(move || compute(&shared, hash));
+                }
+                Compaction::Swept(revision) => {
+                    shared.compacted.send_replace(revision);
+                }
             }
         }
+        tokio::select! {
+            next = compactions.recv() => match next {
+                Some(compaction) => enqueue(&mut waiting, compaction),
+                None => return,
+            },
+            Some(_) = running.join_next() => {}
+        }
+    }
+}
+
+/// Adds to the queue, and drops its oldest hash if there are too many. etcd also keeps no hash for a compaction that
+/// overlaps another one. The members compare the newest hash that all of them have.
+fn enqueue(waiting: &mut VecDeque<Compaction>, next: Compaction) {
+    let is_hash = |of: &Compaction| matches!(of, Compaction::Scheduled(_));
+    waiting.push_back(next);
+    if waiting.iter().filter(|of| is_hash(of)).count() > MAX_WAITING_HASHES
+        && let Some(oldest) = waiting.iter().position(is_hash)
+        && let Some(Compaction::Scheduled(hash)) = waiting.remove(oldest)
+    {
+        info!(
+            revision = hash.revision(),
+            "skipping the hash of a compaction: compactions are faster than their hashes"
+        );
+    }
+
+    // Of two adjacent reports, the later one includes the earlier.
+    while let Some(at) =
+        (1..waiting.len()).find(|at| !is_hash(&waiting[at - 1]) && !is_hash(&waiting[*at]))
+    {
+        waiting.remove(at - 1);
     }
 }
 
