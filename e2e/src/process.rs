@@ -274,3 +274,37 @@ pub fn wait_for_page(port: u16, path: &str, status: u16, text: &str) {
         std::thread::sleep(POLL_INTERVAL);
     }
 }
+
+/// The resident memory of a running process, in bytes.
+pub struct Memory {
+    pid: u32,
+}
+
+impl Memory {
+    /// That of the process with this ID.
+    pub fn of(pid: u32) -> Self {
+        Self { pid }
+    }
+
+    /// Makes [`Memory::peak`] begin again.
+    pub fn reset_peak(&self) {
+        fs::write(format!("/proc/{}/clear_refs", self.pid), "5").unwrap();
+    }
+
+    /// The most that it had.
+    pub fn peak(&self) -> usize {
+        self.read("VmHWM:")
+    }
+
+    /// What it has.
+    pub fn now(&self) -> usize {
+        self.read("VmRSS:")
+    }
+
+    fn read(&self, line: &str) -> usize {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap();
+        let line = status.lines().find_map(|of| of.strip_prefix(line)).unwrap();
+        let kib = line.trim_matches(|c: char| !c.is_ascii_digit());
+        kib.parse::<usize>().unwrap() << 10
+    }
+}

@@ -36,6 +36,7 @@ mod http2;
 mod kubernetes;
 mod kubernetes_api;
 mod lag;
+mod large_writes;
 mod limits;
 mod listen;
 mod locks;

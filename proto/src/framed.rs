@@ -120,6 +120,36 @@ impl<const FIELD: u32> Framed<FIELD> {
         }
     }
 
+    /// The messages of all `parts`, in one copy and without their guards.
+    pub fn concat(parts: &[Self]) -> Self {
+        let bytes: Vec<&[u8]> = parts.iter().map(|part| &part.bytes[..]).collect();
+        Self {
+            bytes: bytes.concat().into(),
+            count: parts.iter().map(Self::count).sum(),
+            guard: Guard::default(),
+        }
+    }
+
+    /// Removes the first messages that together have less than `max_bytes`, and at least one. Both parts share the bytes
+    /// and the guards.
+    #[must_use]
+    pub fn split_first(&mut self, max_bytes: usize) -> Self {
+        let (mut rest, mut length, mut count) = (&self.bytes[..], 0, 0);
+        while let Ok((tag, wire_type)) = encoding::decode_key(&mut rest)
+            && encoding::skip_field(wire_type, tag, &mut rest, DecodeContext::default()).is_ok()
+            && (count == 0 || self.bytes.len() - rest.len() < max_bytes)
+        {
+            length = self.bytes.len() - rest.len();
+            count += 1;
+        }
+        self.count -= count;
+        Self {
+            bytes: self.bytes.split_to(length),
+            count,
+            guard: self.guard.clone(),
+        }
+    }
+
     /// The encoded messages, without their guards.
     pub fn into_bytes(self) -> Bytes {
         self.bytes

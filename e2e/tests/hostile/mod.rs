@@ -7,7 +7,6 @@ pub(crate) mod frames;
 mod pings;
 
 use std::{
-    fs,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -18,6 +17,7 @@ use std::{
 use e2e::{
     Kind, Server,
     client::{LIMIT, channel},
+    process::Memory,
 };
 use frames::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, Raw, call, call_with, frame,
@@ -68,6 +68,7 @@ const MIB: usize = 1 << 20;
 const MEMORY: &str = "--cairn-client-memory-bytes=536870912";
 const LONG_ANSWERS: usize = 128 * MIB;
 const ANSWERS: usize = 128 * MIB;
+const SMALL_ANSWERS: usize = 128 * MIB;
 const REQUESTS: usize = 192 * MIB;
 const EVENTS: usize = 64 * MIB;
 /// Additional memory that the process may use: caches, memtables, and freed pages that the allocator retains. This
@@ -77,36 +78,6 @@ const BESIDE: usize = 192 * MIB;
 const AFTER_BURST: usize = 80 * MIB;
 /// The memory of an idle connection.
 const CONNECTION: usize = 32 << 10;
-
-/// A process' memory, as the system counts it.
-struct Memory {
-    pid: u32,
-}
-
-impl Memory {
-    /// Resets the peak.
-    fn forget(&self) {
-        fs::write(format!("/proc/{}/clear_refs", self.pid), "5").unwrap();
-    }
-
-    fn of(&self, line: &str) -> usize {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap();
-        let line = status.lines().find_map(|of| of.strip_prefix(line)).unwrap();
-        let kib: usize = line
-            .trim_matches(|c: char| !c.is_ascii_digit())
-            .parse()
-            .unwrap();
-        kib << 10
-    }
-
-    fn peak(&self) -> usize {
-        self.of("VmHWM:")
-    }
-
-    fn now(&self) -> usize {
-        self.of("VmRSS:")
-    }
-}
 
 /// A well-behaved client with small reads and writes. Each of its calls must succeed.
 struct Bystander {
@@ -176,7 +147,7 @@ impl World {
     async fn bear(&mut self, what: &'static str, bytes: usize, worst: impl AsyncFnOnce(&str)) {
         // Let the server notice that the previous clients are gone.
         tokio::time::sleep(PARTING).await;
-        self.memory.forget();
+        self.memory.reset_peak();
         let (before, began) = (self.memory.now(), Instant::now());
         let served = self.bystander.served().await;
         worst(self.server.url()).await;
@@ -288,6 +259,30 @@ async fn unread_pages(url: &str) {
     let mut raw = Raw::open(url).await;
     raw.call(1, RANGE, &page()).await;
     assert!(take(&mut raw, Duration::ZERO).await > PAGE as usize * VALUE);
+}
+
+/// Many connections ask for responses that are too small to wait for memory, and read none.
+async fn unread_small_responses(url: &str) {
+    let request = framed(&RangeRequest {
+        limit: 20,
+        ..everything()
+    });
+    let mut dead = Vec::new();
+    for _ in 0..60 {
+        let mut raw = Raw::connect(url, 0).await;
+        let calls = (0..1000).flat_map(|stream| {
+            let stream = 2 * stream + 1;
+            [
+                call(stream, RANGE),
+                frame(DATA, END_STREAM, stream, &request),
+            ]
+            .concat()
+        });
+        // An error means that the connection was closed.
+        let _ = raw.send(&calls.collect::<Vec<u8>>()).await;
+        dead.push(raw);
+    }
+    tokio::time::sleep(3 * FILLING).await;
 }
 
 /// Transactions that write and also read all keys.
@@ -564,7 +559,7 @@ async fn waiters_with_long_keys_leave_memory_for_others() {
 async fn memory_returns_to_the_system_after_a_burst() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &["--unsafe-no-fsync"]);
-    let memory = Memory { pid: server.pid() };
+    let memory = Memory::of(server.pid());
     let empty = memory.now();
     for _ in 0..3 {
         puts(server.url(), MIB).await;
@@ -586,7 +581,7 @@ async fn memory_is_bounded_and_others_are_served_whatever_clients_do() {
     let server = Server::start(Kind::Cairn, folder.path(), &["--unsafe-no-fsync", MEMORY]);
     fill(server.url()).await;
     let mut world = World {
-        memory: Memory { pid: server.pid() },
+        memory: Memory::of(server.pid()),
         bystander: Bystander::new(server.url()),
         server,
         beyond: Vec::new(),
@@ -601,6 +596,8 @@ async fn memory_is_bounded_and_others_are_served_whatever_clients_do() {
     // Each stream has one more chunk ready in addition to the one that is accounted for.
     let answers = 2 * ANSWERS + BESIDE;
     world.bear("unread pages", answers, unread_pages).await;
+    let (small, unread) = (SMALL_ANSWERS + BESIDE, unread_small_responses);
+    world.bear("unread small responses", small, unread).await;
     let requests = REQUESTS + BESIDE;
     world
         .bear("unfinished puts", requests, unfinished_puts)

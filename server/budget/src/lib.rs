@@ -18,8 +18,8 @@
 //!
 //! Requests are refused at their limit. Making them wait would block their connection, including the calls that must
 //! finish to free memory. Responses wait before they are made, in order of arrival. Memory that already exists is
-//! always counted, even beyond the limit. Anything below [`MIN_COUNTED_BYTES`] is left to the windows and limits of
-//! its connection.
+//! always counted, even beyond the limit. Nothing waits for anything below [`MIN_COUNTED_BYTES`]: connections add up
+//! their small responses here, and act on the sum themselves.
 //!
 //! Must never know: sockets, gRPC, the store.
 //!
@@ -67,6 +67,7 @@ struct Shares {
     responses: Arc<Responses>,
     large_responses: Arc<Responses>,
     event_bytes: usize,
+    max_response_bytes: usize,
     clients: Clients,
 }
 
@@ -87,6 +88,7 @@ impl Budget {
             responses: Responses::new(2 * eighth),
             large_responses: Responses::new(2 * eighth),
             event_bytes: eighth,
+            max_response_bytes: (8 * eighth).max(LARGE_RESPONSE_BYTES),
             clients: Clients::default(),
         }))
     }
@@ -99,6 +101,11 @@ impl Budget {
     /// The share for events in watch streams. The watch hub, which does no I/O, enforces it.
     pub fn event_bytes(&self) -> usize {
         self.0.event_bytes
+    }
+
+    /// Maximum size of one response: the whole budget. A larger one could end the process for all clients.
+    pub fn max_response_bytes(&self) -> usize {
+        self.0.max_response_bytes
     }
 
     /// Waits in order of arrival until a write of `bytes`, with its expected response, may be proposed.

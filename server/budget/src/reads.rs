@@ -35,8 +35,9 @@ impl Reads {
 #[derive(Debug)]
 pub struct ReadTurn {
     running: Option<OwnedSemaphorePermit>,
-    /// Allows a response of any size.
+    /// Allows a response of up to `max_large_bytes`.
     large: Option<OwnedSemaphorePermit>,
+    max_large_bytes: usize,
     reserved: Option<Reservation>,
 }
 
@@ -50,6 +51,7 @@ impl Budget {
         ReadTurn {
             running,
             large: large.filter(|_| self.admits_response(LARGE_RESPONSE_BYTES)),
+            max_large_bytes: self.max_response_bytes(),
             reserved: None,
         }
     }
@@ -68,6 +70,7 @@ impl Budget {
         ReadTurn {
             running: Arc::clone(&reads.running).acquire_owned().await.ok(),
             large,
+            max_large_bytes: self.max_response_bytes(),
             reserved,
         }
     }
@@ -82,10 +85,15 @@ impl Budget {
 }
 
 impl ReadTurn {
+    /// Whether no later turn allows more.
+    pub fn is_large(&self) -> bool {
+        self.large.is_some()
+    }
+
     /// The size at which the read must stop.
     pub fn max_bytes(&self) -> usize {
         match self.large {
-            Some(_) => usize::MAX,
+            Some(_) => self.max_large_bytes,
             None => LARGE_RESPONSE_BYTES,
         }
     }
@@ -107,7 +115,7 @@ mod tests {
             large.push(turn);
         }
         let small = budget.finish_read(large.pop().unwrap(), 100).unwrap();
-        assert_eq!(budget.begin_read().await.max_bytes(), usize::MAX);
+        assert_eq!(budget.begin_read().await.max_bytes(), 64 << 20);
         drop((small, large));
     }
 

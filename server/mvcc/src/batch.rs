@@ -30,6 +30,8 @@ struct Rows {
 const ROWS_PER_WORD: usize = 2;
 /// So few rows are searched faster than a filter is made.
 const MAX_UNFILTERED_ROWS: usize = 3;
+/// Maximum number of rows that a reader sorts. That takes a few milliseconds, in a thread that serves other clients too.
+const MAX_READER_SORTED_ROWS: usize = 32 << 10;
 
 /// A key with its hash, to look it up in many batches.
 #[derive(Clone, Copy, Debug)]
@@ -109,6 +111,16 @@ impl WriteBatch {
         self.bytes.capacity() + self.len() * 2 * size_of::<Row>()
     }
 
+    /// Builds the order and the filter of each family that is too large to leave them to its first reader.
+    pub(crate) fn prepare_large_families(&self) {
+        for family in [Family::Cur, Family::Key, Family::Hist, Family::LeaseKey] {
+            if self.families[family as usize].written.len() > MAX_READER_SORTED_ROWS {
+                self.sorted(family);
+                self.filter(family);
+            }
+        }
+    }
+
     /// The last change of a row; `None` if there is none.
     pub(crate) fn find(&self, family: Family, lookup: Lookup<'_>) -> Option<Option<&[u8]>> {
         if !self.may_have(family, lookup) {
@@ -120,20 +132,24 @@ impl WriteBatch {
     }
 
     fn may_have(&self, family: Family, lookup: Lookup<'_>) -> bool {
-        let rows = &self.families[family as usize];
-        if rows.written.len() <= MAX_UNFILTERED_ROWS {
+        if self.families[family as usize].written.len() <= MAX_UNFILTERED_ROWS {
             return true;
         }
-        let filter = rows.filter.get_or_init(|| {
+        let filter = self.filter(family);
+        let (word, bit) = lookup.place(filter.len());
+        filter[word] & bit != 0
+    }
+
+    fn filter(&self, family: Family) -> &[u64] {
+        let rows = &self.families[family as usize];
+        rows.filter.get_or_init(|| {
             let mut filter = vec![0; (rows.written.len() / ROWS_PER_WORD).next_power_of_two()];
             for row in &rows.written {
                 let (word, bit) = Lookup::of(self.read(row.key)).place(filter.len());
                 filter[word] |= bit;
             }
             filter
-        });
-        let (word, bit) = lookup.place(filter.len());
-        filter[word] & bit != 0
+        })
     }
 
     /// The last change of each row with `lower <= key < upper`, in the order of keys.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     batch::{Span, WriteBatch},
-    engine::Read,
+    engine::{Family, Read},
     error::Error,
     event::{Event, EventKind, RevisionEvents},
     revision::Revision,
@@ -21,7 +21,7 @@ pub struct Changes {
 }
 
 /// An [`Event`] whose bytes are in the batch.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Change {
     pub revision: i64,
     pub kind: EventKind,
@@ -54,28 +54,60 @@ impl Changes {
         Self { batch, changes }
     }
 
-    /// The events. `view` is the state after the batch. Each event keeps the whole batch in memory.
+    /// The number of changes.
+    pub fn len(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// Whether no key was changed.
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// The bytes of the events' KeyValues, with or without their previous versions. It reads no rows.
+    pub fn event_bytes(&self, with_previous: bool) -> usize {
+        let bytes = |change: &Change| {
+            let stored = match change.kind {
+                EventKind::Put { .. } => change.kv.len() as i64,
+                EventKind::Delete => 0,
+            };
+            let previous = (stored - change.growth) as usize;
+            change.kv.len() + if with_previous { previous } else { 0 }
+        };
+        self.changes.iter().map(bytes).sum()
+    }
+
+    /// Whether a key from `lower` up to `upper` was changed. It searches, and does not visit each change.
+    pub fn touches(&self, lower: &[u8], upper: Option<&[u8]>) -> bool {
+        self.batch.range(Family::Cur, lower, upper).len() > 0
+    }
+
+    /// The events. `view` is the state after the batch. Each event keeps the whole batch in memory. The previous
+    /// versions may be far larger than that: see [`Changes::event_bytes`].
     ///
     /// # Errors
     /// An engine error, or damage.
     pub fn events<S: Read>(&self, view: &View<S>) -> Result<Vec<RevisionEvents>, Error> {
-        let unread = self
-            .changes
-            .iter()
-            .filter_map(|change| match change.previous {
-                Some(Previous::At(revision)) => Some(revision),
-                _ => None,
-            });
-        let mut read = view.reader().versions(unread)?.into_iter();
-        Ok(self.to_events(|previous| match previous {
-            Previous::Read(kv) => Some(kv.clone()),
-            Previous::At(_) => read.next(),
-        }))
+        self.read_events(&self.changes, view)
     }
 
-    /// The same without [`Event::prev`]. It reads no rows.
+    /// The same for one key.
+    ///
+    /// # Errors
+    /// An engine error, or damage.
+    pub fn events_of<S: Read>(
+        &self,
+        key: &[u8],
+        view: &View<S>,
+    ) -> Result<Vec<RevisionEvents>, Error> {
+        let changes = self.changes.iter();
+        let changes = changes.filter(|change| self.batch.read(change.key) == key);
+        self.read_events(&changes.cloned().collect::<Vec<_>>(), view)
+    }
+
+    /// The events without [`Event::prev`]. It reads no rows.
     pub fn events_without_previous(&self) -> Vec<RevisionEvents> {
-        self.to_events(|_| None)
+        self.to_events(&self.changes, |_| None)
     }
 
     /// The revision and the key of each change, and the bytes that it adds to [`View::stored_bytes`].
@@ -84,7 +116,27 @@ impl Changes {
         changes.map(|change| (change.revision, self.batch.read(change.key), change.growth))
     }
 
-    fn to_events(&self, mut read: impl FnMut(&Previous) -> Option<Bytes>) -> Vec<RevisionEvents> {
+    fn read_events<S: Read>(
+        &self,
+        changes: &[Change],
+        view: &View<S>,
+    ) -> Result<Vec<RevisionEvents>, Error> {
+        let unread = changes.iter().filter_map(|change| match change.previous {
+            Some(Previous::At(revision)) => Some(revision),
+            _ => None,
+        });
+        let mut read = view.reader().versions(unread)?.into_iter();
+        Ok(self.to_events(changes, |previous| match previous {
+            Previous::Read(kv) => Some(kv.clone()),
+            Previous::At(_) => read.next(),
+        }))
+    }
+
+    fn to_events(
+        &self,
+        changes: &[Change],
+        mut read: impl FnMut(&Previous) -> Option<Bytes>,
+    ) -> Vec<RevisionEvents> {
         let bytes = Bytes::from_owner(BatchBytes(Arc::clone(&self.batch)));
         let mut to_event = |change: &Change| Event {
             key: bytes.slice(change.key.range()),
@@ -92,7 +144,7 @@ impl Changes {
             kv: bytes.slice(change.kv.range()),
             prev: change.previous.as_ref().and_then(&mut read),
         };
-        let revisions = self.changes.chunk_by(|a, b| a.revision == b.revision);
+        let revisions = changes.chunk_by(|a, b| a.revision == b.revision);
         revisions
             .map(|changes| RevisionEvents {
                 revision: changes[0].revision,

@@ -53,6 +53,7 @@ pub use engine::{Cursor, Direction, Engine, EngineError, Family, Fault, Read};
 pub use error::Error;
 pub use event::{Event, EventKind, RevisionEvents};
 pub use hash::KeyValueHash;
+pub use history::HistoryPiece;
 pub use import::{Import, is_own, read_version};
 pub use layers::{Layered, last_changes};
 pub use mem::{MemEngine, MemSnapshot};

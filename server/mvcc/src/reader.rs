@@ -95,7 +95,12 @@ impl Allowance {
         }
     }
 
-    fn spend(&self, bytes: usize) -> Result<(), Error> {
+    /// The bytes that are not spent yet.
+    pub fn left(&self) -> usize {
+        self.left.get()
+    }
+
+    pub fn spend(&self, bytes: usize) -> Result<(), Error> {
         let left = self.left.get().checked_sub(bytes);
         self.left.set(left.ok_or(Error::TooLong)?);
         Ok(())
@@ -154,6 +159,26 @@ impl<R: Read> Reader<'_, R> {
     pub fn version(&self, revision: Revision) -> Result<Bytes, Error> {
         let row = self.rows.get(Family::Key, &revision.encode())?;
         row.ok_or_else(|| missing_row_error(revision))
+    }
+
+    /// Passes `visit` the newest version of each key in a range, in key order, until it returns false. It holds one row at
+    /// a time, and spends no allowance.
+    pub fn visit_current(
+        &self,
+        keys: Keys<'_>,
+        mut visit: impl FnMut(Current) -> Result<bool, Error>,
+    ) -> Result<(), Error> {
+        if keys.single {
+            self.current(keys.lower)?.map(visit).transpose()?;
+            return Ok(());
+        }
+        let mut cur = self
+            .rows
+            .scan(Family::Cur, keys.lower, keys.upper, Direction::Ascending)?;
+        while cur.is_valid() && visit(rows::decode_cur(Bytes::copy_from_slice(cur.value()))?)? {
+            cur.next()?;
+        }
+        Ok(())
     }
 
     /// Answers a range.

@@ -256,6 +256,14 @@ impl<S: Read> View<S> {
         self.reader().range(r)
     }
 
+    /// Answers a range. Reads at most about `max_bytes`.
+    ///
+    /// # Errors
+    /// As [`View::range`], and [`Error::TooLong`].
+    pub fn range_within(&self, r: &RangeRequest, max_bytes: usize) -> Result<RangeResponse, Error> {
+        self.reader_of(max_bytes).range(r)
+    }
+
     /// Answers a range with its KeyValues in their wire format, for a server to send. Reads at most about `max_bytes`.
     ///
     /// # Errors

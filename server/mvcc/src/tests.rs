@@ -417,16 +417,25 @@ impl Pair {
     fn check_history(&mut self, view: &View<MemSnapshot>) {
         let from = self.rng.random_range(0..self.model.revision + 2);
         if from < self.model.compacted {
-            assert_eq!(view.history(from, 1), Err(Error::Compacted));
+            let read = view.history(Revision::start(from), 1, |_, _| true);
+            assert_eq!(read, Err(Error::Compacted));
             return;
         }
-        let mut found = Vec::new();
-        let mut at = from;
-        loop {
-            let events = view.history(at, 64).unwrap();
-            let Some(last) = events.last() else { break };
-            at = last.revision + 1;
-            found.extend(events);
+        let mut found: Vec<RevisionEvents> = Vec::new();
+        let mut at = Revision::start(from);
+        while at.main <= view.revision() {
+            let max_bytes = self.rng.random_range(1..1000);
+            let piece = view.history(at, max_bytes, |_, _| true).unwrap();
+            at = piece.next;
+            for (place, event) in piece.events {
+                match found.last_mut() {
+                    Some(last) if last.revision == place.main => last.events.push(event),
+                    _ => found.push(RevisionEvents {
+                        revision: place.main,
+                        events: vec![event],
+                    }),
+                }
+            }
         }
         let happened = self.events.iter().filter(|events| events.revision >= from);
         for (found, happened) in found.iter().zip(happened.clone()) {
@@ -983,7 +992,7 @@ fn a_change_that_supersedes_itself_is_damage() {
     batch.put(Family::Hist, rows::hist_key(b"a", own), row);
     engine.write(batch).unwrap();
     let view = Store::open(engine).unwrap().view();
-    let read = view.history(2, usize::MAX);
+    let read = view.history(Revision::start(2), usize::MAX, |_, _| true);
     assert!(matches!(read, Err(Error::Damaged(_))), "{read:?}");
 }
 

@@ -19,7 +19,7 @@ use crate::{
     engine::{Engine, Family, Read},
     error::Error,
     newest::Newest,
-    reader::{Keys, Reader, ScanOutput},
+    reader::{Keys, Reader, decode_kv},
     rows,
     write::Writer,
 };
@@ -192,17 +192,19 @@ fn compare_range<R: Read>(reader: &Reader<'_, R>, compare: &Compare) -> Result<b
         let kv = known.map(Newest::to_key_value).unwrap_or_default();
         return Ok(compare_key(compare, &kv));
     }
-    let want = if of_value {
-        ScanOutput::Values
-    } else {
-        ScanOutput::Index
-    };
-    let kvs = reader.collect(keys, reader.revision, None, want)?;
-    if kvs.is_empty() {
-        // A missing key has no value, so no comparison of values holds.
-        return Ok(!of_value && compare_key(compare, &KeyValue::default()));
-    }
-    Ok(kvs.iter().all(|kv| compare_key(compare, kv)))
+
+    // Every member does this, so the values of a range must not be in memory together.
+    let mut holds = None;
+    reader.visit_current(keys, |current| {
+        let kv = if of_value && current.encoded.is_none() {
+            decode_kv(&reader.version(current.revision)?)?
+        } else {
+            current.kv
+        };
+        Ok(*holds.insert(compare_key(compare, &kv)))
+    })?;
+    // A missing key has no value, so no comparison of values holds.
+    Ok(holds.unwrap_or_else(|| !of_value && compare_key(compare, &KeyValue::default())))
 }
 
 /// Evaluates a comparison. An operand of another kind than the target counts as zero or empty. An unknown target

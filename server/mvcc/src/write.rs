@@ -35,6 +35,8 @@ use crate::{
 const PUT_BYTES: usize = 160;
 /// The same for the rows that each batch has.
 const BATCH_BYTES: usize = 128;
+/// Maximum bytes of superseded versions that a batch keeps for watchers. Others are read again if a watcher needs them.
+const MAX_PREVIOUS_BYTES: usize = if cfg!(test) { 100 } else { 4 << 20 };
 
 /// A batch being made. Its reads see its own writes; dropped without [`Writer::commit`] it leaves
 /// nothing behind.
@@ -51,6 +53,12 @@ pub struct Writer<'a, E: Engine> {
     changes: Vec<Change>,
     /// Where the changes of the request under way begin. They share one revision.
     request_start: usize,
+    /// See [`Writer::limit_response`].
+    response_limit: Option<usize>,
+    /// Bytes of rows that all responses hold.
+    response_bytes: usize,
+    /// Bytes of superseded versions that `changes` holds.
+    previous_bytes: usize,
 }
 
 /// What a batch did.
@@ -80,6 +88,9 @@ impl<'a, E: Engine> Writer<'a, E> {
             bucket_keys,
             changes: Vec::new(),
             request_start: 0,
+            response_limit: Some(usize::MAX),
+            response_bytes: 0,
+            previous_bytes: 0,
             store,
         }
     }
@@ -89,6 +100,22 @@ impl<'a, E: Engine> Writer<'a, E> {
         let bytes = bytes + requests * PUT_BYTES + BATCH_BYTES;
         self.overlay.batch.reserve(bytes, requests);
         self.changes.reserve(requests);
+    }
+
+    /// Limits the bytes of rows that the following responses may hold together. With `None` no row is read for them. The
+    /// limit never affects what a request changes, or whether it fails.
+    pub fn limit_response(&mut self, bytes: Option<usize>) {
+        self.response_limit = bytes;
+    }
+
+    /// Whether the responses since [`Writer::limit_response`] have all their KeyValues.
+    pub fn is_response_whole(&self) -> bool {
+        self.response_limit.is_some()
+    }
+
+    /// The bytes of the rows that the batch and its responses have so far.
+    pub fn row_bytes(&self) -> usize {
+        self.overlay.batch.bytes().len() + self.response_bytes
     }
 
     /// The revision of the last change.
@@ -133,13 +160,35 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
     }
 
+    /// Reads a part of a response within its limit. Beyond that limit, the part is empty.
+    fn read_response<T: Default>(
+        &mut self,
+        read: impl FnOnce(&Reader<'_, Overlaid<'_, E::Snapshot>>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let Some(limit) = self.response_limit else {
+            return Ok(T::default());
+        };
+        let rows = self.rows();
+        let reader = Reader {
+            allowance: Allowance::new(limit),
+            ..self.reader(&rows)
+        };
+        let (part, left) = (read(&reader), reader.allowance.left());
+        if matches!(part, Err(Error::TooLong)) {
+            self.response_limit = None;
+            return Ok(T::default());
+        }
+        self.response_limit = Some(left);
+        self.response_bytes += limit - left;
+        part
+    }
+
     /// Answers a range.
     ///
     /// # Errors
     /// [`Error::Compacted`] and [`Error::FutureRevision`], or an engine error.
-    pub fn range(&self, r: &RangeRequest) -> Result<RangeResponse, Error> {
-        let rows = self.rows();
-        self.reader(&rows).range(r)
+    pub fn range(&mut self, r: &RangeRequest) -> Result<RangeResponse, Error> {
+        self.read_response(|reader| reader.range(r))
     }
 
     /// Writes a key.
@@ -271,6 +320,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     pub fn commit(self) -> Result<Committed<E::Snapshot>, Error> {
         let mut batch = self.overlay.batch;
         batch.put(Family::Meta, rows::COUNTERS_KEY, self.counters.encode());
+        batch.prepare_large_families();
         let batch = Arc::new(batch);
         let compacts = !self.compactions.is_empty();
         if compacts {
@@ -303,7 +353,8 @@ impl<'a, E: Engine> Writer<'a, E> {
 
     /// A put that is part of a larger request.
     pub(crate) fn put_one(&mut self, r: &PutRequest) -> Result<PutResponse, Error> {
-        let (old, prev) = if r.ignore_value || r.ignore_lease || r.prev_kv {
+        let returns_previous = r.prev_kv && self.is_response_whole();
+        let (old, prev) = if r.ignore_value || r.ignore_lease || returns_previous {
             let old = self.read_old_version(&r.key)?;
             let encoded = old.as_ref().and_then(|old| old.encoded.as_ref());
             let prev = encoded.map(decode).transpose()?;
@@ -324,9 +375,16 @@ impl<'a, E: Engine> Writer<'a, E> {
             r.lease
         };
         self.write_version(&r.key, value, lease, old)?;
+        let prev_kv = match prev.filter(|_| returns_previous) {
+            Some(kv) => self.read_response(|reader| {
+                reader.allowance.spend(kv.encoded_len())?;
+                Ok(Some(kv))
+            })?,
+            None => None,
+        };
         Ok(PutResponse {
             header: Some(header(self.visible_revision())),
-            prev_kv: prev.filter(|_| r.prev_kv),
+            prev_kv,
         })
     }
 
@@ -335,25 +393,47 @@ impl<'a, E: Engine> Writer<'a, E> {
         &mut self,
         r: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
-        let want = if r.prev_kv {
-            ScanOutput::Values
+        let keys = Keys::new(&r.key, &r.range_end);
+        let prev_kvs = if r.prev_kv {
+            self.read_response(|reader| {
+                reader.collect(keys, reader.revision, None, ScanOutput::Values)
+            })?
         } else {
-            ScanOutput::Index
+            Vec::new()
         };
-        let found = {
-            let rows = self.rows();
-            let reader = self.reader(&rows);
-            let keys = Keys::new(&r.key, &r.range_end);
-            reader.collect(keys, reader.revision, None, want)?
-        };
-        for kv in &found {
-            self.delete_one(&kv.key)?;
+
+        let before = self.changes.len();
+        if keys.single {
+            self.delete_one(&r.key)?;
+        } else {
+            for (key, newest) in self.newest_versions(keys)? {
+                let encoded = None;
+                self.write_tombstone(&key, OldVersion { newest, encoded })?;
+            }
         }
         Ok(DeleteRangeResponse {
             header: Some(header(self.visible_revision())),
-            deleted: found.len() as i64,
-            prev_kvs: if r.prev_kv { found } else { Vec::new() },
+            deleted: (self.changes.len() - before) as i64,
+            prev_kvs,
         })
+    }
+
+    /// The keys of a range with their newest versions. It keeps no value: a range may be larger than the memory.
+    fn newest_versions(&self, keys: Keys<'_>) -> Result<Vec<(Vec<u8>, Newest)>, Error> {
+        let rows = self.rows();
+        let reader = self.reader(&rows);
+        let mut found = Vec::new();
+        reader.visit_current(keys, |current| {
+            let key = &current.kv.key[..];
+            let length = match self.newest.get(key).flatten() {
+                Some(cached) => cached.length,
+                None => reader.encoded_key_value(&current)?.len(),
+            };
+            let newest = Newest::of(current.revision, &KeyValueRef::of(&current.kv), length);
+            found.push((key.into(), newest));
+            Ok(true)
+        })?;
+        Ok(found)
     }
 
     /// The version that a change of `key` supersedes. It is not read if it is cached, or if the key `is_absent`.
@@ -444,9 +524,11 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     fn delete_one(&mut self, key: &[u8]) -> Result<(), Error> {
-        let Some(old) = self.old_version(key, || false)? else {
-            return Ok(());
-        };
+        let old = self.old_version(key, || false)?;
+        old.map_or(Ok(()), |old| self.write_tombstone(key, old))
+    }
+
+    fn write_tombstone(&mut self, key: &[u8], old: OldVersion) -> Result<(), Error> {
         let revision = self.next_revision();
         let mut tombstone = KeyValueRef {
             key,
@@ -529,7 +611,11 @@ impl<'a, E: Engine> Writer<'a, E> {
         let growth = length as i64 - old.as_ref().map_or(0, |old| old.newest.length as i64);
         let previous = old.and_then(|OldVersion { newest, encoded }| {
             if newest.revision.main <= self.counters.revision {
-                return Some(encoded.map_or(Previous::At(newest.revision), Previous::Read));
+                let kept = encoded.filter(|encoded| {
+                    self.previous_bytes += encoded.len();
+                    self.previous_bytes <= MAX_PREVIOUS_BYTES
+                });
+                return Some(kept.map_or(Previous::At(newest.revision), Previous::Read));
             }
             let batch = &self.overlay.batch;
             let mut earlier = self.request_changes().iter();

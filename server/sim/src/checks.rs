@@ -224,7 +224,8 @@ impl Checks {
         let published = node.machine.published();
         let view = &published.view;
         let hash = view.hash_kv(view.revision()).unwrap();
-        let leases = node.with_leases(|leases| leases.ids().into_iter().collect::<BTreeSet<i64>>());
+        let leases = node.with_leases(|leases| leases.expiries());
+        let leases: BTreeSet<i64> = leases.into_iter().map(|(_, id)| id).collect();
         let own = format!(
             "hash {}, revision {}, compacted {}, keys {}, leases {leases:?}, members {:?}, {:?}",
             hash.hash,

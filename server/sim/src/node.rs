@@ -39,6 +39,8 @@ const PROPOSAL_LIMIT: Duration = Duration::from_secs(3);
 const READ_RETRY: Duration = Duration::from_millis(500);
 /// The event buffer of a stream, in bytes. It is small, so that watchers often fall back to reading history.
 const STREAM_BYTES: usize = 600;
+/// Watchers read a batch with more changes from history.
+const BATCH_CHANGES: usize = 4;
 /// Larger responses are fragmented for watchers that accept fragments.
 const FRAGMENT_BYTES: usize = 200;
 /// A longer gap between two lease scans counts as a pause.
@@ -235,6 +237,7 @@ impl Node {
         };
         let mut hub = Hub::new(machine.published().view.revision(), FRAGMENT_BYTES);
         hub.limit_streams(STREAM_BYTES);
+        hub.limit_batches(BATCH_CHANGES);
         Ok(Self {
             id,
             life,
@@ -582,6 +585,7 @@ impl Node {
             .machine
             .apply(&entries, now, &|id| asked.contains_key(&id))
             .unwrap();
+        assert!(outcome.rest_of(&entries).is_empty(), "no batch is large");
         let events = outcome.changes.events(&outcome.published.view).unwrap();
         self.unreported = Some((entries.clone(), events.clone()));
         self.crash_point()?;
@@ -592,13 +596,13 @@ impl Node {
         self.unreported = None;
         let applied = outcome.published.applied;
         let revision = outcome.published.view.revision();
-        match self.hub.demand() {
-            Demand::Nothing => self.hub.publish(&[], revision),
-            Demand::Events => {
-                (self.hub).publish(&outcome.changes.events_without_previous(), revision)
-            }
-            Demand::EventsWithPrevious => self.hub.publish(&events, revision),
-        };
+        let changes = &outcome.changes;
+        match self.hub.demand(changes) {
+            Demand::Nothing => _ = self.hub.publish(&[], revision),
+            Demand::Events => _ = (self.hub).publish(&changes.events_without_previous(), revision),
+            Demand::EventsWithPrevious => _ = self.hub.publish(&events, revision),
+            Demand::History => self.hub.publish_in_history(changes, revision),
+        }
         if outcome.term_began && self.leads && applied.term == self.driver.status().term {
             self.with_leases(|leases| leases.promote(now, ELECTION));
         }

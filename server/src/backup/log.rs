@@ -90,10 +90,10 @@ fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> anyhow::Result<Vec<Chan
             .unwrap_or_default()
     };
     let with_lease = request.lease_revoke.is_some();
-    let all = done.outcome.changes.events(&done.outcome.published.view)?;
+    let view = &done.outcome.published.view;
+    let all = done.outcome.changes.events_of(key, view)?;
     let all = all.iter();
     let events = all.flat_map(|of| of.events.iter().map(|event| (of.revision, event)));
-    let events = events.filter(|(_, event)| event.key == key);
     let mut found: Vec<ChangeKind> = events
         .map(|(revision, event)| {
             let before = event.prev.as_ref().map(value);

@@ -230,7 +230,11 @@ impl Replay {
             self.last = position(last);
             self.knows_checksum = true;
             let batch: Vec<Entry> = batch.into_iter().map(without_members).collect();
-            let outcome = self.machine.apply(&batch, Duration::ZERO, &|_| false)?;
+            let mut outcome = self.machine.apply(&batch, Duration::ZERO, &|_| false)?;
+            while let rest @ [_, ..] = outcome.rest_of(&batch) {
+                self.compact_and_flush()?;
+                outcome = self.machine.apply(rest, Duration::ZERO, &|_| false)?;
+            }
             if let (Some(observer), [entry]) = (&mut self.observer, &batch[..]) {
                 let moment = object
                     .moments

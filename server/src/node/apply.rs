@@ -56,6 +56,9 @@ const STORE_PER_FLUSH: usize = 16;
 const MIN_FLUSH_LOG_BYTES: usize = 4 << 20;
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(150);
 
+/// Changes that are counted for the limits of prefixes under one lock, which the admission of writes needs too.
+const CHANGES_PER_LOCK: usize = 4096;
+
 /// After this time without input, the engine's queue is drained.
 const IDLE: Duration = Duration::from_millis(250);
 
@@ -168,12 +171,28 @@ impl Applier {
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<(), state::Fatal> {
+        let is_backlog = data_bytes(entries) >= BACKLOG_BYTES;
+        let mut rest = self.apply_batch(entries, is_backlog)?;
+        while !rest.is_empty() {
+            rest = self.apply_batch(rest, is_backlog)?;
+        }
+        Ok(())
+    }
+
+    /// Applies as many entries as fit in one batch, and returns the rest.
+    fn apply_batch<'a>(
+        &mut self,
+        entries: &'a [Entry],
+        is_backlog: bool,
+    ) -> Result<&'a [Entry], state::Fatal> {
         let shared = Arc::clone(&self.shared);
         let awaited = |id| shared.is_awaited(id);
         let began = Instant::now();
         let version = self.machine.published().cluster_version;
         let written = self.machine.engine().write_time();
         let outcome = self.machine.apply(entries, shared.now(), &awaited)?;
+        let rest = outcome.rest_of(entries);
+        let entries = &entries[..entries.len() - rest.len()];
         let (took, slow) = (began.elapsed(), shared.settings.slow.apply);
         shared.counters.record_commit(self.written_since(written));
         shared
@@ -182,8 +201,7 @@ impl Applier {
         if took > slow {
             log_slow_apply(entries, took, slow);
         }
-        let bytes = data_bytes(entries);
-        self.log_bytes += bytes;
+        self.log_bytes += data_bytes(entries);
         self.is_drained = false;
         if !outcome.conf_changes.is_empty() {
             // Once a removal is acknowledged, the caller may destroy the removed member. So the commit must survive a
@@ -198,9 +216,10 @@ impl Applier {
             self.flush_all(true)?;
         }
         failpoint::BEFORE_WRITEBACK_BUF.hit();
-        self.publish(outcome, bytes)?;
+        self.publish(outcome, is_backlog)?;
         failpoint::AFTER_WRITEBACK_BUF.hit();
-        self.flush()
+        self.flush()?;
+        Ok(rest)
     }
 
     /// The engine's write time since the reading `before`. Only this thread writes to it.
@@ -209,14 +228,22 @@ impl Applier {
         now.saturating_sub(before)
     }
 
-    /// Publishes the outcome of a batch of `bytes`.
-    fn publish(&mut self, outcome: Outcome<Snapshot>, bytes: usize) -> Result<(), state::Fatal> {
+    /// Publishes the outcome of a batch, which may be part of a backlog that raft holds back.
+    fn publish(
+        &mut self,
+        outcome: Outcome<Snapshot>,
+        is_backlog: bool,
+    ) -> Result<(), state::Fatal> {
         let shared = &self.shared;
         let applied = outcome.published.applied;
         shared.publish(Arc::clone(&outcome.published));
         // After the state is published, so that a count that begins now has either the state or its changes.
         if let Some(limiter) = shared.limiter() {
-            limiter.stored().record(outcome.changes.growth());
+            let mut growth = outcome.changes.growth().peekable();
+            while growth.peek().is_some() {
+                let stored = limiter.stored();
+                stored.record(growth.by_ref().take(CHANGES_PER_LOCK));
+            }
         }
         shared
             .watches
@@ -238,8 +265,7 @@ impl Applier {
             }
         }
         // Raft waits for a report only to change the membership, or to hand out more of a backlog.
-        let is_urgent =
-            !outcome.conf_changes.is_empty() || outcome.term_began || bytes >= BACKLOG_BYTES;
+        let is_urgent = !outcome.conf_changes.is_empty() || outcome.term_began || is_backlog;
         let changes = outcome.conf_changes.into_iter().filter_map(|of| of.change);
         self.report_applied(applied.index, changes.collect(), is_urgent);
         if !outcome.beyond_quota.is_empty() {

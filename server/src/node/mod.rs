@@ -107,7 +107,7 @@ impl Node {
         let disk = disk::Policy::of(config);
         disk.release_ballast()
             .context("could not delete the ballast file in the data directory")?;
-        let parts = bootstrap::open(config, min_lease_ttl(election), &client).await?;
+        let mut parts = bootstrap::open(config, min_lease_ttl(election), &client).await?;
         let members = &parts.machine.published().members;
         if guarded && members.is_removed(parts.metadata.node_id) {
             return Err(record::Refusal::Removed.into());
@@ -163,6 +163,8 @@ impl Node {
         let (to_log, appends) = unbounded();
         let (to_fetch, fetches) = unbounded();
         let access = auth::Access::of(config, parts.machine.tokens())?;
+        let budget = Budget::new(config.client_memory_bytes);
+        parts.machine.limit_responses(budget.max_response_bytes());
         let shared = Arc::new(Shared::new(SharedParts {
             settings,
             engine: parts.engine,
@@ -175,7 +177,7 @@ impl Node {
             supervisor,
             tls: secured.all(),
             extensive_metrics: config.extensive_metrics,
-            budget: Budget::new(config.client_memory_bytes),
+            budget,
             to_raft,
             to_apply,
         }));

@@ -156,7 +156,7 @@ impl NodeBackend {
                     Some(turn) => return Ok(answer.with_guard(turn)),
                     None => answer.length(),
                 },
-                Err(mvcc::Error::TooLong) => {
+                Err(mvcc::Error::TooLong) if !turn.is_large() => {
                     drop(turn);
                     LARGE_RESPONSE_BYTES
                 }

@@ -84,7 +84,12 @@ impl Watches {
     /// Previous values cannot be read.
     pub fn publish(&self, changes: &Changes, view: &View<Snapshot>) -> Result<(), mvcc::Error> {
         let mut locked = self.hub.lock();
-        let events = match locked.hub.demand() {
+        let events = match locked.hub.demand(changes) {
+            Demand::History => {
+                locked.hub.publish_in_history(changes, view.revision());
+                self.kick_if_behind(&locked);
+                return Ok(());
+            }
             Demand::Nothing => Vec::new(),
             Demand::Events => changes.events_without_previous(),
             // Streams go on during these reads. The result serves any watcher that is created meanwhile.
@@ -136,6 +141,8 @@ impl Watches {
             }
             let wake = locked.hub.catch_up(&*view, CATCH_UP_BYTES)?;
             locked.wake(wake);
+            // Otherwise this thread could take the lock again before those that wait for it.
+            MutexGuard::unlock_fair(locked);
         }
     }
 

@@ -39,7 +39,8 @@ use crate::{
 /// A batch of entries being applied.
 pub(crate) struct Batch<'a, E: Engine> {
     pub writer: Writer<'a, E>,
-    pub lessor: MutexGuard<'a, Lessor>,
+    /// Locked for one lease at a time. Renewals and raft need it, and a client decides how long a request takes.
+    pub lessor: &'a Mutex<Lessor>,
     pub options: &'a Options,
     pub tokens: &'a Mutex<Tokens>,
     pub quota: Option<i64>,
@@ -47,6 +48,7 @@ pub(crate) struct Batch<'a, E: Engine> {
     pub next: Published<E::Snapshot>,
     pub now: Duration,
     pub wanted: &'a dyn Fn(u64) -> bool,
+    pub max_response_bytes: usize,
     pub replies: Vec<(u64, Result<Reply, Error>)>,
     pub beyond_quota: Vec<u64>,
     pub conf_changes: Vec<ConfChangeOutcome>,
@@ -73,12 +75,18 @@ impl<E: Engine> Batch<'_, E> {
         };
         let beyond_quota = self.is_beyond_quota(&request);
         let op = counts::operation_name(&request);
+
+        // Only the member that was asked reads rows for a response. The others, and a replay, only make the changes.
+        let is_skipped = returns_rows(&request) && !(self.wanted)(id);
+        let limit = (!is_skipped).then_some(self.max_response_bytes);
+        self.writer.limit_response(limit);
         let answer = match self.find_rejection(header, &request)? {
             Some(refusal) => Err(refusal),
-            None => self.dispatch(request, id, index)?,
+            None => self.dispatch(request, index)?,
         };
         let well = matches!(answer, Ok(_) | Err(Error::Compacted));
         self.counts.count_request(op, well && !beyond_quota);
+
         if answer.is_ok() && beyond_quota {
             // As in etcd, the request is applied, but its caller gets `NoSpace`.
             let known = self.next.alarms.is_raised(AlarmType::Nospace);
@@ -87,8 +95,12 @@ impl<E: Engine> Batch<'_, E> {
             } else {
                 self.beyond_quota.push(id)
             }
-        } else {
+        } else if answer.is_err() || self.writer.is_response_whole() {
             self.replies.push((id, answer));
+        } else if is_skipped {
+            self.replies.push((id, Ok(Reply::Done)));
+        } else {
+            self.replies.push((id, Err(Error::AppliedWithoutResponse)));
         }
         Ok(())
     }
@@ -159,7 +171,7 @@ impl<E: Engine> Batch<'_, E> {
         cost > 0 && self.writer.size().saturating_add(cost) >= quota
     }
 
-    fn dispatch(&mut self, r: InternalRaftRequest, id: u64, index: u64) -> ApplyResult {
+    fn dispatch(&mut self, r: InternalRaftRequest, index: u64) -> ApplyResult {
         if let Some(r) = r.cluster_version_set {
             return self.set_cluster_version(&r.ver, index);
         }
@@ -173,10 +185,7 @@ impl<E: Engine> Batch<'_, E> {
             return Ok(Ok(Reply::Done));
         }
         if let Some(r) = r.range {
-            if !(self.wanted)(id) {
-                return Ok(Ok(Reply::Done));
-            }
-            self.counts.ranges += 1;
+            self.counts.ranges += u64::from(self.writer.is_response_whole());
             return split_fatal(self.writer.range(&r).map(Reply::Range));
         }
         if let Some(r) = r.put {
@@ -252,11 +261,12 @@ impl<E: Engine> Batch<'_, E> {
     }
 
     fn grant(&mut self, r: LeaseGrantRequest) -> ApplyResult {
-        let ttl = match self.lessor.grant(r.id, r.ttl, self.now) {
+        let mut lessor = lock(self.lessor);
+        let ttl = match lessor.grant(r.id, r.ttl, self.now) {
             Ok(ttl) => ttl,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        self.write_lease(r.id)?;
+        self.write_lease(lessor, r.id)?;
         self.counts.granted.push(ttl);
         Ok(Ok(Reply::LeaseGrant(LeaseGrantResponse {
             header: header(self.writer.revision()),
@@ -266,15 +276,19 @@ impl<E: Engine> Batch<'_, E> {
         })))
     }
 
-    fn write_lease(&mut self, id: i64) -> Result<(), Fatal> {
-        match self.lessor.row(id) {
+    /// Writes the row of a lease that was changed under this lock. A renewal in between would clear its checkpoint, and
+    /// the leader would then store another row than its followers.
+    fn write_lease(&mut self, lessor: MutexGuard<'_, Lessor>, id: i64) -> Result<(), Fatal> {
+        let row = lessor.row(id);
+        drop(lessor);
+        match row {
             Some(row) => self.put_row(Family::Lease, &id.to_be_bytes(), row),
             None => Ok(()),
         }
     }
 
     fn revoke(&mut self, id: i64) -> ApplyResult {
-        if let Err(refusal) = self.lessor.revoke(id) {
+        if let Err(refusal) = lock(self.lessor).revoke(id) {
             return Ok(Err(refusal));
         }
         // As in etcd each of its keys is deleted by itself.
@@ -292,12 +306,9 @@ impl<E: Engine> Batch<'_, E> {
         let kept = version.is_some_and(|version| version >= STORAGE_VERSION_SINCE);
         for checkpoint in r.checkpoints {
             let id = checkpoint.id;
-            if self
-                .lessor
-                .checkpoint(id, checkpoint.remaining_ttl, self.now)
-                && kept
-            {
-                self.write_lease(id)?;
+            let mut lessor = lock(self.lessor);
+            if lessor.checkpoint(id, checkpoint.remaining_ttl, self.now) && kept {
+                self.write_lease(lessor, id)?;
             }
         }
         Ok(Ok(Reply::Done))
@@ -446,6 +457,14 @@ impl<E: Engine> Batch<'_, E> {
     fn delete_row(&mut self, family: Family, key: &[u8]) -> Result<(), Fatal> {
         Ok(self.writer.delete_row(family, key)?)
     }
+}
+
+/// Whether the response to a request may have KeyValues.
+fn returns_rows(r: &InternalRaftRequest) -> bool {
+    r.range.is_some()
+        || r.txn.is_some()
+        || r.put.as_ref().is_some_and(|put| put.prev_kv)
+        || r.delete_range.as_ref().is_some_and(|delete| delete.prev_kv)
 }
 
 /// Separates a client's error from a fatal one.

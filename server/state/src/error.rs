@@ -136,6 +136,10 @@ errors! {
     NotPrimary, Unknown, "not a primary lessor";
     // A write that raft did not accept in time, usually because there was no leader.
     NotProposed, DeadlineExceeded, "context deadline exceeded";
+    // Cairn's own. The code is that of a message which is too large for gRPC, so clients do not retry.
+    ResponseTooLarge, ResourceExhausted, "cairn: the response is larger than the server's memory for clients; read the keys in pages, or raise --cairn-client-memory-bytes";
+    KeptValuesTooLarge, ResourceExhausted, "cairn: the values that the transaction keeps (ignore_value) are larger than a quarter of the server's memory for clients; split it, or raise --cairn-client-memory-bytes";
+    AppliedWithoutResponse, ResourceExhausted, "cairn: the request was applied, but its response is larger than the server's memory for clients; return fewer keys, or raise --cairn-client-memory-bytes";
 }
 
 impl Error {
@@ -146,7 +150,7 @@ impl Error {
             mvcc::Error::FutureRevision => Some(Self::FutureRev),
             mvcc::Error::LeaseNotFound => Some(Self::LeaseNotFound),
             mvcc::Error::KeyNotFound => Some(Self::KeyNotFound),
-            mvcc::Error::TooLong => Some(Self::TooManyRequests),
+            mvcc::Error::TooLong => Some(Self::ResponseTooLarge),
             mvcc::Error::Engine(_) | mvcc::Error::Damaged(_) | mvcc::Error::Foreign { .. } => None,
         }
     }
@@ -174,8 +178,12 @@ mod tests {
         assert_eq!(public.count(), 63);
         for error in Error::ALL {
             let public = error.text().starts_with("etcdserver: ");
+            let is_own = error.text().starts_with("cairn: ");
             let others = [Code::Unknown, Code::DeadlineExceeded];
-            assert!(public || others.contains(&error.code()), "{error:?}");
+            assert!(
+                public || is_own || others.contains(&error.code()),
+                "{error:?}"
+            );
         }
     }
 

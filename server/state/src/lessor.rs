@@ -297,11 +297,17 @@ impl Lessor {
         })
     }
 
-    /// The IDs of all leases, earliest expiry first.
-    pub fn ids(&self) -> Vec<i64> {
+    /// The expiry and the ID of each lease, in any order. A caller that holds a lock sorts them afterwards.
+    pub fn expiries(&self) -> Vec<(Duration, i64)> {
         let leases = self.leases.iter();
         let leases = leases.map(|(id, lease)| (lease.expiry.unwrap_or(Duration::MAX), *id));
-        let mut leases: Vec<_> = leases.collect();
+        leases.collect()
+    }
+
+    /// The IDs of all leases, earliest expiry first.
+    #[cfg(test)]
+    pub(crate) fn ids(&self) -> Vec<i64> {
+        let mut leases = self.expiries();
         leases.sort_unstable();
         leases.into_iter().map(|(_, id)| id).collect()
     }

@@ -44,6 +44,10 @@ pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
 pub(crate) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 pub(crate) const DOWNGRADE: &[u8] = b"downgrade";
 
+/// A batch ends with the entry at which its rows and responses have this many bytes. A short entry can delete many keys,
+/// copy a long value, or have a long response.
+const MAX_BATCH_BYTES: usize = 16 << 20;
+
 /// Settings that apply depends on. Members of one cluster must agree on all but the member ID.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -83,7 +87,8 @@ pub enum Reply {
     LeaseGrant(LeaseGrantResponse),
     /// To a lease revocation.
     LeaseRevoke(LeaseRevokeResponse),
-    /// To a lease checkpoint, or a change of a version or of a member's attributes.
+    /// To a lease checkpoint, or a change of a version or of a member's attributes. Also in place of a response with
+    /// KeyValues that no caller waits for.
     Done,
     /// To an alarm request.
     Alarm(AlarmResponse),
@@ -124,6 +129,14 @@ pub struct Outcome<S> {
     pub term_began: bool,
     /// Whether this member was removed.
     pub removed_self: bool,
+}
+
+impl<S> Outcome<S> {
+    /// Those of `entries` that are still to be applied.
+    pub fn rest_of<'a>(&self, entries: &'a [Entry]) -> &'a [Entry] {
+        let is_applied = |entry: &Entry| entry.index() <= self.published.applied.index;
+        &entries[entries.partition_point(is_applied)..]
+    }
 }
 
 /// What [`Machine::replace`] changed.
@@ -167,6 +180,7 @@ pub struct Machine<E: Engine> {
     published: Arc<Published<E::Snapshot>>,
     /// Whether the auth revision row exists, which etcd writes before the first entry.
     has_auth_revision: bool,
+    max_response_bytes: usize,
 }
 
 impl<E: Engine> Machine<E> {
@@ -184,6 +198,7 @@ impl<E: Engine> Machine<E> {
         }
         Ok(Self {
             has_auth_revision: has_auth_revision(published.view.snapshot())?,
+            max_response_bytes: usize::MAX,
             store,
             options,
             lessor: Arc::new(Mutex::new(lessor)),
@@ -234,6 +249,12 @@ impl<E: Engine> Machine<E> {
         })
     }
 
+    /// Limits the KeyValues in the reply to one request. A request beyond that is applied all the same, as on the other
+    /// members, and its caller gets [`Error::AppliedWithoutResponse`].
+    pub fn limit_responses(&mut self, bytes: usize) {
+        self.max_response_bytes = bytes;
+    }
+
     /// The state after the last batch.
     pub fn published(&self) -> Arc<Published<E::Snapshot>> {
         Arc::clone(&self.published)
@@ -262,8 +283,10 @@ impl<E: Engine> Machine<E> {
     /// Applies a batch of committed entries that follows the last batch. Entries that are already in the state are
     /// skipped: after a crash, the replay may start before the applied index.
     ///
+    /// The batch ends early if it takes much memory. Pass [`Outcome::rest_of`] the entries to the next call.
+    ///
     /// `now` affects the deadlines of leases and never the data. `wanted` returns whether a caller waits for the reply
-    /// to a request; if not, a pure read is skipped.
+    /// to a request; if not, no rows are read for it.
     ///
     /// # Errors
     /// A client's mistake is never an error here. Any error is fatal.
@@ -273,19 +296,19 @@ impl<E: Engine> Machine<E> {
         now: Duration,
         wanted: &dyn Fn(u64) -> bool,
     ) -> Result<Outcome<E::Snapshot>, Fatal> {
-        let lessor = Arc::clone(&self.lessor);
         self.store.prefetch(put_keys(entries))?;
         let mut writer = self.store.begin();
         writer.reserve(entries.len(), data_bytes(entries));
         let mut batch = Batch {
             writer,
-            lessor: lock(&lessor),
+            lessor: &self.lessor,
             options: &self.options,
             tokens: &self.tokens,
             quota: cost::quota(self.options.quota_bytes),
             next: Published::clone(&self.published),
             now,
             wanted,
+            max_response_bytes: self.max_response_bytes,
             replies: Vec::with_capacity(entries.len()),
             beyond_quota: Vec::new(),
             conf_changes: Vec::new(),
@@ -312,11 +335,13 @@ impl<E: Engine> Machine<E> {
             }
             apply_entry(&mut batch, entry, at.index)?;
             batch.next.applied = at;
+            if batch.writer.row_bytes() >= MAX_BATCH_BYTES {
+                break;
+            }
         }
         batch.write_applied()?;
         let Batch {
             writer,
-            lessor,
             mut next,
             replies,
             beyond_quota,
@@ -326,7 +351,6 @@ impl<E: Engine> Machine<E> {
             removed_self,
             ..
         } = batch;
-        drop(lessor);
         let committed = writer.commit()?;
         next.view = committed.view;
         self.published = Arc::new(next);

@@ -20,6 +20,7 @@ use crate::{Error, Fatal, Machine, Member, Options, Outcome, Reply, Version, mem
 
 mod auth;
 mod buckets;
+mod large;
 mod replay;
 
 const NOW: Duration = Duration::from_secs(100);

@@ -1,14 +1,10 @@
 //! The hub itself. Its methods are short and never block; the server holds a lock around it.
 
-use std::{
-    collections::{BTreeSet, VecDeque, hash_map::Entry},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-};
+mod catch_up;
 
-use mvcc::{Event, RevisionEvents};
+use std::{collections::BTreeSet, sync::Arc};
+
+use mvcc::{Changes, Event, Revision, RevisionEvents};
 use prost::Message;
 use proto::{
     etcdserverpb::{ResponseHeader, WatchCreateRequest},
@@ -16,9 +12,12 @@ use proto::{
 };
 use rustc_hash::FxHashMap;
 
+pub use self::catch_up::History;
 use crate::{
     index::{Demand, Index, InterestKey},
-    watcher::{Interest, Keys, Watcher, WatcherKey},
+    memory::Total,
+    stream::{Stream, event_bytes},
+    watcher::{HeldKeys, Interest, Keys, Watcher, WatcherKey},
 };
 
 /// Maximum size of the events queued in a stream, in bytes. Beyond it the stream's watchers fall back to history. So a
@@ -31,11 +30,10 @@ const HUB_BYTES: usize = 128 << 20;
 const LONG_KEYS: usize = 1 << 10;
 /// Long keys may use the memory budget divided by this number. Events need the rest.
 const PART_FOR_KEYS: usize = 2;
-/// Maximum number of queued responses without events in a stream. A slow client that keeps sending requests and reads
-/// nothing is disconnected.
-const MAX_RESPONSES: usize = 100_000;
-/// The same limit while the memory budget is exceeded.
-const MAX_RESPONSES_OVER_BUDGET: usize = 1000;
+/// Maximum number of changes, and bytes of their events, that pass through the hub at once. A client decides how large a
+/// batch is, and all streams wait for the hub's lock.
+const MAX_BATCH_CHANGES: usize = 32 << 10;
+const MAX_BATCH_BYTES: usize = 32 << 20;
 /// A watch ID that means no watcher, or all of the stream.
 const NO_WATCHER: i64 = -1;
 
@@ -46,33 +44,6 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 
 /// Identifies a stream in the hub; never reused.
 pub type StreamId = u64;
-
-/// The history that unsynced watchers read to catch up.
-pub trait History {
-    /// The newest revision in it.
-    fn revision(&self) -> i64;
-    /// The oldest revision that can be read; -1 before the first compaction.
-    fn compact_revision(&self) -> i64;
-    /// Whole revisions from `from` on, at least one if there is one, about `max_bytes` of them.
-    ///
-    /// # Errors
-    /// When `from` is compacted, or the store fails.
-    fn read(&self, from: i64, max_bytes: usize) -> Result<Vec<RevisionEvents>, mvcc::Error>;
-}
-
-impl<S: mvcc::Read> History for mvcc::View<S> {
-    fn revision(&self) -> i64 {
-        Self::revision(self)
-    }
-
-    fn compact_revision(&self) -> i64 {
-        Self::compact_revision(self)
-    }
-
-    fn read(&self, from: i64, max_bytes: usize) -> Result<Vec<RevisionEvents>, mvcc::Error> {
-        self.history(from, max_bytes)
-    }
-}
 
 /// The hub's metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,126 +67,6 @@ pub struct PublishOutcome {
     pub wake: Vec<StreamId>,
     /// Whether watchers must now read the batch from history, although their streams are not full.
     pub behind: bool,
-}
-
-/// The memory that all streams hold together.
-#[derive(Clone, Debug)]
-struct Total {
-    /// Bytes in use. Bytes that streams share count once.
-    held: Arc<AtomicUsize>,
-    /// The memory budget, in bytes.
-    limit: usize,
-}
-
-impl Total {
-    fn is_full(&self) -> bool {
-        self.held.load(Relaxed) >= self.limit
-    }
-
-    /// Counts bytes until the result is dropped.
-    fn count(&self, bytes: usize) -> Reservation {
-        let mut counted = Reservation {
-            total: self.clone(),
-            bytes: 0,
-        };
-        counted.add(bytes);
-        counted
-    }
-
-    /// Counts events until the last stream drops them.
-    fn count_events(&self, events: Events) -> Events {
-        let counted = self.count(events.byte_len());
-        events.with_guard(counted)
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct Reservation {
-    total: Total,
-    bytes: usize,
-}
-
-impl Reservation {
-    fn add(&mut self, bytes: usize) {
-        self.total.held.fetch_add(bytes, Relaxed);
-        self.bytes += bytes;
-    }
-
-    fn remove(&mut self, bytes: usize) {
-        self.total.held.fetch_sub(bytes, Relaxed);
-        self.bytes -= bytes;
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.total.held.fetch_sub(self.bytes, Relaxed);
-    }
-}
-
-/// Counts a watcher's long keys until it is dropped, toward both the total budget and the budget for long keys.
-pub(crate) type HeldKeys = [Reservation; 2];
-
-#[derive(Debug)]
-struct Stream {
-    /// Watchers by watch ID. A compacted watcher is removed from the hub, but stays here until its client cancels it
-    /// too. It takes less memory than an active one.
-    watchers: FxHashMap<i64, WatcherKey>,
-    next_id: i64,
-    queue: VecDeque<WatchResponse>,
-    /// Bytes of the events in the queue.
-    bytes: usize,
-    /// Responses without events in the queue.
-    answers: usize,
-    /// The queue's memory besides the events.
-    own: Reservation,
-    ended: bool,
-}
-
-impl Stream {
-    fn new(total: &Total) -> Self {
-        Self {
-            watchers: FxHashMap::default(),
-            next_id: 0,
-            queue: VecDeque::new(),
-            bytes: 0,
-            answers: 0,
-            own: total.count(0),
-            ended: false,
-        }
-    }
-
-    fn push(&mut self, response: WatchResponse) {
-        self.bytes += event_bytes(&response);
-        self.answers += usize::from(response.events.is_empty());
-        self.own.add(own_bytes(&response));
-        self.queue.push_back(response);
-        let most = if self.own.total.is_full() {
-            MAX_RESPONSES_OVER_BUDGET
-        } else {
-            MAX_RESPONSES
-        };
-        self.ended |= self.answers > most;
-    }
-
-    /// Drops a watcher's queued events.
-    fn drop_events(&mut self, watch_id: i64) {
-        for _ in 0..self.queue.len() {
-            match self.pop() {
-                Some(response) if response.watch_id == watch_id && !response.events.is_empty() => {}
-                Some(response) => self.push(response),
-                None => break,
-            }
-        }
-    }
-
-    fn pop(&mut self) -> Option<WatchResponse> {
-        let response = self.queue.pop_front()?;
-        self.bytes -= event_bytes(&response);
-        self.answers -= usize::from(response.events.is_empty());
-        self.own.remove(own_bytes(&response));
-        Some(response)
-    }
 }
 
 /// Events for the watchers of one interest, encoded on first use.
@@ -250,6 +101,8 @@ pub struct Hub {
     fragment_bytes: usize,
     /// Maximum size of the events queued in a stream, in bytes.
     stream_bytes: usize,
+    /// Maximum number of changes in a batch that watchers do not read from history.
+    batch_changes: usize,
     total: Total,
     /// The memory that watchers' long keys hold.
     long_keys: Total,
@@ -257,8 +110,8 @@ pub struct Hub {
     watchers: FxHashMap<WatcherKey, Watcher>,
     /// Synced watchers.
     index: Index,
-    /// Unsynced watchers, by the revision that they read next.
-    unsynced: BTreeSet<(i64, WatcherKey)>,
+    /// Unsynced watchers, by the place that they read next.
+    unsynced: BTreeSet<(Revision, WatcherKey)>,
     next_key: u64,
     events: u64,
     /// Whether a compacted watcher's ID stays in use until its client cancels it.
@@ -272,14 +125,9 @@ impl Hub {
             revision,
             fragment_bytes,
             stream_bytes: STREAM_BYTES,
-            total: Total {
-                held: Arc::default(),
-                limit: HUB_BYTES,
-            },
-            long_keys: Total {
-                held: Arc::default(),
-                limit: HUB_BYTES / PART_FOR_KEYS,
-            },
+            batch_changes: MAX_BATCH_CHANGES,
+            total: Total::new(HUB_BYTES),
+            long_keys: Total::new(HUB_BYTES / PART_FOR_KEYS),
             streams: FxHashMap::default(),
             watchers: FxHashMap::default(),
             index: Index::default(),
@@ -294,6 +142,11 @@ impl Hub {
     /// events.
     pub fn limit_streams(&mut self, bytes: usize) {
         self.stream_bytes = bytes;
+    }
+
+    /// Sets the number of changes beyond which watchers read a batch from history. For the simulator too.
+    pub fn limit_batches(&mut self, changes: usize) {
+        self.batch_changes = changes;
     }
 
     /// Keeps a compacted watcher's ID in use until its client cancels it, as in etcd. The simulator's clients reuse it
@@ -370,10 +223,10 @@ impl Hub {
         let mut watcher = Watcher::new(stream_id, id, keys, r);
         watcher.held = held;
         watcher.synced = r.start_revision == 0 || r.start_revision > self.revision;
-        watcher.next = match r.start_revision {
+        watcher.next = Revision::start(match r.start_revision {
             0 => self.revision + 1,
             start => start,
-        };
+        });
         stream.push(WatchResponse {
             header,
             watch_id: id,
@@ -414,13 +267,14 @@ impl Hub {
         let Some(key) = stream.watchers.remove(&watch_id) else {
             return;
         };
-        stream.push(WatchResponse {
+        let canceled = WatchResponse {
             header: header(revision),
             watch_id,
             canceled: true,
             cancel_reason: reason.to_owned(),
             ..WatchResponse::default()
-        });
+        };
+        stream.push_last(key, canceled);
         self.remove_watcher(key);
     }
 
@@ -483,9 +337,28 @@ impl Hub {
         }
     }
 
-    /// What the next call of [`Hub::publish`] needs, unless the hub changes before it.
-    pub fn demand(&self) -> Demand {
-        self.index.demand()
+    /// What the next call of [`Hub::publish`] needs of a batch, unless the hub changes before it. For
+    /// [`Demand::History`], call [`Hub::publish_in_history`] instead.
+    pub fn demand(&self, changes: &Changes) -> Demand {
+        let demand = self.index.demand();
+        let is_large = || {
+            changes.len() > self.batch_changes
+                || changes.event_bytes(demand == Demand::EventsWithPrevious) > MAX_BATCH_BYTES
+        };
+        if demand != Demand::Nothing && is_large() {
+            Demand::History
+        } else {
+            demand
+        }
+    }
+
+    /// Publishes a batch without its events. The watchers of keys that it changed read them from history, and all others
+    /// stay synced. `revision` is the revision after the batch.
+    pub fn publish_in_history(&mut self, changes: &Changes, revision: i64) {
+        let groups = self.index.groups();
+        let affected = groups.filter(|group| group.interest.keys.are_changed_by(changes));
+        let affected = affected.flat_map(|group| &group.watchers).copied();
+        self.skip_to(revision, affected.collect());
     }
 
     /// Publishes the events of an applied batch, which must directly follow the last one. `revision` is the revision
@@ -515,17 +388,26 @@ impl Hub {
     /// Reports that the store was replaced by a later state of the same history, at `revision`. Synced watchers read
     /// the missed events from history, or learn that these are compacted.
     pub fn resync_after_snapshot(&mut self, revision: i64) {
+        let synced = self.index.groups().flat_map(|group| &group.watchers);
+        self.skip_to(revision, synced.copied().collect());
+    }
+
+    /// Moves on to a revision without sending events. Synced watchers that may have `missed` some read history.
+    fn skip_to(&mut self, revision: i64, missed: Vec<WatcherKey>) {
         let published = self.revision;
         if revision <= published {
             return;
         }
         self.revision = revision;
-        // A watcher that waits for a later revision has missed nothing.
-        let missed = |watcher: &Watcher| watcher.synced && watcher.next <= revision;
-        let behind = self.watchers.iter().filter(|(_, watcher)| missed(watcher));
-        let behind: Vec<WatcherKey> = behind.map(|(key, _)| *key).collect();
-        for key in behind {
-            self.fall_behind(key, published + 1);
+        for key in missed {
+            // A watcher that waits for a later revision has missed nothing.
+            if self
+                .watchers
+                .get(&key)
+                .is_some_and(|watcher| watcher.next.main <= revision)
+            {
+                self.fall_behind(key, published + 1);
+            }
         }
     }
 
@@ -556,10 +438,10 @@ impl Hub {
                 continue;
             };
             let mut own;
-            let batch = if watcher.next <= first {
+            let batch = if watcher.next.main <= first {
                 &mut whole
             } else {
-                own = since(watcher.next);
+                own = since(watcher.next.main);
                 &mut own
             };
             if batch.events.is_empty() {
@@ -569,80 +451,15 @@ impl Hub {
             // While the memory budget is exceeded, a whole batch may be far too large for a stream. History is read in
             // smaller pieces.
             let fits = batch.events.len() == 1 || !self.total.is_full();
-            let has_room = self.has_room(stream);
+            let has_room = self.has_room(stream, key);
             if fits && has_room {
-                self.deliver(key, batch, self.revision);
+                self.deliver(key, batch.encoded(&self.total), self.revision, false);
                 outcome.wake.push(stream);
             } else {
                 self.fall_behind(key, first);
                 outcome.behind |= has_room;
             }
         }
-    }
-
-    /// Whether any watcher could read history now.
-    pub fn is_behind(&self) -> bool {
-        self.next_to_catch_up().is_some()
-    }
-
-    /// Reads one piece of history for the watchers that are furthest behind and whose streams are not full. Returns the
-    /// streams that have something to send.
-    ///
-    /// # Errors
-    /// The store's errors.
-    pub fn catch_up(
-        &mut self,
-        history: &dyn History,
-        max_bytes: usize,
-    ) -> Result<Vec<StreamId>, mvcc::Error> {
-        let mut wake = BTreeSet::new();
-        let Some((from, _)) = self.next_to_catch_up() else {
-            return Ok(Vec::new());
-        };
-        let compacted = history.compact_revision();
-        if from < compacted {
-            self.cancel_compacted(compacted, &mut wake);
-            return Ok(wake.into_iter().collect());
-        }
-        if from > history.revision() {
-            // The view is older than this watcher's revision. A later view will do.
-            return Ok(Vec::new());
-        }
-        let events = history.read(from, max_bytes)?;
-        let until = match events.last() {
-            Some(last) if last.revision < history.revision() => last.revision,
-            // There are no more rows, so history is read to its end.
-            _ => history.revision(),
-        };
-        let readers: Vec<(i64, WatcherKey)> = self
-            .unsynced
-            .range(..(until + 1, 0))
-            .copied()
-            .filter(|at| self.may_have_more(at.1))
-            .collect();
-        let mut batches: FxHashMap<(i64, Arc<Interest>), Batch<'_>> = FxHashMap::default();
-        for (next, key) in readers {
-            let Some(watcher) = self.watchers.get(&key) else {
-                continue;
-            };
-            let interest = &watcher.interest;
-            let batch = match batches.entry((next, Arc::clone(interest))) {
-                Entry::Occupied(batch) => batch.into_mut(),
-                Entry::Vacant(place) => {
-                    let since = events.iter().filter(|of| of.revision >= next);
-                    let wanted = since.flat_map(|of| &of.events).filter(|event| {
-                        interest.keys.contains(&event.key) && interest.wants_kind(event)
-                    });
-                    place.insert(Batch::new(Arc::clone(interest), wanted.collect()))
-                }
-            };
-            if !batch.events.is_empty() {
-                wake.insert(watcher.stream);
-                self.deliver(key, batch, self.revision.max(until));
-            }
-            self.caught_up(key, until + 1);
-        }
-        Ok(wake.into_iter().collect())
     }
 
     /// Takes about `max_bytes` of queued responses, and at least one if there is any. `None` if the stream is closed or
@@ -667,7 +484,7 @@ impl Hub {
 
     /// Bytes of the events that [`Hub::take`] would take now.
     pub fn next_bytes(&self, stream: StreamId, max_bytes: usize) -> usize {
-        let queue = self.streams.get(&stream).map(|stream| &stream.queue);
+        let queue = self.streams.get(&stream).map(Stream::queued);
         let mut bytes = 0;
         for response in queue.into_iter().flatten() {
             bytes += event_bytes(response);
@@ -685,12 +502,12 @@ impl Hub {
 
     /// Bytes that all streams hold together, until they are encoded for their connections.
     pub fn held_bytes(&self) -> usize {
-        self.total.held.load(Relaxed)
+        self.total.held_bytes()
     }
 
     /// The hub's metrics.
     pub fn gauges(&self) -> Gauges {
-        let queued = self.streams.values().flat_map(|stream| &stream.queue);
+        let queued = self.streams.values().flat_map(Stream::queued);
         Gauges {
             streams: self.streams.len(),
             watchers: self
@@ -704,30 +521,19 @@ impl Hub {
         }
     }
 
-    /// Whether a stream can queue more events.
-    fn has_room(&self, stream: StreamId) -> bool {
+    /// Whether a stream can queue more events for one of its watchers.
+    fn has_room(&self, stream: StreamId, key: WatcherKey) -> bool {
         let limit = if self.total.is_full() {
             1
         } else {
             self.stream_bytes
         };
         let stream = self.streams.get(&stream);
-        stream.is_some_and(|stream| stream.bytes < limit)
+        stream.is_some_and(|stream| stream.event_bytes() < limit && stream.is_open_to(key))
     }
 
-    /// Whether a watcher may be sent more.
-    fn may_have_more(&self, key: WatcherKey) -> bool {
-        let watcher = self.watchers.get(&key);
-        watcher.is_some_and(|watcher| self.has_room(watcher.stream))
-    }
-
-    /// The watcher that is furthest behind and whose stream is not full.
-    fn next_to_catch_up(&self) -> Option<(i64, WatcherKey)> {
-        let mut unsynced = self.unsynced.iter().copied();
-        unsynced.find(|(_, key)| self.may_have_more(*key))
-    }
-
-    fn deliver(&mut self, key: WatcherKey, batch: &mut Batch<'_>, revision: i64) {
+    /// Queues events for a watcher. With `is_fragment`, more events of their last revision follow.
+    fn deliver(&mut self, key: WatcherKey, events: Events, revision: i64, is_fragment: bool) {
         let Some(watcher) = self.watchers.get_mut(&key) else {
             return;
         };
@@ -735,62 +541,28 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&watcher.stream) else {
             return;
         };
-        let response = WatchResponse {
+        let mut response = WatchResponse {
             header: header(revision),
             watch_id: watcher.id,
-            events: batch.encoded(&self.total),
+            fragment: is_fragment,
+            events,
             ..WatchResponse::default()
         };
-        if watcher.fragment && batch.events.len() > 1 {
-            for part in split_fragments(response, batch, self.fragment_bytes, &self.total) {
-                stream.push(part);
-            }
-        } else {
-            stream.push(response);
+        while watcher.fragment
+            && let Some(fragment) = split_fragment(&mut response, self.fragment_bytes)
+        {
+            stream.push_ahead(fragment);
         }
+        stream.push_ahead(response);
     }
 
     /// Marks a watcher as unsynced, so that it reads history from a revision on.
     fn fall_behind(&mut self, key: WatcherKey, from: i64) {
         if let Some(watcher) = self.watchers.get_mut(&key) {
             watcher.synced = false;
-            watcher.next = watcher.next.max(from);
+            watcher.next = watcher.next.max(Revision::start(from));
             self.index.remove(key, &watcher.interest);
             self.unsynced.insert((watcher.next, key));
-        }
-    }
-
-    /// Notes that an unsynced watcher has everything before `next`.
-    fn caught_up(&mut self, key: WatcherKey, next: i64) {
-        if let Some(watcher) = self.watchers.get_mut(&key) {
-            self.unsynced.remove(&(watcher.next, key));
-            watcher.next = watcher.next.max(next);
-            if watcher.next > self.revision {
-                watcher.synced = true;
-                self.index.insert(key, &watcher.interest);
-            } else {
-                self.unsynced.insert((watcher.next, key));
-            }
-        }
-    }
-
-    fn cancel_compacted(&mut self, compacted: i64, wake: &mut BTreeSet<StreamId>) {
-        let gone: Vec<(i64, WatcherKey)> = self.unsynced.range(..(compacted, 0)).copied().collect();
-        for (_, key) in gone {
-            if let Some(watcher) = self.watchers.get(&key)
-                && let Some(stream) = self.streams.get_mut(&watcher.stream)
-            {
-                stream.push(WatchResponse {
-                    // As in etcd the revision is 0: the response promises nothing about earlier events.
-                    header: header(0),
-                    watch_id: watcher.id,
-                    canceled: true,
-                    compact_revision: compacted,
-                    ..WatchResponse::default()
-                });
-                wake.insert(watcher.stream);
-            }
-            self.remove_watcher(key);
         }
     }
 
@@ -809,7 +581,7 @@ impl Hub {
 impl Watcher {
     /// Whether it has every event up to `revision`, and does not start after it.
     fn has_all(&self, revision: i64) -> bool {
-        self.synced && self.start <= revision && self.next <= revision + 1
+        self.synced && self.start <= revision && self.next.main <= revision + 1
     }
 }
 
@@ -845,52 +617,19 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-/// The size of a response's events. Watchers may share the bytes, but each counts them.
-fn event_bytes(response: &WatchResponse) -> usize {
-    if response.events.is_empty() {
-        0
-    } else {
-        response.events.byte_len() + size_of::<WatchResponse>()
+/// Splits the first events off a response of `max_bytes` or more, as a fragment below that size. A single event may be
+/// larger.
+fn split_fragment(response: &mut WatchResponse, max_bytes: usize) -> Option<WatchResponse> {
+    if response.events.count() < 2 || response.encoded_len() < max_bytes {
+        return None;
     }
-}
-
-/// The size of a response without its events.
-fn own_bytes(response: &WatchResponse) -> usize {
-    size_of::<WatchResponse>() + response.cancel_reason.len()
-}
-
-/// Splits a response into fragments below `max_bytes`, except for larger single events. All but the last are marked as
-/// fragments.
-fn split_fragments(
-    response: WatchResponse,
-    batch: &Batch<'_>,
-    max_bytes: usize,
-    total: &Total,
-) -> Vec<WatchResponse> {
-    if response.encoded_len() < max_bytes {
-        return vec![response];
-    }
-    let head = WatchResponse {
-        events: Events::default(),
+    let mut fragment = WatchResponse {
+        header: response.header,
+        watch_id: response.watch_id,
         fragment: true,
-        ..response
+        ..WatchResponse::default()
     };
-    let head_bytes = head.encoded_len();
-    let mut parts = Vec::new();
-    let mut rest = &batch.events[..];
-    while !rest.is_empty() {
-        let mut bytes = head_bytes;
-        let fits = rest.iter().take_while(|event| {
-            bytes += batch.interest.event_bytes(event);
-            bytes < max_bytes
-        });
-        let (part, behind) = rest.split_at(fits.count().max(1));
-        rest = behind;
-        parts.push(WatchResponse {
-            events: total.count_events(batch.interest.encode(part)),
-            fragment: !rest.is_empty(),
-            ..head.clone()
-        });
-    }
-    parts
+    let max_bytes = max_bytes.saturating_sub(fragment.encoded_len());
+    fragment.events = response.events.split_first(max_bytes);
+    Some(fragment)
 }

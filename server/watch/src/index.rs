@@ -19,6 +19,8 @@ pub enum Demand {
     Events,
     /// Its events with their previous values.
     EventsWithPrevious,
+    /// The batch is too large to pass through the hub at once. They read it from history, a piece at a time.
+    History,
 }
 
 /// Watchers by interest. Any number of watchers with equal interest form one entry. A single key is found in constant
@@ -83,6 +85,11 @@ impl Index {
         } else {
             Demand::EventsWithPrevious
         }
+    }
+
+    /// The watchers of each interest.
+    pub fn groups(&self) -> impl Iterator<Item = &Group> {
+        self.groups.values()
     }
 
     /// The watchers of an interest.

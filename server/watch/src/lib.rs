@@ -7,12 +7,15 @@
 //!
 //! Must never know: tokio, tonic, sockets, RocksDB, threads or clocks.
 //!
-//! Start reading in `hub.rs`; `index.rs` finds the watchers of a key.
+//! Start reading in `hub.rs`. `hub/catch_up.rs` reads history, `stream.rs` is the queue of a stream, and `index.rs` finds
+//! the watchers of a key.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod hub;
 mod index;
+mod memory;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod watcher;

@@ -1,6 +1,8 @@
 //! The hub by etcd's rules, and against a model: every watcher sees exactly its events, in
 //! order and once, however slowly its stream is read.
 
+mod large;
+
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
@@ -61,7 +63,11 @@ impl World {
     ) -> PublishOutcome {
         let complete = changes.events(view).unwrap();
         self.events.extend(complete.clone());
-        let events = match self.hub.demand() {
+        let events = match self.hub.demand(changes) {
+            Demand::History => {
+                self.hub.publish_in_history(changes, view.revision());
+                return PublishOutcome::default();
+            }
             Demand::Nothing => Vec::new(),
             Demand::Events => changes.events_without_previous(),
             Demand::EventsWithPrevious => complete,
@@ -70,9 +76,14 @@ impl World {
     }
 
     fn delete(&mut self, key: &str) {
+        self.delete_range(key, "");
+    }
+
+    fn delete_range(&mut self, key: &str, end: &str) {
         let mut writer = self.store.begin();
         let request = DeleteRangeRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),
+            range_end: Bytes::copy_from_slice(end.as_bytes()),
             ..DeleteRangeRequest::default()
         };
         writer.delete_range(&request).unwrap();
@@ -92,7 +103,8 @@ impl World {
     fn catch_up(&mut self) {
         let view = self.view();
         while self.hub.is_behind() {
-            self.hub.catch_up(&view, 64).unwrap();
+            // Three small events at a time.
+            self.hub.catch_up(&view, 360).unwrap();
         }
     }
 

@@ -3,17 +3,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::EventKind;
+use mvcc::{Changes, EventKind, Revision};
 use proto::{
     etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType},
     framed::{self, Events, GatherEvents},
     mvccpb::event::EventType,
 };
 
-use crate::hub::{HeldKeys, StreamId};
+use crate::{hub::StreamId, memory::Reservation};
 
 /// Identifies a watcher in the hub; never reused.
 pub(crate) type WatcherKey = u64;
+
+/// Counts a watcher's long keys until it is dropped, toward both the total budget and the budget for long keys.
+pub(crate) type HeldKeys = [Reservation; 2];
 
 /// The keys that a watcher watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -44,8 +47,8 @@ pub(crate) struct Watcher {
     pub fragment: bool,
     /// The requested start revision; 0 means the next one.
     pub start: i64,
-    /// Every wanted event before this revision has been queued.
-    pub next: i64,
+    /// Its stream has every wanted event before this place. Only an unsynced watcher can be within a revision.
+    pub next: Revision,
     /// Whether it gets events as they are published. Otherwise it reads history.
     pub synced: bool,
     /// Whether it got no event since the last progress tick.
@@ -80,6 +83,20 @@ impl Keys {
             Self::One(one) => one.len(),
             Self::Range { lower, upper } => lower.len() + upper.as_ref().map_or(0, Bytes::len),
         }
+    }
+
+    /// Whether a batch changed any of them.
+    pub fn are_changed_by(&self, changes: &Changes) -> bool {
+        match self {
+            Self::One(one) => changes.touches(one, Some(&[one, &[0][..]].concat())),
+            Self::Range { lower, upper } => changes.touches(lower, upper.as_deref()),
+        }
+    }
+
+    /// The first of them.
+    pub fn lower(&self) -> &Bytes {
+        let (Self::One(lower) | Self::Range { lower, .. }) = self;
+        lower
     }
 
     pub fn contains(&self, key: &Bytes) -> bool {
@@ -122,7 +139,7 @@ impl Interest {
     }
 
     /// The encoded size of an event.
-    pub fn event_bytes(&self, event: &mvcc::Event) -> usize {
+    fn event_bytes(&self, event: &mvcc::Event) -> usize {
         framed::event_bytes(event_type(event), &event.kv, self.previous_value(event))
     }
 
@@ -147,7 +164,7 @@ impl Watcher {
             progress_notify: r.progress_notify,
             fragment: r.fragment,
             start: r.start_revision,
-            next: 0,
+            next: Revision::NONE,
             synced: true,
             quiet: true,
             held: None,

@@ -1,19 +1,73 @@
 //! Reads, writes and watches.
 
 use api::{Backend, Caller};
+use bytes::Bytes;
 use prost::Message;
 use proto::{
     etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
         InternalRaftRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
-        TxnResponse,
+        TxnResponse, request_op::Request,
     },
     framed,
 };
-use state::{Error, Reply};
+use state::{AuthInfo, Error, Published, Reply};
 
 use super::{NodeBackend, expect_reply};
-use crate::node::{parts, telemetry, watches};
+use crate::node::{parts, shared::Snapshot, telemetry, watches};
+
+/// A value that a put keeps is in memory about this often, on its way into RocksDB.
+const COPIES_OF_KEPT_VALUES: usize = 4;
+
+impl NodeBackend {
+    /// Refuses a transaction that would copy too many bytes of stored values. Its entry is short, but every member would
+    /// need memory for all of them at once, and again after each restart.
+    async fn admit_kept_values(
+        &self,
+        caller: &Caller,
+        r: &TxnRequest,
+        keys: Vec<Bytes>,
+    ) -> Result<(), Error> {
+        // The refusal says something about the keys. Apply checks the permissions again, with those for leases.
+        let may_write =
+            |of: &Published<Snapshot>, by: &AuthInfo| of.auth.check_txn(by, r, &|_| Vec::new());
+        let published = self.check_permission(caller, may_write).await?;
+        let mut left = self.shared.budget.max_response_bytes() / COPIES_OF_KEPT_VALUES;
+        let fits = self.read_blocking(published, move |of| {
+            for key in keys {
+                let get = RangeRequest {
+                    key,
+                    ..RangeRequest::default()
+                };
+                let bytes = of
+                    .view
+                    .range(&get)?
+                    .kvs
+                    .first()
+                    .map_or(0, |kv| kv.value.len());
+                let Some(rest) = left.checked_sub(bytes) else {
+                    return Ok(false);
+                };
+                left = rest;
+            }
+            Ok(true)
+        });
+        fits.await?.then_some(()).ok_or(Error::KeptValuesTooLarge)
+    }
+}
+
+/// The keys of the puts with `ignore_value`, in all branches.
+fn keys_with_kept_values(r: &TxnRequest) -> Vec<Bytes> {
+    let mut keys = Vec::new();
+    for op in r.success.iter().chain(&r.failure) {
+        match &op.request {
+            Some(Request::RequestPut(put)) if put.ignore_value => keys.push(put.key.clone()),
+            Some(Request::RequestTxn(nested)) => keys.extend(keys_with_kept_values(nested)),
+            _ => {}
+        }
+    }
+    keys
+}
 
 impl api::Keys for NodeBackend {
     type Watch = watches::Handle;
@@ -48,7 +102,10 @@ impl api::Keys for NodeBackend {
         let estimate = self.shared.settings.max_request_bytes;
         let _held = self.shared.budget.wait_for_responses(estimate).await;
         let began = self.shared.now();
-        let read = self.read_blocking(self.published(), move |published| published.view.range(&r));
+        let max_bytes = self.shared.budget.max_response_bytes();
+        let read = self.read_blocking(self.published(), move |published| {
+            published.view.range_within(&r, max_bytes)
+        });
         let answer = read.await;
         let took = self.shared.now().saturating_sub(began);
         self.shared.counters.record_range(took, answer.is_ok());
@@ -102,6 +159,11 @@ impl api::Keys for NodeBackend {
             });
         }
         self.admit_size(state::cost::txn(&r)).await?;
+        let kept = keys_with_kept_values(&r);
+        if kept.len() > 1 {
+            // Boxed: few calls get here, but the future would enlarge all of them.
+            Box::pin(self.admit_kept_values(caller, &r, kept)).await?;
+        }
         let part = parts::txn(&r);
         let request = InternalRaftRequest {
             txn: Some(r),

@@ -85,12 +85,16 @@ impl NodeBackend {
         self.confirm_leadership().await
     }
 
+    /// Whether a lease is renewed without waiting for the apply backlog. It could expire behind one large write.
+    fn renews_at_once(&self, id: i64) -> bool {
+        self.shared.settings.fast_lease_keep_alive
+            && crate::node::lock_lessor(&self.shared).contains(id)
+    }
+
     /// Renews a lease locally, if this member is the primary lessor.
     pub async fn renew_here(&self, id: i64) -> Result<i64, Error> {
         self.check_still_leader().await?;
-        let known = crate::node::lock_lessor(&self.shared).contains(id);
-        // A known lease is renewed without waiting for the apply backlog.
-        if !(known && self.shared.settings.fast_lease_keep_alive) {
+        if !self.renews_at_once(id) {
             self.wait_granted().await?;
             self.confirm_unknown_lease(id).await?;
         }
@@ -125,8 +129,8 @@ impl NodeBackend {
     async fn renew_for(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
         // Check first: the wait below can only succeed on the leader.
         self.check_still_leader().await?;
-        if self.is_auth_enabled() {
-            // The keys of the lease are known once all committed entries are applied.
+        if self.is_auth_enabled() && !self.renews_at_once(id) {
+            // The keys of a new lease are known once all committed entries are applied.
             self.wait_granted().await?;
         }
         self.may_renew(caller, id).await?;
@@ -150,7 +154,8 @@ impl NodeBackend {
         };
         let left = left.ok_or(Error::LeaseNotFound)?;
         let keys = if r.keys {
-            self.map_store_error(self.published().view.lease_keys(r.id))?
+            let read = self.read_blocking(self.published(), move |of| of.view.lease_keys(r.id));
+            read.await?
         } else {
             Vec::new()
         };
@@ -254,7 +259,9 @@ impl api::Leases for NodeBackend {
     }
 
     async fn lease_leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse, Error> {
-        let ids = crate::node::lock_lessor(&self.shared).ids();
+        let mut expiries = crate::node::lock_lessor(&self.shared).expiries();
+        expiries.sort_unstable();
+        let ids: Vec<i64> = expiries.into_iter().map(|(_, id)| id).collect();
         let permit = self.permit_lease(caller, &ids, may_read).await?;
         self.recheck_permit(permit)?;
         Ok(LeaseLeasesResponse {

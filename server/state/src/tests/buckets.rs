@@ -274,7 +274,8 @@ fn answers(view: &View<MemSnapshot>) -> Vec<String> {
         answers.push(format!("{:?}", view.hash_kv(at)));
     }
     let from = view.compact_revision().max(0);
-    answers.push(format!("{:?}", view.history(from, usize::MAX)));
+    let history = view.history(mvcc::Revision::start(from), usize::MAX, |_, _| true);
+    answers.push(format!("{history:?}"));
     for lease in 1..5 {
         answers.push(format!("{:?}", view.lease_keys(lease)));
     }

@@ -1,0 +1,385 @@
+//! A committed entry can always be applied: its memory does not follow the size of the values that it touches.
+//!
+//! Three members hold far more data than each may have memory. One gets short requests that touch all of it, in an order
+//! that the seed chooses. The second only applies them. The third is down meanwhile, and then gets them all at once. At
+//! last the second one is killed, and replays its log. The cap is on each member's peak of resident memory.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use e2e::{
+    Kind, Member, Server,
+    client::{LIMIT, agree, endpoint, eventually, status},
+    process::Memory,
+};
+use futures::{StreamExt, stream};
+use proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    kv_client::KvClient,
+    lease_client::LeaseClient,
+    range_request::{SortOrder, SortTarget},
+    request_op::Request,
+    watch_client::WatchClient,
+    watch_request::RequestUnion,
+};
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use tokio::task::JoinHandle;
+use tonic::{Code, Status, transport::Channel};
+
+const MIB: usize = 1 << 20;
+/// The most memory that a member may have: what caches and memtables take under plain puts, and three copies of the
+/// largest response.
+const CAP: usize = (320 + 3 * 64) * MIB;
+const FLAGS: [&str; 6] = [
+    "--unsafe-no-fsync",
+    "--cairn-client-memory-bytes=67108864",
+    "--quota-backend-bytes=-1",
+    "--max-txn-ops=20000",
+    // A request times out after two of these, and some take long on a busy machine.
+    "--election-timeout=5000",
+    "--heartbeat-interval=500",
+];
+const MAX_TXN_OPS: usize = 20_000;
+const LEASE: i64 = 7;
+/// Bytes of values in one transaction.
+const TXN_BYTES: usize = MIB;
+/// More puts could wait for each other until they time out, on a busy machine.
+const MAX_KEYS_AT_ONCE: usize = 4096;
+
+/// A request that keeps the keys.
+#[derive(Clone, Copy, Debug)]
+enum Touch {
+    /// A transaction with a put and four lists.
+    Lists,
+    /// A transaction that compares all values.
+    Comparison,
+    /// Puts that keep their values, which the store copies.
+    Copies,
+    /// The same for very many keys in one transaction.
+    CopiesAtOnce,
+    /// A read that must sort all values to return one.
+    SortedRead,
+}
+
+/// A request that deletes all keys.
+#[derive(Clone, Copy, Debug)]
+enum Removal {
+    Delete { prev_kv: bool },
+    Revoke,
+}
+
+/// The keys of a run, and a client of the member that is asked.
+struct Data {
+    channel: Channel,
+    keys: usize,
+    value_bytes: usize,
+}
+
+fn connect(server: &Server) -> Channel {
+    endpoint(server.url()).timeout(5 * LIMIT).connect_lazy()
+}
+
+fn key(number: usize) -> Bytes {
+    format!("k{number:08}").into()
+}
+
+fn txn(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let ops = ops.into_iter().map(|op| RequestOp { request: Some(op) });
+    TxnRequest {
+        success: ops.collect(),
+        ..TxnRequest::default()
+    }
+}
+
+fn all_keys() -> RangeRequest {
+    RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn mark() -> Request {
+    Request::RequestPut(PutRequest {
+        key: "mark".into(),
+        ..PutRequest::default()
+    })
+}
+
+/// Describes an answer that is not as expected. A write may time out, and is then applied all the same.
+fn expect<T>(answer: Result<T, Status>, is_too_large: bool) -> Option<String> {
+    let answer = answer.map(drop);
+    let is_expected = match &answer {
+        Ok(()) => !is_too_large,
+        Err(status) if status.code() == Code::Unavailable => true,
+        Err(status) => {
+            is_too_large
+                && status.code() == Code::ResourceExhausted
+                && status.message().contains("--cairn-client-memory-bytes")
+        }
+    };
+    (!is_expected).then(|| format!("the answer {answer:?}"))
+}
+
+impl Data {
+    fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Puts each key, with up to `at_once` transactions under way.
+    async fn put_all(&self, put: PutRequest, at_once: usize) {
+        let per_txn = (TXN_BYTES / self.value_bytes).clamp(1, 128);
+        let (put, at_once) = (&put, at_once.min(MAX_KEYS_AT_ONCE / per_txn));
+        let write = |first: usize| async move {
+            let keys = (first..self.keys.min(first + per_txn)).map(key);
+            let txn = txn(keys.map(|key| Request::RequestPut(PutRequest { key, ..put.clone() })));
+            eventually("puts", async || self.kv().txn(txn.clone()).await).await;
+        };
+        let firsts = stream::iter((0..self.keys).step_by(per_txn));
+        firsts.for_each_concurrent(at_once, write).await;
+    }
+
+    async fn touch(&self, touch: Touch) -> Option<String> {
+        match touch {
+            Touch::Lists => {
+                let lists = std::iter::repeat_n(Request::RequestRange(all_keys()), 4);
+                expect(self.kv().txn(txn(lists.chain([mark()]))).await, true)
+            }
+            Touch::Comparison => {
+                let differs = Compare {
+                    key: "k".into(),
+                    range_end: "l".into(),
+                    target: CompareTarget::Value.into(),
+                    result: CompareResult::NotEqual.into(),
+                    target_union: Some(TargetUnion::Value("other".into())),
+                };
+                let compare = vec![differs];
+                let answer = self
+                    .kv()
+                    .txn(TxnRequest {
+                        compare,
+                        ..txn([mark()])
+                    })
+                    .await;
+                expect(
+                    answer.map(|answer| assert!(answer.get_ref().succeeded)),
+                    false,
+                )
+            }
+            Touch::Copies => {
+                let put = PutRequest {
+                    ignore_value: true,
+                    ignore_lease: true,
+                    ..PutRequest::default()
+                };
+                self.put_all(put, 400).await;
+                None
+            }
+            Touch::CopiesAtOnce => {
+                let copy = |number| {
+                    Request::RequestPut(PutRequest {
+                        key: key(number),
+                        ignore_value: true,
+                        ignore_lease: true,
+                        ..PutRequest::default()
+                    })
+                };
+                let copies = txn((0..self.keys.min(MAX_TXN_OPS)).map(copy));
+                expect(self.kv().txn(copies).await, true)
+            }
+            Touch::SortedRead => {
+                let highest = RangeRequest {
+                    sort_target: SortTarget::Value.into(),
+                    sort_order: SortOrder::Descend.into(),
+                    limit: 1,
+                    ..all_keys()
+                };
+                expect(self.kv().range(highest).await, true)
+            }
+        }
+    }
+
+    async fn remove(&self, removal: Removal) -> Option<String> {
+        match removal {
+            Removal::Delete { prev_kv } => {
+                let RangeRequest { key, range_end, .. } = all_keys();
+                let delete = DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv,
+                };
+                expect(self.kv().delete_range(delete).await, prev_kv)
+            }
+            Removal::Revoke => {
+                let mut leases = LeaseClient::new(self.channel.clone());
+                expect(
+                    leases.lease_revoke(LeaseRevokeRequest { id: LEASE }).await,
+                    false,
+                )
+            }
+        }
+    }
+}
+
+/// Watches with previous values from a revision on. The task ends with the number of events in the first revision that
+/// has any, each of which must have a previous value of `value_bytes`.
+async fn watch(
+    server: &Server,
+    keys: RangeRequest,
+    start_revision: i64,
+    value_bytes: usize,
+) -> JoinHandle<usize> {
+    let create = WatchCreateRequest {
+        key: keys.key,
+        range_end: keys.range_end,
+        start_revision,
+        prev_kv: true,
+        ..WatchCreateRequest::default()
+    };
+    let request_union = Some(RequestUnion::CreateRequest(create));
+    let requests = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
+    let mut client = WatchClient::new(connect(server)).max_decoding_message_size(usize::MAX);
+    let mut responses = client.watch(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+    tokio::spawn(async move {
+        let mut events = 0;
+        while let Ok(Some(response)) = responses.message().await {
+            for event in &response.events {
+                assert_eq!(event.prev_kv.as_ref().unwrap().value.len(), value_bytes);
+            }
+            events += response.events.len();
+            if !response.fragment {
+                break;
+            }
+        }
+        events
+    })
+}
+
+/// The steps in which a member went beyond the cap, and unexpected answers.
+#[derive(Default)]
+struct Faults(Vec<String>);
+
+impl Faults {
+    /// Waits until the members have applied everything, and checks their peaks since the last step.
+    async fn check(&mut self, step: &str, servers: &[Server]) {
+        for (number, server) in servers.iter().enumerate() {
+            let mut kv = KvClient::new(connect(server));
+            let get = RangeRequest {
+                key: "mark".into(),
+                ..RangeRequest::default()
+            };
+            eventually(step, async || kv.range(get.clone()).await).await;
+            let memory = Memory::of(server.pid());
+            let peak = format!("{step}: member {number} had {} MiB", memory.peak() / MIB);
+            println!("{peak}");
+            self.0.extend((memory.peak() > CAP).then_some(peak));
+            memory.reset_peak();
+        }
+    }
+}
+
+async fn check_memory(seed: u64, data_bytes: usize) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let value_bytes = [5_000, 20_000, 300_000, 1_400_000][rng.random_range(0..4)];
+    let mut touches = [
+        Touch::Lists,
+        Touch::Comparison,
+        Touch::Copies,
+        Touch::CopiesAtOnce,
+        Touch::SortedRead,
+    ];
+    touches.shuffle(&mut rng);
+    let removal = match seed % 3 {
+        0 => Removal::Revoke,
+        rest => Removal::Delete { prev_kv: rest == 1 },
+    };
+    println!("CAIRN_SEED={seed}: values of {value_bytes} bytes, {touches:?}, {removal:?}");
+
+    let folder = tempfile::tempdir().unwrap();
+    let flags = FLAGS.map(str::to_owned).to_vec();
+    let members =
+        ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_flags(flags.clone()));
+    let mut servers = Server::found(folder.path(), &members);
+    // The member that stops must not be the leader.
+    for at in 0..servers.len() {
+        let status = status(servers[at].url()).await;
+        if status.leader == status.header.unwrap().member_id {
+            servers.swap(0, at);
+        }
+    }
+    let data = Data {
+        channel: connect(&servers[0]),
+        keys: data_bytes / value_bytes,
+        value_bytes,
+    };
+    let grant = LeaseGrantRequest {
+        id: LEASE,
+        ttl: 36_000,
+    };
+    LeaseClient::new(data.channel.clone())
+        .lease_grant(grant)
+        .await
+        .unwrap();
+    let put = PutRequest {
+        value: vec![b'v'; value_bytes].into(),
+        lease: LEASE,
+        ..PutRequest::default()
+    };
+    data.put_all(put, 4).await;
+    let mut faults = Faults::default();
+    faults.check("the puts", &servers).await;
+
+    servers[2].kill();
+    let one = |key: Bytes| RangeRequest {
+        key,
+        ..RangeRequest::default()
+    };
+    let unrelated = watch(&servers[1], one("unrelated".into()), 0, 0).await;
+    for touch in touches {
+        faults.0.extend(data.touch(touch).await);
+        faults.check(&format!("{touch:?}"), &servers[..2]).await;
+    }
+
+    let revision = status(servers[0].url()).await.header.unwrap().revision + 1;
+    let of_all = watch(&servers[0], all_keys(), revision, value_bytes).await;
+    faults.0.extend(data.remove(removal).await);
+    assert_eq!(of_all.await.unwrap(), data.keys);
+    faults.check(&format!("{removal:?}"), &servers[..2]).await;
+    let late = watch(&servers[1], one(key(data.keys - 1)), revision, value_bytes).await;
+    assert_eq!(late.await.unwrap(), 1);
+    faults
+        .check("a watcher from before it", &servers[..2])
+        .await;
+    assert!(!unrelated.is_finished());
+
+    servers[2].restart();
+    faults.check("catching up", &servers).await;
+    servers[1].kill();
+    servers[1].restart();
+    faults.check("a replay", &servers).await;
+    let urls: Vec<&str> = servers.iter().map(Server::url).collect();
+    tokio::time::timeout(Duration::from_secs(600), agree(&urls))
+        .await
+        .unwrap();
+    assert!(faults.0.is_empty(), "CAIRN_SEED={seed}: {:#?}", faults.0);
+}
+
+fn first_seed() -> u64 {
+    std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_that_touch_more_data_than_the_cap_are_applied_within_it() {
+    check_memory(first_seed(), CAP + CAP / 8).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes tens of gigabytes: make full SHARD=memory"]
+async fn the_cap_holds_for_four_times_as_much_data() {
+    for seed in first_seed()..first_seed() + 3 {
+        check_memory(seed, 4 * CAP).await;
+    }
+}

@@ -1,0 +1,73 @@
+//! Counts the memory of all streams against one budget.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use proto::framed::Events;
+
+/// The memory that all streams hold together.
+#[derive(Clone, Debug)]
+pub(crate) struct Total {
+    /// Bytes in use. Bytes that streams share count once.
+    held: Arc<AtomicUsize>,
+    /// The memory budget, in bytes.
+    pub limit: usize,
+}
+
+impl Total {
+    pub fn new(limit: usize) -> Self {
+        let held = Arc::default();
+        Self { held, limit }
+    }
+
+    pub fn held_bytes(&self) -> usize {
+        self.held.load(Relaxed)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.held_bytes() >= self.limit
+    }
+
+    /// Counts bytes until the result is dropped.
+    pub fn count(&self, bytes: usize) -> Reservation {
+        let mut counted = Reservation {
+            total: self.clone(),
+            bytes: 0,
+        };
+        counted.add(bytes);
+        counted
+    }
+
+    /// Counts events until the last stream drops them.
+    pub fn count_events(&self, events: Events) -> Events {
+        let counted = self.count(events.byte_len());
+        events.with_guard(counted)
+    }
+}
+
+/// Bytes that count until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    pub total: Total,
+    bytes: usize,
+}
+
+impl Reservation {
+    pub fn add(&mut self, bytes: usize) {
+        self.total.held.fetch_add(bytes, Relaxed);
+        self.bytes += bytes;
+    }
+
+    pub fn remove(&mut self, bytes: usize) {
+        self.total.held.fetch_sub(bytes, Relaxed);
+        self.bytes -= bytes;
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.total.held.fetch_sub(self.bytes, Relaxed);
+    }
+}

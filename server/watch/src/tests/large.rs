@@ -1,0 +1,228 @@
+//! Batches and revisions that are too large to pass through the hub at once.
+
+use std::collections::HashMap;
+
+use proto::{
+    etcdserverpb::{WatchCreateRequest, WatchResponse},
+    mvccpb,
+};
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
+use super::{World, from, outline, watch};
+use crate::{StreamId, watcher::Keys};
+
+const VALUE: usize = 1000;
+
+fn with_previous(request: WatchCreateRequest) -> WatchCreateRequest {
+    WatchCreateRequest {
+        prev_kv: true,
+        ..request
+    }
+}
+
+/// The keys `k0` to `k9`, at the revisions 2 to 11.
+fn filled() -> World {
+    let mut world = World::new();
+    world.hub.limit_batches(3);
+    for key in 0..10 {
+        world.put(&[&format!("k{key}")], &[0; VALUE]);
+    }
+    world
+}
+
+/// A hub that sends a revision of more than two values in fragments.
+fn short_of_memory() -> World {
+    let mut world = filled();
+    world.hub.limit_streams(2 * VALUE);
+    world.hub.limit_total(4 * VALUE);
+    world
+}
+
+#[test]
+fn only_the_watchers_of_a_large_batch_read_it_and_they_get_its_revision_whole() {
+    let mut world = filled();
+    let stream = world.hub.open_stream();
+    for request in [
+        watch("k", ""),
+        watch("k7", ""),
+        watch("k2", "k6"),
+        from(13, watch("k1", "")),
+    ] {
+        world.hub.create(stream, &with_previous(request));
+    }
+    world.take(stream);
+
+    world.delete_range("k", "l");
+    assert_eq!(world.hub.gauges().slow_watchers, 2);
+    world.catch_up();
+    let mut taken = world.taken(stream);
+    taken.sort();
+    let range = "2@12 -k212<4 -k312<5 -k412<6 -k512<7";
+    assert_eq!(taken, ["1@12 -k712<9", range]);
+    assert_eq!(world.hub.gauges().slow_watchers, 0);
+    assert_eq!(world.hub.held_bytes(), 0);
+}
+
+#[test]
+fn nothing_comes_between_the_fragments_of_a_revision() {
+    let mut world = short_of_memory();
+    let stream = world.hub.open_stream();
+    world.hub.create(stream, &with_previous(watch("k", "l")));
+    world.hub.create(stream, &watch("other", ""));
+    world.take(stream);
+
+    world.delete_range("k", "l");
+    world.catch_up();
+    world.put(&["other"], b"");
+    world.hub.create(stream, &watch("new", ""));
+    let mut taken = Vec::new();
+    while world.hub.gauges().slow_watchers > 0 {
+        assert!(world.hub.held_bytes() < 6 * VALUE);
+        taken.extend(world.take(stream));
+        world.catch_up();
+    }
+    taken.extend(world.take(stream));
+
+    let last = taken.iter().position(|r| !r.fragment).unwrap();
+    let (revision, others) = taken.split_at(last + 1);
+    assert!(last > 0 && revision.iter().all(|r| r.watch_id == 0));
+    assert_eq!(revision.iter().map(|r| r.events.len()).sum::<usize>(), 10);
+    let others: Vec<_> = others.iter().map(outline).collect();
+    assert_eq!(others, ["2@13 created", "1@13 +other13"]);
+}
+
+#[test]
+fn a_watcher_that_ends_within_its_fragments_frees_its_stream() {
+    for is_compacted in [false, true] {
+        let mut world = short_of_memory();
+        let stream = world.hub.open_stream();
+        world.hub.create(stream, &with_previous(watch("k", "l")));
+        world.delete_range("k", "l");
+        world.catch_up();
+        world.put(&["other"], b"");
+        world.hub.create(stream, &watch("new", ""));
+        assert!(world.take(stream).pop().unwrap().fragment);
+
+        let canceled = if is_compacted {
+            world.compact(13);
+            world.catch_up();
+            "0@0 canceled compacted 13"
+        } else {
+            world.hub.cancel(stream, 0);
+            "0@13 canceled"
+        };
+        assert_eq!(world.taken(stream), [canceled, "1@13 created"]);
+        assert_eq!(world.hub.held_bytes(), 0);
+    }
+}
+
+/// What Go's client makes of a stream: it joins fragments, and needs them side by side.
+#[derive(Default)]
+struct Client {
+    begun: Option<WatchResponse>,
+    events: HashMap<i64, Vec<mvccpb::Event>>,
+    fragments: usize,
+}
+
+impl Client {
+    fn receive(&mut self, mut response: WatchResponse) {
+        if let Some(mut begun) = self.begun.take() {
+            assert_eq!(begun.watch_id, response.watch_id);
+            assert!(!response.events.is_empty());
+            begun.events.append(&mut response.events);
+            response.events = begun.events;
+        }
+        if response.fragment {
+            self.fragments += 1;
+            self.begun = Some(response);
+            return;
+        }
+        let seen = self.events.entry(response.watch_id).or_default();
+        let revision = |event: &mvccpb::Event| event.kv.as_ref().unwrap().mod_revision;
+        if let (Some(last), Some(first)) = (seen.last(), response.events.first()) {
+            assert!(revision(last) < revision(first), "a revision is split");
+        }
+        seen.extend(response.events);
+    }
+}
+
+#[test]
+fn watchers_get_whole_revisions_with_any_budget_and_any_pieces() {
+    let mut fragments = 0;
+    for seed in 0..200 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut world = filled();
+        world.hub.limit_streams(rng.random_range(1..5 * VALUE));
+        world.hub.limit_total(rng.random_range(1..40 * VALUE));
+        let mut clients: Vec<(StreamId, Client)> = Vec::new();
+        clients.resize_with(2, || (world.hub.open_stream(), Client::default()));
+        let mut watchers = Vec::new();
+        let key = |rng: &mut StdRng| format!("k{}", rng.random_range(0..10));
+
+        for step in 0.. {
+            let number = rng.random_range(0..clients.len());
+            let (stream, client) = &mut clients[number];
+            // After 200 steps, the watchers only catch up.
+            match rng.random_range(if step < 200 { 0..12 } else { 6..12 }) {
+                0 => {
+                    let end = ["", "l"][rng.random_range(0..2)];
+                    let start = rng.random_range(1..world.view().revision() + 3);
+                    let request = WatchCreateRequest {
+                        prev_kv: rng.random(),
+                        ..from(start, watch(&key(&mut rng), end))
+                    };
+                    let id = world.hub.create(*stream, &request).unwrap();
+                    watchers.push((number, id, request));
+                }
+                1 => world.delete_range(&key(&mut rng), "l"),
+                2 => world.hub.request_progress(*stream),
+                3..6 => {
+                    let keys: Vec<_> = (0..rng.random_range(1..6)).map(|_| key(&mut rng)).collect();
+                    let keys: Vec<_> = keys.iter().map(String::as_str).collect();
+                    world.put(&keys, &[1; VALUE]);
+                }
+                6..8 => world
+                    .take(*stream)
+                    .into_iter()
+                    .for_each(|r| client.receive(r)),
+                _ => {
+                    let (view, bytes) = (world.view(), rng.random_range(1..4 * VALUE));
+                    world.hub.catch_up(&view, bytes).unwrap();
+                }
+            }
+            assert!(step < 100_000, "seed {seed}: a watcher is stuck");
+            if step >= 200 && world.hub.gauges().slow_watchers == 0 {
+                break;
+            }
+        }
+
+        for (stream, client) in &mut clients {
+            world
+                .take(*stream)
+                .into_iter()
+                .for_each(|r| client.receive(r));
+            assert_eq!(client.begun, None, "seed {seed}");
+            fragments += client.fragments;
+        }
+        assert_eq!(world.hub.held_bytes(), 0, "seed {seed}");
+        for (number, id, request) in watchers {
+            let keys = Keys::of(&request).unwrap();
+            let since = world
+                .events
+                .iter()
+                .filter(|of| of.revision >= request.start_revision);
+            let expected = since
+                .flat_map(|of| &of.events)
+                .filter(|event| keys.contains(&event.key));
+            let decode = |kv: &bytes::Bytes| prost::Message::decode(&kv[..]).unwrap();
+            let expected = expected.map(|event| {
+                let previous = event.prev.as_ref().filter(|_| request.prev_kv);
+                (Some(decode(&event.kv)), previous.map(decode))
+            });
+            let seen = clients[number].1.events.remove(&id).unwrap();
+            let seen = seen.into_iter().map(|event| (event.kv, event.prev_kv));
+            assert!(seen.eq(expected), "seed {seed}: {request:?}");
+        }
+    }
+    assert!(fragments > 100, "{fragments}");
+}
