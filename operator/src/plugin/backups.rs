@@ -94,6 +94,17 @@ pub fn plan_restore(
     if let Some(time) = args.time {
         ensure!(time <= now, "--time {time} is in the future");
     }
+    let status = cluster.status.as_ref().and_then(|it| it.backup.as_ref());
+    let history = status.and_then(|it| it.history.as_ref());
+    // A history that ended with a quorum recovery can have higher revisions than the cluster.
+    if let (Some(wanted), Some(current)) = (args.revision, revision)
+        && (args.history.is_none() || args.history.as_ref() == history)
+    {
+        ensure!(
+            wanted <= current,
+            "--revision {wanted} is in the future: the cluster is at revision {current}. For a revision of an earlier history, give --history"
+        );
+    }
     let backup = args.backup.as_ref();
     let backup = backup
         .map(|backup| find_backup(&name, backup, backups))
@@ -262,6 +273,9 @@ mod tests {
         let error = |flags, restores| plan(flags, restores).unwrap_err().to_string();
         assert!(error("--backup bad", &[]).ends_with("newest ones: good"));
         assert!(error("--time 2027-01-01T00:00:00Z", &[]).contains("future"));
+        assert!(error("--revision 99999999 --dry-run", &[]).contains("at revision 50"));
+        assert!(plan("--revision 50", &[]).is_ok());
+        assert!(plan("--revision 51 --history 00000000000000ff", &[]).is_ok());
         let open = [plan("--latest", &[]).unwrap().request];
         assert!(plan("--latest", &open).is_err());
     }
