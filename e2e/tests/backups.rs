@@ -3,6 +3,8 @@
 mod clocks;
 mod clusters;
 mod damage;
+mod gaps;
+mod newest;
 mod stores;
 
 use std::{

@@ -26,7 +26,7 @@ fn write_archive(store: &Store, folder: &Path, key: &str) {
 }
 
 /// The objects whose path contains `words`, sorted.
-fn objects(store: &Store, words: &str) -> Vec<PathBuf> {
+pub fn objects(store: &Store, words: &str) -> Vec<PathBuf> {
     let mut found = files(Path::new(&store.place));
     found.retain(|path| path.to_str().unwrap().contains(words));
     found.sort();

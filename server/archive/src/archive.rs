@@ -1,6 +1,9 @@
 //! An archive that is open.
 
+mod inventory;
+
 use std::{
+    collections::HashSet,
     fs::File,
     io,
     path::Path,
@@ -18,16 +21,16 @@ use proto::cairnpb::LogObject;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
+pub use self::inventory::Inventory;
 use crate::{
     base::{compress, decompress},
     error::Error,
     layout::{
         BASES, Base, BaseName, FORMAT, HISTORY, History, HistoryId, LOG, LogName, MANIFEST,
-        Manifest, VERIFICATION, Verification,
+        Manifest, Mark, VERIFICATION, Verification,
     },
     log,
     place::{Location, Variables},
-    plan,
     seal::{Key as SealKey, Seal},
 };
 
@@ -37,8 +40,6 @@ pub const MAX_LOG_BYTES: usize = 4 << 20;
 const MAX_JSON_BYTES: u64 = 1 << 20;
 /// The longest log object that is read.
 const MAX_OBJECT_BYTES: u64 = 1 << 30;
-/// Maximum number of log objects in one history: more than a year of them. Their names take 100 bytes each.
-const MAX_LOGS: usize = 4_000_000;
 /// How many small objects are read concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
 /// Parts of a base that wait to be uploaded, or to be decompressed.
@@ -62,19 +63,50 @@ pub struct Archive {
 pub struct Listing {
     /// The history.
     pub history: History,
+    /// Whether `history.json` is missing or damaged. `history` then has only the ID and the start.
+    pub is_history_damaged: bool,
     /// Its complete bases, the oldest first.
     pub bases: Vec<Base>,
     /// Bases without a manifest: their upload runs, or was interrupted.
     pub incomplete: Vec<BaseName>,
     /// Bases whose manifest cannot be read.
     pub damaged: Vec<BaseName>,
-    /// Its log objects, in the order that [`plan`] takes.
+    /// Its log objects, in the order that [`plan`](crate::plan) takes.
     pub logs: Vec<LogName>,
     /// Their size together, in bytes.
     pub log_bytes: u64,
+    /// All damage that is known. `bases` and `logs` include the marked objects, which may have been repaired since.
+    pub marks: Vec<Mark>,
 }
 
 impl Listing {
+    /// The same without the objects that are marked as damaged.
+    pub fn intact(&self) -> Self {
+        let key = |log: &LogName| (log.before.index, log.last.index, log.unique);
+        let marked = self.marks.iter().filter_map(|mark| match mark {
+            Mark::Log(name) => Some(key(name)),
+            _ => None,
+        });
+        let marked: HashSet<_> = marked.collect();
+        let mut intact = self.with_intact_bases();
+        intact.logs.retain(|log| !marked.contains(&key(log)));
+        intact
+    }
+
+    /// The same with the marked bases among the damaged ones.
+    pub fn with_intact_bases(&self) -> Self {
+        let mut intact = self.clone();
+        let is_marked = |base: &mut Base| self.marks.contains(&Mark::Base(base.name));
+        let marked = intact.bases.extract_if(.., is_marked);
+        intact.damaged.extend(marked.map(|base| base.name));
+        intact
+    }
+
+    /// Whether nothing was written to it, or is left of it.
+    pub fn is_empty(&self) -> bool {
+        self.bases.is_empty() && self.logs.is_empty() && self.marks.is_empty()
+    }
+
     /// When the history began, in milliseconds since 1970. The log corrects an archiver whose clock was ahead.
     pub fn start_time(&self) -> i64 {
         let first = self.logs.iter().find(|log| log.until != 0);
@@ -87,10 +119,7 @@ impl Listing {
         let log = self.logs.iter().rfind(|log| log.until != 0);
         let is_newer = |base: &&Base| log.is_none_or(|log| log.last.index <= base.name.index);
         let base = self.bases.last().filter(is_newer);
-        let times = [
-            log.map(|log| log.until),
-            base.map(|base| base.manifest.taken),
-        ];
+        let times = [log.map(|log| log.until), base.map(Base::time)];
         times
             .into_iter()
             .flatten()
@@ -192,23 +221,23 @@ impl Archive {
         &self.place
     }
 
-    /// All histories, the oldest first.
+    /// The histories whose `history.json` can be read, the oldest first.
     ///
     /// # Errors
-    /// An error of the store, or a damaged object.
+    /// An error of the store.
     pub async fn list_histories(&self) -> Result<Vec<History>, Error> {
-        let names = self.list_folders(&Key::from(FORMAT)).await?;
-        let ids = names.iter().filter_map(|name| name.parse().ok());
-        let read = ids.map(|id: HistoryId| async move {
-            self.get_json::<History>(&folder(id).join(HISTORY)).await
-        });
-        let found: Vec<Option<History>> = stream::iter(read)
-            .buffered(MAX_CONCURRENT_READS)
-            .try_collect()
-            .await?;
-        let mut found: Vec<History> = found.into_iter().flatten().collect();
+        let read = self.read_histories().await?.into_iter();
+        let mut found: Vec<History> = read.filter_map(|(_, history)| history).collect();
         found.sort_by_key(|history| (history.created, history.id));
         Ok(found)
+    }
+
+    async fn read_histories(&self) -> Result<Vec<(HistoryId, Option<History>)>, Error> {
+        let names = self.list_folders(&Key::from(FORMAT)).await?;
+        let ids = names.into_iter().filter_map(|name| name.parse().ok());
+        let read = ids.map(|id| async move { Ok((id, self.read_history(id).await?)) });
+        let read = stream::iter(read).buffered(MAX_CONCURRENT_READS);
+        read.try_collect().await
     }
 
     /// Begins a history.
@@ -262,13 +291,36 @@ impl Archive {
     /// Lists all histories, the oldest first. This takes one request for 1000 log objects, and two for each base.
     ///
     /// # Errors
-    /// An error of the store, or a damaged object.
+    /// An error of the store.
     pub async fn list_all(&self) -> Result<Vec<Listing>, Error> {
         let mut all = Vec::new();
-        for history in self.list_histories().await? {
-            all.push(self.list(history).await?);
+        for (id, history) in self.read_histories().await? {
+            match history {
+                Some(history) => all.push(self.list(history).await?),
+                None => all.extend(self.list_undescribed(id).await?),
+            }
         }
+        all.sort_by_key(|listing| (listing.history.created, listing.history.id));
         Ok(all)
+    }
+
+    /// Lists a history without its `history.json`. A restore needs only the other objects, and they may be the newest.
+    async fn list_undescribed(&self, id: HistoryId) -> Result<Option<Listing>, Error> {
+        let unknown = History {
+            id,
+            cluster_id: String::new(),
+            created: 0,
+            parent: None,
+            start: None,
+            key_id: None,
+        };
+        let mut listing = self.list(unknown).await?;
+        let first_log = listing.logs.iter().find(|log| log.until != 0);
+        let start = listing.bases.first().map(Base::time);
+        let start = start.or(first_log.map(|log| log.until));
+        listing.history.created = start.unwrap_or_default();
+        listing.is_history_damaged = true;
+        Ok((!listing.is_empty()).then_some(listing))
     }
 
     /// Lists one history.
@@ -291,42 +343,26 @@ impl Archive {
             }
         }
         bases.sort_by_key(|base| (base.name.index, base.manifest.taken));
-        let (logs, log_bytes) = self.list_logs(id).await?;
+
+        // After the manifests: the database of a base is written before its manifest.
+        let inventory = self.take_inventory(id).await?;
+        let mut marks: Vec<Mark> = inventory.marks().collect();
+        let hollow = bases.iter().filter(|base| !inventory.has_database(base));
+        for name in hollow.map(|base| &base.name).chain(&damaged) {
+            if !marks.contains(&Mark::Base(*name)) {
+                marks.push(Mark::Base(*name));
+            }
+        }
         Ok(Listing {
             history,
+            is_history_damaged: false,
             bases,
             incomplete,
             damaged,
-            logs,
-            log_bytes,
+            logs: inventory.logs,
+            log_bytes: inventory.log_bytes,
+            marks,
         })
-    }
-
-    /// The names of a history's log objects, sorted, and their size together.
-    async fn list_logs(&self, history: HistoryId) -> Result<(Vec<LogName>, u64), Error> {
-        let folder = folder(history).join(LOG);
-        let what = || format!("list {folder}");
-        let mut objects = self.store.list(Some(&folder));
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        loop {
-            let next = timeout(STALL_TIMEOUT, objects.try_next()).await;
-            let next = next.map_err(|_| Error::timeout(what()))?;
-            match next.map_err(|error| Error::store(what(), &error))? {
-                None => break,
-                Some(object) => {
-                    let name = object.location.filename().and_then(LogName::parse);
-                    found.extend(name);
-                    bytes += object.size;
-                }
-            }
-            if found.len() > MAX_LOGS {
-                return Err(Error::Place(format!(
-                    "{folder} has more than {MAX_LOGS} log objects: delete old ones"
-                )));
-            }
-        }
-        plan::sort(&mut found);
-        Ok((found, bytes))
     }
 
     /// Writes a log object.
@@ -732,7 +768,7 @@ mod tests {
             .put_log(history.id, &name, object.clone())
             .await
             .unwrap();
-        assert_eq!(archive.list_logs(history.id).await.unwrap().0, [name]);
+        assert_eq!(archive.list(history.clone()).await.unwrap().logs, [name]);
         assert_eq!(archive.get_log(history.id, &name).await.unwrap(), object);
 
         // The same, encrypted: without the key, or with another one, nothing is read.
@@ -782,7 +818,7 @@ mod tests {
         archive.remove(history.id, all, names).await.unwrap();
         archive.remove(history.id, all, names).await.unwrap();
         assert!(bases().await.is_empty());
-        assert!(archive.list_logs(history.id).await.unwrap().0.is_empty());
+        assert!(archive.list(history.clone()).await.unwrap().logs.is_empty());
         archive
             .put_log(history.id, &name, object.clone())
             .await

@@ -7,6 +7,7 @@
 //! v1/<history>/bases/<index>-<unique>/manifest.json
 //! v1/<history>/bases/<index>-<unique>/verification.json
 //! v1/<history>/log/<before>.<last>.<since>-<until>.<revision>.<unique>.zst
+//! v1/<history>/damaged/<mark>
 //! ```
 //!
 //! Encrypted objects end in `.enc`. `docs/archive.md` describes the objects.
@@ -21,6 +22,7 @@ pub(crate) const FORMAT: &str = "v1";
 pub(crate) const HISTORY: &str = "history.json";
 pub(crate) const BASES: &str = "bases";
 pub(crate) const LOG: &str = "log";
+pub(crate) const DAMAGED: &str = "damaged";
 const DATABASE: &str = "database.zst";
 pub(crate) const MANIFEST: &str = "manifest.json";
 pub(crate) const VERIFICATION: &str = "verification.json";
@@ -109,10 +111,16 @@ pub struct Manifest {
     /// The checksum of the entry, as in a [`Position`], if it is known.
     #[serde(default)]
     pub checksum: Option<u32>,
+    /// The last entry in the database that has data: index, term and checksum. It identifies the cluster.
+    #[serde(default)]
+    pub anchor: Option<(u64, u64, u32)>,
     /// The revision of the keys.
     pub revision: i64,
-    /// When the database was taken, in milliseconds since 1970.
+    /// When the database was requested, in milliseconds since 1970. It has all writes that were acknowledged before.
     pub taken: i64,
+    /// Replaces `taken` for restores, if the members had another time, or had lost their quorum by then.
+    #[serde(default)]
+    pub member_time: Option<i64>,
     /// The shortest lease that the cluster grants, in seconds; 0 when no log goes with the base.
     pub min_lease_ttl: i64,
     /// The version of the member that the database came from.
@@ -142,6 +150,9 @@ pub struct Verification {
     pub from_index: Option<u64>,
     /// What is damaged or differs. `None`: it passed.
     pub problem: Option<String>,
+    /// Whether the problem is that intact objects disagree. It is then unknown which of them is wrong.
+    #[serde(default)]
+    pub differs: bool,
 }
 
 impl Manifest {
@@ -194,6 +205,11 @@ pub struct Base {
 }
 
 impl Base {
+    /// The time that it restores, in milliseconds since 1970.
+    pub fn time(&self) -> i64 {
+        self.manifest.member_time.unwrap_or(self.manifest.taken)
+    }
+
     /// When it passed its last test restore, in milliseconds since 1970.
     pub fn verified_at(&self) -> Option<i64> {
         let verification = self.verification.as_ref()?;
@@ -268,6 +284,53 @@ impl LogName {
     }
 }
 
+/// A record of damage. Its name says all, so a listing shows it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Mark {
+    /// This log object cannot be read.
+    Log(LogName),
+    /// This base cannot be read.
+    Base(BaseName),
+    /// The object with this entry has disappeared.
+    Lost(u64),
+    /// All objects up to this entry have disappeared.
+    Emptied(u64),
+}
+
+impl fmt::Display for Mark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Log(name) => write!(f, "{name}.log"),
+            Self::Base(name) => write!(f, "{name}.base"),
+            Self::Lost(index) => write!(f, "{index:020}.lost"),
+            Self::Emptied(index) => write!(f, "{index:020}.emptied"),
+        }
+    }
+}
+
+impl Mark {
+    /// Reads a name; `None` for one that no mark has.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mark = match text.rsplit_once('.')? {
+            (name, "log") => Self::Log(LogName::parse(name)?),
+            (name, "base") => Self::Base(BaseName::parse(name)?),
+            (index, "lost") => Self::Lost(index.parse().ok()?),
+            (index, "emptied") => Self::Emptied(index.parse().ok()?),
+            _ => return None,
+        };
+        (mark.to_string() == text).then_some(mark)
+    }
+
+    /// The last entry that it is known to concern.
+    pub fn index(&self) -> u64 {
+        match self {
+            Self::Log(name) => name.last.index,
+            Self::Base(name) => name.index,
+            Self::Lost(index) | Self::Emptied(index) => *index,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -296,6 +359,9 @@ mod tests {
             prop_assert!(name.to_string().len() < 255);
             let base = BaseName { index: last.index, unique };
             prop_assert_eq!(BaseName::parse(&base.to_string()), Some(base));
+            for mark in [Mark::Log(name), Mark::Base(base), Mark::Lost(base.index), Mark::Emptied(base.index)] {
+                prop_assert_eq!(Mark::parse(&mark.to_string()), Some(mark));
+            }
         }
 
         #[test]

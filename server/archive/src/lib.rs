@@ -1,7 +1,7 @@
 //! Backups of a cluster in an object store or a folder: databases, and the log between them.
 //!
 //! Owns: the layout of an archive and its version ([`LogName`], [`BaseName`]), the format of its objects, which of them
-//! restore a point in time ([`plan`], [`timeline`]), which are deleted ([`Retention`]), and how a store is reached.
+//! restore a point in time ([`plan`], [`timeline`], [`Coverage`]), which are deleted ([`Retention`]), and how a store is reached.
 //!
 //! Must never know: how entries are read from a cluster, or what they do.
 //!
@@ -16,6 +16,7 @@
 
 mod archive;
 mod base;
+mod coverage;
 mod error;
 mod http;
 mod layout;
@@ -26,9 +27,12 @@ mod retention;
 mod seal;
 pub mod timeline;
 
-pub use archive::{Archive, Listing, MAX_LOG_BYTES};
+pub use archive::{Archive, Inventory, Listing, MAX_LOG_BYTES};
+pub use coverage::{Cause, Coverage, Gap};
 pub use error::Error;
-pub use layout::{Base, BaseName, History, HistoryId, LogName, Manifest, Parent, Verification};
+pub use layout::{
+    Base, BaseName, History, HistoryId, LogName, Manifest, Mark, Parent, Verification,
+};
 pub use log::decode_plain as decode_log;
 pub use place::{Location, Variables};
 pub use retention::{Expired, Retention};

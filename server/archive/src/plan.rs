@@ -72,6 +72,9 @@ pub enum Unreachable {
         /// Its time; 0 when it is not known.
         until: i64,
     },
+    /// The time is in a gap, which this describes.
+    #[error("there is a gap {0}. Restore a moment before or after it")]
+    InGap(String),
     /// No log is kept for the time.
     #[error("there is no log for this time. The last base before it has index {index}{}: restore that one with --to index={index}", time_suffix(*taken))]
     OnlyBase {
@@ -98,9 +101,10 @@ pub enum Unreachable {
     },
 }
 
-fn format_time(millis: i64) -> String {
+/// Formats a time with its milliseconds, so that a restore accepts it and means the same moment.
+pub fn format_time(millis: i64) -> String {
     match Timestamp::from_millisecond(millis) {
-        Ok(time) if millis != 0 => format!("{time:.0}"),
+        Ok(time) if millis != 0 => format!("{time:.3}"),
         _ => "the beginning".to_owned(),
     }
 }
@@ -189,7 +193,7 @@ pub fn plan_restore<'a>(
     }
     let (index, until) = objects
         .last()
-        .map_or((base.name.index, base.manifest.taken), |log| {
+        .map_or((base.name.index, base.time()), |log| {
             (log.last.index, log.until)
         });
     let later = logs.iter().map(|log| log.last.index);
@@ -210,11 +214,11 @@ pub fn plan_restore<'a>(
 
 /// The error for a moment before the history begins.
 pub fn too_early(bases: &[Base]) -> Unreachable {
-    let first = bases.first().map(|base| &base.manifest);
+    let first = bases.first();
     first.map_or(Unreachable::NoBase, |first| Unreachable::TooEarly {
-        revision: first.revision,
-        index: first.index,
-        taken: first.taken,
+        revision: first.manifest.revision,
+        index: first.manifest.index,
+        taken: first.time(),
     })
 }
 
@@ -244,16 +248,20 @@ pub fn restorable_stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
         let (index, manifest) = (base.name.index, &base.manifest);
         if let Some(stretch) = found.last_mut().filter(|stretch| index <= stretch.last) {
             stretch.bases += 1;
+            if index == stretch.last {
+                stretch.until = stretch.until.max(base.time());
+                stretch.last_revision = stretch.last_revision.max(manifest.revision);
+            }
             continue;
         }
         let chain = chain(logs, index, manifest.term);
         let timed = chain.iter().rfind(|log| log.until != 0);
         // The archiver's clock was ahead if the whole log after the base is older than the base.
-        let is_from_future = timed.is_some_and(|log| log.until < manifest.taken);
+        let is_from_future = timed.is_some_and(|log| log.until < base.time());
         let behind = chain
             .iter()
             .find(|log| is_from_future && log.before.index >= index && log.until != 0);
-        let since = behind.map_or(manifest.taken, |log| log.until);
+        let since = behind.map_or(base.time(), |log| log.until);
         found.push(Stretch {
             first: index,
             first_revision: manifest.revision,
@@ -289,7 +297,10 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::layout::{BaseName, History, HistoryId, Manifest, Verification};
+    use crate::{
+        Listing,
+        layout::{BaseName, History, HistoryId, Manifest, Verification},
+    };
 
     fn position(index: u64) -> Position {
         Position {
@@ -337,6 +348,7 @@ pub(crate) mod tests {
             time: base.manifest.taken,
             from_index: None,
             problem: None,
+            differs: false,
         });
         base
     }
@@ -349,6 +361,20 @@ pub(crate) mod tests {
             parent: None,
             start: None,
             key_id: None,
+        }
+    }
+
+    pub fn listing(id: u64, bases: Vec<Base>, logs: Vec<LogName>) -> Listing {
+        let created = bases.first().map_or(0, |base| base.manifest.taken);
+        Listing {
+            history: history(id, created),
+            is_history_damaged: false,
+            bases,
+            incomplete: Vec::new(),
+            damaged: Vec::new(),
+            logs,
+            log_bytes: 0,
+            marks: Vec::new(),
         }
     }
 

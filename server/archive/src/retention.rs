@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use jiff::{Timestamp, tz::TimeZone};
 
-use crate::{Base, BaseName, HistoryId, Listing, LogName};
+use crate::{Base, BaseName, HistoryId, Listing, LogName, Mark};
 
 /// Minimum age of a history before anything of earlier ones is deleted. A cluster that is recreated empty by mistake must
 /// not delete the old backups at its start.
@@ -38,6 +38,8 @@ pub struct Expired {
     pub bases: Vec<BaseName>,
     /// Log objects.
     pub logs: Vec<LogName>,
+    /// Marks of damage that no longer matters.
+    pub marks: Vec<Mark>,
     /// Whether nothing is left of the history.
     pub is_all: bool,
 }
@@ -46,6 +48,8 @@ impl Retention {
     /// What is deleted at `now`, in milliseconds since 1970, of the `current` history and of those that ended before
     /// it. The newest base, the last verified one and the log after them are always kept.
     pub fn find_expired(&self, all: &[Listing], current: HistoryId, now: i64) -> Vec<Expired> {
+        // A damaged base must not count as kept in place of an intact one.
+        let all: Vec<Listing> = all.iter().map(Listing::with_intact_bases).collect();
         let current = all.iter().find(|listing| listing.history.id == current);
         let Some(current) = current.filter(|_| *self != Self::default()) else {
             return Vec::new();
@@ -80,11 +84,16 @@ impl Retention {
                 .bases
                 .get(first)
                 .map_or(u64::MAX, |base| base.name.index);
-            // A base with a damaged manifest has no time. It goes with the log around it.
+            // A damaged base goes with the log around it.
             bases.extend(listing.damaged.iter().filter(|name| name.index < index));
             let logs = listing.logs.iter().filter(|log| log.last.index <= index);
+            let marks = listing.marks.iter().filter(|mark| match mark {
+                Mark::Base(name) => name.index < index,
+                mark => mark.index() <= index,
+            });
             Expired {
                 history,
+                marks: marks.copied().collect(),
                 is_all,
                 bases,
                 logs: logs.copied().collect(),
@@ -108,7 +117,7 @@ impl Retention {
                 verified.map_or(window, |at| at.min(window)),
             ));
         }
-        expired.retain(|of| of.is_all || !of.bases.is_empty() || !of.logs.is_empty());
+        expired.retain(|of| of.is_all || of.bases.len() + of.logs.len() + of.marks.len() > 0);
         expired
     }
 
@@ -143,23 +152,11 @@ mod tests {
     use super::*;
     use crate::plan::{
         Stop, plan_restore,
-        tests::{archives, base, history, log, time_of, with_verification},
+        tests::{archives, base, listing, log, time_of, with_verification},
     };
 
     /// Entries of a day: the fixtures have one a second.
     const DAY: u64 = 86_400;
-
-    fn listing(id: u64, bases: Vec<Base>, logs: Vec<LogName>) -> Listing {
-        let created = bases.first().map_or(0, |base| base.manifest.taken);
-        Listing {
-            history: history(id, created),
-            bases,
-            incomplete: Vec::new(),
-            damaged: Vec::new(),
-            logs,
-            log_bytes: 0,
-        }
-    }
 
     /// One verified base and one log object for each day. Day 0 is Wednesday, 2026-12-23.
     fn days(id: u64, days: std::ops::Range<u64>) -> Listing {
@@ -296,6 +293,20 @@ mod tests {
         listing.damaged = vec![old, new];
         let expired = within(2 * DAY).find_expired(&[listing], HistoryId(1), time_of(8 * DAY));
         assert!(expired[0].bases.contains(&old) && !expired[0].bases.contains(&new));
+    }
+
+    #[test]
+    fn a_marked_base_replaces_no_intact_one_and_marks_expire() {
+        let mut listing = days(1, 0..9);
+        let old = Mark::Lost(DAY);
+        listing.marks = vec![old, Mark::Base(base(8 * DAY).name)];
+        let last = Retention {
+            last: 1,
+            ..Retention::default()
+        };
+        let expired = last.find_expired(&[listing.clone()], HistoryId(1), time_of(8 * DAY));
+        assert_eq!(expired[0].marks, [old]);
+        assert_eq!(days_left(last, vec![listing], 8), [7, 8]);
     }
 
     #[test]

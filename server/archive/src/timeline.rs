@@ -1,7 +1,8 @@
 //! Which entry was the last one at a time. Everything here is pure.
 //!
 //! Only the order of the log is trusted. A clock can jump ahead and back, so a time may be in the archive twice, or only
-//! within a jump. Such a time is refused: a restore never guesses.
+//! within a jump. Such a time is refused. If no member recorded a time for a while, the next record counts: it has all
+//! writes that were acknowledged before.
 
 use proto::cairnpb::Moment;
 
@@ -11,7 +12,10 @@ use crate::{
     plan::Unreachable,
 };
 
-/// Members record their last applied entry once a second. If two records are more milliseconds apart than this, the
+/// A time between two records means the earlier one if they are at most this many milliseconds apart. Members record
+/// an entry within 100 ms after they apply it, so writes of this long are missing only if the member stalled just then.
+pub const RESOLUTION_MS: i64 = 1_500;
+/// Members record their last applied entry at least once a second. If two records are more milliseconds apart than this, the
 /// member was not running or its clock jumped.
 pub const MAX_STEP_MS: i64 = 5_000;
 
@@ -21,19 +25,19 @@ pub fn objects_at(logs: &[LogName], time: i64) -> impl Iterator<Item = &LogName>
         .filter(move |log| log.until != 0 && (log.since..=log.until).contains(&time))
 }
 
-/// The last entry that was applied at `time`, by the moments of each of [`objects_at`].
+/// The moment to restore for `time`, by the moments of each of [`objects_at`]. It begins after `time` if the members
+/// have no record of that time.
 ///
 /// # Errors
 /// The moments do not say it, or have the time twice.
-pub fn index_at(objects: &[Vec<Moment>], time: i64) -> Result<u64, Unreachable> {
+pub fn moment_at(objects: &[Vec<Moment>], time: i64) -> Result<Moment, Unreachable> {
     let all = || objects.iter().flatten();
     let pairs = || objects.iter().flat_map(|moments| moments.windows(2));
     let steps = || pairs().filter(|pair| (pair[0].until..pair[1].since).contains(&time));
     let noted = || {
         let spans = all().filter(|moment| (moment.since..=moment.until).contains(&time));
-        let short =
-            steps().filter(|pair| pair[1].since.saturating_sub(pair[0].until) <= MAX_STEP_MS);
-        spans.chain(short.map(|pair| &pair[0]))
+        let short = steps().filter(|pair| step_length(pair) <= MAX_STEP_MS);
+        spans.chain(short.map(moment_in_step))
     };
     let first = noted().min_by_key(|moment| moment.index);
     if let Some((&first, &last)) = first.zip(noted().max_by_key(|moment| moment.index)) {
@@ -58,12 +62,12 @@ pub fn index_at(objects: &[Vec<Moment>], time: i64) -> Result<u64, Unreachable> 
         if all().any(is_far) || pairs().any(jumps_back) {
             return Err(Unreachable::TimeRepeated { first, last });
         }
-        return Ok(first.index);
+        return Ok(first);
     }
-    // Nothing was written while the member did not run. A jump of its clock looks the same, until the clock returns.
+    // The member did not run, or had no quorum. A jump of its clock looks the same, until the clock returns.
     let has_returned = pairs().any(|pair| (pair[1].since..pair[0].until).contains(&time));
-    let idle = steps().find(|pair| pair[0].index == pair[1].index && !has_returned);
-    idle.map(|pair| pair[0].index).ok_or_else(|| {
+    let long = steps().filter(|_| !has_returned).map(moment_in_step);
+    long.min_by_key(|of| of.index).copied().ok_or_else(|| {
         let (ends, starts) = (all().map(|of| of.until), all().map(|of| of.since));
         Unreachable::UnknownTime {
             from: ends.filter(|end| *end < time).max().unwrap_or_default(),
@@ -72,10 +76,24 @@ pub fn index_at(objects: &[Vec<Moment>], time: i64) -> Result<u64, Unreachable> 
     })
 }
 
+/// The milliseconds between two consecutive moments.
+fn step_length(pair: &[Moment]) -> i64 {
+    pair[1].since.saturating_sub(pair[0].until)
+}
+
+/// Which of two consecutive moments stands for the times between them.
+fn moment_in_step(pair: &[Moment]) -> &Moment {
+    if pair[0].index == pair[1].index || step_length(pair) <= RESOLUTION_MS {
+        &pair[0]
+    } else {
+        &pair[1]
+    }
+}
+
 /// The last entry at `time`, if a later base shows that nothing was written since an earlier time. No log object covers
 /// such a time before the next write.
 pub fn idle_at(bases: &[Base], logs: &[LogName], time: i64) -> Option<u64> {
-    let by_base = |base: &&Base| base.manifest.taken <= time;
+    let by_base = |base: &&Base| base.time() <= time;
     let by_log = |log: &&LogName| log.until != 0 && log.until <= time;
     // The last entry that is known to be older. A base from the future does not hide later bases.
     let bases_before = bases.iter().filter(by_base);
@@ -83,14 +101,14 @@ pub fn idle_at(bases: &[Base], logs: &[LogName], time: i64) -> Option<u64> {
     let logs_before = logs.iter().filter(by_log);
     let logs_before = logs_before.map(|log| (log.last.index, log.revision));
     let before = bases_before.chain(logs_before).max()?;
-    let first_later = bases.iter().find(|base| {
-        base.manifest.taken >= time && (base.name.index, base.manifest.revision) == before
-    })?;
+    let first_later = bases
+        .iter()
+        .find(|base| base.time() >= time && (base.name.index, base.manifest.revision) == before)?;
     // A clock that was set back makes a new entry look old.
     let mut earlier_bases = bases.iter().filter(|base| base.name.index < before.0);
     let mut earlier_logs = logs.iter().filter(|log| log.last.index < before.0);
-    let is_set_back = earlier_bases.any(|base| base.manifest.taken > time)
-        || earlier_logs.any(|log| log.until > time);
+    let is_set_back =
+        earlier_bases.any(|base| base.time() > time) || earlier_logs.any(|log| log.until > time);
     (!is_set_back).then_some(first_later.name.index)
 }
 
@@ -104,10 +122,10 @@ pub fn not_covered(listing: &Listing, time: i64) -> Unreachable {
             until: newest.until,
         };
     }
-    match bases.iter().rfind(|base| base.manifest.taken <= time) {
+    match bases.iter().rfind(|base| base.time() <= time) {
         Some(base) => Unreachable::OnlyBase {
             index: base.name.index,
-            taken: base.manifest.taken,
+            taken: base.time(),
         },
         None => crate::plan::too_early(bases),
     }
@@ -130,6 +148,10 @@ mod tests {
             until,
         };
         spans.iter().map(moment).collect()
+    }
+
+    fn index_at(objects: &[Vec<Moment>], time: i64) -> Result<u64, Unreachable> {
+        moment_at(objects, time).map(|moment| moment.index)
     }
 
     fn at(spans: &[(u64, i64, i64)], time: i64) -> Result<u64, Unreachable> {
@@ -209,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_members_did_not_note_is_not_guessed() {
+    fn a_time_without_a_record_lacks_no_earlier_write() {
         // Idle until 90 s, then a restart of the member, then a clock that was set back.
         let spans = [
             (5, 1_000, 90_000),
@@ -221,7 +243,9 @@ mod tests {
         assert_eq!(at(&spans, 60_000), Ok(5));
         assert_eq!(at(&spans, 90_500), Ok(5));
         assert_eq!(at(&spans, 92_000), Ok(9));
-        for time in [500, 120_000, 200_500, 300_000] {
+        assert_eq!(at(&spans, 120_000), Ok(40));
+        assert_eq!(at(&[(5, 0, 1_000), (9, 4_000, 4_000)], 3_000), Ok(9));
+        for time in [500, 170_000, 300_000] {
             assert!(at(&spans, time).is_err(), "{time}");
         }
         assert!(index_at(&[], 1).is_err());

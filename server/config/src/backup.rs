@@ -77,6 +77,8 @@ pub struct BackupRun {
     pub keep_bases: [usize; 5],
     /// Whether each new base is verified.
     pub verify: bool,
+    /// The time in which each object is read once, to find damage; never if zero.
+    pub scrub_interval: Duration,
     /// Where metrics and status are served.
     pub listen: Option<Url>,
 }
@@ -216,6 +218,12 @@ const COMMANDS: PGroup = PGroup {
                 ),
                 PASSWORD,
                 SCRATCH_DIR,
+                PFlag::new(
+                    "scrub-interval",
+                    ValueType::Duration,
+                    "168h0m0s",
+                    "time in which each object of the archive is read once, to find damage; 0s turns that off",
+                ),
                 USER,
                 PFlag::new(
                     "verify",
@@ -403,6 +411,13 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
         "json" => true,
         _ => return invalid(&format!("--{format} is neither simple nor json")),
     };
+    // An unset variable in a script must not select the newest moment.
+    let is_empty = |name: &&'static str| values.is_set(name) && text(name).is_empty();
+    if let Some(name) = ["to", "history"].into_iter().find(is_empty) {
+        return invalid(&format!(
+            "--{name} is empty: give a value, or leave the flag out for the newest"
+        ));
+    }
     let task = match command.name {
         "run" => {
             let base_interval = command.duration(&values, "base-interval");
@@ -411,6 +426,9 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
             }
             if text("keep").starts_with('-') {
                 return invalid("--keep is negative: give a time such as 336h");
+            }
+            if text("scrub-interval").starts_with('-') {
+                return invalid("--scrub-interval is negative: give a time such as 168h, or 0s");
             }
             let listen = match text("listen-metrics-url").as_str() {
                 "" => None,
@@ -430,6 +448,7 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
                 keep: command.duration(&values, "keep"),
                 keep_bases: counts.map(|name| count(name).try_into().unwrap_or(usize::MAX)),
                 verify: command.get_bool(&values, "verify"),
+                scrub_interval: command.duration(&values, "scrub-interval"),
                 listen,
             };
             BackupTask::Run(Client::of(command, &values, env)?, Box::new(run))
@@ -550,6 +569,9 @@ mod tests {
                 "http://",
             ),
             (&["restore", "--archive=/a"], "--data-dir"),
+            (&["restore", "--archive=/a", "--to", ""], "--to is empty"),
+            (&["verify", "--archive=/a", "--history="], "--history is"),
+            (&["run", "--archive=/a", "--scrub-interval=-1h"], "negative"),
             (
                 &["restore", "--archive=/a", "--data-dir=d", "--snapshot=s"],
                 "mutually exclusive",

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 pub const REPORT_PATH: &str = "/status";
 /// Maximum number of bases in a [`Report`].
 pub const MAX_REPORTED_BASES: usize = 2000;
+/// Maximum number of gaps in a [`Report`].
+pub const MAX_REPORTED_GAPS: usize = 100;
 
 /// The state of an archiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,8 +33,22 @@ pub struct Report {
     pub listed: Option<i64>,
     /// The newest bases of all histories, the newest first.
     pub bases: Vec<BaseInfo>,
+    /// Periods of the history that cannot be restored, the newest first. The recoverable range includes none.
+    pub gaps: Vec<Gap>,
     /// What is wrong, the most urgent first.
     pub problems: Vec<Problem>,
+}
+
+/// A period that cannot be restored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Gap {
+    /// Its start.
+    pub from: i64,
+    /// Its end.
+    pub to: i64,
+    /// Why it cannot be restored.
+    pub cause: String,
 }
 
 /// What can be wrong with a backup, the most urgent first.
@@ -40,6 +56,8 @@ pub struct Report {
 pub enum Reason {
     /// The store refuses writes, or does not answer.
     StoreFailing,
+    /// Objects that the archiver wrote are gone, and the archive has no backup of its history.
+    ArchiveLost,
     /// No member sends its journal.
     ClusterUnreachable,
     /// The archive cannot be listed.
@@ -50,6 +68,10 @@ pub enum Reason {
     AwaitingBase,
     /// The archive is far behind the cluster.
     ArchiveLagging,
+    /// An object that a restore in the retained range needs is lost or damaged.
+    ArchiveDamaged,
+    /// The clocks of the archiver and of the followed member disagree.
+    ClockSkew,
     /// A test restore failed, or could not be run.
     VerificationFailed,
     /// Old objects could not be deleted.
@@ -60,13 +82,16 @@ pub enum Reason {
 
 impl Reason {
     /// All reasons that this version knows.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 12] = [
         Self::StoreFailing,
+        Self::ArchiveLost,
         Self::ClusterUnreachable,
         Self::ListingFailed,
         Self::BaseFailed,
         Self::AwaitingBase,
         Self::ArchiveLagging,
+        Self::ArchiveDamaged,
+        Self::ClockSkew,
         Self::VerificationFailed,
         Self::RetentionFailed,
         Self::ArchiveNearlyFull,
@@ -76,11 +101,14 @@ impl Reason {
     pub fn name(self) -> &'static str {
         match self {
             Self::StoreFailing => "StoreFailing",
+            Self::ArchiveLost => "ArchiveLost",
             Self::ClusterUnreachable => "ClusterUnreachable",
             Self::ListingFailed => "ListingFailed",
             Self::BaseFailed => "BaseFailed",
             Self::AwaitingBase => "AwaitingBase",
             Self::ArchiveLagging => "ArchiveLagging",
+            Self::ArchiveDamaged => "ArchiveDamaged",
+            Self::ClockSkew => "ClockSkew",
             Self::VerificationFailed => "VerificationFailed",
             Self::RetentionFailed => "RetentionFailed",
             Self::ArchiveNearlyFull => "ArchiveNearlyFull",
@@ -137,4 +165,7 @@ pub struct Restored {
     /// The ID of the new cluster in hexadecimal; empty for a snapshot.
     #[serde(rename = "clusterID")]
     pub cluster_id: String,
+    /// How the restored moment may differ from the requested one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }

@@ -13,8 +13,10 @@ use record::backup::BaseInfo;
 use tokio::task::spawn_blocking;
 
 use super::{
-    client::{FollowError, JournalStream, Members, receive},
-    history, now,
+    client::{CurrentSnapshot, FollowError, JournalStream, Members, receive},
+    clocks::Clocks,
+    history::{self, Tip},
+    now,
     progress::{size, with_progress},
     scratch::Scratch,
 };
@@ -25,6 +27,8 @@ pub(super) struct DownloadedBase {
     pub manifest: Manifest,
     /// In hexadecimal digits.
     pub cluster_id: String,
+    /// Whether its member had a quorum.
+    is_confirmed: bool,
 }
 
 /// `cairn backup now`: writes one base to the cluster's history, or to a new one.
@@ -51,6 +55,12 @@ pub(super) async fn back_up_now(
         taken.cluster_id == history.cluster_id,
         "the endpoints lead to more than one cluster"
     );
+    if !taken.is_confirmed {
+        eprintln!(
+            "Warning: member {} has no quorum, so the base may lack writes that other members have acknowledged",
+            taken.manifest.member_id
+        );
+    }
     taken.upload(archive, history.id).await
 }
 
@@ -62,6 +72,7 @@ pub(super) async fn take_with_position(
     previous: Option<&str>,
 ) -> anyhow::Result<DownloadedBase> {
     let mut following = members.open_journal(None).await?;
+    let skew = Clocks::read(members).await.skew();
     let mut taken = take(members, scratch, previous).await?;
     let (found, needed) = (taken.manifest.index, following.after.index);
     // The archived log may begin no earlier than that entry.
@@ -70,22 +81,25 @@ pub(super) async fn take_with_position(
         "the member lags: its snapshot ends with entry {found}, and {needed} is needed"
     );
     taken.manifest.min_lease_ttl = following.opened.min_lease_ttl;
+    taken.manifest.member_time = skew.map(|skew| taken.manifest.taken.saturating_add(skew));
     // The log may have been truncated during a long download.
-    taken.manifest.checksum = checksum_at(&mut following, found).await.ok();
+    if let Ok(Tip { last, anchor }) = read_up_to(&mut following, found).await {
+        taken.manifest.checksum = Some(last.checksum);
+        taken.manifest.anchor = anchor.map(|at| (at.index, at.term, at.checksum));
+    }
     Ok(taken)
 }
 
 /// Reads the journal up to the entry at `index`.
-async fn checksum_at(following: &mut JournalStream, index: u64) -> anyhow::Result<u32> {
-    if following.after.index == index {
-        return Ok(following.after.checksum);
-    }
-    loop {
+async fn read_up_to(following: &mut JournalStream, index: u64) -> anyhow::Result<Tip> {
+    let mut tip = Tip::at(following.after);
+    while tip.last.index < index {
         let entries = following.next().await?.entries;
-        if let Some(entry) = entries.iter().find(|entry| entry.index() == index) {
-            return Ok(state::journal::position(entry).checksum);
+        for entry in entries.iter().filter(|entry| entry.index() <= index) {
+            tip.advance(state::journal::position(entry));
         }
     }
+    Ok(tip)
 }
 
 /// Downloads the snapshot of a member.
@@ -94,7 +108,12 @@ async fn take(
     scratch: &Scratch,
     previous: Option<&str>,
 ) -> anyhow::Result<DownloadedBase> {
-    let (status, mut blobs) = members.current_snapshot(previous).await?;
+    let CurrentSnapshot {
+        status,
+        mut blobs,
+        confirmed,
+    } = members.current_snapshot(previous).await?;
+    let requested = confirmed.unwrap_or_else(now);
     let mut file = scratch.create_file(status.db_size_in_use.try_into().unwrap_or_default())?;
     let remaining = Cell::new(0);
     let received = receive(&mut blobs, |blob| {
@@ -116,12 +135,13 @@ async fn take(
     let header = status.header.unwrap_or_default();
     Ok(DownloadedBase {
         cluster_id: format!("{:x}", header.cluster_id),
+        is_confirmed: confirmed.is_some(),
         file,
         manifest: Manifest {
             index,
             term,
             revision,
-            taken: now(),
+            taken: requested,
             server_version: status.version,
             member_id: format!("{:x}", header.member_id),
             ..Manifest::default()

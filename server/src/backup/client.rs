@@ -11,7 +11,7 @@ use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use parking_lot::Mutex;
 use proto::{
     cairnpb::{
-        FollowRequest, FollowResponse, Opened, Position, UsageRequest, UsageResponse,
+        FollowRequest, FollowResponse, Moment, Opened, Position, UsageRequest, UsageResponse,
         journal_client::JournalClient, usage_client::UsageClient,
     },
     etcdserverpb::{
@@ -86,6 +86,11 @@ pub(crate) struct JournalStream {
 }
 
 impl JournalStream {
+    /// The last moment of the first response, until that is read.
+    pub(super) fn opening_moment(&self) -> Option<Moment> {
+        self.first.as_ref()?.moments.last().copied()
+    }
+
     /// The next response. No response is lost when this is cancelled.
     pub(super) async fn next(&mut self) -> anyhow::Result<FollowResponse> {
         if let Some(first) = self.first.take() {
@@ -97,6 +102,14 @@ impl JournalStream {
             Err(_) => bail!("the member stopped sending"),
         }
     }
+}
+
+/// An open snapshot stream for a base.
+pub(super) struct CurrentSnapshot {
+    pub status: StatusResponse,
+    pub blobs: Streaming<SnapshotResponse>,
+    /// A time before which all acknowledged writes are in it. `None`: its member has no quorum.
+    pub confirmed: Option<i64>,
 }
 
 /// Why no journal could be opened.
@@ -169,7 +182,7 @@ impl Members {
     }
 
     /// The members to use now.
-    async fn current(&self) -> Vec<Member> {
+    pub(super) async fn current(&self) -> Vec<Member> {
         let Some(discovered) = &self.discovered else {
             return self.endpoints.to_vec();
         };
@@ -252,8 +265,8 @@ impl Members {
         limited(token).await
     }
 
-    /// Opens a member's journal after the position `after`, or after the newest entry. The next entry counts as gone
-    /// only if no member has it.
+    /// Opens a member's journal after the position `after`, or after the newest entry with data. The next entry counts
+    /// as gone only if no member has it.
     pub(super) async fn open_journal(
         &self,
         after: Option<Position>,
@@ -273,32 +286,8 @@ impl Members {
         let (found, mut failed) = self.fetch_statuses().await;
         let (mut gone, mut unsupported) = (0, 0);
         for (member, _) in &found {
-            let opened = self.call(member, self.limit, async |channel, token| {
-                let mut client =
-                    JournalClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-                let responses = client
-                    .follow(with_token(token, FollowRequest { after }))
-                    .await?;
-                let mut responses = responses.into_inner();
-                let first = responses.message().await?;
-                Ok((first.unwrap_or_default(), responses))
-            });
-            let status = match opened.await {
-                Ok((mut first, responses)) => {
-                    let opened = first.opened.take();
-                    match opened.and_then(|opened| Some((opened.after?, opened))) {
-                        Some((after, opened)) => {
-                            return Ok(JournalStream {
-                                opened,
-                                after,
-                                responses,
-                                first: Some(first),
-                                endpoint: member.endpoint.clone(),
-                            });
-                        }
-                        None => Status::unknown("the journal does not say where it begins"),
-                    }
-                }
+            let status = match self.open_journal_at(member, after).await {
+                Ok(following) => return Ok(following),
                 Err(status) => status,
             };
             match status.code() {
@@ -314,6 +303,36 @@ impl Members {
             _ => FollowError::Failed(failed.join("; ")),
         };
         Err((error, !failed.is_empty()))
+    }
+
+    /// Opens the journal of one member.
+    pub(super) async fn open_journal_at(
+        &self,
+        member: &Member,
+        after: Option<Position>,
+    ) -> Result<JournalStream, Status> {
+        let opened = self.call(member, self.limit, async |channel, token| {
+            let mut client =
+                JournalClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            let responses = client
+                .follow(with_token(token, FollowRequest { after }))
+                .await?;
+            let mut responses = responses.into_inner();
+            let first = responses.message().await?;
+            Ok((first.unwrap_or_default(), responses))
+        });
+        let (mut first, responses) = opened.await?;
+        let opened = first.opened.take();
+        let Some((after, opened)) = opened.and_then(|opened| Some((opened.after?, opened))) else {
+            return Err(Status::unknown("the journal does not say where it begins"));
+        };
+        Ok(JournalStream {
+            opened,
+            after,
+            responses,
+            first: Some(first),
+            endpoint: member.endpoint.clone(),
+        })
     }
 
     /// The members that respond, and the errors of the others. Followers come first because they have less load.
@@ -405,7 +424,7 @@ impl Members {
     pub(super) async fn current_snapshot(
         &self,
         previous: Option<&str>,
-    ) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
+    ) -> anyhow::Result<CurrentSnapshot> {
         let (mut found, failed) = self.fetch_statuses().await;
         found.sort_by_key(|(_, status)| {
             (
@@ -413,11 +432,27 @@ impl Members {
                 previous == Some(&format!("{:x}", member_id(status))),
             )
         });
-        if let Some((member, _)) = found.first() {
-            // This fails without a quorum. The member's current state is then the best available.
-            let _ = self.list_voters(member, true).await;
+        for (member, status) in found.iter().filter(|(_, status)| status.leader != 0) {
+            let confirmed = Some(super::now());
+            let only = vec![(member.clone(), status.clone())];
+            if self.list_voters(member, true).await.is_ok()
+                && let Ok((status, blobs)) = self.open_snapshot(only, Vec::new()).await
+            {
+                return Ok(CurrentSnapshot {
+                    status,
+                    blobs,
+                    confirmed,
+                });
+            }
         }
-        self.open_snapshot(found, failed).await
+        // Without a quorum, the member with the most entries has the best state.
+        found.sort_by_key(|(_, status)| std::cmp::Reverse(status.raft_applied_index));
+        let (status, blobs) = self.open_snapshot(found, failed).await?;
+        Ok(CurrentSnapshot {
+            status,
+            blobs,
+            confirmed: None,
+        })
     }
 
     async fn open_snapshot(

@@ -7,7 +7,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, OptionFuture},
 };
-use proto::cairnpb::{FollowResponse, Position};
+use proto::cairnpb::{FollowResponse, Moment, Position};
 use record::backup::Reason;
 use tokio::{
     sync::watch,
@@ -18,6 +18,7 @@ use tracing::{info, warn};
 use super::{
     backoff,
     client::{FollowError, JournalStream, Members},
+    clocks::Timekeeper,
     history::{self, ResumedHistory},
     pending::Pending,
     status::Status,
@@ -34,6 +35,8 @@ pub(super) struct ArchivePosition {
     pub start: u64,
     /// The last archived entry.
     pub last: Position,
+    /// The end of the last period without times that this process has archived, or 0.
+    pub timed_since: i64,
 }
 
 impl ArchivePosition {
@@ -42,6 +45,7 @@ impl ArchivePosition {
             history,
             start: last.index,
             last,
+            timed_since: 0,
         }
     }
 }
@@ -53,6 +57,11 @@ pub(super) struct Follower {
     archived: watch::Sender<ArchivePosition>,
     pending: Pending,
     upload: Option<BoxFuture<'static, LogName>>,
+    timekeeper: Timekeeper,
+    /// The last moment that the current journal has sent.
+    received: Option<Moment>,
+    /// Whether that journal has sent a new moment since its first one. Only then its member has a quorum.
+    is_live: bool,
 }
 
 impl Follower {
@@ -62,18 +71,20 @@ impl Follower {
         members: Members,
         status: Status,
     ) -> anyhow::Result<(Self, JournalStream)> {
-        let ResumedHistory {
-            history, following, ..
-        } = find_history(&archive, &members, &status).await?;
+        let resumed = find_history(&archive, &members, &status).await?;
+        report_history(&status, &resumed);
         let follower = Self {
+            timekeeper: Timekeeper::new(members.clone(), status.clone()),
             archive,
             members,
             status,
-            archived: watch::Sender::new(ArchivePosition::at(history, following.after)),
-            pending: Pending::after(following.after),
+            archived: watch::Sender::new(ArchivePosition::at(resumed.history, resumed.tip.last)),
+            pending: Pending::after(resumed.tip, resumed.moment),
             upload: None,
+            received: None,
+            is_live: false,
         };
-        Ok((follower, following))
+        Ok((follower, resumed.following))
     }
 
     pub fn subscribe(&self) -> watch::Receiver<ArchivePosition> {
@@ -85,53 +96,98 @@ impl Follower {
         loop {
             info!(
                 endpoint = following.endpoint,
-                index = self.pending.last.index,
+                index = self.pending.tip.last.index,
                 "following the journal"
             );
-            self.status.clear(Reason::ClusterUnreachable);
+            (self.received, self.is_live) = (None, false);
             let (members, endpoint) = (self.members.clone(), following.endpoint.clone());
-            let error = tokio::select! {
-                Err(error) = self.read(&mut following) => error,
-                error = members.wait_until_stale(&endpoint) => error,
+            let ended = tokio::select! {
+                ended = self.read(&mut following) => ended,
+                error = members.wait_until_stale(&endpoint) => Err(error),
             };
             drop(following);
-            warn!(endpoint, %error, "the journal stream was interrupted");
-            // If the cluster is lost permanently, these entries exist nowhere else.
-            self.flush().await;
-            following = self.reopen().await?;
+            following = match ended {
+                Ok(better) => {
+                    info!(endpoint, "another member has better times");
+                    better
+                }
+                Err(error) => {
+                    warn!(endpoint, %error, "the journal stream was interrupted");
+                    // A member that is cut off accepts each new stream, and sends nothing.
+                    if !self.is_live {
+                        self.status
+                            .report_failure(Reason::ClusterUnreachable, &error);
+                    }
+                    // If the cluster is lost permanently, these entries exist nowhere else.
+                    self.flush().await;
+                    self.reopen().await?
+                }
+            };
         }
     }
 
-    async fn read(
-        &mut self,
-        following: &mut JournalStream,
-    ) -> anyhow::Result<std::convert::Infallible> {
+    /// Reads a journal until it fails, or another one has better times.
+    async fn read(&mut self, following: &mut JournalStream) -> anyhow::Result<JournalStream> {
         loop {
             let due = self.pending.deadline().filter(|_| self.upload.is_none());
             tokio::select! {
                 biased;
                 Some(name) = OptionFuture::from(self.upload.as_mut()) => self.end_upload(&name),
                 Some(()) = OptionFuture::from(due.map(sleep_until)) => self.begin_upload(),
-                response = following.next(), if !self.pending.is_full() => self.append(response?)?,
+                response = following.next(), if !self.pending.is_full() => {
+                    if let Some(better) = self.append(&following.endpoint, response?).await? {
+                        return Ok(better);
+                    }
+                }
             }
         }
     }
 
-    fn append(&mut self, response: FollowResponse) -> anyhow::Result<()> {
-        let mut state = self.status.lock();
-        let clock = response.moments.last().map(|moment| moment.until);
-        state.member_clock = clock.or(state.member_clock);
-        self.pending.append(response)?;
-        if self.upload.is_none() {
-            state.complete_at = self.pending.since.unwrap_or_else(Instant::now);
+    /// Returns another member's journal instead of taking a moment that is doubtful.
+    async fn append(
+        &mut self,
+        endpoint: &str,
+        response: FollowResponse,
+    ) -> anyhow::Result<Option<JournalStream>> {
+        self.pending.append(response.entries)?;
+        for moment in response.moments {
+            self.status.lock().member_clock = Some(moment.until);
+            // Each response repeats the last moment, and each journal begins with one that may be archived already.
+            let previous = self.received.replace(moment);
+            let is_known = |last: Moment| match previous {
+                Some(_) => moment.index < last.index,
+                None => (moment.index, moment.until) <= (last.index, last.until),
+            };
+            if previous == Some(moment) || self.pending.last_moment().is_some_and(is_known) {
+                continue;
+            }
+            let better = self
+                .timekeeper
+                .find_better(endpoint, &self.pending, &moment);
+            if let Some(better) = better.await {
+                return Ok(Some(better));
+            }
+            self.pending.note(moment);
+
+            if previous.is_some() {
+                self.is_live = true;
+                self.status.clear(Reason::ClusterUnreachable);
+                if self.upload.is_none() {
+                    self.note_complete();
+                }
+            }
         }
-        Ok(())
+        Ok(None)
+    }
+
+    fn note_complete(&self) {
+        self.status.lock().complete_at = self.pending.since.unwrap_or_else(Instant::now);
     }
 
     /// Continues at any member that has the next entry. Otherwise continues after a gap, or in another history.
     async fn reopen(&mut self) -> anyhow::Result<JournalStream> {
         for failures in 1.. {
-            match self.members.open_journal(Some(self.pending.last)).await {
+            match self.pending.tip.open_journal(&self.members).await {
                 Ok(following)
                     if format!("{:x}", following.opened.cluster_id)
                         == self.archived.borrow().history.cluster_id =>
@@ -146,13 +202,15 @@ impl Follower {
             }
             sleep(backoff(failures, MAX_BACKOFF)).await;
         }
-        let ResumedHistory {
-            history, following, ..
-        } = find_history(&self.archive, &self.members, &self.status).await?;
-        self.pending = Pending::after(following.after);
-        self.archived
-            .send_replace(ArchivePosition::at(history, following.after));
-        Ok(following)
+        let resumed = find_history(&self.archive, &self.members, &self.status).await?;
+        self.pending = Pending::after(resumed.tip, resumed.moment);
+        // In this order: a survey that began earlier must not report the old range again.
+        self.archived.send_replace(ArchivePosition::at(
+            resumed.history.clone(),
+            resumed.tip.last,
+        ));
+        report_history(&self.status, &resumed);
+        Ok(resumed.following)
     }
 
     /// Archives all entries that were read, however long the store takes.
@@ -188,14 +246,25 @@ impl Follower {
 
     fn end_upload(&mut self, name: &LogName) {
         self.upload = None;
-        self.archived
-            .send_modify(|archived| archived.last = name.last);
+        let timed_since = self.pending.timed_since;
+        let follows_gap =
+            timed_since != self.archived.borrow().timed_since && name.until >= timed_since;
+        self.archived.send_modify(|archived| {
+            archived.last = name.last;
+            if follows_gap {
+                archived.timed_since = timed_since;
+            }
+        });
+        self.note_complete();
         let mut state = self.status.lock();
         state.log_objects += 1;
-        state.complete_at = self.pending.since.unwrap_or_else(Instant::now);
+        let report = &mut state.report;
+        if follows_gap {
+            report.recoverable_from = report.recoverable_from.map(|from| from.max(timed_since));
+        }
         // Not the maximum so far: a clock may have been ahead.
         if name.until != 0 {
-            state.report.recoverable_to = Some(name.until);
+            report.recoverable_to = Some(name.until);
         }
     }
 }
@@ -223,6 +292,11 @@ async fn find_history(
         sleep(backoff(failures, MAX_BACKOFF)).await;
     };
     status.clear(Reason::StoreFailing);
+    Ok(continued)
+}
+
+/// Reports the history that is continued. Nothing counts as recoverable until it is listed.
+fn report_history(status: &Status, continued: &ResumedHistory) {
     let mut state = status.lock();
     state.report.history = continued.history.id.to_string();
     state
@@ -237,5 +311,4 @@ async fn find_history(
         );
         state.gaps += 1;
     }
-    Ok(continued)
 }

@@ -1,7 +1,8 @@
 //! Finds the history in an archive that a cluster continues, or begins one.
 
-use archive::{Archive, Base, History, HistoryId, Listing, Manifest, Parent, plan};
-use proto::cairnpb::Position;
+use archive::{Archive, Base, History, HistoryId, Listing, Manifest, Parent};
+use proto::cairnpb::{Moment, Position};
+use state::journal::position;
 use tracing::info;
 
 use super::{
@@ -12,10 +13,47 @@ use super::{
 /// Maximum number of histories that are compared with a cluster, the newest first.
 const MAX_COMPARED: usize = 16;
 
+/// The end of a log. A cluster that is created again with the same flags has the same ID, and can have the same entry
+/// without data at the same index and term. Only an entry with data, which has the ID of its request, identifies a cluster.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tip {
+    pub last: Position,
+    /// The last entry with data, if it is known.
+    pub anchor: Option<Position>,
+}
+
+impl Tip {
+    pub fn at(last: Position) -> Self {
+        let anchor = Some(last).filter(has_data);
+        Self { last, anchor }
+    }
+
+    pub fn advance(&mut self, next: Position) {
+        self.last = next;
+        self.anchor = Self::at(next).anchor.or(self.anchor);
+    }
+
+    /// Opens the journal after the last entry, if the cluster has both entries.
+    pub async fn open_journal(&self, members: &Members) -> Result<JournalStream, FollowError> {
+        if let Some(anchor) = self.anchor.filter(|anchor| *anchor != self.last) {
+            members.open_journal(Some(anchor)).await?;
+        }
+        members.open_journal(Some(self.last)).await
+    }
+}
+
+/// The checksum of no data is 0.
+fn has_data(entry: &Position) -> bool {
+    entry.checksum != 0
+}
+
 /// A history, and the journal from where it continues.
 pub(super) struct ResumedHistory {
     pub history: History,
     pub following: JournalStream,
+    pub tip: Tip,
+    /// The last archived moment, if the journal continues it.
+    pub moment: Option<Moment>,
     /// The last archived entry, if no member has the next one any more.
     pub gap_after: Option<u64>,
 }
@@ -35,20 +73,30 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
     let cluster_id = format!("{:x}", newest.opened.cluster_id);
     let (mut gaps, mut parent) = (Vec::new(), None);
     for history in continuable_histories(archive, &cluster_id).await? {
-        let Some(last) = last_position(&archive.list(history.clone()).await?) else {
+        // Damaged objects at the end are written again, if a member still has their entries.
+        let listing = archive.list(history.clone()).await?.intact();
+        let end = find_end(archive, &listing).await?;
+        let Some((tip, moment)) = end.filter(|(tip, _)| tip.anchor.is_some()) else {
             continue;
         };
-        match members.open_journal(Some(last)).await {
+        let last = tip.last;
+        // No entry can be compared after a gap. But terms and revisions of one cluster never go back.
+        let revisions = newest.opening_moment().zip(moment);
+        let may_continue = newest.after.term >= last.term
+            && revisions.is_none_or(|(now, then)| now.revision >= then.revision);
+        match open_after(members, &listing, tip).await {
             Ok(following) => {
                 info!(history = %history.id, index = last.index, "continuing the archive");
                 return Ok(ResumedHistory {
                     history,
                     following,
+                    tip,
+                    moment,
                     gap_after: None,
                 });
             }
-            Err(FollowError::Gone) => gaps.push((history, Some(last.index))),
-            Err(FollowError::OtherHistory) => {
+            Err(FollowError::Gone) if may_continue => gaps.push((history, Some(last.index))),
+            Err(FollowError::OtherHistory | FollowError::Gone) => {
                 parent.get_or_insert(Parent {
                     history: history.id,
                     index: last.index,
@@ -66,13 +114,32 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
     };
     Ok(ResumedHistory {
         history,
+        tip: Tip::at(newest.after),
+        moment: None,
         following: newest,
         gap_after,
     })
 }
 
-/// Finds the history of a cluster without a journal. Only index and term show whether the cluster continues the last
-/// base. No log is archived, so no replay can mix two histories.
+/// Opens the journal after `tip`. A base that is ahead of the log must be of the same cluster too.
+async fn open_after(
+    members: &Members,
+    listing: &Listing,
+    tip: Tip,
+) -> Result<JournalStream, FollowError> {
+    let newest = known_entries(listing).filter(has_data);
+    if let Some(newest) = newest.max_by_key(|entry| entry.index)
+        && newest.index > tip.last.index
+        && let Err(error @ (FollowError::OtherHistory | FollowError::Failed(_))) =
+            members.open_journal(Some(newest)).await
+    {
+        return Err(error);
+    }
+    tip.open_journal(members).await
+}
+
+/// Finds the history of a cluster without a journal. Only index, term and revision show whether the cluster continues
+/// the last base. No log is archived, so no replay can mix two histories.
 pub(super) async fn find_for_etcd(
     archive: &Archive,
     cluster_id: &str,
@@ -85,7 +152,9 @@ pub(super) async fn find_for_etcd(
     {
         let bases = archive.list(newest.clone()).await?.bases;
         let precedes = |Base { manifest, .. }: &Base| {
-            manifest.index <= taken.index && manifest.term <= taken.term
+            manifest.index <= taken.index
+                && manifest.term <= taken.term
+                && manifest.revision <= taken.revision
         };
         if bases.last().is_none_or(precedes) {
             return Ok(newest);
@@ -106,16 +175,60 @@ async fn continuable_histories(
     Ok(own.take(MAX_COMPARED).collect())
 }
 
-/// The entry after which the log of a history continues.
-fn last_position(listing: &Listing) -> Option<Position> {
-    let mut manifests = listing.bases.iter().rev().map(|base| &base.manifest);
-    let of_base = manifests.find_map(|of| Some((of.index, of.term, of.checksum?)));
-    let known = of_base.or(listing.history.start);
-    plan::last(&listing.logs).or(known.map(|(index, term, checksum)| Position {
+/// The entry after which the log of a history continues, and its last moment.
+async fn find_end(
+    archive: &Archive,
+    listing: &Listing,
+) -> Result<Option<(Tip, Option<Moment>)>, archive::Error> {
+    let tip_at = |last: Position| {
+        let earlier = known_entries(listing).filter(|entry| entry.index <= last.index);
+        let anchor = earlier.filter(has_data).max_by_key(|entry| entry.index);
+        Tip { last, anchor }
+    };
+    if let Some(name) = listing.logs.iter().max_by_key(|log| log.last.index) {
+        let object = match archive.get_log(listing.history.id, name).await {
+            Err(error) if error.is_damage() => return Ok(Some((tip_at(name.last), None))),
+            read => read?,
+        };
+        let mut tip = tip_at(name.before);
+        for entry in &object.entries {
+            tip.advance(position(entry));
+        }
+        return Ok(Some((tip, object.moments.last().copied())));
+    }
+
+    let of_base = listing.bases.iter().rev().find_map(|base| {
+        let Manifest { index, term, .. } = base.manifest;
+        let moment = Moment {
+            index,
+            revision: base.manifest.revision,
+            since: base.time(),
+            until: base.time(),
+        };
+        Some(((index, term, base.manifest.checksum?), Some(moment)))
+    });
+    let end = of_base.or(listing.history.start.map(|start| (start, None)));
+    Ok(end.map(|(last, moment)| (tip_at(to_position(last)), moment)))
+}
+
+/// The entries that a listing identifies.
+fn known_entries(listing: &Listing) -> impl Iterator<Item = Position> {
+    let of_bases = listing.bases.iter().flat_map(|Base { manifest, .. }| {
+        let last = manifest.checksum;
+        let last = last.map(|checksum| (manifest.index, manifest.term, checksum));
+        [last, manifest.anchor]
+    });
+    let stored = of_bases.chain([listing.history.start]).flatten();
+    let of_logs = listing.logs.iter().flat_map(|log| [log.before, log.last]);
+    stored.map(to_position).chain(of_logs)
+}
+
+fn to_position((index, term, checksum): (u64, u64, u32)) -> Position {
+    Position {
         index,
         term,
         checksum,
-    }))
+    }
 }
 
 async fn create(

@@ -1,10 +1,9 @@
 //! `cairn backup list`: what an archive can restore.
 
 use archive::{
-    Archive, Base, Listing,
-    plan::{self, Stretch},
+    Archive, Base, Cause, Coverage, Gap, Listing, Mark,
+    plan::{Stretch, format_time},
 };
-use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{print_line, progress::size};
@@ -19,62 +18,69 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
     if all.is_empty() {
         return print_line(&format!("There is no backup in {} yet", archive.place()));
     }
-    for Listing {
-        history,
-        bases,
-        damaged,
-        logs,
-        log_bytes,
-        ..
-    } in &all
-    {
-        let encrypted = history.key_id.as_ref().map_or("", |_| ", encrypted");
-        print_line(&format!(
-            "History {} of cluster {}, begun {}{encrypted}",
-            history.id,
-            history.cluster_id,
-            format_time(history.created)
-        ))?;
-        if bases.is_empty() {
-            print_line("  nothing can be restored yet: there is no complete base")?;
+    for listing in &all {
+        print_line(&describe_history(listing))?;
+        let Coverage { ranges, gaps } = Coverage::of(listing);
+        if ranges.is_empty() {
+            print_line("  nothing can be restored: there is no complete base")?;
         }
-        let stretches = plan::restorable_stretches(bases, logs);
-        for line in stretches
+        let gaps = gaps.iter().map(|gap| format!("GAP {gap}"));
+        let damaged = listing.marks.iter().filter_map(|mark| match mark {
+            Mark::Log(_) | Mark::Base(_) => Some(format!("DAMAGED: {}", Cause::Damaged(*mark))),
+            Mark::Lost(_) | Mark::Emptied(_) => None,
+        });
+        let bases = listing.bases.iter().map(base_to_text);
+        for line in ranges
             .iter()
             .map(to_text)
-            .chain(bases.iter().map(base_to_text))
-            .chain(
-                damaged
-                    .iter()
-                    .map(|name| format!("base {name}: DAMAGED, its manifest cannot be read")),
-            )
+            .chain(gaps)
+            .chain(bases)
+            .chain(damaged)
         {
             print_line(&format!("  {line}"))?;
         }
         print_line(&format!(
             "  log objects: {}, {}",
-            logs.len(),
-            size(*log_bytes)
+            listing.logs.len(),
+            size(listing.log_bytes)
         ))?;
     }
     Ok(())
 }
 
-fn history_to_json(
-    Listing {
-        history,
-        bases,
-        damaged,
-        logs,
-        log_bytes,
-        ..
-    }: &Listing,
-) -> Value {
+fn describe_history(listing: &Listing) -> String {
+    let history = &listing.history;
+    if listing.is_history_damaged {
+        return format!(
+            "History {}: its history.json is DAMAGED or missing",
+            history.id
+        );
+    }
+    let encrypted = history.key_id.as_ref().map_or("", |_| ", encrypted");
+    format!(
+        "History {} of cluster {}, begun {}{encrypted}",
+        history.id,
+        history.cluster_id,
+        format_time(history.created)
+    )
+}
+
+fn history_to_json(listing: &Listing) -> Value {
+    let (history, Coverage { ranges, gaps }) = (&listing.history, Coverage::of(listing));
+    let gap = |gap: &Gap| json!({ "from": format_time(gap.from), "to": format_time(gap.to), "cause": gap.cause.to_string() });
+    let (mut damaged_bases, mut damaged_logs) = (Vec::new(), Vec::new());
+    for mark in &listing.marks {
+        match mark {
+            Mark::Base(name) => damaged_bases.push(name.to_string()),
+            Mark::Log(name) => damaged_logs.push(name.to_string()),
+            Mark::Lost(_) | Mark::Emptied(_) => {}
+        }
+    }
     let base = |base: &Base| {
         json!({
             "index": base.manifest.index,
             "revision": base.manifest.revision,
-            "taken": format_time(base.manifest.taken),
+            "taken": format_time(base.time()),
             "bytes": base.manifest.bytes,
             "compressedBytes": base.manifest.compressed_bytes,
             "serverVersion": base.manifest.server_version,
@@ -89,21 +95,19 @@ fn history_to_json(
         "created": format_time(history.created),
         "parent": history.parent,
         "encrypted": history.key_id.is_some(),
-        "restorable": plan::restorable_stretches(bases, logs).iter().map(to_json).collect::<Vec<_>>(),
-        "bases": bases.iter().map(base).collect::<Vec<_>>(),
-        "damagedBases": damaged.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "logObjects": logs.len(),
-        "logBytes": log_bytes,
+        "damaged": listing.is_history_damaged,
+        "restorable": ranges.iter().map(to_json).collect::<Vec<_>>(),
+        "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
+        "bases": listing.bases.iter().map(base).collect::<Vec<_>>(),
+        "damagedBases": damaged_bases,
+        "damagedLogObjects": damaged_logs,
+        "logObjects": listing.logs.len(),
+        "logBytes": listing.log_bytes,
     })
 }
 
-fn base_to_text(
-    Base {
-        manifest,
-        verification,
-        ..
-    }: &Base,
-) -> String {
+fn base_to_text(base: &Base) -> String {
+    let (manifest, verification) = (&base.manifest, &base.verification);
     let verified = match verification.as_ref().map(|of| (of.time, &of.problem)) {
         None => "not verified".to_owned(),
         Some((at, None)) => format!("verified {}", format_time(at)),
@@ -111,16 +115,12 @@ fn base_to_text(
     };
     format!(
         "base of {}: revision {}, index {}, {} ({} compressed), {verified}",
-        format_time(manifest.taken),
+        format_time(base.time()),
         manifest.revision,
         manifest.index,
         size(manifest.bytes),
         size(manifest.compressed_bytes)
     )
-}
-
-fn format_time(millis: i64) -> String {
-    Timestamp::from_millisecond(millis).map_or_else(|_| String::new(), |time| format!("{time:.0}"))
 }
 
 fn to_text(stretch: &Stretch) -> String {

@@ -1,10 +1,9 @@
 //! `cairn backup log`: shows the changes of a key with user, time, old value and new value. Log entries are requests,
 //! so they are replayed to find their effect. Refused requests are shown too.
 
-use archive::Archive;
+use archive::{Archive, Cause, Coverage, plan};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use jiff::Timestamp;
 use mvcc::EventKind;
 use prost::Message;
 use proto::{
@@ -16,7 +15,7 @@ use proto::{
 use serde_json::{Value, json};
 
 use super::{
-    moment, print_line,
+    moment, newest, print_line,
     replay::{self, ReplayedEntry},
     scratch::Scratch,
 };
@@ -36,7 +35,14 @@ pub(super) async fn log(
     json: bool,
 ) -> anyhow::Result<()> {
     let all = archive.list_all().await?;
-    let stretches = moment::restorable_stretches(moment::select(archive, &all, history)?);
+    let listing = newest::select(archive, &all, history)?;
+    for gap in Coverage::of(listing).gaps {
+        if gap.cause != Cause::Untimed {
+            eprintln!("Warning: changes are not shown {gap}");
+        }
+    }
+    let listing = listing.intact();
+    let stretches = moment::restorable_stretches(&listing);
     for found in stretches.filter(|found| !found.objects.is_empty()) {
         let key = Bytes::copy_from_slice(key.as_bytes());
         let show = move |done: &ReplayedEntry<'_>| -> anyhow::Result<()> {
@@ -157,10 +163,7 @@ fn txn_writes_key(txn: &TxnRequest, key: &[u8]) -> bool {
 }
 
 fn format_time(millis: i64) -> Option<String> {
-    let time = Timestamp::from_millisecond(millis)
-        .ok()
-        .filter(|_| millis != 0);
-    time.map(|time| format!("{time:.0}"))
+    (millis != 0).then(|| plan::format_time(millis))
 }
 
 /// Formats a value for text output.

@@ -1,19 +1,22 @@
 //! `cairn backup`: writes an archive of a cluster, and restores a cluster from it.
 //!
-//! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal, `upkeep.rs` takes, verifies and deletes
-//! bases, and `status.rs` reports on both. `history.rs` finds the cluster's history, `base.rs` takes a database, `client.rs`
+//! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses, and
+//! `upkeep.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has, and
+//! `status.rs` reports on all of them. `history.rs` finds the cluster's history, `base.rs` takes a database, `client.rs`
 //! reaches the members.
 //!
-//! Reading: `moment.rs` finds the objects for a moment, and `replay.rs` builds its state, for `restore.rs`, `verify.rs` and
-//! `log.rs`.
+//! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its state,
+//! for `restore.rs`, `verify.rs` and `log.rs`.
 
 mod base;
 mod client;
+mod clocks;
 mod follow;
 mod history;
 mod list;
 mod log;
 mod moment;
+mod newest;
 mod pending;
 mod progress;
 mod replay;
@@ -21,7 +24,9 @@ mod restore;
 mod rows;
 mod run;
 mod scratch;
+mod scrub;
 mod status;
+mod survey;
 mod upkeep;
 mod verify;
 

@@ -4,20 +4,18 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use archive::{
-    Archive, Base, HistoryId, Listing, LogName,
-    plan::{self, Plan, Stop, Target, Unreachable},
+    Archive, Base, Cause, Coverage, HistoryId, Listing, LogName,
+    plan::{self, Plan, Stop, Stretch, Target, Unreachable, format_time},
     timeline,
 };
 use jiff::Timestamp;
 
-use super::now;
+use super::{newest, now};
 
 /// A running archiver archives any moment within this many milliseconds.
 const ARCHIVED_WITHIN_MS: i64 = 12_000;
 /// Maximum number of log objects that are read to find a time. Each jump of a clock and each further archiver adds some.
 const MAX_OBJECTS_AT_TIME: usize = 256;
-/// Maximum difference between the clocks of two machines, in milliseconds, unless one is wrong.
-const MAX_SKEW_MS: i64 = 3_600_000;
 
 /// Parses the value of `--to`.
 ///
@@ -50,6 +48,8 @@ pub(super) struct RestoreSource {
     pub base: Base,
     pub objects: Vec<LogName>,
     pub stop: Stop,
+    /// How the moment may differ from the requested one.
+    pub warnings: Vec<String>,
 }
 
 impl RestoreSource {
@@ -59,6 +59,7 @@ impl RestoreSource {
             base: plan.base.clone(),
             objects: plan.objects.into_iter().copied().collect(),
             stop: plan.stop,
+            warnings: Vec::new(),
         }
     }
 
@@ -95,39 +96,6 @@ pub(super) async fn list_for(
     Ok(all)
 }
 
-/// The history with this ID. Without an ID, the most recently written one.
-///
-/// # Errors
-/// No such history exists, or it has another encryption key.
-pub(super) fn select<'a>(
-    archive: &Archive,
-    all: &'a [Listing],
-    id: &str,
-) -> anyhow::Result<&'a Listing> {
-    let listing = if id.is_empty() {
-        let restorable = || all.iter().filter(|listing| !listing.bases.is_empty());
-        let newest = restorable()
-            .max_by_key(|listing| listing.end_time())
-            .with_context(|| format!("there is no backup in {} yet", archive.place()))?;
-        ensure!(
-            restorable().count() == 1 || newest.end_time() <= now() + MAX_SKEW_MS,
-            "history {} ends in the future, so it is not known which history is the newest. Check the clock of this \
-             machine, or choose one with --history; 'cairn backup list' shows them",
-            newest.history.id
-        );
-        newest
-    } else {
-        let found = all
-            .iter()
-            .find(|listing| listing.history.id.to_string() == id);
-        found.with_context(|| {
-            format!("the archive has no history {id}: 'cairn backup list' shows those that it has")
-        })?
-    };
-    archive.check_key(&listing.history)?;
-    Ok(listing)
-}
-
 /// Finds a moment in one history of an archive, or in all of them.
 ///
 /// # Errors
@@ -141,12 +109,12 @@ pub(super) async fn find(
     let listings = if history.is_empty() && to != Target::Newest && !all.is_empty() {
         all
     } else {
-        std::slice::from_ref(select(archive, all, history)?)
+        std::slice::from_ref(newest::select(archive, all, history)?)
     };
     let (mut found, mut missing) = (Vec::new(), Vec::new());
     for listing in listings {
-        match plan_for(archive, listing, to).await {
-            Ok(plan) => found.push((listing, plan)),
+        match find_in(archive, listing, to).await {
+            Ok(source) => found.push((listing, source)),
             Err(error) if !error.is::<Unreachable>() => return Err(error),
             Err(why) if listings.len() == 1 => missing.push(why.to_string()),
             Err(why) => missing.push(format!("in history {} {why}", listing.history.id)),
@@ -171,14 +139,18 @@ pub(super) async fn find(
             ids.join(", ")
         );
     }
-    let Some((listing, plan)) = found.pop() else {
+    let Some((listing, mut source)) = found.pop() else {
         bail!(
             "the archive does not have this moment ('cairn backup list' shows those that it has): {}",
             missing.join("; ")
         );
     };
     archive.check_key(&listing.history)?;
-    Ok(RestoreSource::new(listing, plan))
+    if to == Target::Newest {
+        let others = if history.is_empty() { all } else { &[] };
+        source.warnings = newest::find_doubts(others, listing);
+    }
+    Ok(source)
 }
 
 /// Everything restorable in a history: for each stretch without a gap, its first base and the log after it.
@@ -200,25 +172,87 @@ pub(super) fn restorable_stretches(listing: &Listing) -> impl Iterator<Item = Re
         })
 }
 
-async fn plan_for<'a>(
-    archive: &Archive,
-    listing: &'a Listing,
-    to: Target,
-) -> anyhow::Result<Plan<'a>> {
-    let stop = match to {
-        Target::Newest => Stop::End,
-        Target::Revision(revision) => Stop::Revision(revision),
-        Target::Index(index) => Stop::Index(index),
-        Target::Time(time) => Stop::Index(index_at(archive, listing, time).await?),
-    };
-    Ok(plan::plan_restore(&listing.bases, &listing.logs, stop)?)
+/// For each stretch without a gap, its last base and the log after it.
+pub(super) fn stretch_ends(listing: &Listing) -> impl Iterator<Item = RestoreSource> {
+    let Listing { bases, logs, .. } = listing;
+    let stretches = plan::restorable_stretches(bases, logs).into_iter();
+    stretches.filter_map(move |stretch| {
+        let plan = plan::plan_restore(bases, logs, Stop::Index(stretch.last)).ok()?;
+        Some(RestoreSource::new(listing, plan))
+    })
 }
 
-async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Result<u64> {
+/// Avoids objects that are marked as damaged. If only they lead to the moment, they are tried: they may be repaired.
+async fn find_in(
+    archive: &Archive,
+    listing: &Listing,
+    to: Target,
+) -> anyhow::Result<RestoreSource> {
+    let to = match to {
+        Target::Newest => Target::Index(newest_index(listing)?),
+        to => to,
+    };
+    match plan_for(archive, &listing.intact(), to).await {
+        Err(error) if error.is::<Unreachable>() && !listing.marks.is_empty() => {
+            plan_for(archive, listing, to).await
+        }
+        planned => planned,
+    }
+}
+
+/// The last entry of a history.
+///
+/// # Errors
+/// A later one is known to be lost.
+fn newest_index(listing: &Listing) -> anyhow::Result<u64> {
+    let of_base = listing.bases.last().map(|base| base.name.index);
+    let of_log = plan::last(&listing.logs).map(|last| last.index);
+    let index = of_base.ok_or(Unreachable::NoBase)?.max(of_log.unwrap_or(0));
+    if let Some(mark) = listing.marks.iter().find(|mark| mark.index() > index) {
+        bail!(
+            "the newest moment cannot be restored: {}. Restore the last one before it with --history {} --to \
+             index={index}",
+            Cause::Damaged(*mark),
+            listing.history.id
+        );
+    }
+    Ok(index)
+}
+
+async fn plan_for(
+    archive: &Archive,
+    listing: &Listing,
+    to: Target,
+) -> anyhow::Result<RestoreSource> {
+    let (stop, later) = match to {
+        Target::Newest => (Stop::End, None),
+        Target::Revision(revision) => (Stop::Revision(revision), None),
+        Target::Index(index) => (Stop::Index(index), None),
+        Target::Time(time) => {
+            let (index, since) = index_at(archive, listing, time).await?;
+            (Stop::Index(index), Some(since).filter(|at| *at > time))
+        }
+    };
+    let plan = plan::plan_restore(&listing.bases, &listing.logs, stop)?;
+    let mut source = RestoreSource::new(listing, plan);
+    source.warnings.extend(later.map(|later| {
+        format!(
+            "no member has a record of this time, so the next one is restored: it may have writes up to {}. For an \
+             exact moment give --to revision=N",
+            format_time(later)
+        )
+    }));
+    Ok(source)
+}
+
+/// The entry to restore for a time, and a time at which it is known to have been applied.
+async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Result<(u64, i64)> {
     let history = &listing.history;
+    let coverage = Coverage::of(listing);
+    let range = coverage.range_at(time);
     // The first moment of a history can reach back into the one before it.
-    let objects =
-        timeline::objects_at(&listing.logs, time).filter(|_| time >= listing.start_time());
+    let is_own = range.is_some() || time >= listing.start_time();
+    let objects = timeline::objects_at(&listing.logs, time).filter(|_| is_own);
     let objects: Vec<&LogName> = objects.collect();
     ensure!(
         objects.len() <= MAX_OBJECTS_AT_TIME,
@@ -229,17 +263,54 @@ async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Re
         archive.check_key(history)?;
         moments.push(archive.get_log(history.id, name).await?.moments);
     }
+
     let noted = if moments.is_empty() {
         Err(timeline::not_covered(listing, time))
     } else {
-        timeline::index_at(&moments, time)
+        timeline::moment_at(&moments, time)
     };
-    match noted {
-        Err(why) if !matches!(why, Unreachable::TimeRepeated { .. }) => {
-            Ok(timeline::idle_at(&listing.bases, &listing.logs, time).ok_or(why)?)
+    let why = match noted {
+        // The moment at the start of a range can be older than its first base.
+        Ok(moment) => {
+            let first = range.map_or(0, |range| range.first);
+            return Ok((moment.index.max(first), moment.since));
         }
-        noted => Ok(noted?),
+        Err(why @ Unreachable::TimeRepeated { .. }) => return Err(why.into()),
+        Err(why) => why,
+    };
+    let base = listing.bases.iter().find(|base| base.time() == time);
+    let known = base.map(|base| base.name.index);
+    if let Some(index) = known.or_else(|| timeline::idle_at(&listing.bases, &listing.logs, time)) {
+        return Ok((index, time));
     }
+    match (range, coverage.gap_at(time)) {
+        (Some(range), _) if moments.is_empty() => {
+            let next = find_next(archive, listing, range, time).await?;
+            Ok(next.ok_or(why)?)
+        }
+        (None, Some(gap)) => Err(Unreachable::InGap(gap.to_string()).into()),
+        _ => Err(why.into()),
+    }
+}
+
+/// The first entry and time of a range that is known after `time`, which is between two objects.
+async fn find_next(
+    archive: &Archive,
+    listing: &Listing,
+    range: &Stretch,
+    time: i64,
+) -> anyhow::Result<Option<(u64, i64)>> {
+    let indexes = range.first..=range.last;
+    let bases = listing.bases.iter();
+    let mut known: Vec<_> = bases.map(|base| (base.name.index, base.time())).collect();
+    let is_next = |log: &&LogName| log.since > time && indexes.contains(&log.last.index);
+    if let Some(name) = listing.logs.iter().find(is_next) {
+        archive.check_key(&listing.history)?;
+        let moments = archive.get_log(listing.history.id, name).await?.moments;
+        known.extend(moments.iter().map(|of| (of.index, of.since)));
+    }
+    known.retain(|(index, at)| indexes.contains(index) && *at >= time);
+    Ok(known.into_iter().min())
 }
 
 #[cfg(test)]

@@ -163,13 +163,17 @@ pub(super) async fn restore(
     let all = moment::list_for(archive, to).await?;
     let found = moment::find(archive, &all, &wanted.history, to).await?;
     let users = if wanted.keep_users {
-        let newest = moment::find(archive, &all, "", plan::Target::Newest).await?;
+        let newest = moment::find(archive, &all, "", plan::Target::Newest).await;
+        let newest = newest.context("--keep-users needs the newest moment of the archive")?;
         let state = replay_from_any_base(archive, &all, newest, scratch).await?;
         Some(Users::read(state.machine.published().view.snapshot())?)
     } else {
         None
     };
-    let history = found.history.to_string();
+    let (history, warnings) = (found.history.to_string(), found.warnings.clone());
+    for warning in &warnings {
+        eprintln!("Warning: {warning}");
+    }
     let state = replay_from_any_base(archive, &all, found, scratch).await?;
     // The maximum over all histories: clients may have seen the revisions of an earlier restore.
     let newest = all.iter().map(Listing::revision).max().unwrap_or_default();
@@ -184,6 +188,7 @@ pub(super) async fn restore(
             revision,
             bump_revision: unseen.saturating_add(UNSEEN_REVISIONS),
             cluster_id: String::new(),
+            warnings,
         };
         create(
             &Restorable {
@@ -205,7 +210,8 @@ async fn replay_from_any_base(
 ) -> anyhow::Result<Replayed> {
     loop {
         eprintln!(
-            "Restoring from the base at index {} and {} log objects behind it",
+            "Restoring history {} from the base at index {} and {} log objects behind it",
+            found.history,
             found.base.name.index,
             found.objects.len()
         );

@@ -46,14 +46,14 @@ pub(super) async fn run(
         begun = Follower::begin(archive.clone(), members.clone(), status.clone()) => begun?,
         signal = &mut signal => return signal,
     };
-    let upkeep = Upkeep {
+    let upkeep = Upkeep::new(
         archive,
         members,
         scratch,
         status,
-        settings: settings.clone(),
-        archived: follower.subscribe(),
-    };
+        settings,
+        follower.subscribe(),
+    );
     let (runtime, ending) = (Handle::current(), CancellationToken::new());
     let cancelled = ending.clone();
     // On a thread of its own: it writes files, and the journal must be read meanwhile.

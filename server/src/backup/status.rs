@@ -31,12 +31,14 @@ pub(super) struct Status(Arc<Mutex<State>>);
 pub(super) struct State {
     /// Without lag and problems, which are computed when it is read.
     pub report: Report,
-    /// When the archive last had all entries that the member had sent.
+    /// When the archive last had all entries of a member that had confirmed its state with the quorum.
     pub complete_at: Instant,
     /// The last time that a member reported, in milliseconds since 1970.
     pub member_clock: Option<i64>,
     pub log_objects: u64,
     pub gaps: u64,
+    /// The gaps in the history now; `gaps` counts those that this process has caused.
+    pub gap_count: usize,
     pub archive_bytes: u64,
     free_bytes: Option<u64>,
     failures: BTreeMap<Reason, String>,
@@ -50,6 +52,7 @@ impl Status {
             member_clock: None,
             log_objects: 0,
             gaps: 0,
+            gap_count: 0,
             archive_bytes: 0,
             free_bytes: None,
             failures: BTreeMap::new(),
@@ -65,6 +68,15 @@ impl Status {
         let error = failure::describe(error);
         error!(?reason, error, "the backup has a problem; retrying");
         self.lock().failures.insert(reason, error);
+    }
+
+    /// Reports the failure of a step, or clears it.
+    pub fn report_result<T>(&self, reason: Reason, result: anyhow::Result<T>) -> Option<T> {
+        match &result {
+            Ok(_) => self.clear(reason),
+            Err(error) => self.report_failure(reason, error),
+        }
+        result.ok()
     }
 
     pub fn clear(&self, reason: Reason) {
@@ -130,8 +142,9 @@ impl State {
 
     fn full_report(&self) -> Report {
         let problems = self.problems().into_iter();
+        let (from, to) = (self.report.recoverable_from, self.report.recoverable_to);
         Report {
-            recoverable_to: self.report.recoverable_from.and(self.report.recoverable_to),
+            recoverable_to: from.and(to.max(from)),
             lag_seconds: self.complete_at.elapsed().as_secs(),
             problems: problems
                 .map(|(reason, message)| Problem {
@@ -182,6 +195,11 @@ impl State {
             "cairn_backup_archive_bytes",
             "Size of the archive when it was last listed.",
             self.archive_bytes as f64,
+        );
+        text.gauge(
+            "cairn_backup_gaps",
+            "Periods of the history that cannot be restored.",
+            self.gap_count as f64,
         );
         if let Some(free) = self.free_bytes {
             text.gauge(

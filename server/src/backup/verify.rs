@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use archive::{
-    Archive, Base, Listing, Verification,
+    Archive, Base, Cause, Coverage, Listing, LogName, Mark, Verification,
     plan::{self, Plan, Stop},
 };
 use aws_lc_rs::digest;
@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     moment::{self, RestoreSource},
-    now, print_line,
+    newest, now, print_line,
     progress::with_progress,
     replay::{DamagedBase, Replayed, replay},
     rows::{AUTH, visit_rows, with_whole_ttl},
@@ -35,7 +35,7 @@ pub(super) async fn verify_history(
     scratch: &Scratch,
     json: bool,
 ) -> anyhow::Result<()> {
-    let mut listing = moment::select(archive, &archive.list_all().await?, history)?.clone();
+    let mut listing = newest::select(archive, &archive.list_all().await?, history)?.clone();
     let (id, count) = (listing.history.id, listing.bases.len());
     let newest = listing.bases.last().map_or(0, |base| base.name.index);
     let damaged = listing.damaged.iter();
@@ -47,12 +47,40 @@ pub(super) async fn verify_history(
     let print = |object: serde_json::Value, text: String| {
         drop(print_line(&if json { object.to_string() } else { text }))
     };
+    // Credentials that can only read are enough to verify.
+    let warn_unrecorded = |recorded: Result<(), archive::Error>| {
+        if let Err(error) = recorded {
+            eprintln!("Warning: the result is not recorded: {error}");
+        }
+    };
+    // Without `history.json` a wrong key looks like damage.
+    let is_recorded = !listing.is_history_damaged;
+    let mark = async |listing: &mut Listing, damaged: Vec<Mark>| {
+        for mark in damaged {
+            if is_recorded && !listing.marks.contains(&mark) {
+                warn_unrecorded(archive.put_mark(id, mark).await);
+                listing.marks.push(mark);
+            }
+        }
+    };
+
+    let still_damaged = find_damaged(archive, &listing, listing.marks.clone()).await?;
+    let is_repaired = |mark: &mut Mark| !still_damaged.contains(mark);
+    let repaired: Vec<Mark> = listing.marks.extract_if(.., is_repaired).collect();
+    warn_unrecorded(archive.remove_marks(id, &repaired).await);
+    // Before the results are replaced: they show that a log once led to a base.
+    let mut gaps = Coverage::of(&listing).gaps;
+
     for at in (0..count).filter(|at| all || at + 1 == count) {
         let name = listing.bases[at].name;
-        let result = verify_base(archive, &listing, &listing.bases[at], scratch).await?;
-        // Credentials that can only read are enough to verify.
-        if let Err(error) = archive.put_verification(id, name, &result).await {
-            eprintln!("Warning: the result is not recorded: {error}");
+        let (result, damaged) = verify_base(archive, &listing, &listing.bases[at], scratch).await?;
+        mark(&mut listing, damaged).await;
+        let recorded = listing.bases[at].verification.as_ref();
+        let hides_loss = result.problem.is_none()
+            && result.from_index.is_none()
+            && recorded.is_some_and(|of| of.problem.is_none() && of.from_index.is_some());
+        if is_recorded && !hides_loss {
+            warn_unrecorded(archive.put_verification(id, name, &result).await);
         }
         let text = match (&result.problem, result.from_index) {
             (Some(_), _) => "FAILED".to_owned(),
@@ -68,22 +96,70 @@ pub(super) async fn verify_history(
         problems.extend(result.problem.clone());
         listing.bases[at].verification = Some(result);
     }
-    ensure!(problems.is_empty(), "{}", problems.join("; "));
-    let newest = RestoreSource::new(
-        &listing,
-        plan::plan_restore(&listing.bases, &listing.logs, Stop::End)?,
-    );
-    if let Some(last) = newest.objects.last().map(|log| log.last.index) {
-        replay(archive, &newest, scratch, None).await?;
-        print(
-            json!({ "history": id, "lastIndex": last }),
-            format!("The log behind it can be applied, up to index {last}"),
-        );
+
+    // The log after the last base of each stretch, which leads to no base.
+    let tails: Vec<RestoreSource> = moment::stretch_ends(&listing).collect();
+    for tail in tails {
+        let Some(last) = tail.objects.last().map(|log| log.last.index) else {
+            continue;
+        };
+        if !all && tail.base.name.index != newest {
+            continue;
+        }
+        match replay(archive, &tail, scratch, None).await {
+            Ok(_) => print(
+                json!({ "history": id, "lastIndex": last }),
+                format!(
+                    "The log behind the base at index {} can be applied, up to index {last}",
+                    tail.base.name.index
+                ),
+            ),
+            Err(error) if is_damage(&error) => {
+                let damaged = find_damaged(archive, &listing, logs_of(&tail.objects)).await?;
+                mark(&mut listing, damaged).await;
+                problems.push(failure::describe(&error));
+            }
+            Err(error) => return Err(error),
+        }
     }
+
+    gaps.retain(|gap| all || gap.next.is_none_or(|next| next >= newest));
+    for gap in gaps {
+        let (from, to) = (plan::format_time(gap.from), plan::format_time(gap.to));
+        print(
+            json!({ "history": id, "gap": { "from": from, "to": to, "cause": gap.cause.to_string() } }),
+            format!("There is a gap {gap}"),
+        );
+        // A gap that a later base has closed does not concern the newest moment.
+        if gap.cause != Cause::Untimed && (all || gap.next.is_none()) {
+            problems.push(gap.cause.to_string());
+        }
+    }
+    problems.dedup();
+    ensure!(problems.is_empty(), "{}", problems.join("; "));
+    ensure!(count > 0, "{}", plan::Unreachable::NoBase);
     Ok(())
 }
 
-/// Verifies one base. Damage and differences are in the result.
+fn logs_of(names: &[LogName]) -> Vec<Mark> {
+    names.iter().copied().map(Mark::Log).collect()
+}
+
+/// Reads objects, and returns those that are damaged.
+async fn find_damaged(
+    archive: &Archive,
+    listing: &Listing,
+    objects: Vec<Mark>,
+) -> Result<Vec<Mark>, archive::Error> {
+    let mut damaged = Vec::new();
+    for object in objects {
+        let damage = archive.find_damage(listing, object).await?;
+        damaged.extend(damage.map(|_| object));
+    }
+    Ok(damaged)
+}
+
+/// Verifies one base. Damage and differences are in the result, which comes with the damaged objects.
 ///
 /// # Errors
 /// The verification could not be run: a later attempt may pass.
@@ -92,9 +168,14 @@ pub(super) async fn verify_base(
     listing: &Listing,
     base: &Base,
     scratch: &Scratch,
-) -> anyhow::Result<Verification> {
+) -> anyhow::Result<(Verification, Vec<Mark>)> {
     let earlier = plan::leading_to(&listing.bases, &listing.logs, base);
     let from_index = earlier.as_ref().map(|plan| plan.base.name.index);
+    let mut objects = vec![Mark::Base(base.name)];
+    if let Some(plan) = &earlier {
+        objects.push(Mark::Base(plan.base.name));
+        objects.extend(plan.objects.iter().map(|name| Mark::Log(**name)));
+    }
     // One state at a time, so that the space for one is enough.
     let restore = async |plan| {
         let state = replay(archive, &RestoreSource::new(listing, plan), scratch, None).await?;
@@ -124,15 +205,21 @@ pub(super) async fn verify_base(
             different.join(", "), to.index, to.member_id, from.index, from.member_id
         )))
     };
-    let problem = match compared.await {
-        Err(error) if is_damage(&error) => Some(failure::describe(&error)),
-        compared => compared?,
+    let (problem, damaged) = match compared.await {
+        // A replay ends at the first damaged object. There may be more.
+        Err(error) if is_damage(&error) => (
+            Some(failure::describe(&error)),
+            find_damaged(archive, listing, objects).await?,
+        ),
+        compared => (compared?, Vec::new()),
     };
-    Ok(Verification {
+    let verification = Verification {
         time: now(),
         from_index,
+        differs: problem.is_some() && damaged.is_empty(),
         problem,
-    })
+    };
+    Ok((verification, damaged))
 }
 
 fn is_damage(error: &anyhow::Error) -> bool {

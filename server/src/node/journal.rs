@@ -21,15 +21,20 @@ use state::{
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::spawn_blocking,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{sleep, timeout},
 };
 
 use super::{backend::NodeBackend, shared::Shared};
 
-/// How often the applied index is recorded with the time. Idle readers get a response equally often.
+/// How often the applied index is recorded with the time while nothing is written. Idle readers get a response equally
+/// often.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of stored moments: 18 hours on a cluster that writes continuously.
+/// Minimum time between two records. A new entry is recorded as soon as this allows.
+const MIN_NOTE_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of stored moments: at least 13 hours on a cluster that writes continuously.
 const MAX_MOMENTS: usize = 1 << 16;
+/// Maximum number of consecutive entries without data before which a stream begins. Each election adds one.
+const MAX_EMPTY_ENTRIES: u64 = 64;
 /// Bytes of entries in one response, unless a single entry is longer.
 const PIECE_BYTES: usize = 1 << 20;
 /// Maximum number of queued responses for each reader.
@@ -73,7 +78,14 @@ impl Journal {
             return;
         }
         if moments.len() == MAX_MOMENTS {
-            moments.pop_front();
+            // Keep one moment for each second, and drop the oldest if that frees too little.
+            let mut second = None;
+            moments.retain(|moment| {
+                let kept = second.replace(moment.until / 1000);
+                kept != second
+            });
+            let excess = moments.len().saturating_sub(MAX_MOMENTS / 4 * 3);
+            moments.drain(..excess);
         }
         moments.push_back(Moment {
             index,
@@ -93,24 +105,44 @@ impl Journal {
     }
 }
 
-/// Records the applied index with the time, every second. Entries have no timestamp, and the time at which a reader
-/// receives them is wrong after a pause.
+/// Records the applied index with the time. Entries have no timestamp, and the time at which a reader receives them is
+/// wrong after a pause.
 pub(crate) async fn record_times(shared: Arc<Shared>) {
-    let mut ticks = interval(NOTE_EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let backend = NodeBackend::new(Arc::clone(&shared));
     loop {
-        ticks.tick().await;
-        // Read the state before the clock: a restore to a time must not include a later entry.
-        let published = shared.published.load();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now = now.map_or(0, |now| now.as_millis() as i64);
-        let revision = published.view.revision();
-        let index = published.applied.index;
-        shared.journal.record_time(index, revision, now);
+        let noted = record_confirmed_time(&shared, &backend).await;
+        sleep(MIN_NOTE_INTERVAL).await;
+        if let Some(index) = noted {
+            let next = shared.wait_applied(index + 1);
+            let _ = timeout(NOTE_EVERY - MIN_NOTE_INTERVAL, next).await;
+        }
     }
 }
 
-/// Streams the entries after `after`, or after the currently applied entry.
+/// Records a moment that has all writes that any member acknowledged before its time, and returns its index. A member
+/// that is cut off, lags or was paused records nothing: its own state would lack those writes.
+async fn record_confirmed_time(shared: &Shared, backend: &NodeBackend) -> Option<u64> {
+    // A new leader answers no read before it has committed an entry.
+    let term = shared.published.load().applied.term;
+    if shared.leader() == 0 || term != shared.raft.term.load(Ordering::Acquire) {
+        return None;
+    }
+    let (began, limit) = (shared.now(), shared.settings.election);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
+    let confirmed = timeout(limit, backend.wait_linearizable()).await;
+    confirmed.ok()?.ok()?;
+    let published = shared.published.load();
+    // After a pause, the state has entries from long after the time.
+    if shared.now().saturating_sub(began) > limit {
+        return None;
+    }
+    let (index, revision) = (published.applied.index, published.view.revision());
+    let now = now.as_millis() as i64;
+    shared.journal.record_time(index, revision, now);
+    Some(index)
+}
+
+/// Streams the entries after `after`, or after the last applied entry that has data.
 ///
 /// # Errors
 /// This member cannot serve that position, or has too many readers.
@@ -123,11 +155,7 @@ pub(crate) async fn stream_entries(
     let turn = turn.map_err(|_| JournalError::Busy(MAX_READERS))?;
     let after = match after {
         Some(after) => check_position(shared, after).await?,
-        None => {
-            let applied = shared.applied.load(Ordering::Acquire);
-            let entry = entry_at(shared, applied).await?;
-            position(&entry.ok_or(JournalError::Empty)?)
-        }
+        None => find_anchor(shared).await?,
     };
     let (responses, receiver) = mpsc::channel(MAX_QUEUED_RESPONSES);
     let shared = Arc::clone(shared);
@@ -138,6 +166,23 @@ pub(crate) async fn stream_entries(
         }
     });
     Ok(receiver)
+}
+
+/// The last applied entry that has data, if the log has it. The entry of an election has none, so every cluster may have
+/// the same one, and a reader could not recognize this cluster by it.
+async fn find_anchor(shared: &Arc<Shared>) -> Result<Position, JournalError> {
+    let applied = shared.applied.load(Ordering::Acquire);
+    let mut found = None;
+    for index in (applied.saturating_sub(MAX_EMPTY_ENTRIES).max(1)..=applied).rev() {
+        let Some(entry) = entry_at(shared, index).await? else {
+            break;
+        };
+        found = Some(position(&entry));
+        if !entry.data().is_empty() {
+            break;
+        }
+    }
+    found.ok_or(JournalError::Empty)
 }
 
 /// Checks that the log has the reader's last entry.
@@ -205,8 +250,14 @@ async fn serve(
     let mut last_moment = after.index;
     loop {
         if opened.is_none() {
+            // The time of the last entry follows soon.
+            let wait = if last_moment < last {
+                MIN_NOTE_INTERVAL
+            } else {
+                NOTE_EVERY
+            };
             tokio::select! {
-                _ = timeout(NOTE_EVERY, shared.wait_applied(last + 1)) => {}
+                _ = timeout(wait, shared.wait_applied(last + 1)) => {}
                 () = responses.closed() => return Ok(()),
             }
         }
@@ -242,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_spans_and_bounded() {
+    fn moments_are_spans() {
         let journal = Journal::default();
         for (index, now) in [(5, 10), (5, 11), (8, 12), (8, 11), (9, 13)] {
             journal.record_time(index, index as i64, now);
@@ -264,9 +315,23 @@ mod tests {
             spans(8, 9)[1..],
             [(9, 13, 13), (9, 90_000, 91_000), (9, 15, 15)]
         );
-        for index in 0..2 * MAX_MOMENTS as u64 {
-            journal.record_time(10 + index, 1, 20);
+    }
+
+    #[test]
+    fn old_moments_are_thinned_before_they_are_dropped() {
+        for (step, is_first_kept) in [(100, true), (1000, false)] {
+            let journal = Journal::default();
+            for index in 0..2 * MAX_MOMENTS as u64 {
+                journal.record_time(index, 1, index as i64 * step);
+            }
+            let moments = journal.moments(0, u64::MAX);
+            assert!(moments.len() <= MAX_MOMENTS);
+            assert_eq!(moments[0].index == 0, is_first_kept);
+            assert!(
+                moments
+                    .windows(2)
+                    .all(|of| of[1].since - of[0].until <= 1000)
+            );
         }
-        assert_eq!(journal.moments(0, u64::MAX).len(), MAX_MOMENTS);
     }
 }

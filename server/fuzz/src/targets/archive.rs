@@ -28,8 +28,8 @@ pub(super) fn log_object(input: &[u8]) {
             object.entries.len() as u64,
             name.last.index - name.before.index
         );
-        if let Ok(index) = timeline::index_at(std::slice::from_ref(&object.moments), 4000) {
-            assert!(object.moments.iter().any(|moment| moment.index == index));
+        if let Ok(moment) = timeline::moment_at(std::slice::from_ref(&object.moments), 4000) {
+            assert!(object.moments.contains(&moment));
         }
     }
 }
