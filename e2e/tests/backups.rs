@@ -5,6 +5,7 @@ mod clusters;
 mod damage;
 mod gaps;
 mod newest;
+mod proof;
 mod stores;
 
 use std::{
