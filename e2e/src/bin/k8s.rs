@@ -154,7 +154,7 @@ fn run(command: Command) -> Result<()> {
 
 fn inside(program: &str, arguments: &[OsString]) -> Result<()> {
     let kubernetes = Kubernetes::attach()?;
-    let mut command = kubernetes.program(program);
+    let mut command = kubernetes.user_command(program);
     command.args(arguments);
     Err(kubernetes.become_program(command))
 }
@@ -162,7 +162,7 @@ fn inside(program: &str, arguments: &[OsString]) -> Result<()> {
 fn exec(words: &[OsString]) -> Result<()> {
     let kubernetes = Kubernetes::attach()?;
     let (program, arguments) = words.split_first().context("no program was given")?;
-    let mut command = kubernetes.command(program);
+    let mut command = kubernetes.user_command(program);
     command.args(arguments);
     Err(kubernetes.become_program(command))
 }

@@ -137,17 +137,24 @@ impl Kubernetes {
         output(&mut command, "")
     }
 
-    /// Runs a shell script inside the instance, with kubectl, helm and etcdctl on the path.
-    pub fn script(&self, script: &str) -> Result<Output> {
+    /// Builds a command as [`Kubernetes::command`] does, for a program that a user types. kubectl, helm and etcdctl are on
+    /// its path, and kubectl can run plugins.
+    pub fn user_command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut path = self.layout.path("bin").into_os_string();
         if let Some(others) = std::env::var_os("PATH") {
             path.push(":");
             path.push(others);
         }
         // The instance's /proc does not show this process. kubectl needs /proc/self to run a plugin.
-        let mut shell = self.command("unshare");
-        shell.args(["--mount-proc", "--propagation=slave", "sh", "-c", script]);
-        output(shell.env("PATH", path), "")
+        let mut command = self.command("unshare");
+        command.args(["--mount-proc", "--propagation=slave"]);
+        command.arg(program).env("PATH", path);
+        command
+    }
+
+    /// Runs a shell script inside the instance, as a [`Kubernetes::user_command`].
+    pub fn script(&self, script: &str) -> Result<Output> {
+        output(self.user_command("sh").args(["-c", script]), "")
     }
 
     /// Replaces this process with a program inside the instance. Returns only on failure.

@@ -381,9 +381,11 @@ pub fn send_command(supervisor: &mut Child, word: u8) {
     }
 }
 
-/// Writes wrapper scripts that run commands inside the instance.
+/// Writes wrapper scripts that run commands inside the instance, and installs the kubectl plugin there.
 fn wrappers(layout: &Layout, program: &Path) -> Result<PathBuf> {
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+    let plugin = layout.program("kubectl-cairn");
+    symlink(program.with_file_name("cairn-operator"), plugin)?;
     let folder = layout.root().with_file_name("bin");
     fs::create_dir_all(&folder)?;
     let program = program.display();

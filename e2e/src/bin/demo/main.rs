@@ -243,7 +243,25 @@ impl Demo {
             "kubectl -n demo get etcd",
             &self.kubernetes.must(&["get", "etcd", "-n", NAMESPACE])?,
         );
+        self.show_plugin(&step)?;
         step.end("Ready");
+        Ok(())
+    }
+
+    /// The folder with the kubectl that the user is given at the end.
+    fn wrappers(&self) -> PathBuf {
+        self.kubernetes.folder().with_file_name("bin")
+    }
+
+    fn show_plugin(&self, step: &Step) -> Result<()> {
+        let words = ["cairn", "status", CLUSTER, "-n", NAMESPACE];
+        let kubectl = self.wrappers().join("kubectl");
+        let output = Command::new(kubectl).args(words).output();
+        let output = output.context("could not run the demo's kubectl")?;
+        let typed = format!("kubectl {}", words.join(" "));
+        let errors = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{typed}: {errors}");
+        step.show_command(&typed, &String::from_utf8_lossy(&output.stdout));
         Ok(())
     }
 
@@ -504,17 +522,17 @@ impl Demo {
     }
 
     fn what_next(&self) {
-        let wrappers = self.kubernetes.folder().with_file_name("bin");
         println!(
             "What to try next
   export PATH={}:$PATH
   kubectl -n demo get etcd,statefulsets,pods,pvc
+  kubectl cairn --help
   kubectl -n demo exec -it client -- sh        # etcdctl is in there
   kubectl -n demo patch etcd {CLUSTER} --type=merge -p '{{\"spec\":{{\"replicas\":5}}}}'
   helm -n {OPERATOR_NAMESPACE} test {RELEASE}
   make demo-down                               # removes all of it
 ",
-            wrappers.display()
+            self.wrappers().display()
         );
     }
 }
