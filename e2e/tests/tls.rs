@@ -1033,6 +1033,47 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
     put(&client, urls[0], "still").await.unwrap();
 }
 
+#[tokio::test]
+async fn connected_clients_are_listed_with_their_ca() {
+    let files = Files::new();
+    let member = Member::new(Kind::Cairn, "m").with_tls(files.mutual(&files.certificate("m")));
+    let server = Server::found(files.path(), &[member]).remove(0);
+    let admin = files.client();
+    let wait_for_list = async |names: &[&str]| {
+        let entry = |name| serde_json::json!({ "ca": "ca", "name": name, "address": "127.0.0.1" });
+        let expected: serde_json::Value = names.iter().map(entry).collect();
+        eventually("the list of clients", async || {
+            let page = get(&admin, port(server.url()), "/debug/clients").await;
+            let page = page.map_err(|error| error.to_string())?;
+            let is_so =
+                serde_json::from_str(&page).is_ok_and(|list: serde_json::Value| list == expected);
+            is_so.then_some(()).ok_or(page)
+        })
+        .await;
+    };
+    wait_for_list(&["root"]).await;
+
+    let shop = Issue {
+        name: "shop",
+        ..Issue::default()
+    };
+    let shop = Client {
+        ca: files.bundle.clone(),
+        shown: Some(files.issue("shop", &shop)),
+    };
+    let mut connections = Vec::new();
+    for _ in 0..2 {
+        let mut client = MaintenanceClient::new(channel(&shop, server.url()));
+        client.status(StatusRequest::default()).await.unwrap();
+        connections.push(client);
+    }
+    while !connections.is_empty() {
+        wait_for_list(&["root", "shop"]).await;
+        connections.pop();
+    }
+    wait_for_list(&["root"]).await;
+}
+
 fn sha256(path: &Path) -> String {
     let output = Command::new("sha256sum").arg(path).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();

@@ -434,7 +434,9 @@ async fn run(
         },
         gateway: config.gateway,
         tracer,
-        more: debug::router(&node).merge(profiles),
+        more: debug::router(&node)
+            .merge(profiles)
+            .merge(listen::clients::router()),
     };
     let routes_of = |serves| -> anyhow::Result<_> {
         let router = edge.router(node.backend(), serves)?;

@@ -1,6 +1,7 @@
 //! The accept loop: HTTP/1.1 and HTTP/2 on one port, over TCP or a unix socket, plain or with TLS. hyper serves
 //! HTTP/1.1, and the crate `http2` the other.
 
+pub(crate) mod clients;
 mod http1;
 mod options;
 mod service;
@@ -31,14 +32,15 @@ use tokio_util::{
 };
 use tracing::{debug, warn};
 
+use self::{
+    clients::Listed,
+    service::{Peer, Service},
+    socket::Plain,
+};
 pub(crate) use self::{
     options::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Options, PingRule},
     service::Routes,
     socket::{BoundSockets, bind, bind_tcp},
-};
-use self::{
-    service::{Peer, Service},
-    socket::Plain,
 };
 use crate::files;
 
@@ -190,6 +192,11 @@ impl Listener {
         };
         let secured = service.peer.secured;
         let _open = (self.name == CLIENT).then(|| ConnectionGuard::new(secured));
+        let _listed = match &stream {
+            Either::Right(stream) if self.name == CLIENT => Acceptor::name_and_ca_of(stream)
+                .map(|names| Listed::new(names, service.peer.remote)),
+            _ => None,
+        };
         let ended = if opening == PREFACE {
             // In a task of its own: the connection's task would lock the channel each time that it is polled.
             let stop =

@@ -97,6 +97,10 @@ pub(crate) const ENDPOINT_TESTS: &[(&str, Test)] = &[
         "/metrics",
         ("metrics", "names_types_labels_and_counts_are_etcds"),
     ),
+    (
+        "/debug/clients",
+        ("tls", "connected_clients_are_listed_with_their_ca"),
+    ),
     ("/debug/vars", ("gateway", "the_variables_are_there")),
     (
         "/debug/pprof/profile",

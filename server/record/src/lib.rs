@@ -15,6 +15,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod backup;
+pub mod clients;
 pub mod room;
 
 use serde::{Deserialize, Serialize};

@@ -139,6 +139,21 @@ impl Acceptor {
         Some(certificate.common_name().unwrap_or_default())
     }
 
+    /// The common names of the client certificate, and of the CA that signed the last certificate of its chain. `None`
+    /// if there is no certificate.
+    pub fn name_and_ca_of<S>(stream: &TlsStream<S>) -> Option<(String, String)> {
+        let shown = stream.get_ref().1.peer_certificates()?;
+        let own = X509::read(shown.first()?).ok()?;
+        let ca = match shown {
+            [_, .., last] => X509::read(last).ok()?.issuer(),
+            _ => own.issuer(),
+        };
+        Some((
+            own.common_name().unwrap_or_default(),
+            ca.unwrap_or_default(),
+        ))
+    }
+
     /// Sets another handshake timeout.
     #[cfg(test)]
     pub(crate) fn with_timeout(self, limit: Duration) -> Self {

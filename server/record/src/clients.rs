@@ -1,0 +1,18 @@
+//! The clients that are connected to a member, as it reports them in JSON. The operator reads them during a CA rotation.
+
+use serde::{Deserialize, Serialize};
+
+/// Where a member serves its list of [`Client`]s, on its client port.
+pub const CLIENTS_PATH: &str = "/debug/clients";
+
+/// The open connections from one address with one kind of certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Client {
+    /// The common name of the CA at the top of its certificate chain.
+    pub ca: String,
+    /// The common name of its certificate.
+    pub name: String,
+    /// Its IP address; empty for a unix socket.
+    pub address: String,
+}

@@ -1,0 +1,66 @@
+//! The connected clients that presented a certificate. During a CA rotation, this shows which ones still need the old CA.
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    net::SocketAddr,
+    sync::Arc,
+};
+
+use axum::{Json, Router};
+use parking_lot::Mutex;
+use record::clients::{CLIENTS_PATH, Client};
+
+/// Maximum number of reported clients of one CA, so that many clients of one CA hide none of another.
+const MAX_REPORTED_PER_CA: usize = 200;
+/// Maximum number of reported clients.
+const MAX_REPORTED: usize = 2000;
+/// Maximum number of characters that are kept of a common name. RFC 5280 allows 64.
+const MAX_NAME_CHARS: usize = 128;
+
+/// The number of open connections of each client.
+static CONNECTED: Mutex<BTreeMap<Arc<Client>, usize>> = Mutex::new(BTreeMap::new());
+
+/// Lists a client until it is dropped.
+pub(super) struct Listed(Arc<Client>);
+
+impl Listed {
+    pub fn new((name, ca): (String, String), remote: Option<SocketAddr>) -> Self {
+        let short = |name: String| name.chars().take(MAX_NAME_CHARS).collect();
+        let address = remote.map(|remote| remote.ip().to_canonical().to_string());
+        let client = Arc::new(Client {
+            ca: short(ca),
+            name: short(name),
+            address: address.unwrap_or_default(),
+        });
+        let mut connected = CONNECTED.lock();
+        let entry = connected.entry(client);
+        // The connections of a client share one copy.
+        let client = Arc::clone(entry.key());
+        *entry.or_default() += 1;
+        Self(client)
+    }
+}
+
+impl Drop for Listed {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut count) = CONNECTED.lock().entry(Arc::clone(&self.0)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+}
+
+/// Serves the list.
+pub(crate) fn router() -> Router {
+    Router::new().route(CLIENTS_PATH, api::get(async || Json(report())))
+}
+
+fn report() -> Vec<Client> {
+    let all: Vec<Arc<Client>> = CONNECTED.lock().keys().cloned().collect();
+    let by_ca = all.chunk_by(|one, next| one.ca == next.ca);
+    let reported = by_ca.flat_map(|clients| clients.iter().take(MAX_REPORTED_PER_CA));
+    let reported = reported.take(MAX_REPORTED);
+    reported.map(|client| Client::clone(client)).collect()
+}
