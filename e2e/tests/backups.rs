@@ -3,6 +3,7 @@
 mod clocks;
 mod clusters;
 mod damage;
+mod empty;
 mod gaps;
 mod newest;
 mod proof;

@@ -102,6 +102,13 @@ impl Location {
                         ))
                     })?;
                 }
+                // The operator starts an empty cluster if there is no archive, so only a missing folder may say that.
+                path.try_exists().map_err(|error| {
+                    Error::Place(format!(
+                        "could not read the folder {}: {error}. Check the volume and its permissions",
+                        path.display()
+                    ))
+                })?;
                 let store = LocalFileSystem::new_with_prefix(path).map_err(|_| {
                     Error::Place(format!(
                         "there is no archive in {}: no such folder",

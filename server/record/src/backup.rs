@@ -3,6 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// How the error of `cairn backup list` begins if nothing was ever written to the place, and only then. The operator
+/// starts an empty cluster after this answer. Released servers give it too, so it never changes.
+pub const NO_ARCHIVE: &str = "Error: there is no archive in ";
 /// Where the archiver serves its [`Report`].
 pub const REPORT_PATH: &str = "/status";
 /// Maximum number of bases in a [`Report`].

@@ -1,0 +1,49 @@
+//! The operator starts an empty cluster only if `cairn backup list` says that there is no archive.
+
+use std::os::unix::fs::symlink;
+
+use record::backup::NO_ARCHIVE;
+
+use super::*;
+
+fn is_called_empty(store: &Store) -> bool {
+    let output = store.run(&["list"]);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    output.status.code() == Some(1) && errors.contains(NO_ARCHIVE)
+}
+
+#[test]
+fn only_a_place_without_any_backup_is_called_empty() {
+    let folder = tempfile::tempdir().unwrap();
+    let (server, _) = single(Kind::Cairn, folder.path(), &[]);
+    let (files, mut bucket) = (Store::folder(folder.path()), Store::s3(folder.path(), &[]));
+    assert!(is_called_empty(&files) && is_called_empty(&bucket));
+    let archive = Path::new(&files.place);
+    fs::create_dir(archive).unwrap();
+    assert!(is_called_empty(&files));
+
+    for store in [&files, &bucket] {
+        store.take_base(&server);
+        store.ok(&["list"]);
+    }
+
+    let history = fs::read_dir(archive.join("v1")).unwrap().next().unwrap();
+    let description = history.unwrap().path().join("history.json");
+    fs::write(&description, "damaged").unwrap();
+    assert!(!is_called_empty(&files));
+    fs::remove_file(&description).unwrap();
+    assert!(!is_called_empty(&files));
+
+    // A folder that cannot be read, a bucket that does not exist, and wrong credentials.
+    fs::remove_dir_all(archive).unwrap();
+    symlink(archive, archive).unwrap();
+    assert!(!is_called_empty(&files));
+    bucket.place = "s3://typo/a".to_owned();
+    assert!(!is_called_empty(&bucket));
+    bucket.place = "s3://backups/unused".to_owned();
+    assert!(is_called_empty(&bucket));
+    bucket
+        .variables
+        .insert("AWS_SECRET_ACCESS_KEY", "wrong".to_owned());
+    assert!(!is_called_empty(&bucket));
+}
