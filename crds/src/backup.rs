@@ -2,7 +2,10 @@
 
 use k8s_openapi::{
     api::core::v1::ResourceRequirements,
-    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time},
+    apimachinery::pkg::{
+        api::resource::Quantity,
+        apis::meta::v1::{MicroTime, Time},
+    },
 };
 use kube::{KubeSchema, core::Rule};
 use schemars::JsonSchema;
@@ -29,6 +32,13 @@ pub struct Backup {
     /// Secret whose entry "key" encrypts the archive: 32 random bytes in base64. Keep a copy outside of Kubernetes: nothing can be restored without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption_key_secret_ref: Option<SecretRef>,
+    /// Secrets with the keys that encrypted the archive before, each in its entry "key". They only decrypt. Keep one here as long as moments from its time may be restored.
+    #[schemars(length(max = 16))]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_encryption_key_secret_refs: Vec<SecretRef>,
+    /// Lets new backups be written without encryption to an archive that is encrypted. Otherwise the archiver refuses that, since the key was probably forgotten.
+    #[serde(default)]
+    pub allow_unencrypted: bool,
     /// Time between two bases, which are copies of the whole database. Each one is verified by a test restore. 24h if unset.
     #[schemars(regex(pattern = DURATION), length(min = 2, max = 21))]
     #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("baseInterval is at least 1m"))]
@@ -110,6 +120,26 @@ pub struct Bucket {
     /// Puts the bucket into the host name of requests, and not into their path.
     #[serde(default)]
     pub virtual_hosted: bool,
+    /// An HTTP proxy through which the store is reached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<Proxy>,
+}
+
+/// An HTTP proxy. Pods that use the bucket get it as HTTPS_PROXY, HTTP_PROXY and NO_PROXY.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct Proxy {
+    /// URL of the proxy, for example http://proxy.example.com:3128.
+    #[schemars(length(max = 512))]
+    #[x_kube(validation = Rule::new("self.matches('^https?://[^/$ ]+/?$')").message("url has a scheme, a host and no path, such as http://proxy.example.com:3128"))]
+    pub url: String,
+    /// Hosts, domains and networks that are reached without the proxy, for example .example.com or 10.0.0.0/8. Services of this Kubernetes always are.
+    #[schemars(
+        length(max = 64),
+        inner(length(max = 253), regex(pattern = "^[-A-Za-z0-9.:/*_]+$"))
+    )]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub no_proxy: Vec<String>,
 }
 
 /// A volume for an archive.
@@ -182,6 +212,21 @@ pub struct Bootstrap {
     /// Restores the data from an archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<BootstrapRestore>,
+    /// What a new cluster does if the archive in spec.backup already has a backup. Refuse (the default): it waits for your decision. Restore: it starts from the newest moment there. Ignore: it starts as with an empty archive, and adds its backups to the earlier ones. This has no effect if restore names that archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_existing_backup: Option<ExistingBackupPolicy>,
+}
+
+/// What a new cluster does if its archive already has a backup.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExistingBackupPolicy {
+    /// No member is created.
+    #[default]
+    Refuse,
+    /// It starts from the newest moment in the archive.
+    Restore,
+    /// The archive is not checked.
+    Ignore,
 }
 
 /// An archive, and a moment in it.
@@ -202,6 +247,10 @@ pub struct BootstrapRestore {
     /// Secret whose entry "key" decrypts the archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption_key_secret_ref: Option<SecretRef>,
+    /// Secrets with the keys that encrypted the archive before, each in its entry "key".
+    #[schemars(length(max = 16))]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_encryption_key_secret_refs: Vec<SecretRef>,
     /// The moment to restore. The newest if unset.
     #[serde(default)]
     pub to: Moment,
@@ -250,22 +299,39 @@ pub struct BackupStatus {
     /// ID of the history that is being written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<String>,
-    /// From when on every moment can be restored. Moments before a gap or an earlier restore may be restorable too.
+    /// From when on every moment can be restored. Moments before a gap or an earlier restore may be restorable too. Absent while the archiver does not confirm it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recoverable_from: Option<Time>,
+    pub recoverable_from: Option<MicroTime>,
     /// The last moment that can be restored. It does not advance while nothing is written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recoverable_to: Option<Time>,
+    pub recoverable_to: Option<MicroTime>,
+    /// The periods of the history that cannot be restored, the newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<Gap>,
     /// For how many seconds writes may be missing in the archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_seconds: Option<i64>,
     /// When the newest base was taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_base: Option<Time>,
+    /// When the next base is due. Absent while the cluster is hibernated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_base: Option<Time>,
     /// When a test restore passed last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_verified: Option<Time>,
     /// When one of these values last changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub updated_at: Option<Time>,
+}
+
+/// A period that cannot be restored.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub struct Gap {
+    /// Its start.
+    pub from: MicroTime,
+    /// Its end.
+    pub to: MicroTime,
+    /// What happened.
+    pub cause: String,
 }

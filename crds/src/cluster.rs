@@ -111,11 +111,13 @@ pub const OPERATOR_FLAGS: &[&str] = &[
     printcolumn(name = "Leader", type_ = "string", json_path = ".status.leader"),
     printcolumn(name = "Version", type_ = "string", json_path = ".status.version"),
     printcolumn(name = "DB Size", type_ = "string", json_path = ".status.dbSize", description = "Size of the largest database of a member, rounded up"),
+    printcolumn(name = "Backup", type_ = "string", json_path = ".status.conditions[?(@.type=='BackupHealthy')].reason", description = "Archiving if backups are healthy, otherwise their problem"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     printcolumn(name = "Message", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].message", priority = 1)
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("!has(self.auth) || !self.auth.enabled || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled").message("authentication needs TLS: the operator is identified by its certificate. Set tls.enabled to true, or auth.enabled to false"))]
+#[x_kube(validation = Rule::new("has(self.backup) || !has(self.bootstrap) || !has(self.bootstrap.onExistingBackup) || self.bootstrap.onExistingBackup != 'Restore'").message("bootstrap.onExistingBackup: Restore reads the archive in spec.backup: set backup, or remove onExistingBackup"))]
 pub struct EtcdClusterSpec {
     /// Number of voting members: odd, 1 to 9.
     #[serde(default = "default_replicas")]

@@ -9,7 +9,7 @@ use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
 /// does not start under a CRD with a lower one: fields that it relies on would be dropped.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate.
-pub const SCHEMA: u32 = 10;
+pub const SCHEMA: u32 = 11;
 
 /// One CRD file: its name and its content.
 #[derive(Debug)]

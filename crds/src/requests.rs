@@ -132,7 +132,7 @@ pub struct EtcdRestoreSpec {
     #[schemars(length(max = 253), regex(pattern = NAME))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
-    /// Keeps the current users, roles and passwords. Otherwise they are those of the moment.
+    /// Keeps the current users, roles and passwords. Otherwise they are those of the moment, except for those that EtcdUsers and EtcdRoles manage or have deleted.
     #[serde(default)]
     pub keep_users: bool,
     /// Takes no base of the current data first. Use it when that fails, for example because the archive is full.

@@ -104,6 +104,12 @@ pub struct EtcdClusterStatus {
     /// State of the backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
+    /// When the cluster was created from a backup. EtcdUsers and EtcdRoles that are created until an hour later take over the users and roles with their names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_from_backup_at: Option<Time>,
+    /// What is needed to apply EtcdUsers, EtcdRoles and spec.auth after a restore. Only clusters that have or had one of these have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<AccessStatus>,
     /// The operation in progress. It is written before the first change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<Operation>,
@@ -138,6 +144,24 @@ impl EtcdClusterStatus {
             .iter()
             .find(|condition| condition.type_ == name)
     }
+}
+
+/// The state of users and roles across restores.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct AccessStatus {
+    /// ID of the etcd cluster to which users, roles and spec.auth were last applied. After a restore it differs from clusterID until they are applied again.
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "clusterID")]
+    pub cluster_id: Option<String>,
+    /// The last users that were deleted with their EtcdUsers, oldest first. If a restore brings one back, it is deleted again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deleted_users: Vec<String>,
+    /// The same for roles.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deleted_roles: Vec<String>,
+    /// Users that came with the last restore and have no EtcdUser. They have the passwords and roles of the restored moment.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub undeclared_users: Vec<String>,
 }
 
 /// A lost quorum, and how the cluster continued.
@@ -223,6 +247,25 @@ pub struct AuthorityStatus {
     /// Until when members use certificates that the old ca.crt verifies: many clients read that file only once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for_clients_until: Option<Time>,
+    /// During a rotation of the client CA: the connected clients that its next step cuts off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outdated_clients: Option<OutdatedClients>,
+}
+
+/// The connected clients that present a certificate of a CA that is being replaced.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct OutdatedClients {
+    /// Their number. Each member reports at most 200 for each CA.
+    pub count: i64,
+    /// The first 20 of them, each as its common name and its address.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// Running members whose clients are not known: they do not respond, or their server is too old to report them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unchecked_members: Vec<String>,
+    /// When one of these values last changed.
+    pub updated_at: Time,
 }
 
 /// Phase of a CA rotation.

@@ -45,7 +45,7 @@ pub struct EtcdRoleSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 128))]
     pub permissions: Vec<Permission>,
-    /// Takes over a role with this name that already exists in etcd. Otherwise such a role is not changed.
+    /// Takes over a role with this name that already exists in etcd. Otherwise such a role is not changed, unless the cluster was just created from a backup.
     #[serde(default)]
     pub adopt: bool,
     /// What happens to the role in etcd when this object is deleted, or names another role.
@@ -190,7 +190,7 @@ pub struct EtcdUserSpec {
     /// The user logs in with a token of an issuer in the cluster's spec.auth.issuers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenLogin>,
-    /// Takes over a user with this name that already exists in etcd, and replaces its password and roles. Otherwise such a user is not changed.
+    /// Takes over a user with this name that already exists in etcd, and replaces its password and roles. Otherwise such a user is not changed, unless the cluster was just created from a backup.
     #[serde(default)]
     pub adopt: bool,
     /// What happens to the user in etcd when this object is deleted, or names another user.
@@ -292,6 +292,9 @@ pub struct EtcdUserStatus {
     /// The Secret whose password etcd has: its UID, its resourceVersion and the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_version: Option<String>,
+    /// ID of the etcd cluster that login and passwordVersion describe. A restore changes it.
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "clusterID")]
+    pub cluster_id: Option<String>,
     /// The Secret in which the operator keeps a certificate of the user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate_secret: Option<String>,

@@ -333,6 +333,9 @@ fn the_crd_fits_into_an_annotation() {
 
 #[test]
 fn mistakes_in_backups_are_refused() {
+    let restores = json!({ "bootstrap": { "onExistingBackup": "Restore" } });
+    assert!(refusals(&cluster("db", restores)).contains("set backup"));
+    let proxied = |url: &str| json!({ "s3": { "bucket": "b", "serviceAccountName": "a", "proxy": { "url": url } } });
     let bucket = |name: &str, endpoint: &str| json!({ "s3": { "bucket": name, "endpoint": endpoint, "serviceAccountName": "a" } });
     for (backup, words) in [
         (json!({ "volume": { "size": "8Gi" } }), ""),
@@ -350,6 +353,8 @@ fn mistakes_in_backups_are_refused() {
         (json!({ "s3": { "bucket": "b" } }), "credentialsSecretRef"),
         (bucket("s3://b/c", "http://a"), "only the name"),
         (bucket("b", "minio:9000"), "is a URL"),
+        (proxied("http://proxy.example.com:3128"), ""),
+        (proxied("proxy.example.com:3128"), "has a scheme"),
     ] {
         let said = refusals(&cluster("db", json!({ "backup": backup })));
         assert!(
@@ -506,7 +511,7 @@ fn the_scale_subresource_and_the_columns_are_there() {
     assert_eq!(
         names,
         [
-            "Ready", "Status", "Leader", "Version", "DB Size", "Age", "Message"
+            "Ready", "Status", "Leader", "Version", "DB Size", "Backup", "Age", "Message"
         ]
     );
 }

@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "10"
+    cairn.dev/schema: "11"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -32,6 +32,10 @@ spec:
     - description: Size of the largest database of a member, rounded up
       jsonPath: .status.dbSize
       name: DB Size
+      type: string
+    - description: Archiving if backups are healthy, otherwise their problem
+      jsonPath: .status.conditions[?(@.type=='BackupHealthy')].reason
+      name: Backup
       type: string
     - jsonPath: .metadata.creationTimestamp
       name: Age
@@ -213,6 +217,12 @@ spec:
                 description: Continuous backups, from which the cluster can be restored to any moment.
                 nullable: true
                 properties:
+                  allowUnencrypted:
+                    default: false
+                    description: >-
+                      Lets new backups be written without encryption to an archive that is encrypted.
+                      Otherwise the archiver refuses that, since the key was probably forgotten.
+                    type: boolean
                   baseInterval:
                     description: >-
                       Time between two bases, which are copies of the whole database. Each one is
@@ -249,6 +259,24 @@ spec:
                     required:
                     - name
                     type: object
+                  formerEncryptionKeySecretRefs:
+                    description: >-
+                      Secrets with the keys that encrypted the archive before, each in its entry
+                      "key". They only decrypt. Keep one here as long as moments from its time may be
+                      restored.
+                    items:
+                      description: A Secret in the namespace of the cluster.
+                      properties:
+                        name:
+                          description: Name of the Secret.
+                          maxLength: 253
+                          pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                          type: string
+                      required:
+                      - name
+                      type: object
+                    maxItems: 16
+                    type: array
                   keep:
                     default: {}
                     description: Which backups are kept.
@@ -489,6 +517,30 @@ spec:
                         minLength: 1
                         nullable: true
                         type: string
+                      proxy:
+                        description: An HTTP proxy through which the store is reached.
+                        nullable: true
+                        properties:
+                          noProxy:
+                            description: >-
+                              Hosts, domains and networks that are reached without the proxy, for example
+                              .example.com or 10.0.0.0/8. Services of this Kubernetes always are.
+                            items:
+                              maxLength: 253
+                              pattern: ^[-A-Za-z0-9.:/*_]+$
+                              type: string
+                            maxItems: 64
+                            type: array
+                          url:
+                            description: URL of the proxy, for example http://proxy.example.com:3128.
+                            maxLength: 512
+                            type: string
+                            x-kubernetes-validations:
+                            - message: url has a scheme, a host and no path, such as http://proxy.example.com:3128
+                              rule: self.matches('^https?://[^/$ ]+/?$')
+                        required:
+                        - url
+                        type: object
                       region:
                         description: Region of the bucket. us-east-1 if unset.
                         maxLength: 64
@@ -579,6 +631,14 @@ spec:
                   data.
                 nullable: true
                 properties:
+                  onExistingBackup:
+                    description: What a new cluster does if its archive already has a backup.
+                    enum:
+                    - Refuse
+                    - Restore
+                    - Ignore
+                    nullable: true
+                    type: string
                   restore:
                     description: Restores the data from an archive.
                     nullable: true
@@ -603,6 +663,23 @@ spec:
                         required:
                         - name
                         type: object
+                      formerEncryptionKeySecretRefs:
+                        description: >-
+                          Secrets with the keys that encrypted the archive before, each in its entry
+                          "key".
+                        items:
+                          description: A Secret in the namespace of the cluster.
+                          properties:
+                            name:
+                              description: Name of the Secret.
+                              maxLength: 253
+                              pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                              type: string
+                          required:
+                          - name
+                          type: object
+                        maxItems: 16
+                        type: array
                       s3:
                         description: The bucket with the archive.
                         nullable: true
@@ -662,6 +739,30 @@ spec:
                             minLength: 1
                             nullable: true
                             type: string
+                          proxy:
+                            description: An HTTP proxy through which the store is reached.
+                            nullable: true
+                            properties:
+                              noProxy:
+                                description: >-
+                                  Hosts, domains and networks that are reached without the proxy, for example
+                                  .example.com or 10.0.0.0/8. Services of this Kubernetes always are.
+                                items:
+                                  maxLength: 253
+                                  pattern: ^[-A-Za-z0-9.:/*_]+$
+                                  type: string
+                                maxItems: 64
+                                type: array
+                              url:
+                                description: URL of the proxy, for example http://proxy.example.com:3128.
+                                maxLength: 512
+                                type: string
+                                x-kubernetes-validations:
+                                - message: url has a scheme, a host and no path, such as http://proxy.example.com:3128
+                                  rule: self.matches('^https?://[^/$ ]+/?$')
+                            required:
+                            - url
+                            type: object
                           region:
                             description: Region of the bucket. us-east-1 if unset.
                             maxLength: 64
@@ -2840,6 +2941,10 @@ spec:
             x-kubernetes-validations:
             - message: "authentication needs TLS: the operator is identified by its certificate. Set tls.enabled to true, or auth.enabled to false"
               rule: "!has(self.auth) || !self.auth.enabled || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled"
+            - message: "bootstrap.onExistingBackup: Restore reads the archive in spec.backup: set backup, or remove onExistingBackup"
+              rule: >-
+                has(self.backup) || !has(self.bootstrap) ||
+                !has(self.bootstrap.onExistingBackup) || self.bootstrap.onExistingBackup != 'Restore'
           status:
             default:
               observedGeneration: -1
@@ -2865,6 +2970,38 @@ spec:
                 - count
                 - last
                 type: object
+              access:
+                description: >-
+                  What is needed to apply EtcdUsers, EtcdRoles and spec.auth after a restore.
+                  Only clusters that have or had one of these have it.
+                nullable: true
+                properties:
+                  clusterID:
+                    description: >-
+                      ID of the etcd cluster to which users, roles and spec.auth were last applied.
+                      After a restore it differs from clusterID until they are applied again.
+                    nullable: true
+                    type: string
+                  deletedRoles:
+                    description: The same for roles.
+                    items:
+                      type: string
+                    type: array
+                  deletedUsers:
+                    description: >-
+                      The last users that were deleted with their EtcdUsers, oldest first. If a
+                      restore brings one back, it is deleted again.
+                    items:
+                      type: string
+                    type: array
+                  undeclaredUsers:
+                    description: >-
+                      Users that came with the last restore and have no EtcdUser. They have the
+                      passwords and roles of the restored moment.
+                    items:
+                      type: string
+                    type: array
+                type: object
               backup:
                 description: State of the backups.
                 nullable: true
@@ -2873,6 +3010,28 @@ spec:
                     default: ""
                     description: Where the archive is.
                     type: string
+                  gaps:
+                    description: The periods of the history that cannot be restored, the newest first.
+                    items:
+                      description: A period that cannot be restored.
+                      properties:
+                        cause:
+                          description: What happened.
+                          type: string
+                        from:
+                          description: Its start.
+                          format: date-time
+                          type: string
+                        to:
+                          description: Its end.
+                          format: date-time
+                          type: string
+                      required:
+                      - cause
+                      - from
+                      - to
+                      type: object
+                    type: array
                   history:
                     description: ID of the history that is being written.
                     nullable: true
@@ -2892,10 +3051,15 @@ spec:
                     format: date-time
                     nullable: true
                     type: string
+                  nextBase:
+                    description: When the next base is due. Absent while the cluster is hibernated.
+                    format: date-time
+                    nullable: true
+                    type: string
                   recoverableFrom:
                     description: >-
                       From when on every moment can be restored. Moments before a gap or an earlier
-                      restore may be restorable too.
+                      restore may be restorable too. Absent while the archiver does not confirm it.
                     format: date-time
                     nullable: true
                     type: string
@@ -2969,6 +3133,13 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              createdFromBackupAt:
+                description: >-
+                  When the cluster was created from a backup. EtcdUsers and EtcdRoles that are
+                  created until an hour later take over the users and roles with their names.
+                format: date-time
+                nullable: true
+                type: string
               dbSize:
                 description: Size of the largest database of a member, rounded up.
                 nullable: true
@@ -3437,6 +3608,32 @@ spec:
                         description: When it expires.
                         format: date-time
                         type: string
+                      outdatedClients:
+                        description: "During a rotation of the client CA: the connected clients that its next step cuts off."
+                        nullable: true
+                        properties:
+                          count:
+                            description: Their number. Each member reports at most 200 for each CA.
+                            format: int64
+                            type: integer
+                          names:
+                            description: The first 20 of them, each as its common name and its address.
+                            items:
+                              type: string
+                            type: array
+                          uncheckedMembers:
+                            description: "Running members whose clients are not known: they do not respond, or their server is too old to report them."
+                            items:
+                              type: string
+                            type: array
+                          updatedAt:
+                            description: When one of these values last changed.
+                            format: date-time
+                            type: string
+                        required:
+                        - count
+                        - updatedAt
+                        type: object
                       rotation:
                         description: Phase of a CA rotation.
                         enum:
@@ -3491,6 +3688,32 @@ spec:
                         description: When it expires.
                         format: date-time
                         type: string
+                      outdatedClients:
+                        description: "During a rotation of the client CA: the connected clients that its next step cuts off."
+                        nullable: true
+                        properties:
+                          count:
+                            description: Their number. Each member reports at most 200 for each CA.
+                            format: int64
+                            type: integer
+                          names:
+                            description: The first 20 of them, each as its common name and its address.
+                            items:
+                              type: string
+                            type: array
+                          uncheckedMembers:
+                            description: "Running members whose clients are not known: they do not respond, or their server is too old to report them."
+                            items:
+                              type: string
+                            type: array
+                          updatedAt:
+                            description: When one of these values last changed.
+                            format: date-time
+                            type: string
+                        required:
+                        - count
+                        - updatedAt
+                        type: object
                       rotation:
                         description: Phase of a CA rotation.
                         enum:

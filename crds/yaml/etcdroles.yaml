@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "10"
+    cairn.dev/schema: "11"
   name: etcdroles.cairn.dev
 spec:
   group: cairn.dev
@@ -45,7 +45,7 @@ spec:
                 default: false
                 description: >-
                   Takes over a role with this name that already exists in etcd. Otherwise such a
-                  role is not changed.
+                  role is not changed, unless the cluster was just created from a backup.
                 type: boolean
               cluster:
                 description: Name of an EtcdCluster in this namespace.

@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "10"
+    cairn.dev/schema: "11"
   name: etcdusers.cairn.dev
 spec:
   group: cairn.dev
@@ -48,7 +48,8 @@ spec:
                 default: false
                 description: >-
                   Takes over a user with this name that already exists in etcd, and replaces its
-                  password and roles. Otherwise such a user is not changed.
+                  password and roles. Otherwise such a user is not changed, unless the cluster was
+                  just created from a backup.
                 type: boolean
               certificate:
                 description: The user logs in with a client certificate whose common name is the username.
@@ -175,6 +176,12 @@ spec:
             properties:
               certificateSecret:
                 description: The Secret in which the operator keeps a certificate of the user.
+                nullable: true
+                type: string
+              clusterID:
+                description: >-
+                  ID of the etcd cluster that login and passwordVersion describe. A restore
+                  changes it.
                 nullable: true
                 type: string
               conditions:

@@ -4,11 +4,13 @@
 //! objects of a cluster ([`workers`]), so two objects never race for a name. A cluster that has none of this has no
 //! worker, and costs no request.
 //!
-//! A pass observes ([`observe`]), plans for each object ([`plan`], [`settings`]; both pure), and executes the plans.
+//! A pass observes ([`observe`]), plans for each object ([`plan`], [`settings`], [`restored`]; all pure), and executes
+//! the plans.
 //! Nothing is written to etcd while it matches the specs: each change there invalidates etcd's signed tokens.
 
 pub mod observe;
 pub mod plan;
+pub mod restored;
 pub mod settings;
 pub mod store;
 pub mod workers;
@@ -17,7 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::{
     EtcdRole, EtcdUser,
-    status::condition::{ACCESS_READY, READY},
+    status::{
+        AccessStatus,
+        condition::{ACCESS_READY, READY},
+    },
 };
 use k8s_openapi::{
     api::core::v1::{ConfigMap, Pod, Secret},
@@ -46,6 +51,7 @@ use crate::{
 use self::{
     observe::{Memory, cluster_of, list_managed, read_secrets, read_settings, read_store},
     plan::{Action, Decision, Managed, Seen, plan_role, plan_user, set_condition, with_ready},
+    restored::{is_access_applied, repeated_deletions, status_before_changes, status_when_applied},
     settings::{SettingsPlan, SettingsSeen, Step, plan_settings},
     store::{Change, Connect, Session},
 };
@@ -81,8 +87,13 @@ pub async fn run_pass<E: Etcd, C: Connect>(
         pass = Box::pin(Pass::observe(context, connector, cluster, memory)) => pass?,
     };
     let seen = &pass.seen;
-    if seen.roles.is_empty() && seen.users.is_empty() && pass.settings.is_none() {
+    let access = seen.cluster.as_ref().and_then(|own| own.access.as_ref());
+    let has_objects = !seen.roles.is_empty() || !seen.users.is_empty();
+    if !has_objects && pass.settings.is_none() && access.is_none() {
         return Ok(PassOutcome::Gone);
+    }
+    if let Some(outcome) = Box::pin(pass.prepare()).await? {
+        return Ok(outcome);
     }
     let mut results = Vec::new();
     for role in &seen.roles {
@@ -104,6 +115,9 @@ pub async fn run_pass<E: Etcd, C: Connect>(
         return Ok(PassOutcome::Again);
     }
     results.into_iter().try_for_each(|done| done.map(drop))?;
+    if let Some(outcome) = Box::pin(pass.record_applied()).await? {
+        return Ok(outcome);
+    }
     let waits = pass.observed.as_ref().is_some_and(|observed| {
         pass.session.is_none() && !observed.spec.paused && !observed.spec.hibernated
     });
@@ -182,6 +196,67 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
     fn api<K: Managed>(&self, object: &K) -> Api<K> {
         let namespace = object.namespace().unwrap_or_default();
         Api::namespaced(self.context.client.clone(), &namespace)
+    }
+
+    /// Records the names that are about to be deleted, and deletes those that a restore has brought back. Both come
+    /// before the plans of the objects. Returns the outcome of the pass if it did either.
+    async fn prepare(&self) -> Result<Option<PassOutcome>, Error> {
+        let Some(cluster) = &self.seen.cluster else {
+            return Ok(None);
+        };
+        let status = status_before_changes(&self.seen, cluster);
+        if status != cluster.access {
+            self.write_access_status(status).await?;
+            return Ok(Some(PassOutcome::Again));
+        }
+        let deletions = repeated_deletions(&self.seen, cluster);
+        if deletions.is_empty() {
+            return Ok(None);
+        }
+        self.call(&deletions).await?;
+        let deletions: Vec<String> = deletions.iter().map(Change::to_string).collect();
+        let note = format!("done again after the restore: {}", deletions.join("; "));
+        self.publish(Kind::Normal, "DeletedAgain", &note).await?;
+        Ok(Some(PassOutcome::Again))
+    }
+
+    /// Records that a new or restored etcd cluster has the declared users and roles, and reports its other users. Returns
+    /// the outcome of the pass if that was due.
+    async fn record_applied(&self) -> Result<Option<PassOutcome>, Error> {
+        let cluster = self.seen.cluster.as_ref();
+        let Some(status) = cluster.and_then(|own| status_when_applied(&self.seen, own)) else {
+            return Ok(None);
+        };
+        let undeclared = status.undeclared_users.join(", ");
+        if self.write_access_status(Some(status)).await? && !undeclared.is_empty() {
+            let note = format!(
+                "the restored data have users without an EtcdUser, with the passwords and roles of that moment. Delete \
+                 those that were revoked since: {undeclared}"
+            );
+            self.publish(Kind::Warning, "UndeclaredUsers", &note)
+                .await?;
+        }
+        Ok(Some(PassOutcome::Again))
+    }
+
+    /// Returns false if the cluster has changed since it was observed. The other loop writes its status too.
+    async fn write_access_status(&self, access: Option<AccessStatus>) -> Result<bool, Error> {
+        let cluster = self.cluster()?;
+        let mut status = cluster.status.clone();
+        status.access = access;
+        match self.executor().update_status(cluster, &status).await {
+            Err(error) if error.is_conflict() => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
+    /// Publishes an event about the cluster.
+    async fn publish(&self, kind: Kind, reason: &str, note: &str) -> Result<(), Error> {
+        let about = object_reference(&self.cluster()?.names);
+        self.context
+            .publish(&about, kind, (reason, "Apply"), note)
+            .await;
+        Ok(())
     }
 
     /// Writes the status of `desired` if it differs, and keeps `stored` at the version that the API server has.
@@ -385,10 +460,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             Some(Change::Disable) => ("AuthenticationOff", "authentication is disabled"),
             _ => return Ok(true),
         };
-        let about = object_reference(&observed.names);
-        self.context
-            .publish(&about, Kind::Normal, (reason, "Apply"), note)
-            .await;
+        self.publish(Kind::Normal, reason, note).await?;
         Ok(true)
     }
 
@@ -460,6 +532,13 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
 
 /// Whether the members' reconciliation must not report the cluster as ready yet, and why.
 pub(crate) fn pending_access(cluster: &Observed) -> Option<ConditionReason> {
+    let access = cluster.status.access.as_ref();
+    let was_applied = access.is_some_and(|access| access.cluster_id.is_some());
+    if was_applied && !is_access_applied(cluster, cluster.status.cluster_id.as_ref()) {
+        let message = "users and roles are not applied to the restored data yet: see the conditions of the EtcdUsers \
+                       and EtcdRoles";
+        return Some(ConditionReason::new("AccessNotReady", message));
+    }
     if cluster.spec.auth.is_none() && !cluster.spec.needs_access_files() {
         return None;
     }

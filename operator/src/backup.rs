@@ -27,6 +27,8 @@ use crate::{
 
 /// How long the pod of a task may take to start.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(600);
+/// When a task that keeps a new cluster from starting is run again.
+const RETRY_AFTER: Duration = Duration::from_secs(120);
 
 /// The observed state of a cluster's backups.
 #[derive(Clone, Debug, Default)]
@@ -79,7 +81,7 @@ impl Backups {
     }
 }
 
-/// A pod that takes one base backup, or runs one restore.
+/// A pod that takes one base backup, runs one restore, or lists the archive.
 #[derive(Clone, Debug, Default)]
 pub struct Task {
     /// The pod.
@@ -91,22 +93,29 @@ pub struct Task {
 impl Task {
     /// Its result; `None` while it runs or may still start.
     pub(crate) fn result<T: DeserializeOwned>(&self, now: Timestamp) -> Option<Result<T, String>> {
-        match &self.ended {
-            Some(Ok(json)) => Some(
-                serde_json::from_str(json).map_err(|_| "its pod ended without a result".to_owned()),
-            ),
-            Some(Err(error)) => Some(Err(error.clone())),
-            None => {
-                let is_late = now.duration_since(self.pod.created?).unsigned_abs() > START_TIMEOUT;
-                let trouble = self
-                    .pod
-                    .trouble
-                    .as_deref()
-                    .unwrap_or("check that its Secrets and PVCs exist");
-                (is_late && !self.pod.running)
-                    .then(|| Err(format!("its pod did not start: {trouble}")))
-            }
-        }
+        Some(self.outcome(now)?.and_then(|json| {
+            serde_json::from_str(&json).map_err(|_| "its pod ended without a result".to_owned())
+        }))
+    }
+
+    /// Its termination message, or its error; `None` while it runs or may still start.
+    pub(crate) fn outcome(&self, now: Timestamp) -> Option<Result<String, String>> {
+        self.ended.clone().or_else(|| {
+            let is_late = now.duration_since(self.pod.created?).unsigned_abs() > START_TIMEOUT;
+            let trouble = self
+                .pod
+                .trouble
+                .as_deref()
+                .unwrap_or("check that its Secrets and PVCs exist");
+            (is_late && !self.pod.running).then(|| Err(format!("its pod did not start: {trouble}")))
+        })
+    }
+
+    /// The step that deletes it, so that it runs again; `None` until it ended long enough ago.
+    pub(crate) fn retry(&self, name: &str, now: Timestamp) -> Option<Step> {
+        let ended = self.pod.since.or(self.pod.created)?;
+        let is_due = !self.pod.deleting && ended.checked_add(RETRY_AFTER).ok()? <= now;
+        is_due.then(|| Step::DeleteTask(name.to_owned(), self.pod.target.clone()))
     }
 }
 
@@ -128,7 +137,7 @@ pub struct StagedMember {
 pub struct Progress {
     /// The UID of the EtcdRestore, or for a new cluster a hash of its spec.
     pub request: String,
-    /// Whether it creates a new cluster, by `spec.bootstrap.restore`.
+    /// Whether it creates a new cluster, by `spec.bootstrap`.
     pub is_bootstrap: bool,
     /// The phase.
     pub phase: RestorePhase,
@@ -154,6 +163,8 @@ pub struct Location {
     pub path: String,
     /// The Secret with the encryption key.
     pub key_secret: Option<String>,
+    /// The Secrets with keys that only decrypt.
+    pub former_key_secrets: Vec<String>,
 }
 
 /// The storage of an archive.
@@ -178,6 +189,7 @@ impl Location {
             backup.s3.as_ref(),
             claim,
             backup.encryption_key_secret_ref.as_ref(),
+            &backup.former_encryption_key_secret_refs,
         )
     }
 
@@ -191,6 +203,7 @@ impl Location {
             source.s3.as_ref(),
             claim,
             source.encryption_key_secret_ref.as_ref(),
+            &source.former_encryption_key_secret_refs,
         )
     }
 
@@ -200,6 +213,7 @@ impl Location {
         bucket: Option<&Bucket>,
         claim: Option<&String>,
         key: Option<&SecretRef>,
+        former_keys: &[SecretRef],
     ) -> Self {
         let (store, path) = match bucket {
             Some(bucket) => {
@@ -218,7 +232,19 @@ impl Location {
             store,
             path,
             key_secret: key.map(|key| key.name.clone()),
+            former_key_secrets: former_keys.iter().map(|key| key.name.clone()).collect(),
         }
+    }
+
+    /// Whether both name the same archive, whatever their credentials and keys.
+    pub fn is_same_archive(&self, other: &Self) -> bool {
+        let is_same_store = match (&self.store, &other.store) {
+            (Store::Bucket(own), Store::Bucket(other)) => {
+                own.bucket == other.bucket && own.endpoint == other.endpoint
+            }
+            (own, other) => own == other,
+        };
+        is_same_store && self.path.trim_matches('/') == other.path.trim_matches('/')
     }
 }
 
@@ -258,6 +284,8 @@ pub enum Step {
     DeleteArchiver(Target),
     /// Add or remove the finalizer for the final backup.
     SetFinalizer(bool),
+    /// Create the pod with this name, which finds out whether the archive has a backup.
+    CheckArchive(String),
     /// Create the pod with this name, which takes a base.
     StartBackup(String),
     /// Create the pod that restores a moment to a member's PVC.
@@ -300,6 +328,7 @@ impl Step {
             Self::WriteArchiver => "WriteArchiver",
             Self::DeleteArchiver(_) => "DeleteArchiver",
             Self::SetFinalizer(_) => "SetFinalizer",
+            Self::CheckArchive(_) => "CheckArchive",
             Self::StartBackup(_) => "StartBackup",
             Self::StartRestore { .. } => "StartRestore",
             Self::DeleteTask(..) => "DeleteTask",

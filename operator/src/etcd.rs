@@ -16,7 +16,7 @@ use proto::etcdserverpb::{
     alarm_request::AlarmAction, auth_client::AuthClient, cluster_client::ClusterClient,
     downgrade_request::DowngradeAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
-use record::backup::Report;
+use record::{backup::Report, clients::Client};
 use spans::{Within, attribute};
 use tonic::{
     body::Body,
@@ -193,6 +193,12 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         address: &str,
         limit: Duration,
     ) -> impl Future<Output = Result<PresentedCertificates, String>> + Send;
+    /// Fetches the clients that are connected to a member with a certificate, except the operator, within `limit`.
+    fn fetch_clients(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Vec<Client>, String>> + Send;
     /// Fetches the report of the archiver at this address, within `limit`.
     fn backup_report(
         &self,
@@ -414,6 +420,10 @@ impl Etcd for Grpc {
         limit: Duration,
     ) -> Result<PresentedCertificates, String> {
         self.dialer.fetch_certificates(address, limit).await
+    }
+
+    async fn fetch_clients(&self, address: &str, limit: Duration) -> Result<Vec<Client>, String> {
+        self.dialer.fetch_clients(address, limit).await
     }
 
     async fn backup_report(&self, address: &str, limit: Duration) -> Result<Report, String> {

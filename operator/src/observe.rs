@@ -21,7 +21,7 @@ use crds::{
     EtcdCluster, EtcdClusterSpec, EtcdClusterStatus, quantity,
     status::{LogEntry, TlsStatus},
 };
-use futures::future::join3;
+use futures::future::join4;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::{
@@ -326,12 +326,14 @@ pub async fn observe<E: Etcd>(
     read_storage_classes(client, &mut observed).await?;
     read_relevant_nodes(client, &mut observed).await?;
     let etcd = etcd.for_cluster(&observed.connection_settings());
-    let questions = join3(
+    let questions = join4(
         fetch_statuses(&etcd, &observed),
         read::fetch_presented(&etcd, &observed),
+        Box::pin(read::fetch_connected(&etcd, &observed)),
         backup::observe::ask_archiver(&etcd, &observed),
     );
-    let (answers, shown, report) = questions.await;
+    let (answers, shown, connected, report) = questions.await;
+    observed.pki.connected = connected;
     observed.backups.report = report;
     observed.pki.take_shown(shown);
     members(&etcd, &mut observed, answers).await;

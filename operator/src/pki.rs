@@ -17,6 +17,7 @@ use std::{
 
 use jiff::{SignedDuration, Timestamp};
 use pem::{EncodeConfig, LineEnding, Pem};
+use record::clients::Client;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use sha2::{Digest, Sha256};
 use tls::X509;
@@ -438,6 +439,8 @@ pub struct Pki {
     pub clients_trust: BTreeSet<String>,
     /// Names of CAs whose key has leaked, as reported by a user.
     pub leaked: BTreeSet<String>,
+    /// While a client CA is being replaced: the clients of each running member, `None` if it does not report them.
+    pub connected: BTreeMap<i64, Option<Vec<Client>>>,
 }
 
 impl Pki {
@@ -494,6 +497,25 @@ impl Pki {
         } else {
             self.client.as_ref().map(Authority::bundle)
         }
+    }
+
+    /// The names of the client CAs that members trust now, and no longer after the rotation in progress.
+    pub fn outgoing_client_cas(&self) -> BTreeSet<String> {
+        let names = |pem: &str| -> BTreeSet<String> {
+            let all = Certificate::read(pem).into_iter();
+            all.map(|ca| ca.name).collect()
+        };
+        if let Some(given) = self.given.get(&Side::Client) {
+            let published = self.trust.as_ref().filter(|_| given.problem.is_none());
+            let published = published.map(|trust| names(&trust.client));
+            return &published.unwrap_or_default() - &names(&given.trusted);
+        }
+        let mut trusted = self
+            .client
+            .as_ref()
+            .map_or(Vec::new(), Authority::trusted_cas);
+        trusted.pop();
+        trusted.into_iter().map(|ca| ca.name.clone()).collect()
     }
 
     /// The CAs of a side that are known even if their Secret is lost: from the CA bundle, the members' Secrets and the

@@ -25,6 +25,8 @@ mod grow;
 mod leave;
 mod member_objects;
 mod operation;
+mod origin;
+mod outdated_clients;
 mod recover;
 mod remount;
 mod repair;
@@ -40,7 +42,9 @@ mod wal;
 
 use crds::EtcdClusterStatus;
 
-pub use backup_status::{condition as backup_condition, status as backup_status};
+pub use backup_status::{
+    condition as backup_condition, has_window_shrunk, status as backup_status,
+};
 pub use begin::record;
 pub use certificates::condition as certificates_condition;
 pub use facts::{Facts, quorum};
@@ -70,6 +74,7 @@ use self::{
     leave::{delete_retired_volumes, move_leadership, report_unknown_members, scale_in},
     member_objects::maintain_member_objects,
     operation::{run_operation, select_operation},
+    origin::check_own_archive,
     recover::{record_recovery_state, recover_quorum, refuse_recovery, report_stale_recovery},
     remount::remount_volumes,
     repair::{invalid_flags, replace_member, report_lost_quorum, unknown_name_in_annotation},
@@ -180,9 +185,10 @@ pub const RULES: &[Rule] = &[
     Rule::new("MaintainSharedObjects", ReadOnly(maintain_shared_objects)),
     Rule::new("MaintainMemberObjects", WithStatus(maintain_member_objects)),
     Rule::new("SetVolumeOwners", ReadOnly(set_volume_owners)),
-    // Backups matter most while a later rule waits. These two rules never wait, with one exception: a cluster that is
-    // to be restored from a backup is never created empty.
+    // Backups matter most while a later rule waits. These three rules wait only in a new cluster: it is never created
+    // empty if it is to be restored from a backup, or if its archive may have one.
     Rule::new("MaintainBackups", ReadOnly(maintain_backups)),
+    Rule::new("CheckOwnArchive", ReadOnly(check_own_archive)),
     Rule::new("PrepareRestore", ReadOnly(prepare_restore)),
     // Most later rules need a quorum. If an annotation requests it, one member continues alone.
     Rule::new("RecoverQuorum", WithStatus(recover_quorum)),

@@ -499,6 +499,7 @@ impl<E: Etcd> Context<E> {
         self.announce_memory(seen, status).await;
         self.announce_defragmentation(seen, status).await;
         self.announce_tls(seen, status).await;
+        self.announce_backups(seen, status).await;
         if seen.status.cluster_id.is_none()
             && let Some(id) = &status.cluster_id
         {
@@ -579,6 +580,31 @@ impl<E: Etcd> Context<E> {
         };
         let reason = "TLSChange";
         self.event(seen, Kind::Normal, reason, "Secure", note).await;
+    }
+
+    /// Publishes an event for each new problem of the backups, and for each new gap in the archive.
+    async fn announce_backups(&self, seen: &Observed, status: &EtcdClusterStatus) {
+        let before = seen.status.condition(condition::BACKUP_HEALTHY);
+        if let Some(healthy) = status.condition(condition::BACKUP_HEALTHY)
+            && healthy.status == "False"
+            && !["ArchiverStarting", "AwaitingBase"].contains(&healthy.reason.as_str())
+            && before.is_none_or(|before| before.reason != healthy.reason)
+        {
+            let note = format!("{}: {}", healthy.reason, healthy.message);
+            self.event(seen, Kind::Warning, "BackupUnhealthy", "Backup", &note)
+                .await;
+        }
+        let known = || seen.status.backup.iter().flat_map(|backup| &backup.gaps);
+        let gaps = status.backup.iter().flat_map(|backup| &backup.gaps);
+        let new: Vec<String> = gaps
+            .filter(|gap| known().all(|known| known.from != gap.from))
+            .map(|gap| format!("from {} to {} ({})", gap.from.0, gap.to.0, gap.cause))
+            .collect();
+        if !new.is_empty() {
+            let note = format!("these moments cannot be restored: {}", new.join("; "));
+            self.event(seen, Kind::Warning, "BackupGap", "Backup", &note)
+                .await;
+        }
     }
 
     async fn announce_step(&self, seen: &Observed, step: &Step) {

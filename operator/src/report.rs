@@ -15,8 +15,8 @@ use crate::{
     observe::MemberSeen,
     plan::{
         ConditionReason, Facts, UpdateState, Verdict, are_volumes_retained, authentication_lockout,
-        backup_condition, backup_status, certificates_condition, is_hibernated, is_restoring,
-        leaving_member, pod_creation_failure, quorum, update_state,
+        backup_condition, backup_status, certificates_condition, has_window_shrunk, is_hibernated,
+        is_restoring, leaving_member, pod_creation_failure, quorum, update_state,
     },
 };
 
@@ -139,19 +139,21 @@ pub fn write(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatu
     status.phase = Some(phase(facts, verdict, status));
 }
 
-/// The archiver's report can differ in each pass, and a pass that writes the status does nothing else. So the report is
-/// copied only when no step is due.
+/// The archiver's report can differ in each pass, and a pass that writes the status does nothing else. So while a step is
+/// due, the report is copied only if the status would promise too much otherwise. A step can stay due for hours.
 fn write_backups(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterStatus) {
-    let name = condition::BACKUP_HEALTHY;
-    let before = facts.seen.status.condition(name);
-    let healthy = before
-        .filter(|_| verdict.changes_anything())
-        .cloned()
-        .or_else(|| {
-            status.backup = backup_status(facts);
-            backup_condition(facts)
-                .map(|healthy| build_condition(facts, name, healthy, status.observed_generation))
-        });
+    let (name, stored) = (condition::BACKUP_HEALTHY, &facts.seen.status);
+    let (backup, healthy) = (backup_status(facts), backup_condition(facts));
+    let kept = stored.condition(name).filter(|before| {
+        let has_failed = before.status == "True" && matches!(healthy, Some((false, _)));
+        let mut windows = stored.backup.iter().zip(&backup);
+        let has_shrunk = windows.any(|(before, now)| has_window_shrunk(before, now));
+        verdict.changes_anything() && !has_failed && !has_shrunk
+    });
+    let healthy = kept.cloned().or_else(|| {
+        status.backup = backup;
+        healthy.map(|healthy| build_condition(facts, name, healthy, status.observed_generation))
+    });
     status.conditions.extend(healthy);
 }
 

@@ -48,6 +48,7 @@ struct Inner {
     ready_members: Family<ClusterLabel, Gauge>,
     conditions: Family<ConditionLabel, Gauge>,
     operations: Family<ClusterLabel, Gauge>,
+    next_bases: Family<ClusterLabel, Gauge>,
     memory: Gauge,
     known: Mutex<HashMap<(String, String), Phase>>,
     serving: AtomicBool,
@@ -172,6 +173,12 @@ impl Telemetry {
             "Start time of the current operation as Unix time; 0 if there is none",
             operations.clone(),
         );
+        let next_bases = Family::default();
+        registry.register(
+            "cluster_next_base_time_seconds",
+            "When the next base of a cluster's backup is due as Unix time; 0 if none is",
+            next_bases.clone(),
+        );
         let memory = Gauge::default();
         registry.register(
             "resident_memory_bytes",
@@ -191,6 +198,7 @@ impl Telemetry {
             ready_members,
             conditions,
             operations,
+            next_bases,
             memory,
             known: Mutex::default(),
             serving: AtomicBool::new(false),
@@ -250,6 +258,9 @@ impl Telemetry {
         let began = status.operation.as_ref();
         let began = began.map_or(0, |operation| operation.started_at.0.as_second());
         self.0.operations.get_or_create(&label).set(began);
+        let due = status.backup.as_ref().and_then(|of| of.next_base.as_ref());
+        let due = due.map_or(0, |due| due.0.as_second());
+        self.0.next_bases.get_or_create(&label).set(due);
         if let Some(phase) = status.phase {
             let mut known = self.0.known.lock();
             known.insert((label.namespace, label.name), phase);
@@ -266,6 +277,7 @@ impl Telemetry {
         self.0.members.remove(&label);
         self.0.ready_members.remove(&label);
         self.0.operations.remove(&label);
+        self.0.next_bases.remove(&label);
         for label in condition::ALL.iter().filter_map(|name| label.of(name)) {
             self.0.conditions.remove(&label);
         }

@@ -11,7 +11,10 @@ spec:
       caSecretRef: {name: s3-ca}
       kmsKeyID: alias/backups
       virtualHosted: true
+      proxy: {url: "http://proxy.example.com:3128", noProxy: [.example.com]}
     encryptionKeySecretRef: {name: backup-key}
+    formerEncryptionKeySecretRefs: [{name: old-backup-key}]
+    allowUnencrypted: false
     baseInterval: 12h
     keep: {within: 168h, last: 3, hourly: 6, daily: 30, weekly: 8, monthly: 12}
     beforeUpgrade: true
@@ -33,5 +36,7 @@ spec:
         caSecretRef: {name: s3-ca}
         kmsKeyID: alias/backups
         virtualHosted: true
+        proxy: {url: "http://proxy.example.com:3128", noProxy: [.example.com]}
       encryptionKeySecretRef: {name: backup-key}
+      formerEncryptionKeySecretRefs: [{name: old-backup-key}]
       to: {time: "2026-12-24T18:00:00Z", history: 5f2d9c1e7a3b8e04}

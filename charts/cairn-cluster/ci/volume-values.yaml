@@ -3,4 +3,5 @@ spec:
   backup:
     volume: {size: 20Gi, storageClassName: cheap}
   bootstrap:
+    onExistingBackup: Restore
     restore: {cluster: orders, volume: {claimName: orders-backup}, to: {revision: 4711}}

@@ -183,6 +183,30 @@ groups:
         annotations:
           summary: A base of {{ $labels.job }} is overdue.
           description: Without a base after a gap, new writes cannot be restored. Otherwise restores take longer and longer.
+      - alert: EtcdBackupBaseTooOld
+        expr: time() - (cairn_operator_cluster_next_base_time_seconds > 0) > 2 * 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The next base of etcd cluster {{ $labels.namespace }}/{{ $labels.name }} was due {{ $value | humanizeDuration }} ago.
+          description: Restores depend on more and more of the log, and take longer. No test restore runs meanwhile.
+      - alert: EtcdBackupLost
+        expr: max by (namespace, job) (cairn_backup_problem{reason=~"ArchiveLost|ArchiveDamaged"}) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Objects in the archive of {{ $labels.job }} are lost or damaged.
+          description: Some or all earlier moments cannot be restored. The condition BackupHealthy says what is missing.
+      - alert: EtcdBackupHasGaps
+        expr: max by (namespace, job) (cairn_backup_gaps) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The archive of {{ $labels.job }} has gaps.
+          description: The moments in them cannot be restored. The field status.backup.gaps of the cluster lists them.
       - alert: EtcdBackupVerificationFailed
         expr: cairn_backup_problem{reason="VerificationFailed"} == 1
         for: 15m

@@ -338,6 +338,37 @@ const CASES: &[Case] = &[
         "is overdue",
     ),
     (
+        "EtcdBackupBaseTooOld",
+        &[
+            (
+                r#"cairn_operator_cluster_next_base_time_seconds{namespace="a",name="b"}"#,
+                "30x140",
+            ),
+            // A cluster without backups.
+            (
+                r#"cairn_operator_cluster_next_base_time_seconds{namespace="a",name="c"}"#,
+                "0x140",
+            ),
+        ],
+        131,
+        "a/b was due 2h",
+    ),
+    (
+        "EtcdBackupLost",
+        &[(
+            r#"cairn_backup_problem{job="cairn-backup/a/b",reason="ArchiveLost"}"#,
+            "1x60",
+        )],
+        1,
+        "lost or damaged",
+    ),
+    (
+        "EtcdBackupHasGaps",
+        &[(r#"cairn_backup_gaps{job="cairn-backup/a/b"}"#, "2x60")],
+        5,
+        "has gaps",
+    ),
+    (
         "EtcdBackupVerificationFailed",
         &[(
             r#"cairn_backup_problem{job="cairn-backup/a/b",reason="VerificationFailed"}"#,
@@ -380,7 +411,7 @@ const QUIET: &[(&str, &[(&str, &str)])] = &[(
 const LEADER: &str =
     r#"cairn_operator_leader{namespace="etcd-system",pod="test-cairn-operator-5d8f7c9b6-x2v4k"}"#;
 /// Without this series, each case would also fire the alert for an absent operator.
-const OPERATOR_WORKS: (&str, &str) = (LEADER, "1x90");
+const OPERATOR_WORKS: (&str, &str) = (LEADER, "1x140");
 
 /// The alerts as the chart passes them to Prometheus.
 fn handed_over() -> Value {

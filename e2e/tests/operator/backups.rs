@@ -3,7 +3,7 @@
 use std::{fs, thread::sleep, time::Duration};
 
 use e2e::{Process, k8s::CONTROL, pages, tool};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     backups::{now, s3_arguments},
@@ -13,7 +13,7 @@ use crate::{
 const PAGE: &str = "docs/backups-kubernetes.md";
 
 #[test]
-#[ignore = "ten minutes: make full SHARD=operator-backups"]
+#[ignore = "fifteen minutes: make full SHARD=operator-backups"]
 fn deleted_keys_and_a_deleted_cluster_come_back() {
     let story = Story::begin();
     story.install(&[], "");
@@ -49,6 +49,8 @@ fn deleted_keys_and_a_deleted_cluster_come_back() {
     );
     story.back_up_to_a_bucket(&address);
     story.recreate_the_cluster(&address);
+    story.restore_with_a_former_key_and_a_revoked_user();
+    story.apply_the_first_manifests_again();
     // The finalizer for the last base does not block the deletion of a namespace.
     story
         .k8s
@@ -204,6 +206,64 @@ impl Story {
         let values = self.etcdctl("db", &["get", "--prefix", "orders/", "--print-value-only"]);
         assert_eq!(values, "in the base\npaid\nlast\n");
         self.wait_condition("db", "BackupHealthy", "True");
+        let listed = self.k8s.must(&["get", "etcd", "--namespace", NS]).unwrap();
+        assert!(listed.contains("Archiving"), "{listed}");
+    }
+
+    fn declare_user(&self, name: &str) {
+        let user = cluster(name, "{cluster: db, certificate: {}}");
+        self.try_apply(&user.replace("EtcdCluster", "EtcdUser"))
+            .unwrap();
+        self.wait_user(name, "AuthenticationOff");
+    }
+
+    fn restore_with_a_former_key_and_a_revoked_user(&self) {
+        self.declare_user("stays");
+        self.declare_user("leaves");
+        self.request("EtcdBackup", "old-key", "{cluster: db}", "Completed", "");
+        self.k8s
+            .must(&["delete", "etcduser", "leaves", "--namespace", NS])
+            .unwrap();
+
+        let history = self.status("db")["backup"]["history"].clone();
+        self.typed("docs/backups-kubernetes.md", "generic new-key", &[]);
+        self.patch("db", &pages::yaml(PAGE, "# the key before"));
+        self.wait_status("db", "a history with the new key", LIMIT, |status| {
+            status["backup"]["history"] != history && status["backup"]["lastVerified"].is_string()
+        });
+
+        let request = "{cluster: db, backup: old-key}";
+        self.request("EtcdRestore", "old-key", request, "Completed", "");
+        self.wait_ready("db", 3);
+        assert_eq!(self.etcdctl("db", &["user", "list"]), "stays\n");
+        self.wait_condition("db", "BackupHealthy", "True");
+    }
+
+    /// As a GitOps tool does after the loss of a namespace.
+    fn apply_the_first_manifests_again(&self) {
+        let backup = self.object("db")["spec"]["backup"].clone();
+        self.typed("docs/install.md", "delete etcd db", &[]);
+        self.wait_no_pods("db");
+        self.typed("docs/quorum.md", "delete pvc", &[]);
+        self.k8s
+            .must(&["delete", "etcduser", "stays", "--namespace", NS])
+            .unwrap();
+
+        let spec = json!({ "replicas": 3, "backup": backup });
+        self.try_apply(&cluster("db", &spec.to_string())).unwrap();
+        let message = self.wait_condition("db", "Stalled", "True");
+        assert!(
+            message.contains("has the backup of an earlier cluster"),
+            "{message}"
+        );
+        self.patch(
+            "db",
+            r#"{"spec":{"bootstrap":{"onExistingBackup":"Restore"}}}"#,
+        );
+        self.wait_ready("db", 3);
+        let value = self.etcdctl("db", &["get", "orders/18", "--print-value-only"]);
+        assert_eq!(value, "last\n");
+        self.declare_user("stays");
     }
 }
 

@@ -144,7 +144,7 @@ impl Story {
         assert!(fields.contains("maintenanceWindows"), "{fields}");
         let shown = self.typed("docs/install.md", "get etcd db", &[]);
         for column in [
-            "READY", "STATUS", "LEADER", "VERSION", "DB SIZE", "3/3", "Running",
+            "READY", "STATUS", "LEADER", "VERSION", "DB SIZE", "BACKUP", "3/3", "Running",
         ] {
             assert!(shown.contains(column), "{column} is missing:\n{shown}");
         }
@@ -314,6 +314,10 @@ impl Story {
                 "{what}: {message}"
             );
         }
+        self.wait_status("db", "the clients of the old CA", LIMIT, |status| {
+            let outdated = &status["tls"]["clientCA"]["outdatedClients"];
+            text(&outdated["names"][0]).starts_with("client at ")
+        });
         self.etcdctl("db", &["put", "once/seen", "everything"]);
         let seen = || self.shell("cat /tmp/once/seen");
         self.k8s

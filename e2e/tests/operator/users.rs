@@ -292,7 +292,7 @@ impl Story {
     }
 
     /// Waits until the condition Ready of an EtcdUser has this reason, for its newest generation.
-    fn wait_user(&self, name: &str, reason: &str) {
+    pub fn wait_user(&self, name: &str, reason: &str) {
         let mut last = Value::Null;
         let found = self.k8s.wait_for(&format!("{name}: {reason}"), LIMIT, || {
             last = self.k8s.get(&["etcduser", name, "--namespace", NS])?;

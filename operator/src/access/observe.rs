@@ -99,6 +99,12 @@ pub(super) fn cluster_of(observed: &Observed) -> Cluster {
         spec: observed.spec.clone(),
         operator: observed.connection_settings().user(),
         signer,
+        access: observed.status.access.clone(),
+        created_from_backup_at: observed
+            .status
+            .created_from_backup_at
+            .as_ref()
+            .map(|at| at.0),
         store: Err(unavailable("it has no quorum")),
     }
 }
@@ -203,7 +209,7 @@ async fn read_from<S: Session>(
     memory: &mut Memory,
 ) -> Result<Store, String> {
     let version = with_timeout(session.version()).await?;
-    if format!("{:x}", version.cluster_id) != cluster_id {
+    if version.hex_cluster_id() != cluster_id {
         return Err("the member belongs to another etcd cluster".to_owned());
     }
     let store = &mut memory.store;
@@ -212,6 +218,9 @@ async fn read_from<S: Session>(
             version,
             ..Store::default()
         };
+    }
+    if store.names.is_none() && cluster.access.is_some() {
+        store.names = Some(with_timeout(session.names()).await?);
     }
     let mut users = names_of(&seen.users, cluster);
     users.insert(cluster.operator.clone());

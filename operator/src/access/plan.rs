@@ -11,7 +11,7 @@ use std::{
 use crds::{
     EtcdClusterSpec, EtcdRole, EtcdUser,
     auth::KUBERNETES_ISSUER,
-    status::condition::READY,
+    status::{AccessStatus, condition::READY},
     users::{Access, DeletionPolicy, Login, ManagedStatus, Permission, ROOT},
 };
 use jiff::Timestamp;
@@ -27,7 +27,10 @@ use crate::{
     report::truncate_message,
 };
 
-use super::store::{Change, Grants, Keys, Password, PasswordCheck, Store};
+use super::{
+    restored::adopts_from_backup,
+    store::{Change, Grants, Keys, Password, PasswordCheck, Store},
+};
 
 /// The observed state of a cluster's users and roles.
 #[derive(Clone, Debug)]
@@ -57,6 +60,10 @@ pub struct Cluster {
     pub operator: String,
     /// What the certificates of users are made of; `None` if the cluster has no CA of its own.
     pub signer: Option<Signer>,
+    /// `status.access`.
+    pub access: Option<AccessStatus>,
+    /// When it was created from a backup.
+    pub created_from_backup_at: Option<Timestamp>,
     /// Its users and roles in etcd, or why they cannot be changed now.
     pub store: Result<Store, ConditionReason>,
 }
@@ -237,7 +244,7 @@ impl Managed for EtcdUser {
     fn forget(&mut self) {
         let status = self.status.get_or_insert_default();
         (status.common.name, status.login) = (None, None);
-        status.password_version = None;
+        (status.password_version, status.cluster_id) = (None, None);
     }
 
     fn exists(store: &Store, name: &str) -> bool {
@@ -256,7 +263,7 @@ impl Cluster {
     }
 
     /// Whether deleting this user or role could lock the operator out.
-    fn is_needed(&self, deletion: &Change) -> bool {
+    pub(super) fn is_needed(&self, deletion: &Change) -> bool {
         match deletion {
             Change::DeleteUser(user) => self.is_reserved(user),
             Change::DeleteRole(role) => role == ROOT,
@@ -488,7 +495,8 @@ fn acquire<'a, K: Managed>(
     let is_recorded = object.recorded_name().is_some();
     if !is_recorded {
         let store = cluster.store.as_ref().map_err(|why| refuse(why.clone()))?;
-        if K::exists(store, &name) && !object.policies().0 {
+        let adopts = object.policies().0 || adopts_from_backup(object, cluster);
+        if K::exists(store, &name) && !adopts {
             let message = format!(
                 "the {} {name} exists in etcd, and this object did not create it. It was not changed. To take it \
                  over, set spec.adopt to true",
@@ -731,6 +739,16 @@ pub fn plan_user(seen: &Seen, user: &EtcdUser) -> Decision<EtcdUser> {
         (Err(_), Ok(Some(action))) => return Decision::act(user, action.clone(), now),
         (Err(because), _) => return Decision::refuse(user, because.clone(), now),
     };
+    let cluster_id = store.version.hex_cluster_id();
+    let status = user.status.get_or_insert_default();
+    if status
+        .cluster_id
+        .as_ref()
+        .is_some_and(|id| *id != cluster_id)
+    {
+        // In restored data the user may log in otherwise, for example with a password that was discarded since.
+        (status.login, status.password_version) = (None, None);
+    }
     let (password, granted) = (password_of(seen, cluster, &user), store.user(&name));
     let mut changes = match &password {
         Ok(password) => login_changes(&name, &user, granted.is_some(), *password),
@@ -748,7 +766,7 @@ pub fn plan_user(seen: &Seen, user: &EtcdUser) -> Decision<EtcdUser> {
         if let Ok(password) = &password {
             let login = user.spec.login();
             let status = user.status.get_or_insert_default();
-            status.login = Some(login);
+            (status.login, status.cluster_id) = (Some(login), Some(cluster_id.clone()));
             status.password_version = password.map(|seen| seen.version.clone());
         }
     };

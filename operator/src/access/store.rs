@@ -1,16 +1,22 @@
 //! etcd's users and roles: their observed state, the changes to it, and the gRPC calls for both.
 
-use std::{collections::BTreeMap, fmt, future::Future, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    future::Future,
+    time::Duration,
+};
 
 use crds::users::Access;
 use proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{
         AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-        AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest,
-        AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-        AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest,
-        AuthUserRevokeRoleRequest, AuthenticateRequest, auth_client::AuthClient,
+        AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
+        AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
+        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
+        AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+        AuthenticateRequest, auth_client::AuthClient,
     },
 };
 use tonic::{Response, Status};
@@ -67,6 +73,22 @@ pub struct Version {
     pub revision: u64,
 }
 
+impl Version {
+    /// The cluster ID as a status has it.
+    pub fn hex_cluster_id(self) -> String {
+        format!("{:x}", self.cluster_id)
+    }
+}
+
+/// The names of all users and roles in etcd.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AllNames {
+    /// Those of the users.
+    pub users: BTreeSet<String>,
+    /// Those of the roles.
+    pub roles: BTreeSet<String>,
+}
+
 /// The users and roles that were asked for. `None` means that etcd has none with that name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Store {
@@ -76,6 +98,8 @@ pub struct Store {
     pub users: BTreeMap<String, Option<Vec<String>>>,
     /// The permissions of each role.
     pub roles: BTreeMap<String, Option<Grants>>,
+    /// All names, once they were read.
+    pub names: Option<AllNames>,
 }
 
 impl Store {
@@ -170,6 +194,8 @@ pub trait Connect: Send + Sync + 'static {
 pub trait Session: Send + Sync {
     /// Reads the current version.
     fn version(&self) -> impl Future<Output = Result<Version, String>> + Send;
+    /// Lists all users and roles.
+    fn names(&self) -> impl Future<Output = Result<AllNames, String>> + Send;
     /// Reads the roles of a user; `None` if it does not exist.
     fn user(&self, name: &str) -> impl Future<Output = Result<Option<Vec<String>>, String>> + Send;
     /// Reads the permissions of a role; `None` if it does not exist.
@@ -231,6 +257,15 @@ impl Session for GrpcSession {
             cluster_id: status.header.unwrap_or_default().cluster_id,
             enabled: status.enabled,
             revision: status.auth_revision,
+        })
+    }
+
+    async fn names(&self) -> Result<AllNames, String> {
+        let users = response(self.client().user_list(AuthUserListRequest {}).await)?;
+        let roles = response(self.client().role_list(AuthRoleListRequest {}).await)?;
+        Ok(AllNames {
+            users: users.users.into_iter().collect(),
+            roles: roles.roles.into_iter().collect(),
         })
     }
 

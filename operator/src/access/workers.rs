@@ -119,7 +119,7 @@ fn describe_cluster(cluster: &DeserializeGuard<EtcdCluster>) -> Option<(Trigger,
     let status = cluster.status.clone().unwrap_or_default();
     let trigger = Trigger {
         key: (cluster.namespace()?, cluster.name_any()),
-        starts: has_settings(&cluster.spec, &status),
+        starts: has_settings(&cluster.spec, &status) || status.access.is_some(),
     };
     let conditions = [AVAILABLE, MEMBERS_UPDATED, ACCESS_READY].map(|name| status.condition(name));
     let conditions = conditions.map(|found| found.map(|found| &found.status));

@@ -99,6 +99,10 @@ impl<E: Etcd> Executor<'_, E> {
                 )
                 .await
             }
+            Step::CheckArchive(pod) => {
+                self.create("Pod", seen, desired.archive_check_pod(pod, &spec)?)
+                    .await
+            }
             Step::StartBackup(pod) => {
                 self.create("Pod", seen, desired.backup_pod(pod, &spec)?)
                     .await

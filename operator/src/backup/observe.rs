@@ -193,14 +193,18 @@ async fn read_secrets(
     let bucket = backup.s3.clone().unwrap_or_default();
     // The UID salts the hash, which is public.
     let (mut contents, mut missing) = (vec![json!(names.uid)], None);
-    for (secret, keys) in [
-        (&backup.encryption_key_secret_ref, &["key"][..]),
+    let mut named = vec![
+        (backup.encryption_key_secret_ref.as_ref(), &["key"][..]),
         (
-            &bucket.credentials_secret_ref,
+            bucket.credentials_secret_ref.as_ref(),
             &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
         ),
-        (&bucket.ca_secret_ref, &["ca.crt"]),
-    ] {
+        (bucket.ca_secret_ref.as_ref(), &["ca.crt"]),
+    ];
+    for former in &backup.former_encryption_key_secret_refs {
+        named.push((Some(former), &["key"]));
+    }
+    for (secret, keys) in named {
         let Some(secret) = secret else { continue };
         let found = read("read a Secret of spec.backup", api.get_opt(&secret.name)).await?;
         let data = found.and_then(|found| found.data).unwrap_or_default();

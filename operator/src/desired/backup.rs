@@ -47,7 +47,7 @@ struct PodParts {
 
 impl PodParts {
     /// A pod that runs `command` on an archive.
-    fn new(command: &str, location: &Location) -> Self {
+    fn new(command: &str, location: &Location, cluster_domain: &str) -> Self {
         let mut parts = Self {
             args: vec!["backup".to_owned(), command.to_owned()],
             ..Self::default()
@@ -75,6 +75,12 @@ impl PodParts {
                     .ca_secret_ref
                     .as_ref()
                     .map(|secret| parts.mount_secret("store-ca", &secret.name, "ca.crt"));
+                let proxy = bucket.proxy.as_ref();
+                let url = proxy.map(|proxy| proxy.url.as_str());
+                let no_proxy = proxy.map(|proxy| {
+                    let services = [".svc".to_owned(), format!(".svc.{cluster_domain}")];
+                    [&services[..], &proxy.no_proxy].concat().join(",")
+                });
                 for (name, setting) in [
                     ("AWS_REGION", bucket.region.as_deref()),
                     ("AWS_ENDPOINT_URL", bucket.endpoint.as_deref()),
@@ -84,6 +90,9 @@ impl PodParts {
                         bucket.virtual_hosted.then_some("virtual"),
                     ),
                     ("AWS_CA_BUNDLE", ca.as_deref()),
+                    ("HTTPS_PROXY", url),
+                    ("HTTP_PROXY", url),
+                    ("NO_PROXY", no_proxy.as_deref()),
                 ] {
                     parts
                         .env
@@ -104,6 +113,10 @@ impl PodParts {
         if let Some(secret) = &location.key_secret {
             let file = parts.mount_secret("encryption", secret, "key");
             parts.add_flag("encryption-key-file", file);
+        }
+        for (at, secret) in location.former_key_secrets.iter().enumerate() {
+            let file = parts.mount_secret(&format!("former-key-{at}"), secret, "key");
+            parts.add_flag("former-encryption-key-file", file);
         }
         parts
     }
@@ -196,6 +209,14 @@ impl Desired<'_> {
         self.task_pod(name, self.client_parts("now", backup))
     }
 
+    /// A pod that lists the archive, which the server of every release can do. Its result is its exit code, and after a
+    /// failure the end of its log.
+    pub fn archive_check_pod(&self, name: &str, backup: &Backup) -> Result<Pod, Error> {
+        let location = Location::of_backup(self.names, backup);
+        let parts = PodParts::new("list", &location, &self.settings.cluster_domain);
+        self.bare_pod(name, parts)
+    }
+
     /// A pod that restores a moment to the PVC of a member, as the only member of a new cluster.
     pub fn restore_pod(
         &self,
@@ -205,7 +226,7 @@ impl Desired<'_> {
         keep_users: bool,
     ) -> Result<Pod, Error> {
         let (names, member) = (self.names, self.names.member(number));
-        let mut parts = PodParts::new("restore", from);
+        let mut parts = PodParts::new("restore", from, &self.settings.cluster_domain);
         parts.add_mount(
             "data",
             VOLUME,
@@ -249,7 +270,12 @@ impl Desired<'_> {
     /// A pod that reads from the members and writes to the archive.
     fn client_parts(&self, command: &str, backup: &Backup) -> PodParts {
         let names = self.names;
-        let mut parts = PodParts::new(command, &Location::of_backup(names, backup));
+        let location = Location::of_backup(names, backup);
+        let mut parts = PodParts::new(command, &location, &self.settings.cluster_domain);
+        // Older servers do not know this flag, so it is given only when it is set.
+        if backup.allow_unencrypted {
+            parts.add_flag("allow-unencrypted", true);
+        }
         parts.add_flag("endpoints", names.endpoint(&names.service_host()));
         parts.add_flag("cluster", true);
         if names.tls_mode().has_certificates() {
@@ -279,10 +305,14 @@ impl Desired<'_> {
         parts
     }
 
-    /// A bare pod instead of a Job: the result is in the container's termination message, and a sidecar would keep a
-    /// Job from completing.
+    /// A pod whose result is in its container's termination message.
     fn task_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, Error> {
         parts.add_flag("result-file", "/dev/termination-log");
+        self.bare_pod(name, parts)
+    }
+
+    /// A bare pod instead of a Job: the planner decides about retries, and a sidecar would keep a Job from completing.
+    fn bare_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, Error> {
         parts.spec["restartPolicy"] = json!("Never");
         let mut pod = self.pod_template(parts, TASK_COMPONENT);
         pod["metadata"]["name"] = json!(name);

@@ -60,8 +60,8 @@ impl Desired<'_> {
         })
     }
 
-    /// The NetworkPolicy of backup and restore pods. A policy cannot name a host, so it allows the store's port at any
-    /// address.
+    /// The NetworkPolicy of backup and restore pods. A policy cannot name a host, so it allows the ports of the store
+    /// and its proxy at any address.
     pub fn backup_policy(&self) -> Result<NetworkPolicy, Error> {
         let spec = self.spec;
         let own = spec.backup.as_ref().and_then(|backup| backup.s3.as_ref());
@@ -75,7 +75,10 @@ impl Desired<'_> {
             let url: Option<Uri> = bucket.endpoint.as_ref().and_then(|url| url.parse().ok());
             let port = url.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from));
             // HTTPS is also needed for the token service of a web identity.
-            let ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
+            let mut ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
+            let proxy = bucket.proxy.as_ref();
+            let proxy: Option<Uri> = proxy.and_then(|proxy| proxy.url.parse().ok());
+            ports.extend(proxy.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from)));
             egress.push(json!({ "ports": tcp_ports(&ports) }));
         }
         if !spec.network_policy.egress_to.is_empty() {

@@ -158,7 +158,7 @@ pub(crate) fn task_end(pod: &Pod) -> Option<Result<String, String>> {
     let ended = container.and_then(|container| container.state.as_ref()?.terminated.as_ref());
     match ended.map(|ended| (ended.exit_code, ended.message.as_deref())) {
         Some((0, result)) => Some(Ok(result.unwrap_or_default().to_owned())),
-        Some((1, Some(error))) => Some(Err(normalize_message(error))),
+        Some((1, Some(error))) => Some(Err(trouble_of_backup(&normalize_message(error)))),
         None if status.phase.as_deref() != Some("Failed") => None,
         _ => Some(Err(trouble_of_backup(
             &describe_problem(pod).unwrap_or_else(|| "its pod failed".to_owned()),
@@ -166,8 +166,17 @@ pub(crate) fn task_end(pod: &Pod) -> Option<Result<String, String>> {
     }
 }
 
-/// Adapts a pod's problem to a backup or restore pod, whose resources are set in another field of the spec.
+/// Adapts a pod's problem to a backup or restore pod, whose resources and flags come from other fields of the spec.
 pub(crate) fn trouble_of_backup(trouble: &str) -> String {
+    // After an unknown flag the server prints its help, and only the end of the log is known.
+    let ends_with_help = ["--user string", "--write-out string"]
+        .iter()
+        .any(|line| trouble.contains(line));
+    if ends_with_help || trouble.contains("unknown flag") {
+        return "the server refuses a flag, most often because it is too old for formerEncryptionKeySecretRefs or \
+                allowUnencrypted. Set a newer spec.version or spec.image, or remove the field"
+            .to_owned();
+    }
     trouble.replace("spec.pod.resources", "spec.backup.resources")
 }
 

@@ -15,6 +15,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use record::clients::{CLIENTS_PATH, Client};
 use rustls_pki_types::ServerName;
 use tls::ClientConfig;
 use tokio::{
@@ -362,6 +363,36 @@ impl Dialer {
         )
         .await;
         Ok(shown)
+    }
+
+    /// Fetches the clients that are connected to a member with a certificate, except the operator.
+    ///
+    /// # Errors
+    /// The member does not respond, or its server is too old to report them.
+    pub async fn fetch_clients(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> Result<Vec<Client>, String> {
+        let Some(secure) = &self.reach.secure else {
+            return Err("the member does not use TLS".to_owned());
+        };
+        let name = secure.host(address)?;
+        let config = self.config(secure, Side::Client, false)?;
+        with_timeout(limit, async {
+            let stream = connect(address, self.ports.client).await?;
+            let own = stream.local_addr().map_err(|error| error.to_string())?;
+            let host = name.to_str().into_owned();
+            let stream = TlsConnector::from(config).connect(name, stream).await;
+            let stream = stream.map_err(|error| error.to_string())?;
+            let page = page(stream, &host, CLIENTS_PATH).await?;
+            let mut clients: Vec<Client> =
+                serde_json::from_str(&page).map_err(|error| error.to_string())?;
+            let own = (self.reach.user(), own.ip().to_string());
+            clients.retain(|client| (&client.name, &client.address) != (&own.0, &own.1));
+            Ok(clients)
+        })
+        .await
     }
 
     /// The hash of the certificate that a port presents. A request is sent first, because only a response proves that

@@ -14,6 +14,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::ResourceExt;
+use record::clients::Client;
 
 use crate::{
     desired::TemplateId,
@@ -268,4 +269,21 @@ pub async fn fetch_presented<E: Etcd>(
             })
         });
     join_all(asked).await
+}
+
+/// Fetches the connected clients of each member, while a client CA is being replaced.
+pub async fn fetch_connected<E: Etcd>(
+    etcd: &E,
+    of: &Observed,
+) -> BTreeMap<i64, Option<Vec<Client>>> {
+    if of.pki.outgoing_client_cas().is_empty() {
+        return BTreeMap::new();
+    }
+    let asked = of
+        .callable_members()
+        .map(|(number, address, limit)| async move {
+            let clients = with_timeout(etcd.fetch_clients(address, limit)).await;
+            (number, clients.ok())
+        });
+    join_all(asked).await.into_iter().collect()
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{
     ConditionReason, Facts, Step, Verdict, backup_status::stored_time, deferred, grow::running_pod,
-    operation::saturating_add, restore, version::is_upgrade,
+    operation::saturating_add, origin, restore, version::is_upgrade,
 };
 use crate::{
     backup::{
@@ -282,6 +282,7 @@ fn delete_unused_task(facts: &Facts<'_>) -> Option<BackupStep> {
     let used = [
         current_request(facts).map(|(_, pod)| pod),
         restore::current_pod(facts),
+        origin::check_pod(facts),
     ];
     let mut tasks = facts.seen.backups.tasks.iter();
     let (name, task) = tasks.find(|(name, task)| {

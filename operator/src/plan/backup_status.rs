@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use crds::backup::BackupStatus;
+use crds::{
+    backup::{BackupStatus, Gap},
+    duration,
+};
 use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use record::backup::Reason;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
+use record::backup::{MAX_REPORTED_GAPS, Reason, Report};
 
 use super::{ConditionReason, Facts, backup::due_steps, operation::saturating_add};
 use crate::{backup::Location, normalize_message, observe::trouble_of_backup};
@@ -14,13 +17,23 @@ use crate::{backup::Location, normalize_message, observe::trouble_of_backup};
 const UPDATE_EVERY: Duration = Duration::from_secs(20);
 /// A shorter lag is reported as none: members send something only once a second.
 const MIN_LAG_SECONDS: i64 = 3;
+/// The archiver's default for `spec.backup.baseInterval`.
+const DEFAULT_BASE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// Maximum length of the cause of a gap, in characters.
+const MAX_CAUSE_CHARS: usize = 200;
 
 /// A time in milliseconds as Kubernetes stores it, which is in whole seconds.
 pub(super) fn stored_time(millis: i64) -> Option<Time> {
     Timestamp::from_second(millis / 1000).ok().map(Time)
 }
 
-/// `status.backup`. Without a report the last values stay: they say what can be restored when the cluster is down.
+/// A time in milliseconds. The ends of a period are not rounded: a rounded one might not be restorable.
+fn exact_time(millis: i64) -> Option<MicroTime> {
+    Timestamp::from_millisecond(millis).ok().map(MicroTime)
+}
+
+/// `status.backup`. It has a window of restorable moments only while the archiver confirms it. What is known about the
+/// past stays without a report: the history, its gaps and its last base.
 pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
     let (seen, before) = (facts.seen, facts.seen.status.backup.clone());
     let Some(spec) = &seen.spec.backup else {
@@ -34,47 +47,78 @@ pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
             archive,
             ..BackupStatus::default()
         });
-    let Some(report) = seen
-        .backups
-        .report
-        .as_ref()
-        .filter(|report| report.recoverable_from.is_some())
-    else {
-        return Some(BackupStatus {
-            lag_seconds: None,
-            ..before
-        });
-    };
-    let steady = BackupStatus {
-        history: Some(report.history.clone()),
-        // Rounded up, so that this very time can be restored.
-        recoverable_from: report
-            .recoverable_from
-            .and_then(|from| stored_time(from.saturating_add(999))),
-        last_base: report.last_base.and_then(stored_time),
-        last_verified: report.last_verified.and_then(stored_time),
+
+    let mut status = BackupStatus {
+        recoverable_from: None,
+        recoverable_to: None,
+        lag_seconds: None,
         ..before.clone()
+    };
+    // An archiver that has just started knows nothing yet.
+    let report = seen.backups.report.as_ref();
+    if let Some(report) =
+        report.filter(|report| report.listed.or(report.recoverable_from).is_some())
+    {
+        copy_report(report, &mut status);
+    }
+    let interval = spec.base_interval.as_deref().and_then(duration::of);
+    let last = status.last_base.as_ref().filter(|_| !seen.spec.hibernated);
+    status.next_base = last.map(|last| {
+        Time(saturating_add(
+            last.0,
+            interval.unwrap_or(DEFAULT_BASE_INTERVAL),
+        ))
+    });
+
+    let steady = BackupStatus {
+        recoverable_to: before.recoverable_to.clone(),
+        lag_seconds: before.lag_seconds,
+        gaps: before.gaps.clone(),
+        ..status.clone()
     };
     let is_recent = before
         .updated_at
         .as_ref()
         .is_some_and(|at| seen.now < saturating_add(at.0, UPDATE_EVERY));
-    if is_recent && steady == before {
+    if is_recent && steady == before && !has_window_shrunk(&before, &status) {
         return Some(before);
     }
-    let lag = i64::try_from(report.lag_seconds).unwrap_or(i64::MAX);
-    let mut status = BackupStatus {
-        recoverable_to: report
-            .recoverable_to
-            .and_then(stored_time)
-            .max(steady.recoverable_from.clone()),
-        lag_seconds: Some(if lag < MIN_LAG_SECONDS { 0 } else { lag }),
-        ..steady
-    };
     if status != before {
         status.updated_at = stored_time(seen.now.as_millisecond());
     }
     Some(status)
+}
+
+fn copy_report(report: &Report, status: &mut BackupStatus) {
+    status.history = Some(report.history.clone());
+    status.last_base = report.last_base.and_then(stored_time);
+    status.last_verified = report.last_verified.and_then(stored_time);
+    let gaps = report.gaps.iter().take(MAX_REPORTED_GAPS);
+    let gaps = gaps.filter_map(|gap| {
+        Some(Gap {
+            from: exact_time(gap.from)?,
+            to: exact_time(gap.to)?,
+            cause: gap.cause.chars().take(MAX_CAUSE_CHARS).collect(),
+        })
+    });
+    status.gaps = gaps.collect();
+    if let Some((from, to)) = report.recoverable_from.zip(report.recoverable_to) {
+        let lag = i64::try_from(report.lag_seconds).unwrap_or(i64::MAX);
+        status.lag_seconds = Some(if lag < MIN_LAG_SECONDS { 0 } else { lag });
+        (status.recoverable_from, status.recoverable_to) = (exact_time(from), exact_time(to));
+    }
+}
+
+/// Whether `before` calls a moment restorable that `now` does not.
+pub fn has_window_shrunk(before: &BackupStatus, now: &BackupStatus) -> bool {
+    let window = |of: &BackupStatus| {
+        Some((
+            of.recoverable_from.as_ref()?.0,
+            of.recoverable_to.as_ref()?.0,
+        ))
+    };
+    window(before)
+        .is_some_and(|(from, to)| window(now).is_none_or(|(start, end)| from < start || end < to))
 }
 
 /// The condition BackupHealthy; `None` without `spec.backup`.
@@ -89,13 +133,15 @@ pub fn condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
             ),
         ),
         Some(problem) => (false, problem),
-        None => (
-            true,
-            ConditionReason::new(
-                "Archiving",
-                "the archive is up to date; status.backup says which moments can be restored",
-            ),
-        ),
+        None => {
+            let report = facts.seen.backups.report.as_ref();
+            let has_gaps = report.is_some_and(|report| !report.gaps.is_empty());
+            let gaps = if has_gaps { ", but has gaps" } else { "" };
+            let message = format!(
+                "the archive is up to date{gaps}; status.backup says which moments can be restored"
+            );
+            (true, ConditionReason::new("Archiving", message))
+        }
     })
 }
 
@@ -140,6 +186,10 @@ fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
             reason.unwrap_or("ArchiverFailing"),
             normalize_message(&problem.message),
         ));
+    }
+    if report.recoverable_from.is_none() {
+        let message = "nothing can be restored until the next base is archived";
+        return Some(ConditionReason::new("AwaitingBase", message));
     }
     (Some(&report.cluster_id) != facts.cluster_id.as_ref()).then(|| {
         ConditionReason::new(

@@ -30,7 +30,9 @@ use crate::{
 
 use self::rotation::{ClientsWait, active_clients_wait, is_held_for_clients, rotate};
 
-use super::{ConditionReason, Facts, deferred::is_deferred, operation::saturating_add, tls};
+use super::{
+    ConditionReason, Facts, deferred::is_deferred, operation::saturating_add, outdated_clients, tls,
+};
 
 /// The maximum number of old CAs that are trusted beside the signing one. At this number a further rotation waits.
 const MAX_OLD: usize = 3;
@@ -635,6 +637,10 @@ pub(super) fn status(facts: &Facts<'_>) -> TlsStatus {
 }
 
 fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
+    let outdated_clients = match side {
+        Side::Client => outdated_clients::status(facts),
+        Side::Peer => None,
+    };
     if let Some(given) = facts.seen.pki.given.get(&side) {
         let trusted = Certificate::read(&given.trusted).into_iter().next()?;
         return Some(AuthorityStatus {
@@ -651,6 +657,7 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
             },
             next: None,
             waits_for_clients_until: None,
+            outdated_clients,
         });
     }
     let authority = facts.seen.pki.authority(side)?;
@@ -664,6 +671,7 @@ fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
             .filter(|next| *next != certificate)
             .map(|next| next.name.clone()),
         waits_for_clients_until: wait.map(|wait| Time(wait.until)),
+        outdated_clients,
         rotation: if next.is_some() {
             Some(Rotation::Announcing)
         } else if authority.old.is_empty() {
@@ -776,6 +784,7 @@ pub fn condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
                     side.name()
                 ),
             };
+            let message = message + &outdated_clients::describe(facts);
             (true, ConditionReason::new("CARotation", message))
         }
         None => {

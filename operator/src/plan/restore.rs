@@ -1,4 +1,4 @@
-//! Restores: in place by an EtcdRestore, and of a new cluster by `spec.bootstrap.restore`.
+//! Restores: in place by an EtcdRestore, and of a new cluster by `spec.bootstrap` (`origin.rs`).
 //!
 //! Both fill the PVC of one new member, which becomes the whole cluster; others join it as after any creation.
 //!
@@ -19,23 +19,23 @@ use crds::{
     requests::{BackupPhase, EtcdRestoreStatus, RestorePhase},
     status::{OperationType, condition},
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use record::{
     Action,
     backup::{BaseInfo, Restored},
 };
-use serde_json::json;
 
 use super::{
-    Facts, Step, Verdict, deferred, hex, operation::saturating_add, quorum, record,
-    stopped::scale_set, version::refuse_version, wal,
+    Facts, Step, Verdict, deferred, hex, operation::saturating_add, origin::bootstrap_from, quorum,
+    record, stopped::scale_set, version::refuse_version, wal,
 };
 use crate::{
+    access::restored::is_access_applied,
     backup::{
-        Location, Progress, START_TIMEOUT, StagedMember, Step as BackupStep, bootstrap_source,
+        Location, Progress, START_TIMEOUT, StagedMember, Step as BackupStep,
         requests::{NO_BACKUP, Request},
     },
-    desired::hash,
     observe::MemberSeen,
     pki::Side,
 };
@@ -47,19 +47,12 @@ const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(900);
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// After so long without a quorum no safety base is taken.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
-/// When the failed restore of a new cluster is retried.
-const RETRY_AFTER: Duration = Duration::from_secs(120);
+/// How long the cut-over waits for users and roles. After that clients are served, and the cluster is not ready.
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Whether a new cluster has yet to get its data from a backup.
 pub(super) fn awaits_bootstrap(facts: &Facts<'_>) -> bool {
-    let seen = facts.seen;
-    let is_new = facts.cluster_id.is_none()
-        && seen.retired.is_empty()
-        && seen
-            .members
-            .keys()
-            .all(|number| seen.backups.is_staged(*number) || !facts.has_objects(*number));
-    is_new && bootstrap_source(&seen.spec).is_some()
+    bootstrap_from(facts).is_some()
 }
 
 /// Whether a restore keeps the cluster from serving.
@@ -90,8 +83,9 @@ pub(super) fn current_pod(facts: &Facts<'_>) -> Option<String> {
 /// The phases of a restore that run while the old cluster serves.
 pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
     let restore = Restore::in_progress(facts);
-    if awaits_bootstrap(facts) && !facts.seen.spec.hibernated {
-        return refuse_version(facts).or_else(|| Some(bootstrap(facts, restore.as_ref())));
+    if let Some(source) = bootstrap_from(facts).filter(|_| !facts.seen.spec.hibernated) {
+        return refuse_version(facts)
+            .or_else(|| Some(bootstrap(facts, source.attempt, restore.as_ref())));
     }
     if facts.seen.backups.unreadable.is_some() {
         return None;
@@ -124,10 +118,14 @@ pub(super) fn switch_to_restored_member(
         RestorePhase::CuttingOver => {
             // These were about the old members.
             (status.abandoned, status.reclaimed, status.halted) = (None, None, None);
-            (
-                restore.cut_over(),
-                "routing clients to the restored member".to_owned(),
-            )
+            if restore.progress().is_bootstrap {
+                let now = Time(facts.seen.now);
+                status.created_from_backup_at.get_or_insert(now);
+            }
+            restore.await_access().unwrap_or_else(|| {
+                let message = "routing clients to the restored member";
+                (restore.cut_over(), message.to_owned())
+            })
         }
         RestorePhase::Failed => (
             delete_member_objects(restore.staged.member, restore.member()?)?,
@@ -145,23 +143,11 @@ pub(super) fn switch_to_restored_member(
     ))
 }
 
-/// Identifies an attempt to restore a new cluster: a change of any of these fields begins another one.
-fn bootstrap_id(facts: &Facts<'_>) -> String {
-    let seen = facts.seen;
-    let resources = seen.spec.backup.as_ref().map(|backup| &backup.resources);
-    hash(&json!([
-        seen.spec.bootstrap,
-        seen.spec.storage,
-        seen.template.spec,
-        resources
-    ]))
-}
-
-fn bootstrap(facts: &Facts<'_>, restore: Option<&Restore<'_>>) -> Verdict {
+fn bootstrap(facts: &Facts<'_>, attempt: String, restore: Option<&Restore<'_>>) -> Verdict {
     let seen = facts.seen;
     let step = match restore {
         Some(restore) => restore.prepare().unwrap_or(Step::Wait),
-        None => begin(facts, None),
+        None => begin(facts, attempt, None),
     };
     let task = current_pod(facts).and_then(|pod| seen.backups.tasks.get(&pod));
     let failed = task.and_then(|task| task.result::<Restored>(seen.now)?.err());
@@ -171,7 +157,7 @@ fn bootstrap(facts: &Facts<'_>, restore: Option<&Restore<'_>>) -> Verdict {
         .filter(|failed| failed.refused.is_some());
     if let Some(error) = failed.as_ref().or(refused.map(|refused| &refused.message)) {
         let message = format!(
-            "{error}. Correct spec.bootstrap.restore, or what the message names; the restore is retried"
+            "{error}. Correct what the message names, or choose the archive and the moment in spec.bootstrap.restore; the restore is retried"
         );
         return Verdict {
             step,
@@ -195,13 +181,11 @@ fn with_detail(message: &str, detail: Option<&str>) -> String {
     )
 }
 
-fn begin(facts: &Facts<'_>, request: Option<&EtcdRestore>) -> Step {
+fn begin(facts: &Facts<'_>, id: String, request: Option<&EtcdRestore>) -> Step {
     let member = facts.seen.status.next_member;
     let backs_up = request.is_some_and(|request| !request.spec.skip_safety_backup);
     let progress = Progress {
-        request: request
-            .and_then(ResourceExt::uid)
-            .unwrap_or_else(|| bootstrap_id(facts)),
+        request: id,
         is_bootstrap: request.is_none(),
         phase: if backs_up {
             RestorePhase::BackingUp
@@ -237,7 +221,11 @@ fn begin_or_refuse(
     {
         obstacle
     } else {
-        return Some(begin(facts, Some(request)));
+        return Some(begin(
+            facts,
+            request.uid().unwrap_or_default(),
+            Some(request),
+        ));
     };
     Some(BackupStep::ReportRestore(request.with_failure(&refusal)).into())
 }
@@ -395,9 +383,8 @@ impl<'a> Restore<'a> {
         } else if progress.peer_url != facts.seen.names.peer_url(self.staged.member) {
             "spec.tls.enabled changed during the restore".to_owned()
         } else if progress.is_bootstrap {
-            let is_wanted = awaits_bootstrap(facts)
-                && !facts.seen.spec.hibernated
-                && progress.request == bootstrap_id(facts);
+            let is_wanted = !facts.seen.spec.hibernated
+                && bootstrap_from(facts).is_some_and(|source| source.attempt == progress.request);
             (!is_wanted).then(|| "the spec has changed".to_owned())?
         } else if self.request.is_none_or(|request| {
             !request.is_open() || request.metadata.deletion_timestamp.is_some()
@@ -475,10 +462,8 @@ impl<'a> Restore<'a> {
             })),
             (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error)),
             (Some(Err(_)), None) => {
-                let failed = &seen.backups.tasks.get(&pod)?.pod;
-                let is_due = !failed.deleting
-                    && saturating_add(failed.since.or(failed.created)?, RETRY_AFTER) <= seen.now;
-                is_due.then(|| BackupStep::DeleteTask(pod, failed.target.clone()).into())
+                let failed = seen.backups.tasks.get(&pod)?;
+                failed.retry(&pod, seen.now).map(Step::from)
             }
             (None, request) => {
                 let (from, to) = match request.map(|request| requested_moment(self.facts, request))
@@ -488,9 +473,7 @@ impl<'a> Restore<'a> {
                         to,
                     ),
                     Some(Err(error)) => return Some(self.fail_restore(&error)),
-                    None => bootstrap_source(&seen.spec).map(|source| {
-                        (Location::of_source(&seen.names, source), source.to.clone())
-                    })?,
+                    None => bootstrap_from(self.facts).map(|source| (source.from, source.to))?,
                 };
                 let keep_users = request.is_some_and(|request| request.spec.keep_users);
                 let message = format!("pod {pod} restores the data to a new volume");
@@ -665,6 +648,16 @@ impl<'a> Restore<'a> {
         }
         (seen.set.is_none() && self.facts.has_certificates(member))
             .then_some(Step::CreateSet(member))
+    }
+
+    /// The restored data may have users that were deleted since, and old passwords. The loop for users corrects them as
+    /// soon as the status has the new cluster ID, and clients wait for that.
+    fn await_access(&self) -> Option<(Step, String)> {
+        let seen = self.facts.seen;
+        let is_late = saturating_add(self.progress().since, ACCESS_TIMEOUT) < seen.now;
+        let message = "applying users and roles to the restored data";
+        (!is_late && !is_access_applied(seen, self.facts.cluster_id.as_ref()))
+            .then(|| (Step::Wait, message.to_owned()))
     }
 
     fn cut_over(&self) -> Step {

@@ -169,7 +169,7 @@ fn describe_restore(
         ));
     }
     if !args.keep_users {
-        lines.push("Users, roles and passwords go back too. --keep-users keeps them.".to_owned());
+        lines.push("Users, roles and passwords go back too, unless EtcdUsers and EtcdRoles manage them. --keep-users keeps all.".to_owned());
     }
     let safety = if args.skip_safety_backup {
         "No backup of the current data is taken first."

@@ -273,10 +273,16 @@ fn authority(label: &str, ca: &AuthorityStatus, now: Timestamp) -> Node {
             now,
         ),
     ];
+    let outdated = ca.outdated_clients.iter().flat_map(|clients| {
+        let names = clients.names.iter();
+        let names = names.map(|name| format!("Still uses the old CA: {name:?}"));
+        let members = clients.unchecked_members.iter();
+        names.chain(members.map(|member| format!("The clients of {member} are not known")))
+    });
     let expiry = format_time(ca.not_after.0, now);
     Node::with_lines(
         format!("{label}: {:?}, expires {expiry}", ca.name),
-        lines.into_iter().flatten(),
+        lines.into_iter().flatten().chain(outdated),
     )
 }
 
@@ -287,16 +293,23 @@ fn backups_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestam
     let Some(backup) = &status.backup else {
         return Node::leaf("Backups: the archiver has not reported yet");
     };
+    let [from, to] = [&backup.recoverable_from, &backup.recoverable_to]
+        .map(|time| time.as_ref().map(|time| Time(time.0)));
+    let gaps = backup
+        .gaps
+        .iter()
+        .map(|gap| format!("Gap from {} to {}: {}", gap.from.0, gap.to.0, gap.cause));
     let lines = [
-        time_line("Restorable from", backup.recoverable_from.as_ref(), now),
-        time_line("Restorable to", backup.recoverable_to.as_ref(), now),
+        time_line("Restorable from", from.as_ref(), now)
+            .or_else(|| Some("No moment is known to be restorable".to_owned())),
+        time_line("Restorable to", to.as_ref(), now),
         backup.lag_seconds.map(|lag| format!("Archive lag: {lag}s")),
         time_line("Last base", backup.last_base.as_ref(), now),
         time_line("Last test restore", backup.last_verified.as_ref(), now),
     ];
     Node::with_lines(
         format!("Backups: {}", backup.archive),
-        lines.into_iter().flatten(),
+        lines.into_iter().flatten().chain(gaps),
     )
 }
 

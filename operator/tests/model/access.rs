@@ -5,9 +5,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     sync::Arc,
+    time::Duration,
 };
 
-use crds::{status::condition::ACCESS_READY, users::Access};
+use crds::{
+    backup::ExistingBackupPolicy,
+    status::{AccessStatus, condition::ACCESS_READY},
+    users::Access,
+};
 use e2e::{Kind, Member, Server};
 use jiff::Timestamp;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
@@ -16,24 +21,29 @@ use operator::{
         observe::Memory,
         run_pass,
         store::{
-            Change, Connect, Grants, GrpcSession, Keys, Password, PasswordCheck, Session, Version,
+            AllNames, Change, Connect, Grants, GrpcSession, Keys, Password, PasswordCheck, Session,
+            Version,
         },
     },
-    etcd::Grpc,
+    etcd::{Etcd, Grpc},
+    names::SERVING,
     pki::{
         Authority, Certificate, Issuer, Pki, Side,
-        connect::{ConnectionSettings, Ports},
+        connect::{ConnectionSettings, Ports, connect_tls},
         issue::{self, LEAF_LIFE, Use},
     },
     reconcile::PassOutcome,
 };
 use parking_lot::Mutex;
+use proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tonic::transport::Endpoint;
 
 use crate::model::{
-    Do, End, NAME, Run,
+    Do, End, NAME, Run, Scenario,
     api::Right,
+    backups::{RESTORE_IT, USED_ARCHIVE, backed_up, events, on_existing_backup},
     plan, runtime, sized,
     world::{Fate, Fault, NAMESPACE, World, text},
 };
@@ -45,6 +55,8 @@ const WORKER: &str = "kubernetes:system:serviceaccount:prod:worker";
 struct RealMember {
     grpc: Grpc,
     settings: ConnectionSettings,
+    issuer: Issuer,
+    port: u16,
     world: Arc<Mutex<World>>,
     _server: Server,
     _folder: TempDir,
@@ -73,19 +85,22 @@ impl RealMember {
         let member = Member::new(kind, "m").with_tls(flags);
         let server = Server::found(folder.path(), &[member]).remove(0);
         let (_, port) = server.url().rsplit_once(':').unwrap();
+        let port = port.parse().unwrap();
         let pki = Pki {
             client: Some(Authority {
-                current: Some(issuer),
+                current: Some(issuer.clone()),
                 ..Authority::default()
             }),
             ..Pki::default()
         };
         Self {
             grpc: Grpc::with_ports(Ports {
-                client: port.parse().unwrap(),
+                client: port,
                 ..Ports::default()
             }),
             settings: ConnectionSettings::new([(ADDRESS.into(), ADDRESS.into())].into(), &pki),
+            issuer,
+            port,
             world: world.clone(),
             _server: server,
             _folder: folder,
@@ -117,6 +132,10 @@ impl Session for ModelSession {
             cluster_id: u64::from_str_radix(&id, 16).unwrap(),
             ..self.0.version().await?
         })
+    }
+
+    async fn names(&self) -> Result<AllNames, String> {
+        self.0.names().await
     }
 
     async fn user(&self, name: &str) -> Result<Option<Vec<String>>, String> {
@@ -161,9 +180,14 @@ struct Life {
 
 impl Life {
     async fn begin(kind: Kind, fate: Fate) -> Self {
-        let (mut run, mut spec) = (Run::new(plan), sized(1));
+        let mut spec = sized(1);
         spec.tls.enabled = Some(true);
-        run.live(&vec![(Do::Create(spec), End::Ready)]).await;
+        Self::after(vec![(Do::Create(spec), End::Ready)], kind, fate).await
+    }
+
+    async fn after(beginning: Scenario, kind: Kind, fate: Fate) -> Self {
+        let mut run = Run::new(plan);
+        run.live(&beginning).await;
         // A paused clock would end each call to the real member.
         tokio::time::resume();
         let member = RealMember::start(kind, &run.world);
@@ -178,9 +202,15 @@ impl Life {
 
     /// Runs both reconciliations until neither has anything to do.
     async fn settle(&mut self) {
+        self.settle_checking(async |_| {}).await;
+    }
+
+    /// The same with a check after each pass for the members.
+    async fn settle_checking(&mut self, check: impl AsyncFn(&Self)) {
         let mut rested = 0;
         for round in 0..400 {
             let members = self.run.pass().await;
+            check(self).await;
             let has_fault = self.fate != Fate::Normal && round % 4 != 3;
             if has_fault {
                 let mut world = self.run.world.lock();
@@ -461,6 +491,155 @@ impl Life {
         let world = self.run.world.lock();
         assert_eq!(world.store.all("etcdusers"), []);
         assert_eq!(world.store.all("etcdroles"), []);
+    }
+}
+
+impl Life {
+    fn access_status(&self) -> AccessStatus {
+        let cluster = self.run.world.lock().cluster(NAME).unwrap();
+        cluster.status.unwrap().access.unwrap()
+    }
+
+    fn events(&self, reason: &str) -> Vec<String> {
+        events(&self.run.world.lock(), reason)
+    }
+
+    /// Revokes access in each way, and restores the moment before that.
+    async fn revoke_and_restore(&mut self) {
+        self.apply("etcdroles", "audit", json!({}));
+        for name in ["leaver", "returner"] {
+            self.apply("etcdusers", name, password_user());
+        }
+        self.apply(
+            "etcdusers",
+            "kept",
+            json!({ "certificate": {}, "deletionPolicy": "Retain" }),
+        );
+        self.settle().await;
+        self.delete("etcdroles", "audit");
+        for name in ["leaver", "returner", "kept"] {
+            self.delete("etcdusers", name);
+        }
+        self.apply("etcdusers", "billing", json!({ "certificate": {} }));
+        self.settle().await;
+        // This name is no longer the operator's.
+        self.by_hand([Change::AddUser("returner".into(), None)])
+            .await;
+        self.settle().await;
+        assert_eq!(self.access_status().deleted_users, ["leaver"]);
+
+        self.run.act(&RESTORE_IT);
+        while self.object("etcdrestores", "undo")["status"]["phase"] != "Starting" {
+            assert!(self.run.world.lock().tick < 1000);
+            self.run.pass().await;
+        }
+        let password = || Password("second sesame".into());
+        self.by_hand([
+            Change::AddUser("leaver".into(), Some(password())),
+            Change::AddRole("audit".into()),
+            Change::SetPassword("billing".into(), password()),
+            Change::GrantRole("billing".into(), "shop".into()),
+        ])
+        .await;
+        let is_served =
+            |life: &Self| life.object("pods", "db-1-0")["metadata"]["labels"][SERVING] == "true";
+        self.settle_checking(async |life| {
+            if is_served(life) {
+                assert_eq!(life.roles_of("leaver").await, None);
+                assert_eq!(life.admin.role("audit").await, Ok(None));
+                assert_eq!(life.roles_of("billing").await.as_deref(), Some(""));
+                assert!(!life.logs_in("billing", "second sesame").await);
+            }
+        })
+        .await;
+        assert!(is_served(self));
+        assert_eq!(
+            self.reason("etcdclusters", NAME, "Ready"),
+            "AllMembersReady"
+        );
+        assert_eq!(self.access_status().undeclared_users, ["kept", "returner"]);
+        self.by_hand([Change::DeleteUser("kept".into())]).await;
+        self.settle().await;
+        assert_eq!(self.access_status().undeclared_users, ["returner"]);
+    }
+}
+
+#[test]
+fn revoked_access_is_gone_before_clients_reach_a_restored_cluster() {
+    for (kind, fate) in [(Kind::Cairn, Fate::Normal), (Kind::Etcd, Fate::LoseAnswer)] {
+        runtime().block_on(Box::pin(async {
+            let mut spec = backed_up(1);
+            spec.tls.enabled = Some(true);
+            let mut life = Life::after(vec![(Do::Create(spec), End::Ready)], kind, fate).await;
+            Box::pin(life.create_users_and_enable()).await;
+            Box::pin(life.revoke_and_restore()).await;
+            if fate == Fate::Normal {
+                assert!(life.events("DeletedAgain")[0].contains("delete the user leaver"));
+                assert!(life.events("UndeclaredUsers")[0].ends_with("kept, returner"));
+            }
+        }));
+    }
+}
+
+#[test]
+fn recreated_objects_take_over_the_users_of_a_backup() {
+    runtime().block_on(Box::pin(async {
+        let mut spec = backed_up(1);
+        spec.tls.enabled = Some(true);
+        on_existing_backup(&mut spec, ExistingBackupPolicy::Restore);
+        let beginning = vec![USED_ARCHIVE, (Do::Create(spec), End::Ready)];
+        let mut life = Life::after(beginning, Kind::Cairn, Fate::Normal).await;
+        let add = |name: &str| Change::AddUser(name.into(), Some(Password("old".into())));
+        life.by_hand([
+            add("billing"),
+            add("legacy"),
+            Change::AddRole("audit".into()),
+        ])
+        .await;
+
+        Box::pin(life.create_users_and_enable()).await;
+        life.apply("etcdroles", "audit", json!({}));
+        life.settle().await;
+        assert_eq!(life.reason("etcdroles", "audit", "Ready"), "Applied");
+        assert!(!life.logs_in("billing", "old").await);
+        assert_eq!(life.access_status().undeclared_users, ["legacy"]);
+
+        life.run.world.lock().tick += 1000;
+        life.settle().await;
+        life.apply("etcdusers", "legacy", json!({ "certificate": {} }));
+        life.settle().await;
+        assert_eq!(life.reason("etcdusers", "legacy", "Ready"), "AlreadyExists");
+    }));
+}
+
+/// A real etcd stands for a server that is too old to report its clients.
+#[tokio::test]
+async fn the_operator_reads_the_clients_of_a_real_member_without_itself() {
+    const LIMIT: Duration = Duration::from_secs(60);
+    for kind in [Kind::Cairn, Kind::Etcd] {
+        let member = RealMember::start(kind, &World::new());
+        let (ca, hosts) = (&member.issuer, BTreeSet::new());
+        let own = ca
+            .sign("shop", &hosts, Use::Client, Timestamp::now(), LEAF_LIFE)
+            .unwrap();
+        let config =
+            ::tls::client_config(&ca.certificate.pem(), &own.certificate, &own.key).unwrap();
+        let (endpoint, address) = (
+            Endpoint::from_static("http://127.0.0.1"),
+            (ADDRESS.into(), member.port),
+        );
+        let channel = connect_tls(endpoint, address, ADDRESS.try_into().unwrap(), config).await;
+        let mut client = MaintenanceClient::new(channel.unwrap());
+        client.status(StatusRequest::default()).await.unwrap();
+
+        let etcd = member.grpc.for_cluster(&member.settings);
+        let expected = record::clients::Client {
+            ca: ca.certificate.name.clone(),
+            name: "shop".into(),
+            address: ADDRESS.into(),
+        };
+        let expected = (kind == Kind::Cairn).then(|| vec![expected]);
+        assert_eq!(etcd.fetch_clients(ADDRESS, LIMIT).await.ok(), expected);
     }
 }
 

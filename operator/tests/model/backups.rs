@@ -2,14 +2,23 @@
 
 use crds::{
     EtcdClusterSpec,
-    status::condition::{BACKUP_HEALTHY, MEMBERS_UPDATED},
+    backup::ExistingBackupPolicy,
+    status::condition::{BACKUP_HEALTHY, MEMBERS_UPDATED, STALLED},
 };
-use operator::names::{RESTORE, RETIRED_BY};
+use operator::{
+    names::{RESTORE, RETIRED_BY},
+    plan::plan,
+};
+use record::backup::{BaseInfo, Gap};
 use serde_json::{Value, from_value, json};
 
 use crate::model::{
-    Do, End, NAME, Scenario, from, moments, play_to_end, play_with_faults, sized, some,
-    world::{NAMESPACE, World, backups::TOO_EARLY, text},
+    Do, End, NAME, Scenario, from, moments, play, play_to_end, play_with_faults, sized, some,
+    world::{
+        NAMESPACE, World,
+        backups::{TOO_EARLY, is_of_backups},
+        text,
+    },
 };
 
 const HEALTHY: End = End::When(|world| has_reason(world, "Archiving"));
@@ -350,6 +359,244 @@ fn a_new_cluster_starts_from_a_backup_and_never_empty() {
     ];
     play_with_faults("bootstrap from a backup", &scenario, some(0));
     assert_eq!(end_of(&scenario).store.all("networkpolicies").len(), 1);
+}
+
+/// The archive of a cluster whose namespace was lost.
+pub const USED_ARCHIVE: (Do, End) = (
+    Do::Hand(|world| world.archive.bases.push(BaseInfo::default())),
+    End::Gone,
+);
+const HAS_BACKUP: End = End::Stalled("ArchiveHasBackup");
+
+pub fn on_existing_backup(spec: &mut EtcdClusterSpec, policy: ExistingBackupPolicy) {
+    spec.bootstrap.get_or_insert_default().on_existing_backup = Some(policy);
+}
+
+/// How many clusters started empty, and how many from a backup.
+fn starts(scenario: &Scenario) -> (usize, usize) {
+    let world = end_of(scenario);
+    (world.founded.len(), world.archive.restores)
+}
+
+/// The notes of the events with this reason.
+pub fn events(world: &World, reason: &str) -> Vec<String> {
+    let all = world.store.all("events");
+    let same = all.iter().filter(|event| event["reason"] == reason);
+    same.map(|event| text(&event["note"])).collect()
+}
+
+#[test]
+fn a_new_cluster_does_not_start_empty_on_a_used_archive() {
+    let refused = vec![
+        USED_ARCHIVE,
+        (Do::Create(backed_up(1)), HAS_BACKUP),
+        (Do::WipeStatus, HAS_BACKUP),
+    ];
+    play_with_faults("a used archive", &refused, some(1));
+    // The check is repeated, and the refusal stands meanwhile.
+    let since = |world: &World| world.condition(STALLED).last_transition_time;
+    let later = end_of(&[refused.clone(), vec![(Do::Passes(70), HAS_BACKUP)]].concat());
+    assert_eq!(since(&later), since(&end_of(&refused)));
+    assert!(
+        later.store.all("statefulsets").is_empty() && later.store.all("deployments").is_empty()
+    );
+    assert!(
+        later
+            .condition(STALLED)
+            .message
+            .contains("onExistingBackup")
+    );
+
+    let restore = Do::Spec(|spec| on_existing_backup(spec, ExistingBackupPolicy::Restore));
+    let ignore = Do::Spec(|spec| on_existing_backup(spec, ExistingBackupPolicy::Ignore));
+    let empty_it = Do::Hand(|world| world.archive.bases.clear());
+    for (decision, expected) in [(restore, (0, 1)), (ignore, (1, 0)), (empty_it, (1, 0))] {
+        let scenario = [refused.clone(), vec![(decision, HEALTHY), SETTLE]].concat();
+        assert_eq!(starts(&scenario), expected, "{scenario:?}");
+    }
+}
+
+#[test]
+fn one_manifest_starts_empty_at_first_and_from_the_backup_later() {
+    let mut spec = backed_up(1);
+    on_existing_backup(&mut spec, ExistingBackupPolicy::Restore);
+    let first = with_backups(spec, Vec::new());
+    assert_eq!(starts(&first), (1, 0));
+    let again = [vec![USED_ARCHIVE], first].concat();
+    assert_eq!(starts(&again), (0, 1));
+    play_with_faults("restore if there is a backup", &again, some(1));
+
+    for passes in moments(30, 2) {
+        let mut scenario = again.clone();
+        scenario[1].1 = End::Any;
+        let lose_pods = [(Do::Passes(passes), End::Any), (Do::DeleteAllPods, HEALTHY)];
+        scenario.splice(2..2, lose_pods);
+        assert_eq!(starts(&scenario), (0, 1), "{passes}");
+    }
+}
+
+#[test]
+fn an_unreadable_archive_is_not_empty() {
+    let mut spec = backed_up(1);
+    on_existing_backup(&mut spec, ExistingBackupPolicy::Restore);
+    let unreadable = End::Stalled("ArchiveUnreadable");
+    let scenario = vec![
+        USED_ARCHIVE,
+        (
+            Do::Hand(|world| world.archive.is_unreadable = true),
+            End::Gone,
+        ),
+        (Do::Create(spec), unreadable),
+        (Do::Passes(40), unreadable),
+        (
+            Do::Hand(|world| world.archive.is_unreadable = false),
+            HEALTHY,
+        ),
+        SETTLE,
+    ];
+    assert_eq!(starts(&scenario), (0, 1));
+}
+
+/// The manifest of a cluster that began as a copy still names the original.
+#[test]
+fn a_copy_is_not_made_again_over_its_own_backups() {
+    let with_source = |claim: &str| {
+        let mut spec = backed_up(1);
+        let source = json!({ "volume": { "claimName": claim } });
+        spec.bootstrap = from_value(json!({ "restore": source })).unwrap();
+        Do::Create(spec)
+    };
+    let restore = Do::Spec(|spec| on_existing_backup(spec, ExistingBackupPolicy::Restore));
+    let restores = End::When(|world| object(world, "pods", "db-0-restore").is_object());
+    let copy = vec![
+        USED_ARCHIVE,
+        (with_source("original"), HAS_BACKUP),
+        (restore, restores),
+    ];
+    let pod = object(&play_to_end(&copy).world.lock(), "pods", "db-0-restore").to_string();
+    assert!(
+        pod.contains(r#""claimName":"db-backup""#) && !pod.contains("original"),
+        "{pod}"
+    );
+
+    let own = vec![USED_ARCHIVE, (with_source("db-backup"), HEALTHY), SETTLE];
+    assert_eq!(starts(&own), (0, 1));
+}
+
+#[test]
+fn a_lost_archive_and_each_gap_are_reported_once() {
+    let add_gap: fn(&mut World) = |world| {
+        let (from, cause) = (world.now().as_millisecond(), "an object is lost".to_owned());
+        world.archive.gaps.insert(
+            0,
+            Gap {
+                from,
+                to: from + 1500,
+                cause,
+            },
+        );
+    };
+    let lose: fn(&mut World) = |world| {
+        world.archive.bases.clear();
+        world.archive.is_lost = true;
+    };
+    let world = end_of(&with_backups(
+        backed_up(1),
+        vec![
+            (Do::Hand(add_gap), End::Any),
+            SETTLE,
+            (Do::Hand(add_gap), End::Any),
+            SETTLE,
+            (
+                Do::Hand(lose),
+                End::When(|world| has_reason(world, "ArchiveLost")),
+            ),
+            SETTLE,
+        ],
+    ));
+    let backup = world.cluster(NAME).unwrap().status.unwrap().backup.unwrap();
+    assert_eq!(
+        (backup.recoverable_from, backup.recoverable_to),
+        (None, None)
+    );
+    assert_eq!((backup.last_base, backup.gaps.len()), (None, 2));
+    let gaps = events(&world, "BackupGap");
+    let names_one = |note: &String| note.matches(".5Z (an object is lost)").count() == 1;
+    assert!(gaps.len() == 2 && gaps.iter().all(names_one), "{gaps:?}");
+    assert_eq!(events(&world, "BackupUnhealthy"), ["ArchiveLost: it fails"]);
+}
+
+#[test]
+fn all_pods_of_an_archive_get_its_former_keys_and_its_proxy() {
+    let mut spec = sized(1);
+    let proxy = json!({ "url": "http://proxy.example:3128", "noProxy": ["10.0.0.0/8"] });
+    spec.backup = from_value(json!({
+        "s3": { "bucket": "b", "serviceAccountName": "a", "proxy": proxy },
+        "formerEncryptionKeySecretRefs": [{ "name": "first" }, { "name": "second" }],
+        "allowUnencrypted": true,
+    }))
+    .unwrap();
+    let create_keys: fn(&mut World) = |world| {
+        for name in ["first", "second"] {
+            let secret = json!({ "metadata": { "name": name }, "data": { "key": "YQ==" } });
+            world.store.create("secrets", NAMESPACE, secret);
+        }
+    };
+    let scenario = vec![
+        (
+            Do::Create(spec),
+            End::When(|world| has_reason(world, "SecretMissing")),
+        ),
+        (Do::Hand(create_keys), HEALTHY),
+        SETTLE,
+        (RESTORE_IT, COMPLETED),
+    ];
+    let mut commands = std::collections::BTreeSet::new();
+    for moment in play(&scenario, plan).unwrap() {
+        for pod in moment.world.store.all("pods") {
+            if !is_of_backups(&pod) {
+                continue;
+            }
+            let (shown, command) = (
+                pod.to_string(),
+                text(&pod["spec"]["containers"][0]["args"][1]),
+            );
+            for part in [
+                "--former-encryption-key-file=/former-key-1/key",
+                r#""secretName":"second""#,
+                r#"{"name":"HTTPS_PROXY","value":"http://proxy.example:3128"}"#,
+                r#"{"name":"NO_PROXY","value":".svc,.svc.cluster.local,10.0.0.0/8"}"#,
+            ] {
+                assert!(shown.contains(part), "{part}: {shown}");
+            }
+            let writes = command == "run" || command == "now";
+            assert_eq!(shown.contains("--allow-unencrypted"), writes, "{shown}");
+            let policy = object(&moment.world, "networkpolicies", "db-backup");
+            assert!(policy.to_string().contains(r#""port":3128"#), "{policy}");
+            commands.insert(command);
+        }
+    }
+    assert_eq!(Vec::from_iter(commands), ["list", "now", "restore", "run"]);
+}
+
+#[test]
+fn a_server_that_is_too_old_for_a_field_is_reported() {
+    let refuse_flag: fn(&mut World) = |world| {
+        let help = "  --user string    username[:password]\n  --verify    verify each new base\n";
+        let ended = json!({ "terminated": { "exitCode": 1, "message": help } });
+        let container = json!({
+            "name": "cairn", "image": "", "imageID": "", "ready": false, "restartCount": 1, "state": ended,
+        });
+        let status = json!({ "phase": "Running", "containerStatuses": [container] });
+        world.store.set_status("pods", "db-backup-g1", status);
+    };
+    let fails = End::When(|world| has_reason(world, "ArchiverFailing"));
+    let world = end_of(&with_backups(
+        backed_up(1),
+        vec![(Do::Hand(refuse_flag), fails)],
+    ));
+    let message = world.condition(BACKUP_HEALTHY).message;
+    assert!(message.contains("Set a newer spec.version"), "{message}");
 }
 
 #[test]

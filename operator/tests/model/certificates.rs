@@ -18,6 +18,7 @@ use operator::{
     pki::{Certificate, Side},
     plan::plan,
 };
+use record::clients::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -239,6 +240,59 @@ fn clients_that_read_their_files_once_are_not_cut_off_by_a_new_ca() {
         assert_eq!(authorities(&run), (after, vec![1, 1]));
     });
     play_with_faults("CAs change", &scenario, some(1));
+}
+
+#[test]
+fn clients_of_the_old_ca_are_named_before_each_step() {
+    runtime().block_on(async {
+        let mut run = Run::new(plan);
+        run.live(&vec![made(1)]).await;
+        let old = client_ca(&run).name;
+        assert_eq!(client_ca(&run).outdated_clients, None);
+        run.live(&vec![
+            (Do::Rotate("1"), End::Any),
+            (Do::Passes(100), End::Ready),
+        ])
+        .await;
+        let message = |run: &Run| run.world.lock().condition(condition::TLS_READY).message;
+        // A server that is too old to report its clients is not taken for one without any.
+        assert!(message(&run).contains("The clients of db-0 are not known"));
+
+        let client = |ca: &str, address: &str| Client {
+            ca: ca.into(),
+            name: "shop".into(),
+            address: address.into(),
+        };
+        let new = client_ca(&run).next.unwrap();
+        let connected = vec![client(&old, "10.0.0.1"), client(&new, "10.0.0.2")];
+        run.world.lock().connected = Some(connected);
+        for (before, step) in [
+            (Do::Passes(1), Rotation::Announcing),
+            (A_WEEK_LATER, Rotation::Retiring),
+        ] {
+            run.live(&vec![(before, End::Any), (Do::Passes(40), End::Ready)])
+                .await;
+            let ca = client_ca(&run);
+            let outdated = ca.outdated_clients.unwrap();
+            assert_eq!((ca.rotation, outdated.count), (Some(step), 1));
+            assert_eq!(outdated.names, ["shop at 10.0.0.1"]);
+            assert!(outdated.unchecked_members.is_empty());
+            assert!(
+                message(&run).contains("shop at 10.0.0.1"),
+                "{}",
+                message(&run)
+            );
+        }
+
+        // Clients that come and go in each pass do not keep the rotation from ending.
+        run.act(&A_WEEK_LATER);
+        for port in 0..30 {
+            run.world.lock().connected = Some(vec![client(&old, &format!("10.0.1.{port}"))]);
+            run.pass().await;
+        }
+        let ca = client_ca(&run);
+        assert_eq!((ca.rotation, ca.outdated_clients), (None, None));
+    });
 }
 
 #[test]

@@ -149,6 +149,8 @@ pub struct World {
     defragmenting: Option<(u64, u64)>,
     /// The URL schemes that clients use, if the scenario has clients.
     pub clients: BTreeSet<&'static str>,
+    /// The clients that each member reports; `None` for servers that are too old for that.
+    pub connected: Option<Vec<record::clients::Client>>,
     /// Whether servers run out of memory unless their limit is 4Gi.
     pub hungry: bool,
     /// The prefix of images that can no longer be pulled. Running pods continue.

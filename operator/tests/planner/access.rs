@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crds::{EtcdRole, EtcdUser, users::Access};
+use crds::{EtcdRole, EtcdUser, status::AccessStatus, users::Access};
 use jiff::{SignedDuration, Timestamp};
 use operator::{
     access::{
@@ -10,10 +10,11 @@ use operator::{
             Action, Cluster, Decision, Managed, PasswordSeen, SecretSeen, Seen, Signer, plan_role,
             plan_user,
         },
+        restored::{repeated_deletions, status_before_changes},
         settings::{
             KubernetesIssuer, MapSeen, PodSeen, SettingsPlan, SettingsSeen, Step, plan_settings,
         },
-        store::{Change, Keys, Password, PasswordCheck, Store, Version},
+        store::{AllNames, Change, Keys, Password, PasswordCheck, Store, Version},
     },
     names::{ACCESS_FINALIZER, Names},
     observe::INVALID_FLAGS,
@@ -48,6 +49,8 @@ fn cluster(auth: Value) -> Cluster {
         spec: serde_json::from_value(json!({ "auth": auth })).unwrap(),
         operator: "root".into(),
         signer: None,
+        access: None,
+        created_from_backup_at: None,
         store: Ok(Store {
             version: Version {
                 enabled: true,
@@ -55,6 +58,7 @@ fn cluster(auth: Value) -> Cluster {
             },
             users: BTreeMap::new(),
             roles: [("shop".to_owned(), Some(Vec::new()))].into(),
+            names: None,
         }),
     }
 }
@@ -193,6 +197,81 @@ fn a_name_is_finalized_recorded_and_released_in_order() {
         edit(&mut seen);
         assert_eq!(first_user(&seen), expected, "{user}");
     }
+}
+
+#[test]
+fn a_deleted_name_is_recorded_first_and_deleted_again_only_after_a_restore() {
+    let deleting = |policy: &str| {
+        let metadata = json!({ "deletionTimestamp": now().to_string() });
+        Some(json!({ "metadata": metadata, "spec": { "deletionPolicy": policy } }))
+    };
+    let (same, restored) = ("0", "1");
+    // The object, whether the name is recorded, the cluster ID in the status, whether etcd has the user; and what follows.
+    for (user, recorded, applied, exists, (stays, deletes)) in [
+        (deleting("Delete"), false, same, true, (true, false)),
+        (deleting("Delete"), false, same, false, (true, false)),
+        (deleting("Retain"), true, same, true, (false, false)),
+        (
+            Some(json!({ "spec": { "username": "b" } })),
+            false,
+            same,
+            true,
+            (true, false),
+        ),
+        (Some(json!({})), true, restored, true, (false, false)),
+        (None, true, same, false, (true, false)),
+        (None, true, same, true, (false, false)),
+        (None, true, restored, true, (true, true)),
+        (None, true, restored, false, (true, false)),
+        (None, false, restored, true, (false, false)),
+    ] {
+        let mut seen = with_user(user.clone().unwrap_or(json!({})));
+        seen.users.retain(|_| user.is_some());
+        store(&mut seen).names = Some(AllNames {
+            users: exists.then(|| "app".to_owned()).into_iter().collect(),
+            ..AllNames::default()
+        });
+        own(&mut seen).access = Some(AccessStatus {
+            cluster_id: Some(applied.into()),
+            deleted_users: recorded.then(|| "app".to_owned()).into_iter().collect(),
+            ..AccessStatus::default()
+        });
+        let status = status_before_changes(&seen, seen.cluster.as_ref().unwrap());
+        own(&mut seen).access.clone_from(&status);
+        let deletions = repeated_deletions(&seen, seen.cluster.as_ref().unwrap());
+        assert_eq!(
+            (
+                !status.unwrap().deleted_users.is_empty(),
+                !deletions.is_empty()
+            ),
+            (stays, deletes),
+            "{user:?} {recorded} {applied} {exists}"
+        );
+    }
+}
+
+/// A list that changed in each pass would keep all of these objects from being deleted.
+#[test]
+fn more_deletions_than_the_status_holds_come_to_rest() {
+    let mut seen = with_user(json!({}));
+    let deleted = |name: String| {
+        let metadata = json!({ "name": name, "deletionTimestamp": now().to_string() });
+        object(json!({ "metadata": metadata, "status": { "name": name } }))
+    };
+    seen.users = (0..600)
+        .map(|number| deleted(format!("u{number}")))
+        .collect();
+    own(&mut seen).access = Some(AccessStatus {
+        deleted_users: vec!["earlier".into()],
+        ..AccessStatus::default()
+    });
+    let first = status_before_changes(&seen, seen.cluster.as_ref().unwrap());
+    own(&mut seen).access.clone_from(&first);
+    assert_eq!(
+        status_before_changes(&seen, seen.cluster.as_ref().unwrap()),
+        first
+    );
+    assert_eq!(first.unwrap().deleted_users.len(), 500);
 }
 
 #[test]

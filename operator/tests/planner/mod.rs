@@ -2,6 +2,7 @@
 //! the invariants.
 
 mod access;
+mod backups;
 mod certificates;
 mod defrag;
 mod picture;

@@ -10,14 +10,14 @@ use crds::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator::{
-    backup::{Progress, StagedMember, Task},
+    backup::{Progress, StagedMember, Step as BackupStep, Task},
     etcd::{Alarm, AlarmKind, Member, StatusReport},
     names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP, RECOVER},
     observe::{
         DATA_LOST, DISK_FAILED, DeferredStep, Foreign, MemberSeen, NodeSeen, Observed, PodSeen,
         Set, Volume,
     },
-    plan::{AT_REST, Facts, RULES, Verdict, plan},
+    plan::{AT_REST, Facts, RULES, Step, Verdict, plan},
     versions::Release,
 };
 use record::{Action, Termination};
@@ -200,6 +200,36 @@ fn restore(seen: &mut Observed, phase: RestorePhase) {
     defer(seen, "ReportRestore");
 }
 
+/// A new cluster with backups, whose check of the archive has this result.
+fn check_archive(seen: &mut Observed, policy: &str, ended: Option<Result<&str, &str>>) {
+    back_up(seen);
+    seen.members.clear();
+    seen.status.cluster_id = None;
+    let rule = RULES.iter().find(|rule| rule.name == "CheckOwnArchive");
+    let verdict = rule
+        .unwrap()
+        .decide(&Facts::of(seen), &mut seen.status.clone());
+    let Step::Backup(step) = verdict.unwrap().step else {
+        panic!("no step for backups");
+    };
+    let BackupStep::CheckArchive(pod) = *step else {
+        panic!("no check");
+    };
+    let task = Task {
+        pod: PodSeen {
+            created: Some(ago(1)),
+            ..PodSeen::default()
+        },
+        ended: ended.map(|ended| ended.map(str::to_owned).map_err(str::to_owned)),
+    };
+    seen.backups.tasks.insert(pod, task);
+    seen.spec.bootstrap = from_value(json!({ "onExistingBackup": policy })).unwrap();
+}
+
+const EMPTY: Option<Result<&str, &str>> = Some(Err("Error: there is no archive in s3://a/b"));
+const USED: Option<Result<&str, &str>> = Some(Ok(""));
+const DAMAGED: Option<Result<&str, &str>> = Some(Err("Error: history.json is damaged"));
+
 /// In the order of the planner.
 const TABLES: &[(&str, &[Row])] = &[
     (
@@ -360,6 +390,22 @@ const TABLES: &[(&str, &[Row])] = &[
                 },
                 "DeleteSet Restoring",
             ),
+            // Users are not applied to the restored data yet.
+            (
+                |seen| {
+                    restore(seen, RestorePhase::CuttingOver);
+                    seen.status.access = from_value(json!({ "clusterID": "old" })).unwrap();
+                },
+                "Wait Restoring",
+            ),
+            (
+                |seen| {
+                    restore(seen, RestorePhase::CuttingOver);
+                    seen.status.access = from_value(json!({ "clusterID": "old" })).unwrap();
+                    seen.backups.staged.as_mut().unwrap().progress.since = ago(3);
+                },
+                "DeleteSet Restoring",
+            ),
             (|seen| restore(seen, RestorePhase::Failed), "-"),
         ],
     ),
@@ -487,8 +533,63 @@ const TABLES: &[(&str, &[Row])] = &[
         ],
     ),
     (
+        "CheckOwnArchive",
+        &[
+            (back_up, "-"),
+            (
+                |seen| check_archive(seen, "Refuse", None),
+                "Wait CheckingArchive",
+            ),
+            (|seen| check_archive(seen, "Refuse", EMPTY), "-"),
+            (
+                |seen| check_archive(seen, "Refuse", USED),
+                "Wait !ArchiveHasBackup",
+            ),
+            (
+                |seen| check_archive(seen, "Refuse", DAMAGED),
+                "Wait !ArchiveUnreadable",
+            ),
+            (|seen| check_archive(seen, "Restore", USED), "-"),
+            (
+                |seen| check_archive(seen, "Restore", DAMAGED),
+                "Wait !ArchiveUnreadable",
+            ),
+            (|seen| check_archive(seen, "Ignore", None), "-"),
+            // The answer was about another archive.
+            (
+                |seen| {
+                    check_archive(seen, "Refuse", EMPTY);
+                    let other = json!({ "volume": { "claimName": "other" } });
+                    seen.spec.backup = from_value(other).unwrap();
+                },
+                "CheckArchive CheckingArchive",
+            ),
+            (
+                |seen| {
+                    check_archive(seen, "Refuse", None);
+                    seen.backups.tasks.clear();
+                    defer(seen, "CheckArchive");
+                },
+                "Wait !ArchiveUnreadable",
+            ),
+            // Its pod never starts.
+            (
+                |seen| {
+                    check_archive(seen, "Refuse", None);
+                    seen.now = ago(-10);
+                },
+                "DeleteTask !ArchiveUnreadable",
+            ),
+        ],
+    ),
+    (
         "PrepareRestore",
         &[
+            (|seen| check_archive(seen, "Restore", EMPTY), "-"),
+            (
+                |seen| check_archive(seen, "Restore", USED),
+                "BeginRestore Restoring",
+            ),
             (back_up, "-"),
             (|seen| restore(seen, RestorePhase::Pending), "BeginRestore"),
             (

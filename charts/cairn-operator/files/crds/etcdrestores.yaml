@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "10"
+    cairn.dev/schema: "11"
   name: etcdrestores.cairn.dev
 spec:
   group: cairn.dev
@@ -58,7 +58,7 @@ spec:
                 default: false
                 description: >-
                   Keeps the current users, roles and passwords. Otherwise they are those of the
-                  moment.
+                  moment, except for those that EtcdUsers and EtcdRoles manage or have deleted.
                 type: boolean
               maxDowntime:
                 description: >-

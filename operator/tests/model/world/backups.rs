@@ -8,7 +8,7 @@ use operator::{
 };
 use record::{
     Identity,
-    backup::{BaseInfo, Problem, Report, Restored},
+    backup::{BaseInfo, Gap, Problem, Report, Restored},
 };
 use serde_json::{Value, json};
 
@@ -25,6 +25,11 @@ pub struct Archive {
     pub bases: Vec<BaseInfo>,
     /// Whether the store refuses writes.
     pub is_full: bool,
+    /// Whether the store refuses to list the archive.
+    pub is_unreadable: bool,
+    /// Whether the archive was emptied, and gets no new base.
+    pub is_lost: bool,
+    pub gaps: Vec<Gap>,
     /// Restored clusters before their cut-over.
     staged: BTreeSet<u64>,
     /// Clusters that a restored one has replaced.
@@ -70,11 +75,14 @@ impl World {
             let command = text(&pod["spec"]["containers"][0]["args"][1]);
             let result = match (pod["status"]["phase"].as_str(), &command[..]) {
                 (None, _) => None,
-                (Some("Running"), "run") if self.archive.bases.is_empty() => {
+                (Some("Running"), "run")
+                    if self.archive.bases.is_empty() && !self.archive.is_lost =>
+                {
                     let _ = self.take_base(true);
                     continue;
                 }
                 (Some("Running"), "now") => Some(self.take_base(false)),
+                (Some("Running"), "list") => Some(self.list_archive()),
                 (Some("Running"), "restore") => Some(self.restore(&pod)),
                 _ => continue,
             };
@@ -121,6 +129,16 @@ impl World {
         };
         self.archive.bases.insert(0, base.clone());
         Ok(json!(base))
+    }
+
+    fn list_archive(&self) -> Result<Value, &'static str> {
+        if self.archive.is_unreadable {
+            Err("Error: could not list the archive: the store denies access")
+        } else if self.archive.bases.is_empty() {
+            Err("Error: there is no archive in /archive/db: no such folder")
+        } else {
+            Ok(Value::Null)
+        }
     }
 
     fn restore(&mut self, pod: &Value) -> Result<Value, &'static str> {
@@ -185,6 +203,7 @@ impl World {
         };
         let problems = [
             self.archive.is_full.then(|| problem("StoreFailing")),
+            self.archive.is_lost.then(|| problem("ArchiveLost")),
             self.archive
                 .bases
                 .is_empty()
@@ -197,6 +216,8 @@ impl World {
             recoverable_to: now,
             listed: now,
             bases: self.archive.bases.clone(),
+            last_base: self.archive.bases.first().map(|base| base.taken),
+            gaps: self.archive.gaps.clone(),
             problems: problems.into_iter().flatten().collect(),
             ..Report::default()
         }

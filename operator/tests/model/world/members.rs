@@ -7,7 +7,7 @@ use operator::{
     pki::{PresentedCertificates, connect::ConnectionSettings},
 };
 use parking_lot::Mutex;
-use record::backup::Report;
+use record::{backup::Report, clients::Client};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -136,6 +136,12 @@ impl Etcd for Members {
             Ok(files.shown(&self.reach, world.now()))
         })
         .await
+    }
+
+    /// No step depends on the answer, so this call gets no faults.
+    async fn fetch_clients(&self, _: &str, _: Duration) -> Result<Vec<Client>, String> {
+        let connected = self.world.lock().connected.clone();
+        connected.ok_or_else(|| "404 Not Found".to_owned())
     }
 
     async fn backup_report(&self, _: &str, _: Duration) -> Result<Report, String> {

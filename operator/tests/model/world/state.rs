@@ -31,6 +31,7 @@ impl Hash for World {
             slow,
             defragmenting,
             clients,
+            connected,
             hungry,
             gone_image,
             bad_disks,
@@ -61,7 +62,7 @@ impl Hash for World {
             log: _,
         } = self;
         store.hash(state);
-        let all: [&dyn Debug; 25] = [
+        let all: [&dyn Debug; 26] = [
             tick,
             disks,
             lives,
@@ -72,6 +73,7 @@ impl Hash for World {
             slow,
             defragmenting,
             clients,
+            connected,
             hungry,
             gone_image,
             bad_disks,
