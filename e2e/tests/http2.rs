@@ -3,7 +3,16 @@
 
 use std::{path::Path, process::Command};
 
-use e2e::{Kind, Process, Server, client::LIMIT, free_port, process::page, tool};
+use bytes::Bytes;
+use e2e::{
+    Kind, Process, Server,
+    client::{self, LIMIT},
+    free_port,
+    process::page,
+    tool,
+};
+use http_body_util::Full;
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use prost::Message;
 use proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest, RangeResponse,
@@ -188,4 +197,59 @@ async fn hot_calls_get_the_same_responses_and_metrics_as_others() {
     assert!(seen[0].0.len() > 10, "{:?}", seen[0].0);
     assert_eq!(seen[0].0, seen[1].0);
     assert!(seen[0].1 == seen[1].1);
+}
+
+/// A web page can make a browser post `text/plain` to any address, without asking first.
+#[tokio::test]
+async fn a_request_that_is_no_grpc_call_is_refused_as_by_etcd() {
+    let requests = [
+        ("POST", Some("text/plain"), 415),
+        ("POST", None, 415),
+        ("POST", Some("application/grpc-web"), 415),
+        ("PUT", Some("application/grpc"), 405),
+        ("POST", Some("application/grpc+proto"), 200),
+        ("POST", Some("application/grpc;a=b"), 200),
+    ];
+    let http = Client::builder(TokioExecutor::new())
+        .http2_only(true)
+        .build_http::<Full<Bytes>>();
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let etcd = Server::start(Kind::Etcd, folders[0].path(), &[]);
+    let cairn = Server::start(Kind::Cairn, folders[1].path(), &[]);
+    let (_proxy, proxy) = start_proxy(folders[1].path(), cairn.url());
+
+    for (method, content_type, code) in requests {
+        let mut of_etcd = None;
+        for url in [etcd.url(), cairn.url(), &proxy] {
+            // A call that names an encoding is never hot.
+            for encoding in [None, Some("identity")] {
+                let key = format!("{url} {method} {content_type:?} {encoding:?}");
+                let put = PutRequest {
+                    key: key.clone().into(),
+                    ..PutRequest::default()
+                };
+                let mut request = http::Request::builder()
+                    .method(method)
+                    .uri(format!("{url}{PUT}"));
+                for (name, value) in [("content-type", content_type), ("grpc-encoding", encoding)] {
+                    if let Some(value) = value {
+                        request = request.header(name, value);
+                    }
+                }
+                let request = request.body(Full::new(framed(&put).into())).unwrap();
+                let response = http.request(request).await.unwrap();
+
+                assert_eq!(response.status(), code, "{key}");
+                let status = tonic::Status::from_header_map(response.headers());
+                let status = status.map(|status| (status.code(), status.message().to_owned()));
+                assert_eq!(
+                    of_etcd.get_or_insert_with(|| status.clone()),
+                    &status,
+                    "{key}"
+                );
+                let written = client::get(url, &key, false).await;
+                assert_eq!(written.is_some(), code == 200, "{key}");
+            }
+        }
+    }
 }

@@ -19,6 +19,7 @@ use crate::{
     Caller, CommonName, Keys, MAX_RESPONSE_BYTES, Remote, deadline,
     gate::{API_VERSION, HAS_LEADER, Requirements},
     kv::{KvCall, KvRequest, KvService},
+    layer::is_grpc_type,
     messages::PREFIX,
     meter::MeteredCall,
     methods::OK,
@@ -26,6 +27,7 @@ use crate::{
 };
 
 const SERVICE_PATH: &[u8] = b"/etcdserverpb.KV/";
+const CONTENT_TYPE: &str = "content-type";
 const ENCODING: &str = "grpc-encoding";
 /// KeyValues of this size are sent from where the read left them.
 const MIN_SHARED_BYTES: usize = budget::MIN_COUNTED_BYTES;
@@ -75,8 +77,17 @@ where
     B: Keys,
     Q: KvRequest<Reply: Reply> + Message + Default,
 {
-    let [encoding, timeout, has_leader, version] =
-        find_values(head, [ENCODING, deadline::TIMEOUT, HAS_LEADER, API_VERSION]);
+    let names = [
+        CONTENT_TYPE,
+        ENCODING,
+        deadline::TIMEOUT,
+        HAS_LEADER,
+        API_VERSION,
+    ];
+    let [content_type, encoding, timeout, has_leader, version] = find_values(head, names);
+    if !content_type.is_some_and(is_grpc_type) {
+        return None;
+    }
     let (&[compressed, length @ ..], message) = body.split_first_chunk::<PREFIX>()?;
     let length = u32::from_be_bytes(length);
     if encoding.is_some() || compressed != 0 || length as usize != message.len() {

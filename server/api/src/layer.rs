@@ -10,7 +10,9 @@ use std::{
 use axum::{body::Body, extract::State, middleware::Next};
 use budget::Budget;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response, Version};
+use http::{
+    HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header::CONTENT_TYPE,
+};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use spans::Tracer;
 use tokio::time::{Sleep, sleep_until};
@@ -40,6 +42,37 @@ pub(crate) struct Layer {
     pub tracer: Option<Tracer>,
 }
 
+/// Whether a content type is gRPC's, with or without a codec or parameters.
+pub(crate) fn is_grpc_type(content_type: &[u8]) -> bool {
+    let rest = content_type.strip_prefix(b"application/grpc");
+    matches!(rest, Some([] | [b'+' | b';', ..]))
+}
+
+/// etcd's response to a request that is no gRPC call. A web page can make a browser send one with `text/plain`, and it
+/// has not passed the checks of hosts and origins.
+fn refuse_other_protocol<B>(request: &Request<B>) -> Option<Response<Body>> {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    let content_type = content_type.map(HeaderValue::as_bytes).unwrap_or_default();
+    let (code, status) = if !is_grpc_type(content_type) {
+        let found = String::from_utf8_lossy(content_type);
+        let message = format!("invalid gRPC request content-type {found:?}");
+        (
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Status::invalid_argument(message),
+        )
+    } else if request.method() != Method::POST {
+        let found = request.method().as_str();
+        let message =
+            format!("Received a HEADERS frame with :method {found:?} which should be POST");
+        (StatusCode::METHOD_NOT_ALLOWED, Status::internal(message))
+    } else {
+        return None;
+    };
+    let mut response = status.into_http();
+    *response.status_mut() = code;
+    Some(response)
+}
+
 /// Runs a call within the layer.
 pub(crate) async fn run(
     State(layer): State<Layer>,
@@ -50,6 +83,9 @@ pub(crate) async fn run(
     if request.version() != Version::HTTP_2 {
         // The request has not passed the host check.
         return endpoints::not_found();
+    }
+    if let Some(refusal) = refuse_other_protocol(&request) {
+        return refusal;
     }
     let path = request.uri().path();
     let Some(method) = layer.meter.method_of(path) else {

@@ -130,8 +130,8 @@ impl Grpc {
         tasks
     }
 
-    /// Serves gRPC, and passes other requests to `other`. `around` wraps the router that gets the calls of known
-    /// services.
+    /// Serves gRPC, and passes other requests to `other`. `around` wraps the router that gets all requests for
+    /// the paths of known services, and must refuse those that are no gRPC calls.
     pub fn router(&self, around: impl FnOnce(Router) -> Router, other: Router) -> Router {
         let proxy = Arc::clone(&self.0);
         let answer = move |request| Arc::clone(&proxy).serve(request);
@@ -148,13 +148,10 @@ impl Grpc {
                     }
                     return response;
                 }
-                let router = if is_grpc {
-                    match known_service(request.uri().path()) {
-                        Ok(()) => calls,
-                        Err(status) => return status.into_http(),
-                    }
-                } else {
-                    other
+                let router = match known_service(request.uri().path()) {
+                    Ok(()) => calls,
+                    Err(status) if is_grpc => return status.into_http(),
+                    Err(_) => other,
                 };
                 let served = router.oneshot(request).await;
                 served.unwrap_or_else(|never| match never {})
