@@ -666,3 +666,37 @@ fn urls_are_read_as_in_etcd() {
         assert!(ours.1.contains(&etcds.1), "{ours:?} {etcds:?}");
     }
 }
+
+/// The list comes from etcd 3.6 itself.
+#[test]
+fn all_experimental_flags_of_etcd_3_6_are_accepted_with_a_warning() {
+    let help = Command::new(program(Kind::Etcd36)).arg("--help").output();
+    let help = help.unwrap();
+    let help = String::from_utf8([help.stdout, help.stderr].concat()).unwrap();
+    let names = help
+        .lines()
+        .filter_map(|line| line.split_whitespace().next());
+    let names: Vec<&str> = names
+        .filter(|name| name.starts_with("--experimental-"))
+        .collect();
+    assert!(names.len() > 20, "{names:?}");
+
+    let value = |name: &str| match name.rsplit('-').next().unwrap() {
+        "time" | "interval" | "duration" => "5s",
+        "address" => "127.0.0.1:1",
+        "mlock" | "tracing" => "false",
+        _ => "1",
+    };
+    let flags = names.iter().map(|name| format!("{name}={}", value(name)));
+    let flags: Vec<String> = flags.collect();
+    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    let folder = tempfile::tempdir().unwrap();
+    Server::start(Kind::Etcd36, folder.path(), &flags).stop();
+    let log = Server::start(Kind::Cairn, folder.path(), &flags).log();
+    for name in names {
+        assert!(
+            log.contains(&format!("{name} is deprecated; use --")),
+            "{name}: {log}"
+        );
+    }
+}

@@ -368,9 +368,10 @@ pub fn all_flags() -> impl Iterator<Item = &'static Flag> {
     FLAGS.iter().chain(OWN)
 }
 
-/// The accepted flags: all except those that exist only in etcd's help.
+/// The accepted flags: all except those that exist only in etcd's help, and the experimental ones of etcd 3.6.
 pub(crate) fn accepted_flags() -> impl Iterator<Item = &'static Flag> {
-    all_flags().filter(|flag| flag.effect != Refused)
+    let current = all_flags().filter(|flag| flag.effect != Refused);
+    current.chain(crate::experimental::flags())
 }
 
 /// Flags of past versions, which are accepted and ignored.

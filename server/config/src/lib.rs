@@ -15,6 +15,7 @@ mod backup;
 mod calls;
 mod compaction;
 mod discovery;
+mod experimental;
 mod flags;
 mod grpc_proxy;
 mod logging;
@@ -391,7 +392,7 @@ pub fn parse(
     let from_env = env.get("ETCD_CONFIG_FILE").cloned();
     let mut paths = line.config_file.take().into_iter().chain(from_env);
     let path = paths.find(|path| !path.is_empty());
-    let values = match &path {
+    let mut values = match &path {
         Some(path) => {
             let bytes = read_file(path)
                 .map_err(|error| Error::Invalid(format!("the config file {path}: {error}")))?;
@@ -408,6 +409,7 @@ pub fn parse(
             line.values
         }
     };
+    experimental::replace(&mut values, &mut warnings);
     let v = Values(&values);
     let log = Log::of(&v)?;
     match (Config::of(&v, log.clone(), variables, warnings), path) {

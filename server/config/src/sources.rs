@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     Error,
+    experimental::KEY_IN_FILES,
     flags::{Effect, FLAGS, Flag, IGNORED, Kind, accepted_flags, find},
     values,
     yaml::{self, Node},
@@ -79,7 +80,7 @@ pub(crate) fn command_line(mut args: impl Iterator<Item = String>) -> Result<Com
             ignored if IGNORED.contains(&ignored) => {}
             name => {
                 let flag = find(name).ok_or_else(|| {
-                    let since = rename_hint(name);
+                    let since = removal_hint(name);
                     Error::Usage(format!("flag provided but not defined: -{name}{since}"))
                 })?;
                 let value = match (flag.kind, value) {
@@ -116,28 +117,14 @@ fn no_bool(flag: &str, value: &str) -> Error {
     ))
 }
 
-/// A hint to append to the error for a flag that was removed or renamed.
-fn rename_hint(name: &str) -> String {
+/// A hint to append to the error for a flag that was removed.
+fn removal_hint(name: &str) -> String {
     let mut gone = FLAGS.iter().filter(|flag| flag.effect == Effect::Refused);
     if gone.any(|flag| flag.name == name) {
         let advice = "use --discovery-token and --discovery-endpoints instead";
         return format!(": it was removed with v2 discovery; {advice}");
     }
-    let Some(name) = name.strip_prefix("experimental-") else {
-        return String::new();
-    };
-    if find(name).is_some() {
-        return format!(": since etcd 3.7 it is --{name}");
-    }
-    let words = name.split('-').filter(|word| !word.starts_with("enable"));
-    let words: String = words.collect();
-    let gate = values::GATES
-        .iter()
-        .find(|gate| gate.name.eq_ignore_ascii_case(&words));
-    gate.map_or_else(String::new, |gate| {
-        let name = gate.name;
-        format!(": since etcd 3.7 it is --feature-gates={name}=true")
-    })
+    String::new()
 }
 
 fn check(flag: &Flag, value: &str) -> Result<(), Error> {
@@ -200,7 +187,7 @@ pub(crate) fn read_environment(
         let known = accepted_flags().any(|flag| variable_name(flag.name) == *name);
         if !known && !KNOWN_VARIABLES.contains(&name.as_str()) {
             let flag = name[PREFIX.len()..].to_lowercase().replace('_', "-");
-            let since = rename_hint(&flag);
+            let since = removal_hint(&flag);
             warnings.push(format!("unrecognized environment variable {name}{since}"));
         }
     }
@@ -304,12 +291,17 @@ impl Settings<'_> {
         if value.is_null() {
             return Ok(());
         }
+        let key = if key == KEY_IN_FILES.0 {
+            KEY_IN_FILES.1
+        } else {
+            key
+        };
         let flag = find(key).filter(|flag| flag.name != NOT_IN_FILES);
         let (name, kind) = match flag {
             Some(flag) => (flag.name, flag.kind),
             None if key == CLIENT_ALLOWED_CN => (CLIENT_ALLOWED_CN, Kind::Text),
             None => {
-                let since = rename_hint(key);
+                let since = removal_hint(key);
                 self.warnings.push(format!(
                     "unrecognized key {key:?} in the config file{since}"
                 ));

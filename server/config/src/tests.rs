@@ -125,23 +125,14 @@ fn what_is_wrong_is_said() {
         assert!(error.contains(expected), "{args:?}: {error}");
     };
     check(&["--nonsense"], "flag provided but not defined: -nonsense");
-    for (old, new) in [
-        (
-            "initial-corrupt-check",
-            "feature-gates=InitialCorruptCheck=true",
-        ),
-        (
-            "compact-hash-check-enabled",
-            "feature-gates=CompactHashCheck=true",
-        ),
-        (
-            "watch-progress-notify-interval",
-            "watch-progress-notify-interval",
-        ),
-    ] {
-        let said = format!("-experimental-{old}: since etcd 3.7 it is --{new}");
-        check(&[&format!("--experimental-{old}=1")], &said);
-    }
+    check(
+        &["--experimental-name=n"],
+        "not defined: -experimental-name",
+    );
+    check(
+        &["--experimental-corrupt-check-time=x"],
+        "for flag -experimental-corrupt-check-time",
+    );
     check(&["start"], "\"start\" is not a valid flag");
     check(&["--", "--name=n"], "\"--name=n\" is not a valid flag");
     check(&["--snapshot", "5"], "\"5\" is not a valid flag");
@@ -849,6 +840,51 @@ fn urls_are_those_of_go() {
         let error = run(&[&format!("--{flag}")], &[], "").unwrap_err();
         assert!(error.to_string().contains(expected), "{flag}: {error}");
     }
+}
+
+#[test]
+fn experimental_flags_set_their_successors_from_every_source() {
+    let env = [
+        ("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true"),
+        ("ETCD_EXPERIMENTAL_SNAPSHOT_CATCHUP_ENTRIES", "7"),
+    ];
+    let Ok(Command::Run(from_env)) = run(&[], &env, "") else {
+        panic!("the variables are refused");
+    };
+    let file =
+        b"experimental-initial-corrupt-check: true\nexperimental-snapshot-catch-up-entries: 7\n";
+    let flags = [
+        "--experimental-snapshot-catchup-entries",
+        "7",
+        "--experimental-initial-corrupt-check",
+    ];
+    for found in [config(&flags), *from_env, of_file(file)] {
+        assert!(found.initial_corrupt_check);
+        assert_eq!(found.catch_up_entries, 7);
+        let expected = [
+            "--experimental-snapshot-catchup-entries is deprecated; use --snapshot-catchup-entries",
+            "--experimental-initial-corrupt-check is deprecated; use --feature-gates=InitialCorruptCheck=true",
+        ];
+        assert_eq!(found.warnings, expected);
+    }
+}
+
+#[test]
+fn a_successor_overrides_its_experimental_flag() {
+    let found = config(&[
+        "--snapshot-catchup-entries=9",
+        "--feature-gates=InitialCorruptCheck=false,LeaseCheckpoint=true",
+        "--experimental-snapshot-catchup-entries=7",
+        "--experimental-initial-corrupt-check",
+        "--experimental-stop-grpc-service-on-defrag=1",
+    ]);
+    assert_eq!(found.catch_up_entries, 9);
+    assert!(!found.initial_corrupt_check && found.lease_checkpoint && found.stop_service_on_defrag);
+    let ignored = found
+        .warnings
+        .iter()
+        .filter(|warning| warning.contains("is ignored"));
+    assert_eq!(ignored.count(), 2, "{:?}", found.warnings);
 }
 
 #[test]

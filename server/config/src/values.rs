@@ -158,6 +158,7 @@ pub(crate) const PRIORITY_REQUEST: &str = "PriorityRequest";
 pub(crate) const SET_MEMBER_LOCAL_ADDR: &str = "SetMemberLocalAddr";
 /// The health service reports NOT_SERVING during defragmentation.
 pub(crate) const STOP_SERVICE_ON_DEFRAG: &str = "StopGRPCServiceOnDefrag";
+pub(crate) const TXN_SHARED_BUFFER: &str = "TxnModeWriteWithSharedBuffer";
 
 /// One of etcd's feature gates.
 pub(crate) struct Gate {
@@ -186,7 +187,7 @@ pub(crate) const GATES: &[Gate] = &[
     gate(PRIORITY_REQUEST, false, true),
     gate(SET_MEMBER_LOCAL_ADDR, false, true),
     gate(STOP_SERVICE_ON_DEFRAG, false, true),
-    gate("TxnModeWriteWithSharedBuffer", true, false),
+    gate(TXN_SHARED_BUFFER, true, false),
 ];
 
 /// Separates the lists of a flag that is given several times.
@@ -201,13 +202,13 @@ pub(crate) fn more_gates(before: &str, list: &str) -> String {
 /// gate that is set by name, or by an earlier list.
 pub(crate) fn is_enabled(gates: &str, gate: &Gate) -> bool {
     let stage = if gate.is_beta { ALL_BETA } else { ALL_ALPHA };
-    let of_stage = || gates.split(AND).find_map(|list| set(list, stage));
-    let own = set(gates, gate.name);
+    let of_stage = || gates.split(AND).find_map(|list| gate_value(list, stage));
+    let own = gate_value(gates, gate.name);
     own.or_else(of_stage).unwrap_or(gate.is_beta)
 }
 
 /// The value that the lists give a gate. The last one wins.
-fn set(gates: &str, name: &str) -> Option<bool> {
+pub(crate) fn gate_value(gates: &str, name: &str) -> Option<bool> {
     let pairs = gates.split([',', AND]);
     let pairs = pairs.filter_map(|pair| pair.split_once('='));
     let last = pairs.rev().find(|(found, _)| found.trim() == name);
@@ -218,7 +219,7 @@ fn set(gates: &str, name: &str) -> Option<bool> {
 pub(crate) fn all_gates(gates: &str) -> Vec<(&'static str, &'static str, bool)> {
     // No other gate affects these.
     let many = [(ALL_ALPHA, ALPHA), (ALL_BETA, BETA)];
-    let many = many.map(|(name, stage)| (name, stage, set(gates, name) == Some(true)));
+    let many = many.map(|(name, stage)| (name, stage, gate_value(gates, name) == Some(true)));
     let each = GATES.iter().map(|gate| {
         let stage = if gate.is_beta { BETA } else { ALPHA };
         (gate.name, stage, is_enabled(gates, gate))

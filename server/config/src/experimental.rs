@@ -1,0 +1,134 @@
+//! The `--experimental-*` flags of etcd 3.5 and 3.6. etcd 3.7 refuses them, but launchers such as kubeadm still write
+//! them. Each sets the flag or the feature gate that replaced it.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    GATES,
+    flags::{
+        Effect, Flag,
+        Kind::{self, Bool, Duration, Int, Text, Uint},
+    },
+    values,
+};
+
+const PREFIX: &str = "experimental-";
+/// The only key of etcd's config file that differs from its flag, and that flag.
+pub(crate) const KEY_IN_FILES: (&str, &str) = (
+    "experimental-snapshot-catch-up-entries",
+    "experimental-snapshot-catchup-entries",
+);
+
+/// Flags that only lost their prefix.
+const RENAMED: &[Flag] = &[
+    flag("experimental-bootstrap-defrag-threshold-megabytes", Uint),
+    flag("experimental-compact-hash-check-time", Duration),
+    flag("experimental-compaction-batch-limit", Int),
+    flag("experimental-compaction-sleep-interval", Duration),
+    flag("experimental-corrupt-check-time", Duration),
+    flag("experimental-distributed-tracing-address", Text),
+    flag("experimental-distributed-tracing-instance-id", Text),
+    flag("experimental-distributed-tracing-sampling-rate", Int),
+    flag("experimental-distributed-tracing-service-name", Text),
+    flag("experimental-downgrade-check-time", Duration),
+    flag("experimental-enable-distributed-tracing", Bool),
+    flag("experimental-memory-mlock", Bool),
+    flag("experimental-peer-skip-client-san-verification", Bool),
+    flag("experimental-snapshot-catchup-entries", Uint),
+    flag("experimental-warning-apply-duration", Duration),
+    flag("experimental-warning-unary-request-duration", Duration),
+    flag("experimental-watch-progress-notify-interval", Duration),
+];
+
+/// Flags that became feature gates.
+const GATED: &[(Flag, &str)] = &[
+    (
+        flag("experimental-compact-hash-check-enabled", Bool),
+        values::COMPACT_HASH_CHECK,
+    ),
+    (
+        flag("experimental-enable-lease-checkpoint", Bool),
+        values::LEASE_CHECKPOINT,
+    ),
+    (
+        flag("experimental-enable-lease-checkpoint-persist", Bool),
+        values::LEASE_CHECKPOINT_PERSIST,
+    ),
+    (
+        flag("experimental-initial-corrupt-check", Bool),
+        values::INITIAL_CORRUPT_CHECK,
+    ),
+    (
+        flag("experimental-stop-grpc-service-on-defrag", Bool),
+        values::STOP_SERVICE_ON_DEFRAG,
+    ),
+    (
+        flag("experimental-txn-mode-write-with-shared-buffer", Bool),
+        values::TXN_SHARED_BUFFER,
+    ),
+];
+
+/// `--help` does not list these flags, and [`replace`] removes them before any default is read.
+const fn flag(name: &'static str, kind: Kind) -> Flag {
+    Flag {
+        name,
+        kind,
+        default: "",
+        effect: Effect::Full,
+        about: "",
+        section: "",
+    }
+}
+
+/// All of these flags.
+pub(crate) fn flags() -> impl Iterator<Item = &'static Flag> {
+    RENAMED.iter().chain(GATED.iter().map(|(flag, _)| flag))
+}
+
+/// Moves each value to the flag or gate that replaced it, with a warning. If both are set, the new one wins.
+pub(crate) fn replace(given: &mut BTreeMap<&'static str, String>, warnings: &mut Vec<String>) {
+    let mut warn = |old: &str, new: &str, is_overridden: bool| {
+        let effect = if is_overridden {
+            "is ignored, because it is overridden by"
+        } else {
+            "is deprecated; use"
+        };
+        warnings.push(format!("--{old} {effect} --{new}"));
+    };
+
+    for flag in RENAMED {
+        let Some(value) = given.remove(flag.name) else {
+            continue;
+        };
+        let new = &flag.name[PREFIX.len()..];
+        warn(flag.name, new, given.contains_key(new));
+        given.entry(new).or_insert(value);
+    }
+
+    for (flag, gate) in GATED {
+        let Some(value) = given.remove(flag.name) else {
+            continue;
+        };
+        let gates = given.entry(GATES).or_default();
+        match values::gate_value(gates, gate) {
+            Some(set) => warn(flag.name, &format!("{GATES}={gate}={set}"), true),
+            None => {
+                warn(flag.name, &format!("{GATES}={gate}={value}"), false);
+                *gates = values::more_gates(gates, &format!("{gate}={value}"));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_renamed_flag_has_the_type_of_its_successor() {
+        for flag in RENAMED {
+            let new = crate::flags::find(flag.name.strip_prefix(PREFIX).unwrap());
+            assert_eq!(new.map(|new| new.kind), Some(flag.kind), "{}", flag.name);
+        }
+    }
+}
