@@ -86,6 +86,8 @@ lint: deps $(ROCKSDB)/librocksdb.a $(CARGO_DENY) ## Formatting, wording, clippy,
 	cargo fmt --all --check
 	@unformatted=$$(gofmt -l e2e); if [ -n "$$unformatted" ]; then echo "gofmt these:" $$unformatted; exit 1; fi
 	cd e2e && go vet -trimpath ./... && go mod tidy -diff
+	cd e2e/etcd35 && go mod tidy -diff
+	cd e2e/etcd3512 && go mod tidy -diff
 	cd e2e/etcd36 && go mod tidy -diff
 	cd e2e/h2spec && go mod tidy -diff
 	cd e2e/newest && go mod tidy -diff

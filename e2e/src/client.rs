@@ -215,6 +215,9 @@ pub fn short(kind: Kind) -> Vec<String> {
             "--snapshot-catchup-entries=10",
         ],
         Kind::Etcd | Kind::Etcd36 => ["--snapshot-count=20", "--snapshot-catchup-entries=5"],
+        Kind::Etcd35 | Kind::Etcd3512 | Kind::Etcd34 => {
+            panic!("{kind:?} has no common flags for this")
+        }
     };
     flags.map(str::to_owned).to_vec()
 }

@@ -33,6 +33,8 @@ const TICKS_PER_SECOND: f64 = 100.0;
 const STOP: Duration = Duration::from_secs(20);
 /// Lines of a member's log that are printed when a test fails.
 const LAST_LINES: usize = 40;
+/// The version of Debian's packages of etcd.
+const DEBIAN_ETCD: &str = "3.4.23";
 
 /// Which server a process is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +47,12 @@ pub enum Kind {
     Etcd,
     /// The previous minor version of etcd, as `e2e/etcd36/go.mod` pins it.
     Etcd36,
+    /// The newest etcd 3.5, as `e2e/etcd35/go.mod` pins it.
+    Etcd35,
+    /// etcd 3.5.12, which stores no promotion of a learner in its database.
+    Etcd3512,
+    /// etcd 3.4.23, as Debian 12 has it.
+    Etcd34,
 }
 
 /// Names and values of environment variables.
@@ -66,15 +74,18 @@ pub struct Server {
 ///
 /// - `etcd`, `etcdctl`, `etcdutl` or `benchmark` (etcd's load generator), from `go.mod`;
 /// - with `CAIRN_ETCD=newest`, `etcd` from `newest/go.mod`;
-/// - `etcd36` or `h2spec`, from the `go.mod` in the folder of that name;
+/// - `etcd36`, `etcd35`, `etcd3512` or `h2spec`, from the `go.mod` in the folder of that name;
+/// - `etcd34` or `etcdctl34`, which are not built but unpacked from Debian's packages;
 /// - the S3 server `versitygw`, from `s3/go.mod`;
 /// - a folder of `e2e`, such as `bolttool`, `waltool` or `clients/go`.
 pub fn tool(name: &str) -> PathBuf {
     static BUILT: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
     let mut built = BUILT.lock();
-    let binary = built
-        .entry(name.to_owned())
-        .or_insert_with(|| build(name, Architecture::NATIVE));
+    let binary = built.entry(name.to_owned()).or_insert_with(|| match name {
+        "etcd34" => unpack("etcd-server", "etcd"),
+        "etcdctl34" => unpack("etcd-client", "etcdctl"),
+        _ => build(name, Architecture::NATIVE),
+    });
     binary.clone()
 }
 
@@ -92,12 +103,14 @@ fn build(name: &str, architecture: Architecture) -> PathBuf {
     let is_newest = name == "etcd" && std::env::var("CAIRN_ETCD").is_ok_and(|of| of == "newest");
     let name = if is_newest { "newest" } else { name };
     let modules = match name {
-        "etcd36" | "h2spec" | "newest" => modules.join(name),
+        "etcd36" | "etcd35" | "etcd3512" | "h2spec" | "newest" => modules.join(name),
         "unseal" | "versitygw" => modules.join("s3"),
         _ => modules.to_owned(),
     };
     let package = match name {
-        "etcd" | "etcd36" | "newest" => "go.etcd.io/etcd/server/v3".to_owned(),
+        "etcd" | "etcd36" | "etcd35" | "etcd3512" | "newest" => {
+            "go.etcd.io/etcd/server/v3".to_owned()
+        }
         "h2spec" => "github.com/summerwind/h2spec/cmd/h2spec".to_owned(),
         "benchmark" => "go.etcd.io/etcd/v3/tools/benchmark".to_owned(),
         "versitygw" => "github.com/versity/versitygw/cmd/versitygw".to_owned(),
@@ -121,6 +134,29 @@ fn build(name: &str, architecture: Architecture) -> PathBuf {
         .unwrap();
     assert!(status.success(), "{name} does not build");
     binary
+}
+
+/// A program from a Debian package of etcd 3.4. The package is not installed, because that would start a service.
+fn unpack(package: &str, program: &str) -> PathBuf {
+    let tools = target_folder().join("tools");
+    let folder = tools.join(format!("{package}-{DEBIAN_ETCD}"));
+    if !folder.exists() {
+        fs::create_dir_all(&tools).unwrap();
+        let draft = tempfile::tempdir_in(&tools).unwrap();
+        let download = format!("apt-get download '{package}={DEBIAN_ETCD}-*'");
+        // A machine that has all packages may have no lists of them.
+        let script =
+            format!("({download} || (apt-get update && {download})) && dpkg-deb -x *.deb files");
+        let mut shell = Command::new("sh");
+        let output = shell.args(["-c", &script]).current_dir(&draft).output();
+        let output = output.unwrap();
+        assert!(
+            output.status.success(),
+            "{package} of Debian 12 is missing: {output:?}"
+        );
+        fs::rename(draft.path().join("files"), &folder).unwrap();
+    }
+    folder.join("usr/bin").join(program)
 }
 
 /// A file or folder in etcd's main module, which has its load generator, its sample config file and its mixin.
@@ -460,6 +496,9 @@ pub fn program(kind: Kind) -> PathBuf {
             .expect("this clone reaches back to it"),
         Kind::Etcd => tool("etcd"),
         Kind::Etcd36 => tool("etcd36"),
+        Kind::Etcd35 => tool("etcd35"),
+        Kind::Etcd3512 => tool("etcd3512"),
+        Kind::Etcd34 => tool("etcd34"),
     }
 }
 

@@ -57,6 +57,7 @@ mod recipes;
 mod snapshot_files;
 mod snapshots;
 mod supervision;
+mod takeover;
 mod tcp_gateway;
 mod tls;
 mod tokens;

@@ -12,7 +12,7 @@ use bolt::{Database, Plan};
 use engine::RocksEngine;
 use mvcc::{Read, Store};
 use restore::{State, has_intact_sum};
-use state::{Applied, BucketRow, BucketSource};
+use state::{Applied, BucketRow, BucketSource, Members, Version};
 
 use crate::{engine_files, failure::Damaged, files};
 
@@ -75,8 +75,27 @@ impl Engines {
     /// # Errors
     /// The database is not etcd's, or the disk fails.
     pub fn import(&self, source: &Source) -> anyhow::Result<RocksEngine> {
-        let (index, options) = (source.applied.index, &self.options);
-        let engine = match &source.content {
+        let engine = self.draft(source.applied.index, source)?;
+        engine.make_current()?;
+        Ok(engine)
+    }
+
+    /// Deletes the current engine, and builds one that the caller brings to entry `index` and then makes current. It is
+    /// empty without a source.
+    ///
+    /// # Errors
+    /// See [`Engines::import`].
+    pub fn draft_alone(&self, index: u64, source: Option<&Source>) -> anyhow::Result<RocksEngine> {
+        engine::clear(&self.folder).context("could not delete the old engine")?;
+        match source {
+            Some(source) => self.draft(index, source),
+            None => Ok(RocksEngine::build(&self.folder, index, &self.options)?),
+        }
+    }
+
+    fn draft(&self, index: u64, source: &Source) -> anyhow::Result<RocksEngine> {
+        let options = &self.options;
+        Ok(match &source.content {
             Content::Database(database) => {
                 let engine = RocksEngine::build(&self.folder, index, options)?;
                 state::import(&engine, &Tables(database))
@@ -87,9 +106,7 @@ impl Engines {
                 let engine = RocksEngine::adopt(&self.folder, index, &source.path, options)?;
                 without_free_space(engine)?
             }
-        };
-        engine.make_current()?;
-        Ok(engine)
+        })
     }
 
     /// Deletes the current engine to free its space, then imports. The current engine must be closed, and of no use to
@@ -243,6 +260,21 @@ pub(crate) fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
             Err(error).with_context(|| read_error(file))
         }
     })
+}
+
+/// The members and the cluster version in etcd's database `file`.
+///
+/// # Errors
+/// The file is damaged or unreadable.
+pub(crate) fn cluster_of(file: &Path) -> anyhow::Result<(Members, Option<Version>)> {
+    let database = open(file)?;
+    let rows = |bucket: &[u8]| -> Result<Vec<_>, bolt::Error> { database.rows(bucket)?.collect() };
+    let read = || -> anyhow::Result<_> {
+        let members = Members::load(rows(b"members")?.into_iter(), std::iter::empty());
+        let version = state::cluster_version_of(&rows(b"cluster")?);
+        Ok((members.map_err(anyhow::Error::msg)?, version))
+    };
+    read().with_context(|| damage_error(file))
 }
 
 /// Statistics about an intact database.

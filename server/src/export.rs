@@ -96,13 +96,17 @@ fn write_data_dir(
 ) -> anyhow::Result<()> {
     // RocksDB's lock keeps other processes out.
     let engine = Arc::new(places.engines().open()?);
-    let persisted = state::persisted(&*engine)?.context("nothing is in it yet")?;
     let options = state::Options {
         member_id: 0,
         quota_bytes: -1,
         max_learners: usize::MAX,
         min_lease_ttl: 1,
     };
+    node::complete_state(&engine, options, |index| {
+        let (_, log) = Wal::read(&OsVfs::new(), &places.log, index).ok()?;
+        log.term(index)
+    })?;
+    let persisted = state::persisted(&*engine)?.context("nothing is in it yet")?;
     let published = Machine::open(Arc::clone(&engine), options)?.published();
     ensure!(
         published.applied == persisted.applied,
@@ -130,7 +134,7 @@ fn write_data_dir(
     };
     let (mut log, _) = Wal::open(Arc::new(OsVfs::new()), &wal, mark.index, options)
         .context("could not open the copy of the log")?;
-    log.save_snapshot_mark(mark, persisted.conf_state)
+    log.save_snapshot_mark(mark, published.members.conf_state())
         .context("could not write to the copy of the log")?;
     log.release(mark.index)
         .context("could not shorten the copy of the log")?;

@@ -442,7 +442,14 @@ fn every_point_has_a_test() {
     server.wait_ready();
     let there: BTreeSet<String> = server.failpoints().names().into_iter().collect();
     let lists = [
-        FOUNDING, TAKEOVER, EXPORT, RESTORE, GUARD, COMPACTION, FAILING,
+        FOUNDING,
+        TAKEOVER,
+        crate::takeover::POINTS,
+        EXPORT,
+        RESTORE,
+        GUARD,
+        COMPACTION,
+        FAILING,
     ];
     let tried = lists.into_iter().flatten().map(|terms| named(terms));
     let tried = tried.chain(crate::crash::rounds::points());

@@ -342,6 +342,8 @@ flags! {
             "Size of one write-ahead log (WAL) file, in bytes.";
         "cairn-client-memory-bytes" Uint, "0", Full,
             "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
+        "cairn-drop-v2-keys" Bool, "false", Full,
+            "Take over the data of etcd 3.4 or 3.5 although keys were written through its v2 API. Those keys are lost.";
         "cairn-oidc-file" Text, "", Full,
             "Path to a file with the OIDC issuers whose tokens log users in. It is reloaded when it changes.";
         "cairn-limits-file" Text, "", Full,

@@ -259,6 +259,8 @@ pub struct Config {
     pub audit: Option<Audit>,
     /// Whether to start as a single-member cluster with this member's data.
     pub force_new_cluster: bool,
+    /// Whether the data of an old etcd is taken over without the keys of its v2 API.
+    pub drop_v2_keys: bool,
     /// Whether fsync is disabled.
     pub unsafe_no_fsync: bool,
     /// Under an operator: the guard that stops a member with a lost disk from bootstrapping again.
@@ -768,6 +770,7 @@ impl Config {
             raft_read_timeout: peer_timeout(v, "raft-read-timeout", &mut warnings),
             raft_write_timeout: peer_timeout(v, "raft-write-timeout", &mut warnings),
             force_new_cluster: v.bool("force-new-cluster"),
+            drop_v2_keys: v.bool("cairn-drop-v2-keys"),
             unsafe_no_fsync: v.bool("unsafe-no-fsync"),
             guard: Guard::of(v)?,
             file: None,

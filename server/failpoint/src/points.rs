@@ -139,6 +139,8 @@ points! {
     BOOT_AFTER_CLAIM = "bootAfterClaim";
     /// Before the member publishes its name to the cluster.
     BEFORE_PUBLISHING = "beforePublishing";
+    /// The engine with the data of an old etcd is current, but the log has no snapshot record for it.
+    TAKEOVER_AFTER_CONVERT = "takeoverAfterConvert";
     /// Before obsolete data is renamed aside.
     TAKEOVER_BEFORE_ASIDE = "takeoverBeforeAside";
     /// The obsolete data is renamed, but the directory is not synced.

@@ -16,7 +16,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use prost::Message as _;
 use proto::raftpb::{Message, MessageType};
-use state::ids;
+use state::{Version, ids};
 use tokio::{runtime::Handle, sync::mpsc, task::JoinSet, time::timeout};
 use tracing::{debug, info, warn};
 
@@ -384,6 +384,15 @@ async fn open(
     let uri = build_uri(url, &format!("/raft/stream/{}/{own}", stream.path()))?;
     let request = transport.request(Method::GET, uri, peer.id, full_body(Bytes::new()))?;
     let response = transport.client.send(request).await?;
+    let version = response.headers().get("x-server-version");
+    let version = version.and_then(|version| version.to_str().ok()?.parse::<Version>().ok());
+    let oldest = transport.config.min_version;
+    if let Some(version) = version.filter(|version| *version < oldest) {
+        return Err(format!(
+            "it runs etcd {version}, and no messages are exchanged with it: upgrade it to etcd {} or later",
+            oldest.major_minor()
+        ));
+    }
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
         StatusCode::GONE => {

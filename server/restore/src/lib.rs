@@ -27,7 +27,7 @@ pub use snapshot::{Snapshot, has_intact_sum};
 use state::{Applied, Member, Members, NewCluster, ids};
 pub use status::Status;
 use target::Draft;
-pub use target::write_snap;
+pub use target::{read_snap, write_snap};
 use wal::Metadata;
 
 /// The term of the entry that a restored state stands for.

@@ -37,6 +37,8 @@ const RESTORED_SEGMENT: &str = "0000000000000001-";
 const FILE_MODE: u32 = 0o600;
 /// Bytes that go to the database file together.
 const BUFFER_BYTES: usize = 1 << 20;
+/// Maximum size of a `.snap` file, which is read into memory. It holds the members, and the keys of the v2 API.
+const MAX_SNAP_BYTES: u64 = 1 << 30;
 
 impl Target {
     /// Refuses folders that hold anything but what an interrupted restore may have left.
@@ -368,7 +370,30 @@ pub fn write_snap(snapshot: &raftpb::Snapshot, folder: &Path) -> io::Result<()> 
         crc: Some(crc32c::crc32c(&data)),
         data: Some(data.into()),
     };
-    let mut file = create(&folder.join(format!("{term:016x}-{index:016x}.snap")))?;
+    let mut file = create(&snap_path(SnapshotMark { index, term }, folder))?;
     file.write_all(&framed.encode_to_vec())?;
     file.sync_all()
+}
+
+/// Reads etcd's `.snap` file for a snapshot record of its log. `None` if it is missing or damaged: etcd skips such a
+/// file too.
+///
+/// # Errors
+/// I/O errors, and a file of more than 1 GiB.
+pub fn read_snap(mark: SnapshotMark, folder: &Path) -> io::Result<Option<raftpb::Snapshot>> {
+    let path = snap_path(mark, folder);
+    let bytes = match fs::metadata(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Ok(file) if file.len() > MAX_SNAP_BYTES => return Err(ErrorKind::FileTooLarge.into()),
+        _ => fs::read(&path)?,
+    };
+    let framed = snappb::Snapshot::decode(&bytes[..]).unwrap_or_default();
+    let data = framed
+        .data
+        .filter(|data| framed.crc == Some(crc32c::crc32c(data)));
+    Ok(data.and_then(|data| raftpb::Snapshot::decode(data).ok()))
+}
+
+fn snap_path(SnapshotMark { index, term }: SnapshotMark, folder: &Path) -> PathBuf {
+    folder.join(format!("{term:016x}-{index:016x}.snap"))
 }

@@ -164,14 +164,21 @@ impl Access {
             return Err(Error::PasswordTooLong);
         }
         let cost = self.bcrypt_cost;
-        let hash = self.hash(move || bcrypt::hash_with_result(password, cost));
-        let hash = hash.await?.map_err(|error| {
+        let hash = self.hash(move || hash_for_log(&password, cost));
+        hash.await?.map_err(|error| {
             warn!(%error, "could not hash a password");
             Error::Stopped
-        })?;
-        // Use the version prefix that Go writes. The hash is the same.
-        Ok(STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))
+        })
     }
+}
+
+/// Hashes a password on this thread, in the encoding that log entries use.
+pub(super) fn hash_for_log(password: &str, cost: u32) -> Result<String, String> {
+    let cost = Some(cost).filter(|cost| BCRYPT_COSTS.contains(cost));
+    let hash = bcrypt::hash_with_result(password, cost.unwrap_or(DEFAULT_BCRYPT_COST));
+    let hash = hash.map_err(|error| error.to_string())?;
+    // Use the version prefix that Go writes. The hash is the same.
+    Ok(STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))
 }
 
 /// The published auth store.

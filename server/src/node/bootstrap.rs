@@ -21,7 +21,7 @@ use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 use super::{
     forced::{self, LocalState},
     founding::Founding,
-    snapshots,
+    snapshots, takeover,
 };
 use crate::{
     database::{self, Engines, Source},
@@ -44,7 +44,7 @@ const SUPERSEDED: &str = "superseded";
 const REPLACE: &str = "Put the data back as it was, or remove this member from the cluster, \
                        delete its data directory and add it again";
 /// The term of the bootstrap entries.
-const FOUNDING_TERM: u64 = 1;
+pub(super) const FOUNDING_TERM: u64 = 1;
 
 /// A node's parts before it runs.
 pub(crate) struct NodeParts {
@@ -154,7 +154,11 @@ pub(crate) async fn open(
     let mut founding = None;
     // Fails if an etcd runs on this directory: it locks its database and its WAL.
     let mut left = left_by_etcd(&places)?;
-    if !has_log(&vfs, log)? {
+    let mut old = None;
+    if has_log(&vfs, log)? {
+        let applied = left.as_ref().map(|left| left.applied);
+        old = takeover::inspect(config, &places, applied, client).await?;
+    } else {
         let new = Founding::find(config, client).await?;
         make_private(&config.data_dir)?;
         vfs.create_dir(folder)
@@ -163,8 +167,10 @@ pub(crate) async fn open(
         failpoint::BOOT_AFTER_CREATE_LOG.hit();
         founding = Some(new);
     }
-    // Open the WAL at its newest snapshot record. That is the start, if the state for it exists.
-    let (mut wal, mut recovered) = open_log(config, &vfs, log, u64::MAX)?;
+    // Open the WAL at its newest snapshot record. That is the start, if the state for it exists. An interrupted
+    // conversion may have added a record that is newer than the database.
+    let at_most = old.as_ref().map_or(u64::MAX, |old| old.applied);
+    let (mut wal, mut recovered) = open_log(config, &vfs, log, at_most)?;
     if let Some(repair) = &recovered.repair {
         warn!(segment = %repair.segment.display(), copy = %repair.copy.display(),
             "cut a torn tail off the log; nothing in it was acknowledged");
@@ -181,24 +187,30 @@ pub(crate) async fn open(
     let owner = owner(&metadata);
     engine::record_owner(&places.engine(), &owner).context("could not open the engine")?;
     failpoint::BOOT_AFTER_CLAIM.hit();
+    let options = state::Options {
+        member_id: metadata.node_id,
+        quota_bytes: config.quota_bytes,
+        max_learners: config.max_learners,
+        min_lease_ttl,
+    };
+    if let Some(old) = old {
+        old.convert(config, &places, options, &mut wal)?;
+        drop(wal);
+        (wal, recovered) = open_log(config, &vfs, log, u64::MAX)?;
+        left = None;
+    }
     if let Some(left) = &mut left {
         left.is_of_other_log = is_of_other_log(&vfs, &places, &wal, left.applied)?;
     }
     let engine = Arc::new(newest_state(&places, &owner, left.as_ref(), &recovered)?);
-    let machine = Machine::open(
-        Arc::clone(&engine),
-        state::Options {
-            member_id: metadata.node_id,
-            quota_bytes: config.quota_bytes,
-            max_learners: config.max_learners,
-            min_lease_ttl,
-        },
-    )?;
+    takeover::complete_state(&engine, options, |index| wal.reader().term(index))?;
+    let machine = Machine::open(Arc::clone(&engine), options)?;
     let applied = machine.published().applied.index;
     let opened = (wal, recovered);
     let end_of_etcd = left.as_ref().map(|left| left.applied.index);
     let (mut wal, mut recovered) =
         align_log_with_state(config, &vfs, &places, &machine, end_of_etcd, opened)?;
+    takeover::check_imported_members(&places, &wal, recovered.start.mark, &machine.published())?;
     let mut alone_from = 0;
     // A cluster that was bootstrapped in this start has nothing to recover from.
     if config.force_new_cluster && founding.is_none() {

@@ -8,10 +8,12 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use config::{Config, Discovery};
+use futures::{StreamExt, stream::FuturesUnordered};
 use state::{Member, ids, version};
 use tokio::time::{sleep, timeout};
 use wal::Metadata;
 
+use super::takeover::UPGRADE_OR_MOVE;
 use crate::discover;
 
 /// How long a joining member retries until the cluster lists it.
@@ -116,6 +118,7 @@ impl Founding {
             let Ok(Ok((_, members))) = asked else {
                 continue;
             };
+            refuse_old_peer(client, slice::from_ref(&url)).await?;
             let own = members.iter().find(|member| member.id == self.member_id);
             ensure!(
                 own.is_none_or(|own| own.client_urls.is_empty()),
@@ -143,7 +146,7 @@ impl Founding {
                 .map_err(anyhow::Error::msg)
                 .context(NoAnswer)?;
             if let Some(member_id) = find_member(&members, &listed).await {
-                may_join(client, &urls).await?;
+                may_join(client, &urls, &members, member_id).await?;
                 return Ok(Self {
                     member_id,
                     cluster_id,
@@ -201,9 +204,21 @@ async fn find_member(members: &[Member], urls: &[String]) -> Option<u64> {
 }
 
 /// Refuses a cluster of a newer release. This server could fail on one of its entries, and again at every restart. As
-/// in etcd, a cluster without a version yet is accepted.
-async fn may_join(client: &peer::Client, urls: &[String]) -> anyhow::Result<()> {
+/// in etcd, a cluster without a version yet is accepted. Also refuses a cluster with a member that is too old.
+async fn may_join(
+    client: &peer::Client,
+    urls: &[String],
+    members: &[Member],
+    own: u64,
+) -> anyhow::Result<()> {
     let cluster = client.cluster_version(urls).await;
+    // A low version is no proof: a restored cluster keeps that of its snapshot until all members have answered.
+    if cluster.is_none_or(|cluster| cluster < version::MIN_CLUSTER) {
+        let refused = refuse_old_peers(client, members.iter(), own).await;
+        refused.context(
+            "could not join the cluster; remove this member from it with 'etcdctl member remove'",
+        )?;
+    }
     let Some(newer) = cluster.filter(|cluster| *cluster > version::SERVER.release()) else {
         return Ok(());
     };
@@ -213,4 +228,47 @@ async fn may_join(client: &peer::Client, urls: &[String]) -> anyhow::Result<()> 
         newer.major_minor(),
         version::SERVER.major_minor()
     )
+}
+
+/// Like [`refuse_old_peers`], without waiting for members that are starting too. The transport refuses an old member
+/// that answers later.
+pub(super) async fn refuse_old_peers_at_start(
+    client: &peer::Client,
+    members: impl Iterator<Item = &Member>,
+    own: u64,
+) -> anyhow::Result<()> {
+    let asked = timeout(
+        BOOTSTRAP_CHECK_TIMEOUT,
+        refuse_old_peers(client, members, own),
+    );
+    asked.await.unwrap_or(Ok(()))
+}
+
+/// Refuses a cluster in which another member answers as an etcd before 3.6.
+async fn refuse_old_peers(
+    client: &peer::Client,
+    members: impl Iterator<Item = &Member>,
+    own: u64,
+) -> anyhow::Result<()> {
+    let mut answers = FuturesUnordered::new();
+    for member in members {
+        if member.id != own {
+            answers.push(refuse_old_peer(client, &member.peer_urls));
+        }
+    }
+    while let Some(answer) = answers.next().await {
+        answer?;
+    }
+    Ok(())
+}
+
+async fn refuse_old_peer(client: &peer::Client, urls: &[String]) -> anyhow::Result<()> {
+    match client.version(urls).await {
+        Some(old) if old < version::MIN_CLUSTER => bail!(
+            "the member at {} runs etcd {old}, and Cairn forms a cluster only with etcd {} or later. {UPGRADE_OR_MOVE}",
+            urls.join(","),
+            version::MIN_CLUSTER.major_minor()
+        ),
+        _ => Ok(()),
+    }
 }

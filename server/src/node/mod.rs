@@ -1,6 +1,6 @@
 //! A node: the raft, log and apply threads, their background tasks, the peers, and the backend of the client API.
 //!
-//! - `bootstrap.rs` opens a data directory.
+//! - `bootstrap.rs` opens a data directory, and `takeover.rs` checks one that an etcd left.
 //! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state, and `inbox.rs` batches
 //!   what goes to the raft thread.
 //! - `tasks.rs` has the periodic tasks.
@@ -40,6 +40,7 @@ mod shared;
 mod snapshots;
 mod supervision;
 mod sweeper;
+mod takeover;
 mod tasks;
 mod telemetry;
 mod truncate;
@@ -77,6 +78,7 @@ pub(crate) use self::{
     founding::NoAnswer,
     shared::{Snapshot, StopReason},
     snapshots::{ReceivedFile, SaveError, SavedSnapshot, list_received},
+    takeover::complete_state,
     telemetry::{Text, process_metrics},
 };
 

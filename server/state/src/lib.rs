@@ -28,6 +28,7 @@ mod new_cluster;
 mod persisted;
 mod request;
 mod short;
+pub mod takeover;
 #[cfg(test)]
 mod tests;
 mod v2request;
@@ -50,7 +51,7 @@ pub use machine::{
 pub use members::{Member, MemberChange, Members};
 pub use mvcc::is_read_only;
 pub use new_cluster::{NewCluster, RestorePass};
-pub use persisted::{Persisted, applied_of, persisted};
+pub use persisted::{Persisted, applied_of, cluster_version_of, persisted};
 pub use short::{is_short, is_short_txn};
 pub use v2store::{founding_snapshot, raft_snapshot, v2_store};
 pub use version::Version;

@@ -526,7 +526,7 @@ pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-fn all_rows<R: Read>(rows: &R, family: Family) -> Result<Vec<(Bytes, Bytes)>, Fatal> {
+pub(crate) fn all_rows<R: Read>(rows: &R, family: Family) -> Result<Vec<(Bytes, Bytes)>, Fatal> {
     let mut found = Vec::new();
     let mut cursor = rows.scan(family, b"", None, mvcc::Direction::Ascending)?;
     while cursor.is_valid() {

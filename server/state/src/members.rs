@@ -244,7 +244,7 @@ impl Members {
     ///
     /// # Errors
     /// Which row is damaged.
-    pub(crate) fn load(
+    pub fn load(
         members: impl Iterator<Item = (Bytes, Bytes)>,
         removed: impl Iterator<Item = Bytes>,
     ) -> Result<Self, String> {

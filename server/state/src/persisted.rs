@@ -7,7 +7,8 @@ use serde::Deserialize;
 
 use crate::{
     fatal::Fatal,
-    machine::{Applied, CONF_STATE, CONSISTENT_INDEX, TERM, parse_meta_number},
+    machine::{Applied, CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, TERM, parse_meta_number},
+    version::Version,
 };
 
 /// The durable state's place in the log.
@@ -40,7 +41,8 @@ pub fn persisted<E: Engine>(engine: &E) -> Result<Option<Persisted>, Fatal> {
         };
         let applied = Applied {
             index: parse_meta_number(CONSISTENT_INDEX, &index)?,
-            term: parse_meta_number(TERM, &term.unwrap_or_default())?,
+            // etcd 3.4 stores no term.
+            term: term.map_or(Ok(0), |term| parse_meta_number(TERM, &term))?,
         };
         return Ok(Some(Persisted {
             applied,
@@ -60,6 +62,12 @@ pub fn applied_of(meta: &[(Bytes, Bytes)]) -> Option<Applied> {
         index: number(CONSISTENT_INDEX)?,
         term: number(TERM).unwrap_or_default(),
     })
+}
+
+/// The cluster version in the rows of etcd's bucket `cluster`; `None` when they do not have one.
+pub fn cluster_version_of(cluster: &[(Bytes, Bytes)]) -> Option<Version> {
+    let (_, row) = cluster.iter().find(|(key, _)| key == CLUSTER_VERSION)?;
+    std::str::from_utf8(row).ok()?.parse().ok()
 }
 
 /// etcd's JSON form of raft's membership.

@@ -10,6 +10,8 @@ use proto::{
 };
 use serde::Deserialize;
 
+use crate::v2store;
+
 const WRITE: &str = "PUT";
 const VERSION: &str = "/0/version";
 /// A member's ID stands between these.
@@ -26,6 +28,33 @@ struct Request {
     path: String,
     #[prost(string, tag = "4")]
     value: String,
+}
+
+/// The same without the value, which may be no text.
+#[derive(Clone, PartialEq, Message)]
+struct Head {
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(bytes = "bytes", tag = "3")]
+    path: Bytes,
+}
+
+/// What a takeover must know about a v2 request.
+pub struct Summary {
+    /// The key, if it is a client's write.
+    pub written_key: Option<String>,
+}
+
+/// Summarizes any v2 request; `None` for other data.
+pub fn summarize(data: Bytes) -> Option<Summary> {
+    let head = Head::decode(data).ok()?;
+    let path = String::from_utf8_lossy(&head.path);
+    let written_key = match head.method.as_str() {
+        WRITE | "POST" => v2store::client_key(&path),
+        "DELETE" | "QGET" | "SYNC" => None,
+        _ => return None,
+    };
+    Some(Summary { written_key })
 }
 
 #[derive(Deserialize)]

@@ -1,14 +1,16 @@
 //! The members in the format of etcd's v2 store, which is sent with a snapshot's metadata. etcd 3.7 and later do not
-//! read it; 3.6 crashes without it.
+//! read it; 3.6 crashes without it. For 3.4 and 3.5 it is the only reliable list of members.
+
+use std::collections::BTreeMap;
 
 use proto::raftpb;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::{
     ids,
     machine::{Applied, Published},
-    members::{Member, Members, go_json},
+    members::{Member, MemberChange, Members, go_json},
     version::Version,
 };
 
@@ -115,6 +117,81 @@ fn snapshot_of(
             term: Some(applied.term),
         }),
     }
+}
+
+/// A store as it is read.
+#[derive(Default, Deserialize)]
+struct Stored {
+    #[serde(rename = "Root")]
+    root: Node,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Node {
+    path: String,
+    value: String,
+    children: Option<BTreeMap<String, Node>>,
+}
+
+impl Node {
+    fn find(&self, path: &[&str]) -> Option<&Self> {
+        let mut names = path.iter();
+        names.try_fold(self, |node, name| node.children.as_ref()?.get(*name))
+    }
+
+    fn first_leaf(&self) -> &Self {
+        let first = self.children.iter().flatten().next();
+        first.map_or(self, |(_, child)| child.first_leaf())
+    }
+}
+
+#[derive(Deserialize)]
+struct StoredUrls {
+    #[serde(rename = "peerURLs")]
+    peer_urls: Vec<String>,
+}
+
+/// The key that clients of the v2 API see at a path of the store; `None` for the cluster's own paths.
+pub(crate) fn client_key(path: &str) -> Option<String> {
+    path.strip_prefix("/1/").map(|key| format!("/{key}"))
+}
+
+/// Reads the members of raft's configuration from a store, with those that were removed. Also returns one of the keys
+/// of clients, if there are any. Empty data is an empty store.
+///
+/// # Errors
+/// The data is no store, or lacks a member.
+pub(crate) fn read(
+    data: &[u8],
+    raft: &raftpb::ConfState,
+) -> Result<(Members, Option<String>), String> {
+    let Stored { root } = match data {
+        [] => Stored::default(),
+        data => serde_json::from_slice(data)
+            .map_err(|error| format!("its v2 store is invalid: {error}"))?,
+    };
+
+    let removed = root.find(&["0", "removed_members"]);
+    let removed = removed.iter().flat_map(|node| &node.children).flatten();
+    let removed = removed.map(|(id, _)| id.clone().into());
+    let mut members = Members::load(std::iter::empty(), removed)?;
+    for &id in raft.voters.iter().chain(&raft.learners) {
+        let node = root.find(&["0", "members", &ids::to_text(id), "raftAttributes"]);
+        let urls = node.and_then(|node| serde_json::from_str::<StoredUrls>(&node.value).ok());
+        let urls = urls.ok_or_else(|| format!("its v2 store lacks member {id:x}"))?;
+        members.apply(&MemberChange::Add(Member {
+            id,
+            peer_urls: urls.peer_urls,
+            is_learner: raft.learners.contains(&id),
+            ..Member::default()
+        }));
+    }
+
+    let key = root
+        .find(&["1"])
+        .and_then(|keys| client_key(&keys.first_leaf().path));
+    Ok((members, key))
 }
 
 /// The tree being built. Each change to it has an index.

@@ -6,8 +6,12 @@ use serde::{Deserialize, Serialize};
 
 /// The etcd version that this server reports.
 pub const SERVER: Version = Version::new(3, 7, 3);
-/// The oldest cluster that members of this version join.
-pub const MIN_CLUSTER: Version = Version::new(3, 0, 0);
+/// The oldest release of other members. Older ones write entries that Cairn cannot apply, and 3.4 panics on Cairn's.
+pub const MIN_CLUSTER: Version = Version::new(3, 6, 0);
+/// The oldest release whose data a single member takes over.
+pub const OLDEST_DATA: Version = Version::new(3, 4, 0);
+/// The version that an etcd of any release gives a new cluster until all members have answered.
+pub const UNDECIDED: Version = Version::new(3, 0, 0);
 /// From this cluster version on, the storage version and lease checkpoints are persisted.
 pub const STORAGE_VERSION_SINCE: Version = Version::new(3, 6, 0);
 
@@ -163,7 +167,7 @@ mod tests {
         check(release(6), &[Some(new), Some(old)], None);
         check(release(6), &[Some(new), Some(new)], release(7));
         check(release(7), &[Some(new), Some(old)], None);
-        check(Some(MIN_CLUSTER), &[Some(new)], release(7));
+        check(Some(UNDECIDED), &[Some(new)], release(7));
         check(Some(Version::new(2, 3, 0)), &[Some(new)], None);
     }
 

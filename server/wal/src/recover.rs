@@ -16,7 +16,7 @@ use proto::{
 };
 
 use crate::{
-    Error, Metadata, Options, SnapshotMark, Start, Vfs, VfsFile, Wal,
+    Error, Metadata, Options, Reader, SnapshotMark, Start, Vfs, VfsFile, Wal,
     frame::{self, Frame, FrameReader},
     index::{Checkpoint, Index},
     log::{Anchor, source},
@@ -160,12 +160,20 @@ impl<V: Vfs> Wal<V> {
     /// # Errors
     /// As [`Wal::open`]; also when another process has the log open.
     pub fn verify(vfs: &V, dir: &Path, at_most: u64) -> Result<LogSummary, Error> {
+        Self::read(vfs, dir, at_most).map(|(summary, _)| summary)
+    }
+
+    /// The same, with a reader for the entries. The log cannot be opened for appending until the reader is dropped.
+    ///
+    /// # Errors
+    /// As [`Wal::verify`].
+    pub fn read(vfs: &V, dir: &Path, at_most: u64) -> Result<(LogSummary, Reader<V>), Error> {
         let files = open_files(dir, names(vfs, dir)?, |path| vfs.open_to_read(path))?;
         let mut scan = Scan::new(dir, at_most);
         let segments = scan.read_segments(files)?;
         let (metadata, found) = scan.finish()?;
         let newest = segments.back();
-        Ok(LogSummary {
+        let summary = LogSummary {
             metadata,
             segments: segments.len(),
             bytes: newest.map_or(0, |newest| newest.begin) + scan.offset,
@@ -175,7 +183,8 @@ impl<V: Vfs> Wal<V> {
             torn: newest
                 .filter(|_| scan.torn)
                 .map(|newest| (newest.path.clone(), scan.offset)),
-        })
+        };
+        Ok((summary, Reader::new(Arc::new(RwLock::new(scan.index)))))
     }
 
     /// Reads the owner of the log in `dir` from the head of its oldest segment. The log must not be open.

@@ -101,6 +101,16 @@ pub(super) fn texts(input: &[u8]) {
     let _ = auth::token_index(&text);
     mcp::check_parsers(input);
     let _ = Version::of_release(&text);
+    let v2_store = proto::raftpb::Snapshot {
+        data: Some(input.to_vec().into()),
+        metadata: None,
+    };
+    let mut survey = state::takeover::LogSurvey::new(0);
+    survey.add(&proto::raftpb::Entry {
+        data: v2_store.data.clone(),
+        ..Default::default()
+    });
+    let _ = survey.old_cluster(&v2_store);
     if let Ok(version) = text.parse::<Version>() {
         assert_eq!(version.to_string().parse(), Ok(version));
     }
@@ -122,6 +132,8 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "claims:1f2e3d:42:jobs/1",
         "42:YQA",
         "Basic YTpi",
+        "\x12\x03PUT\x1a\x04/1/k",
+        r#"{"Root":{"Path":"/","Value":"","Children":{"1":{"Path":"/1/k","Value":"v","Children":null}}}}"#,
         r#"{"id":1,"peerURLs":["http://a:1"],"isLearner":true,"name":"m","clientURLs":["http://b:2"]}"#,
     ];
     seeds.map(|seed| seed.as_bytes().to_vec()).into()

@@ -1,0 +1,342 @@
+//! Decides whether an etcd's data directory can be taken over, and converts that of a single member of etcd 3.4 or 3.5.
+//!
+//! [`inspect`] writes nothing. [`OldMember::convert`] leaves etcd's database and entries as they are, so that etcd still
+//! starts on them until the database is renamed. After a crash before that, the next start converts again.
+
+use std::{path::PathBuf, sync::Arc};
+
+use anyhow::{Context, bail, ensure};
+use config::Config;
+use engine::RocksEngine;
+use mvcc::Engine;
+use proto::raftpb::{Entry, Snapshot};
+use state::{
+    Applied, Machine, Members, Published, Version,
+    takeover::{self, LogSurvey},
+    version::{MIN_CLUSTER, OLDEST_DATA, UNDECIDED},
+};
+use tracing::{info, warn};
+use wal::{LogSummary, OsVfs, Reader, SnapshotMark, Wal};
+
+use super::{
+    auth,
+    bootstrap::{DataPaths, FOUNDING_TERM},
+    founding,
+};
+use crate::database::{self, Source};
+
+/// Bytes of entries that are read at once.
+const BATCH_BYTES: usize = 4 << 20;
+/// Advice for a cluster that Cairn cannot be a member of.
+pub(super) const UPGRADE_OR_MOVE: &str = "Upgrade the cluster to etcd 3.6 first, one minor release at a time. Or move its \
+     data to a new cluster: stop the clients, and use 'cairn snapshot save' and 'cairn snapshot restore'. A \
+     snapshot has no keys of the v2 API";
+/// Advice for a database that lacks something that only its own etcd can add.
+const RUN_ONCE: &str =
+    "Stop the clients, start that etcd once more, write a key, and stop it with SIGTERM";
+
+/// A member of etcd 3.4 or 3.5 that is alone in its cluster.
+pub(super) struct OldMember {
+    /// Its database; `None` if no entry is recorded as applied in it.
+    database: Option<PathBuf>,
+    /// The last entry in the database.
+    pub applied: u64,
+    /// The members by raft's configuration.
+    members: Members,
+}
+
+/// Checks the data that an etcd left, whose database ends with `left`. Returns the member if it must be converted, and
+/// `None` if the normal start can use the data.
+///
+/// # Errors
+/// The data cannot be taken over. The error says what to do instead.
+pub(super) async fn inspect(
+    config: &Config,
+    places: &DataPaths,
+    left: Option<Applied>,
+    client: &peer::Client,
+) -> anyhow::Result<Option<OldMember>> {
+    let has_engine = places.engines().exists();
+    if has_engine && !places.database().exists() {
+        return Ok(None);
+    }
+    let (listed, stored_version) = match left {
+        Some(_) => database::cluster_of(&places.database())?,
+        None => (Members::default(), None),
+    };
+    let applied = left.map_or(0, |left| left.index);
+    let data = config.data_dir.display();
+
+    let (summary, log) = match read_log(places, applied) {
+        Ok(read) => read,
+        // The normal start would install a snapshot that was received, with the sender's list of members.
+        Err(wal::Error::SnapshotNotFound { .. } | wal::Error::Gap { .. })
+            if !has_engine && stored_version.is_some_and(is_old) =>
+        {
+            bail!("the database of the old etcd in {data} is behind its log. {RUN_ONCE}")
+        }
+        // The normal start has a state of its own, or reports what is missing.
+        Err(wal::Error::SnapshotNotFound { .. } | wal::Error::Gap { .. }) => return Ok(None),
+        Err(error) => {
+            return Err(error)
+                .with_context(|| format!("could not open the log {}", places.log.display()));
+        }
+    };
+    let survey = survey(&log, summary.start, summary.last, applied)?;
+
+    let version = survey.cluster_version.or(stored_version);
+    let lacks_term = left.is_some_and(|left| left.term == 0);
+    let had_leader = log.term(summary.last) > Some(FOUNDING_TERM);
+    let must_convert = match version {
+        // A restore keeps the version of the snapshot's cluster. It says nothing about the new one.
+        _ if !had_leader => lacks_term,
+        Some(version) if version != UNDECIDED => is_old(version),
+        _ => lacks_term || survey.has_v2_request,
+    };
+    if must_convert {
+        let members = admit_old(config, places, &summary, &survey, version, applied)?;
+        return Ok(Some(OldMember {
+            database: left.map(|_| places.database()),
+            applied,
+            members,
+        }));
+    }
+
+    if !has_engine
+        && let Some(snapshot) = snapshot_at(places, summary.start)?
+        && let Some(id) = survey.misfiled_member(&snapshot, &listed)
+    {
+        bail!(
+            "the database in {data} and raft's configuration disagree about member {id:x}, as etcd before 3.6 could \
+             leave them. Nothing was changed. Remove this member from the cluster and add Cairn as a new one, or move \
+             the data with 'cairn snapshot save' and 'cairn snapshot restore'"
+        );
+    }
+    if version.is_some_and(|version| version < MIN_CLUSTER) {
+        founding::refuse_old_peers_at_start(client, listed.iter(), summary.metadata.node_id)
+            .await?;
+    }
+    Ok(None)
+}
+
+/// Reads the log from the newest snapshot record up to `applied` that has a `.snap` file, as etcd does. The record of
+/// an interrupted conversion has none.
+fn read_log(places: &DataPaths, applied: u64) -> Result<(LogSummary, Reader<OsVfs>), wal::Error> {
+    let read = |at_most| Wal::read(&OsVfs::new(), &places.log, at_most);
+    let mut found = read(applied)?;
+    while matches!(snapshot_at(places, found.0.start), Ok(None))
+        && let Ok(older) = read(found.0.start.index - 1)
+    {
+        found = older;
+    }
+    Ok(found)
+}
+
+fn is_old(version: Version) -> bool {
+    version < MIN_CLUSTER && version != UNDECIDED
+}
+
+/// Checks that the data of an etcd before 3.6 can be converted without a loss, and returns its members.
+fn admit_old(
+    config: &Config,
+    places: &DataPaths,
+    log: &LogSummary,
+    survey: &LogSurvey,
+    version: Option<Version>,
+    applied: u64,
+) -> anyhow::Result<Members> {
+    let version = version.filter(|version| is_old(*version));
+    let release = version.map_or_else(|| "before 3.6".to_owned(), Version::major_minor);
+    let refusal = format!(
+        "could not take over the data of etcd {release} in {}, and nothing was changed",
+        config.data_dir.display()
+    );
+    ensure!(
+        version.is_none_or(|version| version >= OLDEST_DATA),
+        "{refusal}: the oldest supported release is {}. {UPGRADE_OR_MOVE}",
+        OLDEST_DATA.major_minor()
+    );
+
+    let snapshot = snapshot_at(places, log.start)?.with_context(|| {
+        let index = log.start.index;
+        format!(
+            "{refusal}: the .snap file of entry {index} is missing or damaged. {UPGRADE_OR_MOVE}"
+        )
+    })?;
+    let cluster = survey.old_cluster(&snapshot);
+    let cluster = cluster.map_err(|why| anyhow::anyhow!("{refusal}: {why}. {UPGRADE_OR_MOVE}"))?;
+    let voters = cluster.members.conf_state().voters;
+    ensure!(
+        cluster.members.len() == 1 && voters == [log.metadata.node_id],
+        "{refusal}: its cluster has {} members, and only a member that is alone can be taken over. \
+         {UPGRADE_OR_MOVE}",
+        cluster.members.len()
+    );
+    // Until a removal is committed, the other members may have a log that goes on.
+    ensure!(
+        applied <= log.last && survey.last_change() <= log.commit.max(applied),
+        "{refusal}: that etcd stopped before its log was complete. {RUN_ONCE}"
+    );
+
+    if let Some(key) = cluster.v2_key {
+        ensure!(
+            config.drop_v2_keys,
+            "{refusal}: keys were written through the v2 API, such as {key:?}, and Cairn has no such API. Move \
+             their clients to the v3 API, then start with --cairn-drop-v2-keys"
+        );
+        warn!(example = key, "dropping the keys of the v2 API");
+    }
+    Ok(cluster.members)
+}
+
+impl OldMember {
+    /// Builds an engine with all entries of the log, and records a snapshot at the last one. The only voter commits
+    /// them in any case. Once the log is opened again it begins there, so no start and no new member gets an old entry.
+    ///
+    /// # Errors
+    /// An entry cannot be applied as that etcd did, or the disk fails.
+    pub fn convert(
+        &self,
+        config: &Config,
+        places: &DataPaths,
+        options: state::Options,
+        wal: &mut Wal<OsVfs>,
+    ) -> anyhow::Result<()> {
+        let (log, last) = (wal.reader(), wal.last_index());
+        let term_of = |index| {
+            let term = log.term(index);
+            term.with_context(|| format!("the log has no entry {index}"))
+        };
+        info!(
+            index = self.applied,
+            "last-index" = last,
+            "taking over the data of an etcd before 3.6"
+        );
+
+        let source = self.database.as_deref().map(Source::open).transpose()?;
+        let engine = Arc::new(places.engines().draft_alone(last, source.as_ref())?);
+        let term = source.map_or(Ok(0), |_| term_of(self.applied))?;
+        takeover::set_term_and_members(Arc::clone(&engine), term, &self.members)?;
+
+        let mut machine = Machine::open(Arc::clone(&engine), options)?;
+        let hash = |password: &str| auth::hash_for_log(password, config.bcrypt_cost);
+        read_batches(&log, self.applied, last, |entries| {
+            let is_denied = takeover::replay(&mut machine, entries, &hash)?;
+            ensure!(
+                !is_denied,
+                "could not take over the data in {}: permission is denied for one of the last requests in the log, \
+                 but the old etcd may have acknowledged it. {RUN_ONCE}",
+                config.data_dir.display()
+            );
+            Ok(())
+        })?;
+        engine.make_current()?;
+        failpoint::TAKEOVER_AFTER_CONVERT.hit();
+
+        let mark = SnapshotMark {
+            index: last,
+            term: term_of(last)?,
+        };
+        wal.save_snapshot_mark(mark, self.members.conf_state())
+            .context("could not write a snapshot record to the log")
+    }
+}
+
+/// Adds the term and raft's configuration to a state that lacks them. An earlier Cairn imported the database of etcd
+/// 3.4 without them. `term_of` looks up an entry in the log.
+///
+/// # Errors
+/// The engine fails.
+pub(crate) fn complete_state(
+    engine: &Arc<RocksEngine>,
+    options: state::Options,
+    term_of: impl FnOnce(u64) -> Option<u64>,
+) -> anyhow::Result<()> {
+    let Some(state) = state::persisted(&**engine)? else {
+        return Ok(());
+    };
+    let is_complete = state.applied.term > 0 && !state.conf_state.voters.is_empty();
+    if is_complete || state.applied.index == 0 {
+        return Ok(());
+    }
+    // Without the entry, the log does not continue the state. The caller reports that.
+    let Some(term) = term_of(state.applied.index) else {
+        return Ok(());
+    };
+    let members = Arc::clone(
+        &Machine::open(Arc::clone(engine), options)?
+            .published()
+            .members,
+    );
+    takeover::set_term_and_members(Arc::clone(engine), term, &members)?;
+    Ok(engine.flush_all(true)?)
+}
+
+/// Refuses a state that an earlier Cairn imported from etcd before 3.6 with wrong members. It never has a quorum, or
+/// commits without one. `start` is the snapshot record at which the log was opened.
+///
+/// # Errors
+/// The state's members are not raft's.
+pub(super) fn check_imported_members<S>(
+    places: &DataPaths,
+    wal: &Wal<OsVfs>,
+    start: SnapshotMark,
+    state: &Published<S>,
+) -> anyhow::Result<()> {
+    if !state.cluster_version.is_some_and(is_old) {
+        return Ok(());
+    }
+    let Some(snapshot) = snapshot_at(places, start)? else {
+        return Ok(());
+    };
+    let survey = survey(&wal.reader(), start, wal.last_index(), state.applied.index)?;
+    let Some(id) = survey.misfiled_member(&snapshot, &state.members) else {
+        return Ok(());
+    };
+    bail!(
+        "the data in {} was taken over from an etcd before 3.6, and disagrees with raft's configuration about member \
+         {id:x}. If this member is alone, rename snap/db.superseded there to snap/db, and start again. Otherwise \
+         remove it from the cluster, and delete its data directory",
+        places.folder().display()
+    )
+}
+
+/// The raft snapshot of a record in the log; `None` if it has no intact file, as after Cairn has truncated the log.
+fn snapshot_at(places: &DataPaths, mark: SnapshotMark) -> anyhow::Result<Option<Snapshot>> {
+    if mark.index == 0 {
+        return Ok(Some(Snapshot::default()));
+    }
+    let folder = places.snapshot_folder();
+    restore::read_snap(mark, &folder)
+        .with_context(|| format!("could not read a .snap file in {}", folder.display()))
+}
+
+fn survey(
+    log: &Reader<OsVfs>,
+    start: SnapshotMark,
+    last: u64,
+    applied: u64,
+) -> anyhow::Result<LogSurvey> {
+    let mut survey = LogSurvey::new(applied);
+    read_batches(log, start.index, last, |entries| {
+        entries.iter().for_each(|entry| survey.add(entry));
+        Ok(())
+    })?;
+    Ok(survey)
+}
+
+/// Passes the entries after index `after`, up to `last`, to `take`.
+fn read_batches(
+    log: &Reader<OsVfs>,
+    mut after: u64,
+    last: u64,
+    mut take: impl FnMut(Vec<Entry>) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    while after < last {
+        let entries = log.read(after + 1, last + 1, BATCH_BYTES)?;
+        ensure!(!entries.is_empty(), "the log has no entry {}", after + 1);
+        after += entries.len() as u64;
+        take(entries)?;
+    }
+    Ok(())
+}
