@@ -212,12 +212,12 @@ pub struct Bootstrap {
     /// Restores the data from an archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<BootstrapRestore>,
-    /// What a new cluster does if the archive in spec.backup already has a backup. Refuse (the default): it waits for your decision. Restore: it starts from the newest moment there. Ignore: it starts as with an empty archive, and adds its backups to the earlier ones. This has no effect if restore names that archive.
+    /// What a new cluster does if its archive already has a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_existing_backup: Option<ExistingBackupPolicy>,
 }
 
-/// What a new cluster does if its archive already has a backup.
+/// What a new cluster does if the archive in spec.backup already has a backup. Refuse (the default): it waits for your decision. Restore: it starts from the newest moment there. Ignore: it starts as with an empty archive, and adds its backups to the earlier ones. This has no effect if restore names that archive.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ExistingBackupPolicy {
     /// No member is created.

@@ -632,7 +632,7 @@ spec:
                 nullable: true
                 properties:
                   onExistingBackup:
-                    description: What a new cluster does if its archive already has a backup.
+                    description: "What a new cluster does if the archive in spec.backup already has a backup. Refuse (the default): it waits for your decision. Restore: it starts from the newest moment there. Ignore: it starts as with an empty archive, and adds its backups to the earlier ones. This has no effect if restore names that archive."
                     enum:
                     - Refuse
                     - Restore
