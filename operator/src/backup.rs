@@ -154,6 +154,14 @@ pub struct Progress {
     pub failure: String,
 }
 
+impl Progress {
+    /// How the restored moment may differ from the requested one.
+    pub(crate) fn warnings(&self) -> Option<String> {
+        let warnings = &self.restored.as_ref()?.warnings;
+        (!warnings.is_empty()).then(|| warnings.join("; "))
+    }
+}
+
 /// The location of an archive.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Location {
@@ -365,6 +373,12 @@ impl Step {
                     reason,
                     format!("EtcdRestore {}: {message}", restore.name_any()),
                 ))
+            }
+            // Before any old member stops, and also for a new cluster, which has no EtcdRestore.
+            Self::AdvanceRestore(_, _, Some(progress))
+                if progress.phase == RestorePhase::Stopping =>
+            {
+                Some((Kind::Warning, "RestoreInexact", progress.warnings()?))
             }
             _ => None,
         }

@@ -697,10 +697,11 @@ impl<'a> Restore<'a> {
             .or_else(|| self.old_members().find_map(retire))
             .or(forget)
             .or_else(|| {
-                self.report(
-                    RestorePhase::Completed,
-                    "the cluster serves the restored data",
-                )
+                let warnings = self.progress().warnings();
+                let warnings = warnings.map(|warnings| format!(". Warning: {warnings}"));
+                let warnings = warnings.unwrap_or_default();
+                let message = format!("the cluster serves the restored data{warnings}");
+                self.report(RestorePhase::Completed, &message)
             })
             .unwrap_or_else(|| {
                 BackupStep::AdvanceRestore(member, self.staged.volume.target.clone(), None).into()

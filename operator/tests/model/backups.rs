@@ -275,6 +275,19 @@ fn the_old_members_return_when_the_new_one_does_not_start() {
 }
 
 #[test]
+fn the_warnings_of_a_restore_are_reported() {
+    let warn = Do::Hand(|world| world.archive.warnings.push("it has later writes".into()));
+    let scenario = vec![(warn, End::Any), (RESTORE_IT, COMPLETED), SETTLE];
+    let world = end_of(&with_backups(backed_up(1), scenario));
+    let message = text(&restore_status(&world)["message"]);
+    assert!(
+        message.ends_with("Warning: it has later writes"),
+        "{message}"
+    );
+    assert_eq!(events(&world, "RestoreInexact"), ["it has later writes"]);
+}
+
+#[test]
 fn only_one_of_two_restores_is_carried_out() {
     let first = Do::Hand(|world| create(world, "etcdrestores", "first", json!({ "to": {} })));
     let world = end_of(&with_backups(

@@ -30,6 +30,8 @@ pub struct Archive {
     /// Whether the archive was emptied, and gets no new base.
     pub is_lost: bool,
     pub gaps: Vec<Gap>,
+    /// The warnings of each restore.
+    pub warnings: Vec<String>,
     /// Restored clusters before their cut-over.
     staged: BTreeSet<u64>,
     /// Clusters that a restored one has replaced.
@@ -189,6 +191,7 @@ impl World {
         let (cluster, _) = self.disks[&claim].data.unwrap();
         Ok(json!(Restored {
             revision: 7,
+            warnings: self.archive.warnings.clone(),
             cluster_id: format!("{cluster:x}"),
             ..Restored::default()
         }))
