@@ -427,9 +427,6 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
             if text("keep").starts_with('-') {
                 return invalid("--keep is negative: give a time such as 336h");
             }
-            if text("scrub-interval").starts_with('-') {
-                return invalid("--scrub-interval is negative: give a time such as 168h, or 0s");
-            }
             let listen = match text("listen-metrics-url").as_str() {
                 "" => None,
                 url => match Url::parse(url) {
@@ -571,7 +568,10 @@ mod tests {
             (&["restore", "--archive=/a"], "--data-dir"),
             (&["restore", "--archive=/a", "--to", ""], "--to is empty"),
             (&["verify", "--archive=/a", "--history="], "--history is"),
-            (&["run", "--archive=/a", "--scrub-interval=-1h"], "negative"),
+            (
+                &["run", "--archive=/a", "--scrub-interval=-1h"],
+                "--scrub-interval",
+            ),
             (
                 &["restore", "--archive=/a", "--data-dir=d", "--snapshot=s"],
                 "mutually exclusive",
