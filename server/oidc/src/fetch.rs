@@ -44,10 +44,21 @@ async fn fetch_document(source: &Source) -> Result<Bytes, String> {
         Place::File(path) => read("jwksFile", path).await.map(Bytes::from),
         Place::KeySet(url) => get(source, url, url).await,
         Place::Discovery(url) => {
-            let document = get(source, url, url).await?;
-            get(source, &key_set_url(&source.url, url, &document)?, url).await
+            // Servers answer an unknown path in many ways: with 404, 403, a redirect or a login page.
+            let keys = match (discover(source, url).await, &source.fallback) {
+                (Err(first), Some(fallback)) => {
+                    let found = discover(source, fallback).await;
+                    found.map_err(|second| format!("{first}; {second}"))?
+                }
+                (found, _) => found?,
+            };
+            get(source, &keys, url).await
         }
     }
+}
+
+async fn discover(source: &Source, url: &Location) -> Result<Location, String> {
+    key_set_url(&source.url, url, &get(source, url, url).await?)
 }
 
 /// The URL of the keys in the discovery document that was fetched from `url`.

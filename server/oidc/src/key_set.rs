@@ -1,7 +1,10 @@
 //! The public keys of an issuer (RFC 7517), and the check of a signature.
 
+use std::fmt;
+
+use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use jsonwebtoken::{Algorithm, DecodingKey};
+use jsonwebtoken::{Algorithm as Common, DecodingKey};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -20,24 +23,61 @@ pub(crate) enum Kind {
     Rsa,
     P256,
     P384,
+    P521,
     Ed25519,
+}
+
+/// A signature algorithm.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Algorithm {
+    Common(Common),
+    /// jsonwebtoken lacks it.
+    Es512,
 }
 
 /// The accepted algorithms. None has a shared secret: the public key could then serve as that secret.
 pub(crate) fn algorithm(name: &str) -> Option<(Algorithm, Kind)> {
-    Some(match name {
-        "RS256" => (Algorithm::RS256, Kind::Rsa),
-        "RS384" => (Algorithm::RS384, Kind::Rsa),
-        "RS512" => (Algorithm::RS512, Kind::Rsa),
-        "PS256" => (Algorithm::PS256, Kind::Rsa),
-        "PS384" => (Algorithm::PS384, Kind::Rsa),
-        "PS512" => (Algorithm::PS512, Kind::Rsa),
-        "ES256" => (Algorithm::ES256, Kind::P256),
-        "ES384" => (Algorithm::ES384, Kind::P384),
+    let (common, kind) = match name {
+        "RS256" => (Common::RS256, Kind::Rsa),
+        "RS384" => (Common::RS384, Kind::Rsa),
+        "RS512" => (Common::RS512, Kind::Rsa),
+        "PS256" => (Common::PS256, Kind::Rsa),
+        "PS384" => (Common::PS384, Kind::Rsa),
+        "PS512" => (Common::PS512, Kind::Rsa),
+        "ES256" => (Common::ES256, Kind::P256),
+        "ES384" => (Common::ES384, Kind::P384),
+        "ES512" => return Some((Algorithm::Es512, Kind::P521)),
         // RFC 9864 adds the second name.
-        "EdDSA" | "Ed25519" => (Algorithm::EdDSA, Kind::Ed25519),
+        "EdDSA" | "Ed25519" => (Common::EdDSA, Kind::Ed25519),
         _ => return None,
-    })
+    };
+    Some((Algorithm::Common(common), kind))
+}
+
+impl Algorithm {
+    fn is_signed(self, token: &Token<'_>, key: &DecodingKey) -> bool {
+        let signed = token.signed.as_bytes();
+        match self {
+            Self::Common(common) => {
+                jsonwebtoken::crypto::verify(token.signature, signed, key, common).unwrap_or(false)
+            }
+            Self::Es512 => {
+                let signature = URL_SAFE_NO_PAD.decode(token.signature).unwrap_or_default();
+                let point = key.try_get_as_bytes().unwrap_or_default();
+                let key = UnparsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point);
+                key.verify(signed, &signature).is_ok()
+            }
+        }
+    }
+}
+
+impl fmt::Display for Algorithm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Common(common) => write!(f, "{common:?}"),
+            Self::Es512 => f.write_str("ES512"),
+        }
+    }
 }
 
 /// The signing keys of an issuer.
@@ -113,17 +153,16 @@ impl KeySet {
         };
         let mut refusal = Reason::UnknownKey;
         for key in self.keys.iter().filter(fits).take(MAX_KEYS_TRIED) {
-            let signed = token.signed.as_bytes();
-            match jsonwebtoken::crypto::verify(token.signature, signed, &key.public, algorithm) {
-                Ok(true) => return Ok(()),
-                Ok(false) | Err(_) => refusal = Reason::Signature,
+            if algorithm.is_signed(token, &key.public) {
+                return Ok(());
             }
+            refusal = Reason::Signature;
         }
         let id = id.map_or_else(|| "without an ID".to_owned(), quote);
         Err(refusal.because(match refusal {
             Reason::Signature => format!("its signature does not match the key {id}"),
             _ if self.keys.is_empty() => "this server has no keys of its issuer".to_owned(),
-            _ => format!("its issuer has no {algorithm:?} key {id}; it may have been rotated"),
+            _ => format!("its issuer has no {algorithm} key {id}; it may have been rotated"),
         }))
     }
 }
@@ -157,6 +196,7 @@ impl Key {
             }
             ("EC", Some("P-256")) => (Kind::P256, point(32)?),
             ("EC", Some("P-384")) => (Kind::P384, point(48)?),
+            ("EC", Some("P-521")) => (Kind::P521, point(66)?),
             ("OKP", Some("Ed25519")) => {
                 let bytes = decode(jwk.x.as_ref()?).filter(|bytes| bytes.len() == 32)?;
                 (Kind::Ed25519, DecodingKey::from_ed_der(&bytes))

@@ -36,6 +36,13 @@ impl Location {
         }
     }
 
+    /// The URL with `/.well-known/NAME` between its host and its path (RFC 8414).
+    pub fn well_known(&self, name: &str) -> Option<Self> {
+        let (scheme, authority) = (self.0.scheme()?, self.0.authority()?);
+        let path = self.0.path().trim_end_matches('/');
+        Self::parse(&format!("{scheme}://{authority}/.well-known/{name}{path}")).ok()
+    }
+
     pub fn uri(&self) -> &Uri {
         &self.0
     }

@@ -47,7 +47,9 @@ pub fn check_key_set(input: &[u8]) {
         return;
     };
     assert!(set.len() <= MAX_KEYS);
-    for algorithm in ["RS256", "PS512", "ES256", "ES384", "EdDSA", "HS256", "none"] {
+    for algorithm in [
+        "RS256", "PS512", "ES256", "ES384", "ES512", "EdDSA", "HS256", "none",
+    ] {
         let header = URL_SAFE_NO_PAD.encode(format!(r#"{{"alg":"{algorithm}"}}"#));
         let text = format!("{header}.e30.AAAA");
         assert!(Token::parse(&text).is_ok_and(|token| set.check_signature(&token).is_err()));

@@ -11,6 +11,8 @@ use crate::{
 
 /// Where an issuer serves its discovery document, below its URL.
 const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+/// The name of the document of an OAuth server that does not speak OpenID Connect (RFC 8414).
+const OAUTH_METADATA: &str = "oauth-authorization-server";
 /// Maximum length of a DNS label.
 const MAX_NAME_BYTES: usize = 63;
 /// etcd's administrator. No token becomes this user.
@@ -60,6 +62,8 @@ pub(crate) struct Source {
     /// The claim `iss` of its tokens.
     pub url: String,
     pub place: Place,
+    /// The discovery document to try if the default one fails.
+    pub fallback: Option<Location>,
     pub ca_file: Option<PathBuf>,
     pub token_file: Option<PathBuf>,
     pub refresh: Duration,
@@ -138,6 +142,9 @@ impl Entry {
             );
         }
         let place = self.place()?;
+        let is_default = matches!(place, Place::Discovery(_)) && self.discovery_url.is_none();
+        let url = Location::parse(&self.url).ok().filter(|_| is_default);
+        let fallback = url.and_then(|url| url.well_known(OAUTH_METADATA));
         let refresh = self.refresh_seconds.unwrap_or(DEFAULT_REFRESH_SECONDS);
         if !REFRESH_SECONDS.contains(&refresh) {
             let (least, most) = REFRESH_SECONDS.into_inner();
@@ -160,6 +167,7 @@ impl Entry {
                 name: self.name,
                 url: self.url,
                 place,
+                fallback,
                 ca_file: self.ca_file,
                 token_file: self.token_file,
                 refresh: Duration::from_secs(refresh),

@@ -3,11 +3,10 @@
 use std::{sync::Arc, time::UNIX_EPOCH};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use jsonwebtoken::Algorithm;
 use serde_json::Value;
 
 use crate::{
-    key_set::{self, Kind},
+    key_set::{self, Algorithm, Kind},
     limits::{CLOCK_SKEW, MAX_TOKEN_BYTES, MAX_USER_BYTES},
     refusal::{Reason, Refusal, quote, show},
     settings::Issuer,
@@ -86,7 +85,7 @@ impl<'a> Token<'a> {
         let name = self.header["alg"].as_str().unwrap_or_default();
         key_set::algorithm(name).ok_or_else(|| {
             Reason::Algorithm.because(format!(
-                "its algorithm is {}; only RS*, PS*, ES256, ES384 and EdDSA are accepted",
+                "its algorithm is {}; only RS*, PS*, ES256, ES384, ES512 and EdDSA are accepted",
                 quote(name)
             ))
         })
@@ -146,10 +145,19 @@ impl<'a> Token<'a> {
     fn check_required(&self, issuer: &Issuer) -> Result<(), Refusal> {
         for (name, required) in &issuer.required_claims {
             let found = self.claim(name);
-            if !elements(found)
-                .iter()
-                .any(|value| has_text(value, required))
-            {
+            let has = |text: &str| elements(found).iter().any(|value| has_text(value, text));
+            // Only scopes are lists with spaces (RFC 8693). The group "former admins" is not the group "admins".
+            let is_scope = matches!(name.trim_start_matches('/'), "scope" | "scp");
+            let is_met = if is_scope {
+                let listed = found.as_str().unwrap_or_default();
+                let is_listed = |scope| listed.split(' ').any(|one| one == scope);
+                required
+                    .split(' ')
+                    .all(|scope| has(scope) || is_listed(scope))
+            } else {
+                has(required)
+            };
+            if !is_met {
                 return Err(Reason::Claims.because(format!(
                     "its claim {name} is {}, and requiredClaims needs {required:?}",
                     show(found)
@@ -162,8 +170,9 @@ impl<'a> Token<'a> {
     fn user(&self, issuer: &Issuer) -> Result<Arc<str>, Refusal> {
         let name = issuer.user_claim.as_str();
         // Many issuers let an account enter any address.
-        if matches!(name, "email" | "/email") && !has_text(&self.claims["email_verified"], "true") {
-            let problem = "its email address is not verified: email_verified is not true";
+        if matches!(name, "email" | "/email") && !self.is_email_verified() {
+            let problem = "its email address is not verified: email_verified is not true; with Microsoft Entra ID, \
+                           add the optional claim xms_edov to the application's tokens";
             return Err(Reason::Claims.because(problem));
         }
         let is_name = |value: &&str| {
@@ -175,6 +184,16 @@ impl<'a> Token<'a> {
             ))
         })?;
         Ok(format!("{}{value}", issuer.user_prefix).into())
+    }
+
+    /// Entra ID has a claim of its own, in some tokens as "1".
+    fn is_email_verified(&self) -> bool {
+        match &self.claims["email_verified"] {
+            Value::Null => ["true", "1"]
+                .iter()
+                .any(|yes| has_text(&self.claims["xms_edov"], yes)),
+            verified => has_text(verified, "true"),
+        }
     }
 
     /// A name that begins with a slash is a JSON pointer. A missing claim is null.

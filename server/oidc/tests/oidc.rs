@@ -71,9 +71,10 @@ impl Key {
                 let jwk = json!({"kty": "OKP", "crv": "Ed25519", "x": encode(pair.public_key())});
                 (jwk, Box::new(move |text| pair.sign(text).as_ref().to_vec()))
             }
-            "ES256" | "ES384" => {
+            "ES256" | "ES384" | "ES512" => {
                 let (curve, method) = match algorithm {
                     "ES256" => ("P-256", &signature::ECDSA_P256_SHA256_FIXED_SIGNING),
+                    "ES512" => ("P-521", &signature::ECDSA_P521_SHA512_FIXED_SIGNING),
                     _ => ("P-384", &signature::ECDSA_P384_SHA384_FIXED_SIGNING),
                 };
                 let pair = EcdsaKeyPair::generate(method).unwrap();
@@ -281,7 +282,9 @@ fn ann() -> Result<String, Reason> {
 
 #[tokio::test]
 async fn each_kind_of_key_verifies_only_its_own_tokens() {
-    let algorithms = ["RS256", "RS512", "PS256", "ES256", "ES384", "EdDSA"];
+    let algorithms = [
+        "RS256", "RS512", "PS256", "ES256", "ES384", "ES512", "EdDSA",
+    ];
     let keys = algorithms.map(|algorithm| Key::new(algorithm, algorithm));
     let issuer = Issuer::start(&keys.each_ref()).await;
     let site = Site::start(&[issuer.entry(json!({}))]);
@@ -413,8 +416,15 @@ async fn an_email_must_be_verified_and_required_claims_must_match() {
     };
     assert_eq!(user(json!({})).await.unwrap(), "mail/ann@example.com");
     user(json!({"email_verified": "true"})).await.unwrap();
+    for verified in [json!(true), json!("1")] {
+        let of_entra = json!({"email_verified": null, "xms_edov": verified});
+        user(of_entra).await.unwrap();
+    }
     for changes in [
         json!({"email_verified": false}),
+        json!({"email_verified": false, "xms_edov": true}),
+        json!({"email_verified": null, "xms_edov": false}),
+        json!({"groups": "former dba"}),
         json!({"email_verified": null}),
         json!({"hd": "example.org"}),
         json!({"hd": null}),
@@ -426,6 +436,45 @@ async fn an_email_must_be_verified_and_required_claims_must_match() {
             user(changes.clone()).await,
             Err(Reason::Claims),
             "{changes}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn scopes_are_a_list_with_spaces_or_an_array() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    for claim in ["scope", "scp"] {
+        let site = Site::start(&[issuer.entry(json!({"requiredClaims": {claim: "read write"}}))]);
+        for (scopes, expected) in [
+            (json!("openid write read"), ann()),
+            (json!(["write", "read"]), ann()),
+            (json!("read writer"), Err(Reason::Claims)),
+            (json!(null), Err(Reason::Claims)),
+        ] {
+            let token = issuer.token(&key, json!({claim: scopes}));
+            assert_eq!(site.user(&token).await, expected, "{claim}: {scopes}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_oauth_server_without_openid_connect_is_discovered() {
+    let key = Key::new("a", "ES256");
+    let issuer = Issuer::start(&[&key]).await;
+    issuer.answer(DISCOVERY, 200, "<html>");
+    for path in ["", "/tenant"] {
+        let url = format!("{}{path}", issuer.url);
+        let document = json!({"issuer": url, "jwks_uri": format!("{}/keys", issuer.url)});
+        issuer.answer(
+            &format!("/.well-known/oauth-authorization-server{path}"),
+            200,
+            document,
+        );
+        let site = Site::start(&[issuer.entry(json!({"url": url}))]);
+        assert_eq!(
+            site.user(&issuer.token(&key, json!({"iss": url}))).await,
+            ann()
         );
     }
 }
