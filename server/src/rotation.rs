@@ -6,7 +6,7 @@
 //! silently drops lines when it cannot open the file.
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions},
+    fs::{self, DirBuilder, File, Metadata, OpenOptions},
     io::{self, Write},
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
@@ -18,7 +18,7 @@ use std::{
 use anyhow::Context;
 use config::LogRotation;
 use flate2::{Compression, write::GzEncoder};
-use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::TimeZone};
 use tracing::warn;
 
 /// Bytes in a megabyte of the configuration.
@@ -36,11 +36,14 @@ const COMPRESSED: &str = ".gz";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A rotating log file. Each write is one line, and no line is split between files.
+///
+/// Other programs, such as logrotate, may move, remove or truncate it. The next line goes to the file at its path.
 pub(crate) struct RotatingFile {
     path: PathBuf,
     rotation: LogRotation,
     file: File,
-    bytes: u64,
+    /// The device and the inode of `file`.
+    id: (u64, u64),
     /// Wakes the cleanup thread.
     full: SyncSender<()>,
 }
@@ -51,16 +54,9 @@ impl RotatingFile {
     /// # Errors
     /// The file cannot be opened, or the cleanup thread cannot be started.
     pub fn open(path: &Path, rotation: &LogRotation) -> anyhow::Result<Self> {
-        if let Some(folder) = path.parent().filter(|of| !of.as_os_str().is_empty()) {
-            let made = DirBuilder::new()
-                .recursive(true)
-                .mode(FOLDER_MODE)
-                .create(folder);
-            made.with_context(|| format!("could not make the folder {}", folder.display()))?;
-        }
-        let file = append_to(path)
+        let file = append_to(path, FILE_MODE)
             .with_context(|| format!("could not open the log output {}", path.display()))?;
-        let bytes = file.metadata().context("a log output")?.len();
+        let id = id_of(&file.metadata().context("a log output")?);
         // One queued request covers all that arrive before the thread takes it.
         let (full, inbox) = sync_channel(1);
         let aside = Cleanup {
@@ -75,7 +71,7 @@ impl RotatingFile {
             path: path.to_owned(),
             rotation: rotation.clone(),
             file,
-            bytes,
+            id,
             full,
         };
         // Clean up the files of an earlier process.
@@ -88,54 +84,87 @@ impl RotatingFile {
         let _ = self.full.try_send(());
     }
 
+    /// Switches to the file that is at the path now, or creates one. Returns its size.
+    fn follow_path(&mut self) -> io::Result<u64> {
+        if let Ok(found) = fs::metadata(&self.path)
+            && id_of(&found) == self.id
+        {
+            return Ok(found.len());
+        }
+        let old = self.file.metadata()?;
+        match append_to(&self.path, old.mode()) {
+            Ok(file) => self.switch_to(file),
+            // The lines are not lost while the moved file exists.
+            Err(_) if old.nlink() > 0 => Ok(0),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn switch_to(&mut self, file: File) -> io::Result<u64> {
+        let found = file.metadata()?;
+        (self.file, self.id) = (file, id_of(&found));
+        Ok(found.len())
+    }
+
     /// Renames the current file and creates a new one.
     fn rotate(&mut self) -> io::Result<()> {
         let old = self.file.metadata()?;
-        let aside = rotated_name(&self.path, self.rotation.local_time, Timestamp::now());
-        match fs::rename(&self.path, aside) {
-            // A user has removed the file, or the last rotation could not create one.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            renamed => renamed?,
+        let mut time = Timestamp::now();
+        let name = |time| rotated_name(&self.path, self.rotation.local_time, time);
+        // A second rotation in one millisecond would replace the file of the first.
+        while name(time).exists() {
+            time += SignedDuration::from_millis(1);
         }
-        let new = OpenOptions::new()
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .mode(old.mode())
-            .open(&self.path)?;
+        fs::rename(&self.path, name(time))?;
+        let new = append_to(&self.path, old.mode())?;
         // Keep the permissions of the old file, regardless of the umask.
         new.set_permissions(fs::Permissions::from_mode(old.mode()))?;
         // Only root may change the owner. For the process's own file no change is needed.
         let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
-        self.file = new;
-        self.bytes = 0;
+        self.switch_to(new)?;
         self.clean_up();
         Ok(())
     }
+
+    /// Removes the beginning of a line that the disk had no space for. Its rest could otherwise go to another file.
+    fn remove_last(&self, bytes: usize) -> io::Result<()> {
+        let size = self.file.metadata()?.len();
+        self.file.set_len(size.saturating_sub(bytes as u64))
+    }
 }
 
-fn append_to(path: &Path) -> io::Result<File> {
-    OpenOptions::new()
-        .create(true)
-        .append(true)
-        .mode(FILE_MODE)
-        .open(path)
+fn id_of(file: &Metadata) -> (u64, u64) {
+    (file.dev(), file.ino())
+}
+
+/// Creates the file and its folders, if they are missing. Without `append`, a write after a truncation would leave zeros
+/// before it.
+fn append_to(path: &Path, mode: u32) -> io::Result<File> {
+    if let Some(folder) = path.parent() {
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(FOLDER_MODE).create(folder)?;
+    }
+    let mut options = OpenOptions::new();
+    options.create(true).append(true).mode(mode).open(path)
 }
 
 impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let bytes = self.follow_path()?;
         let max = self.rotation.megabytes.saturating_mul(MEGABYTE);
-        let is_full = self.bytes.saturating_add(line.len() as u64) > max;
+        let is_full = bytes.saturating_add(line.len() as u64) > max;
         // A line above the size limit gets a file of its own.
-        if is_full && self.bytes > 0 {
+        if is_full && bytes > 0 {
             // If rotation fails, the file grows and the next line retries.
             if let Err(error) = self.rotate() {
                 eprintln!("could not rotate {}: {error}", self.path.display());
             }
         }
-        let n = self.file.write(line)?;
-        self.bytes += n as u64;
-        Ok(n)
+        let written = self.file.write(line)?;
+        if written < line.len() && self.remove_last(written).is_ok() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -338,12 +367,37 @@ mod tests {
         let mut log = RotatingFile::open(&path, &rotation).unwrap();
         log.write_all(b"after a restart\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"after a restart\n");
-        // Two in one millisecond would share a name.
-        assert!(names(&below).len() >= 3);
-        // A file that was removed is created again when the removed one is full.
-        fs::remove_file(&path).unwrap();
-        log.write_all(&vec![b'z'; 1 << 20]).unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().len(), 1 << 20);
+        assert_eq!(names(&below).len(), 4);
+    }
+
+    #[test]
+    fn lines_go_to_the_path_whatever_another_program_does_with_the_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let (below, moved) = (folder.path().join("below"), folder.path().join("moved"));
+        let path = below.join("x.log");
+        let mut log = RotatingFile::open(&path, &LogRotation::default()).unwrap();
+        let changes: [&dyn Fn() -> io::Result<()>; 5] = [
+            &|| fs::write(&path, ""),
+            &|| fs::rename(&path, &moved),
+            &|| fs::rename(&path, &moved).and_then(|()| fs::write(&path, "")),
+            &|| fs::remove_file(&path),
+            &|| fs::remove_dir_all(&below),
+        ];
+        for (at, change) in changes.into_iter().enumerate() {
+            log.rotate().unwrap();
+            log.write_all(b"before\n").unwrap();
+            change().unwrap();
+            log.write_all(b"after\n").unwrap();
+            assert_eq!(fs::read(&path).unwrap(), b"after\n", "change {at}");
+        }
+
+        // While the path is unusable, a moved file takes the lines, and a removed one does not.
+        fs::rename(&path, &moved).unwrap();
+        fs::create_dir(&path).unwrap();
+        log.write_all(b"moved\n").unwrap();
+        assert_eq!(fs::read(&moved).unwrap(), b"after\nmoved\n");
+        fs::remove_file(&moved).unwrap();
+        log.write_all(b"lost\n").unwrap_err();
     }
 
     #[test]
