@@ -142,7 +142,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
     (
         "operator",
         Edge,
-        &["crds", "proto", "record", "spans", "tls"],
+        &["crds", "limiter", "proto", "record", "spans", "tls"],
     ),
     ("e2e", Edge, &["history", "proto"]),
 ];

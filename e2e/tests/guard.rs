@@ -34,6 +34,7 @@ struct Pod {
     client: u16,
     peer: u16,
     metrics: u16,
+    flags: Vec<String>,
 }
 
 impl Pod {
@@ -46,6 +47,7 @@ impl Pod {
             client: free_port(),
             peer: free_port(),
             metrics: free_port(),
+            flags: Vec::new(),
         };
         fs::create_dir(pod.path("record")).unwrap();
         fs::create_dir(pod.path("marks")).unwrap();
@@ -133,7 +135,11 @@ impl Pod {
             ("CAIRN_POD_UID", self.uid),
             ("CAIRN_CLUSTER_UID", self.cluster),
         ];
-        Process::cairn(&self.path("log"), &arguments, &env)
+        Process::cairn(
+            &self.path("log"),
+            &[&arguments, &self.flags[..]].concat(),
+            &env,
+        )
     }
 
     /// Starts the container and waits until it serves.
@@ -316,6 +322,18 @@ async fn data_run_without_a_record_and_with_any_but_hold() {
     fs::remove_dir_all(pod.path("marks")).unwrap();
     let process = pod.serve();
     assert!(process.log().contains("could not mark the record as used"));
+}
+
+#[test]
+fn limits_that_an_earlier_release_accepted_do_not_stop_a_member() {
+    let mut pod = Pod::new("db-0");
+    let file = pod.path("limits.json");
+    fs::write(&file, r#"{"prefixes": [{"prefix": "/events/*"}]}"#).unwrap();
+    pod.flags = vec![format!("--cairn-limits-file={}", file.display())];
+    pod.mount_new("r1");
+    let mut process = pod.serve();
+    process.wait_for("loaded the limits");
+    assert!(process.log().contains("may never match"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

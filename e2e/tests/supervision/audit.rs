@@ -255,6 +255,69 @@ async fn the_file_is_rotated_between_lines() {
 }
 
 #[tokio::test]
+async fn records_reach_a_new_file_after_the_old_one_is_moved_or_removed() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("audit.log");
+    let server = start(folder.path(), &file, &["--cairn-audit-required"]);
+    let record = async |key: &str| {
+        client::put(server.url(), key, "v").await;
+        let text = async || {
+            fs::read_to_string(&file)
+                .ok()
+                .filter(|text| text.ends_with('\n'))
+                .ok_or(())
+        };
+        eventually("the record", text).await;
+        let records = records(&file);
+        assert!(
+            records.len() == 1 && records[0]["operations"][0]["key"] == key,
+            "{records:?}"
+        );
+    };
+    record("first").await;
+    fs::rename(&file, folder.path().join("audit.log.1")).unwrap();
+    record("after a move").await;
+    fs::remove_file(&file).unwrap();
+    record("after a removal").await;
+}
+
+#[test]
+fn a_revocation_is_recorded_with_its_first_keys() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("audit.log");
+    let mut server = start(folder.path(), &file, &[]);
+    let call = |path, body: Value| post(&server, path, &body.to_string());
+    let many = (0..120).map(|n| format!("m{n:03}")).collect();
+    let long = vec!["bG9u".repeat(6000)];
+    for (id, keys) in [
+        (1, vec!["YQ==".to_owned()]),
+        (2, many),
+        (3, long),
+        (4, vec![]),
+    ] {
+        call("/v3/lease/grant", json!({"ID": id, "TTL": 600}));
+        let put = |key| json!({"request_put": {"key": key, "lease": id}});
+        call(
+            "/v3/kv/txn",
+            json!({"success": keys.iter().map(put).collect::<Vec<_>>()}),
+        );
+        call("/v3/lease/revoke", json!({"ID": id}));
+    }
+    server.stop();
+
+    let mut records = records(&file);
+    records.retain(|record| record["method"] == "LeaseRevoke");
+    for expected in [
+        json!({"lease": "1", "deleted": 1, "operations": [{"type": "delete", "key": "a"}], "moreOperations": null}),
+        json!({"lease": "2", "deleted": 120, "moreOperations": 20}),
+        json!({"lease": "3", "deleted": 1, "operations": null, "moreOperations": 1}),
+        json!({"lease": "4", "deleted": 0, "operations": null}),
+    ] {
+        assert_recorded(&records, &expected);
+    }
+}
+
+#[tokio::test]
 async fn a_named_pipe_is_not_rotated() {
     let folder = tempfile::tempdir().unwrap();
     let pipe = folder.path().join("pipe");

@@ -415,6 +415,70 @@ async fn leases_count_until_they_end_and_renewals_are_never_limited() {
     assert_eq!(client::renew(client::channel(url), 3).await.unwrap(), 600);
 }
 
+#[tokio::test]
+async fn the_leases_of_locks_and_elections_count_too() {
+    let limited = Limited::start("clients: [{name: 127.0.0.0/8, leases: 2}]");
+    let call = |path, body: Value| post(&limited.server, path, &body.to_string()).1;
+    let mut leader = call("/v3/election/campaign", json!({"name": "YQ=="}))["leader"].take();
+    leader["lease"] = json!(0);
+    // This call fails after its grant.
+    let other = json!({"leader": {"key": "Yg==", "rev": 1}});
+    let failed = call("/v3/election/proclaim", other.clone());
+    assert_eq!(failed["message"], "election: not leader");
+
+    for (path, body) in [
+        ("/v3/lock/lock", json!({"name": "Yg=="})),
+        ("/v3/election/campaign", json!({"name": "Yg=="})),
+        ("/v3/election/proclaim", other),
+    ] {
+        let refused = call(path, body).to_string();
+        assert!(refused.contains("limit of 2 leases"), "{path}: {refused}");
+    }
+    call("/v3/election/resign", json!({"leader": leader}));
+    let found = call("/v3/election/leader", json!({"name": "YQ=="}));
+    assert_eq!(found["message"], "election: no leader");
+    let leases = call("/v3/lease/leases", json!({}));
+    assert_eq!(leases["leases"].as_array().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn only_the_keys_of_a_small_lease_are_listed_above_a_rate() {
+    let limited = Limited::start("");
+    let call = |path, body: Value| post(&limited.server, path, &body.to_string());
+    for (id, keys) in [(1, 16), (2, 17)] {
+        call("/v3/lease/grant", json!({"ID": id, "TTL": 600}));
+        let put = |n| json!({"request_put": {"key": format!("a{id}{n:02}"), "lease": id}});
+        let puts: Vec<Value> = (0..keys).map(put).collect();
+        call("/v3/kv/txn", json!({"success": puts}));
+    }
+    limited
+        .change("clients: [{name: '*', requestsPerSecond: 0.001}]\nmaxWaitSeconds: 0")
+        .await;
+    put(limited.server.url(), "k", 1).await.unwrap();
+    for (id, keys, status) in [(1, true, " 200 "), (2, false, " 200 "), (2, true, " 429 ")] {
+        let (head, _) = call("/v3/lease/timetolive", json!({"ID": id, "keys": keys}));
+        assert!(head.contains(status), "{id} {keys}: {head}");
+    }
+}
+
+#[tokio::test]
+async fn a_rule_that_would_never_match_fails_a_start_unless_it_is_literal() {
+    let mut limited = Limited::start("prefixes: [{prefix: 'a/*', storedBytes: 1, literal: true}]");
+    put(limited.server.url(), "a/*", 1).await.unwrap_err();
+    limited.server.stop();
+    replace(
+        &limited.file,
+        b"prefixes: [{prefix: 'a/*', storedBytes: 1}]",
+    );
+    limited.server.relaunch();
+    let ended = eventually("the exit", async || limited.server.ended().ok_or(())).await;
+    let log = limited.server.log();
+    assert!(
+        !ended.success() && log.contains("add literal: true"),
+        "{log}"
+    );
+}
+
 #[test]
 fn users_have_their_own_accounts_and_cannot_use_up_anothers_prefix() {
     let limited = Limited::start(

@@ -12,6 +12,7 @@ use crds::{
     quantity,
     users::ROOT,
 };
+use limiter::Rules;
 use serde_json::{Value, json};
 
 use crate::{
@@ -300,13 +301,24 @@ fn render_limits(limits: &ClientLimits) -> Result<Value, String> {
     Ok(file)
 }
 
+/// Such a rule may be from before an upgrade, or be meant as it stands. So the limits apply, and the cluster stays ready.
+fn report_unmatchable(file: &str) -> Option<(bool, ConditionReason)> {
+    let problem = Rules::parse(file.as_bytes()).ok()?.find_unmatchable()?;
+    let message = format!("spec.clientLimits.{problem}");
+    Some((true, ConditionReason::new("LimitNeverMatches", message)))
+}
+
 /// The entries of the ConfigMap, and what is wrong with the spec. Both files are always there, because a member may
 /// still have the flags of an earlier spec.
 fn render(cluster: &Cluster, seen: &SettingsSeen) -> (Files, Option<(bool, ConditionReason)>) {
     let (mut files, mut problem) = render_issuers(cluster, seen);
     let limits = cluster.spec.client_limits.clone().unwrap_or_default();
     let text = match render_limits(&limits) {
-        Ok(limits) => format!("{limits:#}\n"),
+        Ok(limits) => {
+            let text = format!("{limits:#}\n");
+            problem = problem.or_else(|| report_unmatchable(&text));
+            text
+        }
         Err(error) => {
             let message = format!("spec.clientLimits.{error}. Members keep their previous limits");
             problem = Some((false, ConditionReason::new("InvalidLimits", message)));

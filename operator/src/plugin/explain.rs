@@ -78,7 +78,7 @@ pub fn needs_attention(condition: &Condition) -> bool {
         _ if condition.reason == "TLSDisabled" => false,
         // These stay True while they wait for something.
         TLS_READY => !is_true || condition.reason != "CertificatesInUse",
-        ACCESS_READY => !is_true || condition.reason == "KeysStale",
+        ACCESS_READY => !is_true || matches!(&*condition.reason, "KeysStale" | "LimitNeverMatches"),
         _ => !is_true || condition.reason == "RestartPending",
     }
 }

@@ -664,6 +664,9 @@ fn invalid_limits_leave_the_previous_ones() {
     let clients =
         json!([{ "name": "*", "bytesPerSecond": 1 << 20, "leases": 0 }, { "name": "root" }]);
     assert_eq!(file, json!({ "clients": clients, "fairShare": {} }));
+    let pattern = plan(json!({ "prefixes": [{ "prefix": "/events/*" }] }), None);
+    assert_eq!(reason(&pattern), (true, "LimitNeverMatches"));
+    assert!(written(&pattern).0.files["limits.json"].contains("/events/*"));
     for (limits, words) in [
         (
             json!({ "clients": [{ "name": "a*" }, { "name": "ab*" }] }),

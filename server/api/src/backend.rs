@@ -201,6 +201,8 @@ pub trait Supervision: Backend {
     fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64;
     /// The length of a key's value in this member's state; `None` if the key does not exist.
     fn value_length(&self, key: &[u8]) -> Option<usize>;
+    /// Whether a lease has at most `limit` keys in this member's state. It reads no more than that.
+    fn has_few_keys(&self, lease: i64, limit: usize) -> bool;
 }
 
 /// Users and what they may do.
@@ -292,7 +294,7 @@ pub trait Leases: Permissions {
         &self,
         caller: &Caller,
         r: LeaseRevokeRequest,
-    ) -> impl Future<Output = Result<LeaseRevokeResponse, Error>> + Send;
+    ) -> impl Future<Output = Result<(LeaseRevokeResponse, state::Revoked), Error>> + Send;
     /// Renews a lease and returns its TTL in seconds; `LeaseNotFound` when there is none.
     fn lease_keep_alive(
         &self,

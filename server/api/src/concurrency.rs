@@ -17,12 +17,13 @@ use proto::{
     mvccpb::{KeyValue, event::EventType},
 };
 use state::Error;
-use tonic::Status;
+use tonic::{Request, Status};
 
 use crate::{
     Caller, Keys, Leases,
     backend::{PERMISSION_DENIED, WatchHandle},
     checks, status,
+    supervision::Source,
 };
 
 /// The TTL in seconds of the lease that the server grants to a caller without one. It is never renewed.
@@ -31,8 +32,10 @@ const LEASE_TTL: i64 = 60;
 /// A backend with the permissions of one caller.
 #[derive(Clone)]
 pub(crate) struct Client<B> {
-    pub backend: B,
-    pub caller: Caller,
+    backend: B,
+    caller: Caller,
+    /// Set if calls are supervised.
+    source: Option<Box<Source>>,
 }
 
 /// Converts an error to the code `Unknown`. etcd's server calls itself through its own client, which drops error codes.
@@ -132,8 +135,17 @@ pub(crate) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
 }
 
 impl<B: Keys + Leases> Client<B> {
-    /// The caller's lease, or a new one.
-    pub async fn lease(&self, given: i64) -> Result<i64, Error> {
+    pub fn of<T>(backend: &B, request: &Request<T>) -> Self {
+        Self {
+            backend: backend.clone(),
+            // The call may wait for a long time.
+            caller: Caller::of_stream(request),
+            source: Source::of(backend, request),
+        }
+    }
+
+    /// The caller's lease, or a new one. Only the limit of leases fails with `ResourceExhausted`.
+    pub async fn lease(&self, given: i64) -> Result<i64, Status> {
         if given != 0 {
             return Ok(given);
         }
@@ -141,8 +153,14 @@ impl<B: Keys + Leases> Client<B> {
             ttl: LEASE_TTL,
             id: 0,
         };
-        let granted = self.backend.lease_grant(&self.caller, request).await?;
-        Ok(granted.id)
+        let grant = async {
+            let granted = self.backend.lease_grant(&self.caller, request).await;
+            Ok(granted.map_err(unknown_status)?.id)
+        };
+        match &self.source {
+            Some(source) => source.count_grant(&self.backend, grant).await,
+            None => grant.await,
+        }
     }
 
     /// Reads what is committed.

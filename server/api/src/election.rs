@@ -12,11 +12,10 @@ use proto::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::{
     Keys, Leases,
-    caller::Caller,
     concurrency::{
         Change, Client, QueueEntry, first, get, get_op, key_of, prefix_of, put_op, range_of,
         revision_of, unknown_status,
@@ -39,11 +38,7 @@ pub(crate) struct ElectionService<B>(pub B);
 impl<B: Keys + Leases> ElectionService<B> {
     async fn client<T: Sync>(&self, request: &Request<T>) -> Result<Client<B>, Status> {
         gate::admit_call(&self.0, request.metadata(), false).await?;
-        Ok(Client {
-            backend: self.0.clone(),
-            // The call may wait for a long time.
-            caller: Caller::of_stream(request),
-        })
+        Ok(Client::of(&self.0, request))
     }
 }
 
@@ -59,7 +54,7 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
             lease,
             value,
         } = request.into_inner();
-        let lease = client.lease(lease).await.map_err(unknown_status)?;
+        let lease = client.lease(lease).await?;
         let prefix = prefix_of(&name);
         // The caller may wait for a long time, so keep only one copy of the name.
         name = prefix.slice(..name.len());
@@ -102,7 +97,7 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         let client = self.client(&request).await?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
-        let lease = client.lease(leader.lease).await.map_err(unknown_status)?;
+        let lease = client.lease(leader.lease).await?;
         let response = proclaim(&client, &leader, value, lease).await?;
         let header = response.header;
         Ok(Response::new(ProclaimResponse { header }))
@@ -159,8 +154,12 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         let client = self.client(&request).await?;
         let leader = request.into_inner().leader;
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
-        // The lease is unused, as in etcd.
-        client.lease(leader.lease).await.map_err(unknown_status)?;
+        // The lease is unused, as in etcd. So a caller at its limit of leases can resign without one.
+        if let Err(status) = client.lease(leader.lease).await
+            && status.code() != Code::ResourceExhausted
+        {
+            return Err(status);
+        }
         // Resigning is a no-op for a caller that is not the leader.
         let left = client.leave_queue(&leader.key, leader.rev).await;
         let header = left.map_err(unknown_status)?.header;

@@ -23,7 +23,7 @@ use crate::{
     messages::PREFIX,
     meter::MeteredCall,
     methods::OK,
-    supervision::Source,
+    supervision::{ON_BEHALF_OF, Source},
 };
 
 const SERVICE_PATH: &[u8] = b"/etcdserverpb.KV/";
@@ -93,6 +93,10 @@ where
     if encoding.is_some() || compressed != 0 || length as usize != message.len() {
         return None;
     }
+    // The router decodes binary metadata.
+    if backend.supervisor().is_some() && find_values(head, [ON_BEHALF_OF])[0].is_some() {
+        return None;
+    }
     let request = Q::decode(body.slice(PREFIX..)).ok()?;
     let caller = if backend.needs_credentials() {
         Caller::from_metadata(|key| find_values(head, [key])[0], origin.common_name)
@@ -107,6 +111,7 @@ where
             certificate: origin.common_name.cloned(),
             is_rest: false,
             deadline,
+            on_behalf_of: None,
         })
     });
     let mut call = KvCall {

@@ -43,9 +43,13 @@ impl<B: Leases> Lease for LeaseService<B> {
         gate::admit_call(&self.0, request.metadata(), false).await?;
         let caller = Caller::of(&self.0, &request);
         let response = self.0.lease_revoke(&caller, request.into_inner()).await;
-        let mut response = response.map_err(status::of)?;
+        let (mut response, revoked) = response.map_err(status::of)?;
         status::fill_header(&self.0, &mut response.header);
-        Ok(Response::new(response))
+        let mut response = Response::new(response);
+        if self.0.supervisor().is_some() {
+            response.extensions_mut().insert(revoked);
+        }
+        Ok(response)
     }
 
     type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;

@@ -27,13 +27,9 @@ pub(crate) struct LockService<B>(pub B);
 impl<B: Keys + Leases> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         gate::admit_call(&self.0, request.metadata(), false).await?;
-        let client = Client {
-            backend: self.0.clone(),
-            // The call may wait for a long time.
-            caller: Caller::of_stream(&request),
-        };
+        let client = Client::of(&self.0, &request);
         let LockRequest { name, lease } = request.into_inner();
-        let lease = client.lease(lease).await.map_err(unknown_status)?;
+        let lease = client.lease(lease).await?;
         let prefix = prefix_of(&name);
         // Names may be long, and the prefix already holds a copy while the caller waits.
         drop(name);

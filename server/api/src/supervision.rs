@@ -3,6 +3,7 @@
 //!
 //! `description.rs` says what each request does, and `services.rs` wraps the services. KV calls and watchers use
 //! [`Call`] themselves. Lease renewals and health checks are not supervised: a limit must not cost a client its locks.
+//! For the same reason, no limit holds back the check of a small lease.
 
 mod description;
 mod refusal;
@@ -26,6 +27,12 @@ use crate::{
     methods::{CODES, METHODS},
 };
 
+/// The metadata in which a client that serves others, such as `cairn mcp`, names its caller. It is only recorded.
+pub(crate) const ON_BEHALF_OF: &str = "cairn-on-behalf-of-bin";
+/// Maximum size of that name in a record.
+const MAX_ON_BEHALF_OF_BYTES: usize = 1024;
+/// Listing the keys of a lease with this many keys costs about as much as renewing it.
+const SMALL_LEASE_KEYS: usize = 16;
 /// What a key takes besides its name and its value, at most: revisions, version, lease and field tags.
 const KEY_OVERHEAD: usize = 48;
 /// The errors of a caller that lacks the identity or the permission.
@@ -64,6 +71,7 @@ pub(crate) struct Source {
     pub certificate: Option<CommonName>,
     pub is_rest: bool,
     pub deadline: Option<tokio::time::Instant>,
+    pub on_behalf_of: Option<String>,
 }
 
 impl Source {
@@ -73,13 +81,46 @@ impl Source {
         let forwarded = request.extensions().get::<Forwarded>();
         let connection = forwarded.map_or(request.extensions(), |forwarded| &forwarded.0);
         let timeout = request.metadata().get(deadline::TIMEOUT);
+        let on_behalf_of = request.metadata().get_bin(ON_BEHALF_OF).and_then(|name| {
+            let mut name = name.to_bytes().ok()?;
+            name.truncate(MAX_ON_BEHALF_OF_BYTES);
+            Some(String::from_utf8_lossy(&name).into_owned())
+        });
         Some(Box::new(Self {
             caller: Caller::of_stream(request),
             remote: connection.get().copied(),
             certificate: connection.get().cloned(),
             is_rest: forwarded.is_some(),
             deadline: timeout.and_then(|timeout| deadline::parse(timeout.as_bytes())),
+            on_behalf_of,
         }))
+    }
+
+    /// Whose account the call counts for.
+    fn subject(&self, user: Option<&str>) -> Subject {
+        let certificate = self.certificate.as_ref().map(|name| name.0.clone());
+        match user.map(Arc::from).or(certificate) {
+            Some(name) => Subject::User(name),
+            None => Subject::Address(self.remote.map(|of| of.0.ip().to_canonical())),
+        }
+    }
+
+    /// Runs a grant that the server makes for the caller inside another call, within the caller's limit of leases. The
+    /// lease counts even if that call fails afterwards.
+    pub async fn count_grant<B: Permissions>(
+        &self,
+        backend: &B,
+        grant: impl Future<Output = Result<i64, Status>>,
+    ) -> Result<i64, Status> {
+        let Some(limiter) = backend.supervisor().and_then(|of| of.limiter.as_ref()) else {
+            return grant.await;
+        };
+        let user = backend.user_name(&self.caller).await;
+        let held = limiter.client(self.subject(user.as_deref())).hold_lease();
+        let held = held.map_err(|refused| refusal::to_status(&refused))?;
+        let id = grant.await?;
+        limiter.leases().insert(id, held);
+        Ok(id)
     }
 }
 
@@ -143,7 +184,11 @@ impl Call {
         if !self.description.is_login {
             self.user = backend.user_name(&self.source.caller).await;
         }
-        if let Some(limiter) = self.supervisor.limiter.clone() {
+        let is_cheap =
+            |(id, keys): (i64, bool)| !keys || backend.has_few_keys(id, SMALL_LEASE_KEYS);
+        if let Some(limiter) = self.supervisor.limiter.clone()
+            && !self.description.inspected.is_some_and(is_cheap)
+        {
             let admitted = self.wait_for_limits(backend, &limiter, bytes).await;
             admitted.map_err(|refused| refusal::to_status(&refused))?;
         }
@@ -186,7 +231,7 @@ impl Call {
                 .min(of.max_keys)
         });
         let demand = Demand {
-            client: limiter.client(self.subject()),
+            client: limiter.client(self.source.subject(user)),
             prefixes: limiter.prefixes(|prefix| operations.iter().any(|of| under(prefix, of))),
             bytes,
             operations: operations.len(),
@@ -210,14 +255,6 @@ impl Call {
         self.held = held?;
         self.permit = Some(permit);
         Ok(())
-    }
-
-    fn subject(&self) -> Subject {
-        let certificate = self.source.certificate.as_ref().map(|name| name.0.clone());
-        match self.user.as_deref().map(Arc::from).or(certificate) {
-            Some(name) => Subject::User(name),
-            None => Subject::Address(self.source.remote.map(|of| of.0.ip().to_canonical())),
-        }
     }
 
     /// The accounts that the responses of a stream count for: the caller's, then those of prefixes.
@@ -273,6 +310,7 @@ impl Drop for Call {
         audit.record(&Record {
             user: self.user.as_deref(),
             certificate: self.source.certificate.as_ref().map(|name| &*name.0),
+            on_behalf_of: self.source.on_behalf_of.as_deref(),
             address: self.source.remote.map(|remote| remote.0),
             is_rest: self.source.is_rest,
             service: service.rsplit('.').next().unwrap_or(service),

@@ -61,6 +61,8 @@ pub struct Record<'a> {
     pub user: Option<&'a str>,
     /// The common name of the connection's certificate.
     pub certificate: Option<&'a str>,
+    /// The user that the client says it acts for.
+    pub on_behalf_of: Option<&'a str>,
     /// The client's address; `None` on a unix socket.
     pub address: Option<SocketAddr>,
     /// Whether it came through the JSON gateway.
@@ -100,8 +102,18 @@ fn to_line(value: &impl Serialize) -> Vec<u8> {
     let mut line = Vec::with_capacity(LINE_BYTES);
     // This cannot fail: all keys are strings, and the output is memory.
     let _ = serde_json::to_writer(&mut line, value);
+    if !line.is_ascii() {
+        line = escape_line_breaks(&String::from_utf8_lossy(&line)).into_bytes();
+    }
     line.push(b'\n');
     line
+}
+
+/// JSON allows these three in strings, but Python, Java and editors end a line at them.
+fn escape_line_breaks(json: &str) -> String {
+    json.replace('\u{85}', r"\u0085")
+        .replace('\u{2028}', r"\u2028")
+        .replace('\u{2029}', r"\u2029")
 }
 
 struct Now;
@@ -130,6 +142,9 @@ impl Serialize for Line<'_> {
             if let Some(text) = text {
                 map.serialize_entry(name, text)?;
             }
+        }
+        if let Some(name) = record.on_behalf_of {
+            write_bytes(&mut map, "onBehalfOf", name.as_bytes(), max_bytes)?;
         }
         if let Some(address) = record.address {
             map.serialize_entry("address", &address)?;

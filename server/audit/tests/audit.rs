@@ -47,7 +47,7 @@ impl Disk {
             audit.drain();
         }
         let text = String::from_utf8(self.0.lock().0.clone()).unwrap();
-        let lines = text.lines();
+        let lines = text.split_terminator(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
         lines
             .map(|line| serde_json::from_str(line).unwrap())
             .collect()
@@ -74,7 +74,7 @@ fn keys_cannot_forge_a_line_and_values_are_left_out_unless_asked() {
             },
             usize::MAX,
         );
-        let forged = "a\"}\n{\"user\":\"root";
+        let forged = "a\"}\n{\"user\":\"root\r\u{85}\u{2028}\\\u{2029}";
         audit.record(&Record {
             operations: &[put(forged), put(&b"\xff"[..])],
             ..Record::default()

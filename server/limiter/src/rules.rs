@@ -1,8 +1,14 @@
 //! The file of limits.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytesize::ByteSize;
+use ipnet::IpNet;
 use serde::Deserialize;
 
 use crate::Subject;
@@ -21,6 +27,8 @@ const MAX_COUNT: u32 = 1_000_000;
 const NAME: &str = "{user}";
 /// Only a rule with exactly this name limits this user, so that a rule for all cannot lock out the administrator.
 const ROOT: &str = "root";
+/// In a prefix, these show a wildcard, a template or a regular expression.
+const PATTERN_SIGNS: [char; 7] = ['*', '{', '}', '<', '>', '$', '^'];
 
 /// Why a file of limits is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +61,7 @@ fn present<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<FairShare
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Rule {
-    /// A user, the common name of a certificate, or an address. A `*` at its end matches any rest.
+    /// A user, the common name of a certificate, an address or a network. A `*` at its end matches any rest.
     name: Option<String>,
     prefix: Option<String>,
     pub(crate) requests_per_second: Option<f64>,
@@ -66,6 +74,8 @@ pub struct Rule {
     /// The keys that count for a client's `stored_bytes`. The store does not know which client wrote a key.
     key_prefix: Option<String>,
     weight: Option<u32>,
+    /// Whether its texts are meant as they stand, though they look like patterns.
+    literal: Option<bool>,
 }
 
 impl Rules {
@@ -110,6 +120,21 @@ impl Rules {
         Ok(())
     }
 
+    /// The first rule that is valid but would not match what it seems to name, and how to fix it. Earlier releases
+    /// accepted such rules, so the caller decides whether to refuse them.
+    pub fn find_unmatchable(&self) -> Option<String> {
+        let lists = [("clients", self.clients()), ("prefixes", self.prefixes())];
+        lists.into_iter().find_map(|(list, rules)| {
+            let rules_to_check = rules.iter().enumerate();
+            let mut rules_to_check = rules_to_check.filter(|(_, rule)| rule.literal != Some(true));
+            rules_to_check.find_map(|(at, rule)| {
+                let problem = rule.find_unmatchable_name(&rules[..at]);
+                let problem = problem.or_else(|| rule.find_pattern())?;
+                Some(format!("{list}[{at}]: {problem}"))
+            })
+        })
+    }
+
     fn clients(&self) -> &[Rule] {
         self.clients.as_deref().unwrap_or_default()
     }
@@ -135,6 +160,9 @@ impl Rules {
                 let mut rules = self.prefixes().iter();
                 rules.find(|rule| rule.prefix.as_ref() == Some(&name))
             }
+            Subject::Address(Some(address)) => self.clients().iter().find(|rule| {
+                rule.matches(&name) || rule.network().is_some_and(|own| own.contains(address))
+            }),
             _ => self.clients().iter().find(|rule| rule.matches(&name)),
         };
         found.cloned().unwrap_or_default()
@@ -158,6 +186,46 @@ impl Rule {
             Some(start) => name != ROOT && name.starts_with(start),
             None => pattern == name,
         }
+    }
+
+    /// Its name as a network. An address is a network of one, in any of its spellings.
+    fn network(&self) -> Option<IpNet> {
+        let name = self.name.as_deref()?;
+        let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
+        let address = address.map(|address| address.to_canonical().into());
+        address.ok().or_else(|| name.parse().ok())
+    }
+
+    fn find_unmatchable_name(&self, earlier: &[Self]) -> Option<String> {
+        let name = self.name.as_deref()?;
+        if let Some(network) = self.network() {
+            let covers = |rule: &Self| rule.network().is_some_and(|other| other.contains(&network));
+            let at = earlier.iter().position(covers)?;
+            return Some(format!(
+                "{name:?} would never apply, because clients[{at}] matches first: move it up"
+            ));
+        }
+        let start = name.split(['/', ',', '-', ' ']).next().unwrap_or_default();
+        let problem = if name.parse::<SocketAddr>().is_ok() || start.parse::<IpAddr>().is_ok() {
+            "is not an address or a network: give one, such as 10.0.0.0/8, without a port"
+        } else if name.trim() != name {
+            "begins or ends with a space: remove it"
+        } else if name.contains(NAME) {
+            "has a placeholder, which only keyPrefix can have: write \"*\" for each client"
+        } else {
+            return None;
+        };
+        Some(format!("{name:?} {problem}"))
+    }
+
+    fn find_pattern(&self) -> Option<String> {
+        let advice = "would match only keys with exactly these characters: give the beginning of the keys, as in";
+        if let Some(prefix) = self.prefix.as_ref().filter(|of| of.contains(PATTERN_SIGNS)) {
+            return Some(format!("prefix {prefix:?} {advice} /events/"));
+        }
+        let prefix = self.key_prefix.as_ref()?;
+        let is_pattern = prefix.replace(NAME, "").contains(PATTERN_SIGNS);
+        is_pattern.then(|| format!("keyPrefix {prefix:?} {advice} /home/{NAME}/"))
     }
 
     fn check_for_client(&self, earlier: &[Self]) -> Result<(), String> {

@@ -125,6 +125,57 @@ fn a_bad_file_is_refused_with_its_place() {
 }
 
 #[test]
+fn a_rule_that_would_never_match_is_found() {
+    let find = |text: &str| Rules::parse(text.as_bytes()).unwrap().find_unmatchable();
+    for (text, part) in [
+        ("prefixes: [{prefix: '/events/*'}]", "prefixes[0]: prefix"),
+        ("prefixes: [{prefix: '/home/{user}/'}]", "as in /events/"),
+        (
+            "clients: [{name: a, storedBytes: 1, keyPrefix: '/{name}/'}]",
+            "/home/{user}/",
+        ),
+        (
+            "clients: [{name: a, storedBytes: 1, keyPrefix: '/${user}/'}]",
+            "keyPrefix",
+        ),
+        ("clients: [{name: '10.0.0.1:2379'}]", "without a port"),
+        ("clients: [{name: 10.0.0.0/33}]", "not an address"),
+        ("clients: [{name: 10.0.0.1-10.0.0.9}]", "not an address"),
+        ("clients: [{name: 'ann '}]", "space"),
+        ("clients: [{name: '{user}'}]", "placeholder"),
+        (
+            "clients: [{name: 10.0.0.0/8}, {name: 10.1.0.0/16}]",
+            "move it up",
+        ),
+    ] {
+        assert!(find(text).unwrap().contains(part), "{text}");
+        assert_eq!(find(&text.replace("}]", ", literal: true}]")), None);
+    }
+    let usual = "clients: [{name: 10.1.2.3}, {name: 10.0.0.0/8}, {name: '11.*'}, {name: 'corp:a-b@c'}, \
+                 {name: '*', storedBytes: 1, keyPrefix: '/home/{user}/'}]\nprefixes: [{prefix: ''}]";
+    assert_eq!(find(usual), None);
+}
+
+#[test]
+fn an_address_matches_its_network_and_each_of_its_spellings() {
+    let limiter = limiter(
+        "clients: [{name: 10.0.0.0/8, leases: 0}, {name: '[2001:DB8:0::1]', leases: 0}, \
+         {name: '::ffff:11.0.0.1', leases: 0}, {name: 'fd00::/8', leases: 0}]",
+    );
+    for (address, is_limited) in [
+        ("10.2.3.4", true),
+        ("2001:db8::1", true),
+        ("11.0.0.1", true),
+        ("fd12::1", true),
+        ("11.0.0.2", false),
+        ("2001:db8::2", false),
+    ] {
+        let account = limiter.client(Subject::Address(address.parse().ok()));
+        assert_eq!(account.hold_lease().is_err(), is_limited, "{address}");
+    }
+}
+
+#[test]
 fn the_first_matching_rule_applies_and_root_needs_its_own() {
     let rules =
         "clients: [{name: ci-1, watches: 1}, {name: ci-*, watches: 2}, {name: '*', watches: 3}]";

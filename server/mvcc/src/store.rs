@@ -21,7 +21,7 @@ use crate::{
     reader::{Allowance, Keys, Reader, decode_row_key},
     rows::{self, Counters},
     txn::Path,
-    write::{Writer, lease_keys},
+    write::{Writer, first_lease_keys, lease_keys},
 };
 
 /// Fewer keys are looked up as fast one by one.
@@ -293,6 +293,14 @@ impl<S: Read> View<S> {
     /// An engine error.
     pub fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, Error> {
         lease_keys(&self.snapshot, lease)
+    }
+
+    /// Up to `limit` of the keys attached to a lease, in order.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn first_lease_keys(&self, lease: i64, limit: usize) -> Result<Vec<Bytes>, Error> {
+        first_lease_keys(&self.snapshot, lease, limit)
     }
 
     pub(crate) fn reader(&self) -> Reader<'_, S> {

@@ -516,7 +516,7 @@ impl Pair {
                         }
                         self.model.finish();
                         self.model.leases.remove(&lease);
-                        assert_eq!(writer.delete_lease_keys(lease).unwrap(), keys.len());
+                        assert_eq!(writer.delete_lease_keys(lease, |_| {}).unwrap(), keys.len());
                         writer.delete_row(Family::Lease, &key).unwrap();
                     }
                 }

@@ -251,14 +251,19 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     /// Deletes all keys attached to a lease, in key order and in one revision, and returns their number. The caller
-    /// deletes the lease's own row.
+    /// gets each key in `deleted`, and deletes the lease's own row.
     ///
     /// # Errors
     /// An engine error.
-    pub fn delete_lease_keys(&mut self, lease: i64) -> Result<usize, Error> {
+    pub fn delete_lease_keys(
+        &mut self,
+        lease: i64,
+        mut deleted: impl FnMut(&[u8]),
+    ) -> Result<usize, Error> {
         let keys = lease_keys(&self.rows(), lease)?;
         for key in &keys {
             self.delete_one(key)?;
+            deleted(key);
         }
         self.finish();
         Ok(keys.len())
@@ -642,6 +647,15 @@ struct OldVersion {
 
 /// The keys attached to a lease, in order.
 pub(crate) fn lease_keys<R: Read>(rows: &R, lease: i64) -> Result<Vec<Bytes>, Error> {
+    first_lease_keys(rows, lease, usize::MAX)
+}
+
+/// Up to `limit` of the keys attached to a lease, in order.
+pub(crate) fn first_lease_keys<R: Read>(
+    rows: &R,
+    lease: i64,
+    limit: usize,
+) -> Result<Vec<Bytes>, Error> {
     let lower = rows::lease_key(lease);
     // The rows of the next lease begin with its ID. The highest ID has no next one.
     let upper = u64::from_be_bytes(lease.to_be_bytes()).checked_add(1);
@@ -649,7 +663,7 @@ pub(crate) fn lease_keys<R: Read>(rows: &R, lease: i64) -> Result<Vec<Bytes>, Er
     let upper = upper.as_ref().map(|upper| &upper[..]);
     let mut cursor = rows.scan(Family::LeaseKey, &lower, upper, Direction::Ascending)?;
     let mut keys = Vec::new();
-    while cursor.is_valid() {
+    while cursor.is_valid() && keys.len() < limit {
         keys.push(Bytes::copy_from_slice(&cursor.key()[lower.len()..]));
         cursor.next()?;
     }

@@ -55,7 +55,7 @@ pub(crate) fn of_reply(reply: Reply) -> history::Response {
         Reply::Txn(response) => (response.header, of_txn(response)),
         Reply::Compaction(response) => (response.header, ResponseKind::Nothing),
         Reply::LeaseGrant(response) => (response.header, ResponseKind::Nothing),
-        Reply::LeaseRevoke(response) => (response.header, ResponseKind::Nothing),
+        Reply::LeaseRevoke(response, _) => (response.header, ResponseKind::Nothing),
         other => panic!("no client asked for {other:?}"),
     };
     history::Response {

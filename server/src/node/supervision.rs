@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use api::{Caller, Supervision, Supervisor};
 use audit::Audit;
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub(super) fn open(config: &Config) -> anyhow::Result<Option<Supervisor>> {
     let limiter = config.limits_file.as_deref().map(|path| {
         let limiter = Limiter::default();
         let rules = reload::read(path, MAX_FILE_BYTES).map_err(anyhow::Error::from);
-        let rules = rules.and_then(|bytes| Ok(Rules::parse(&bytes)?));
+        let rules = rules.and_then(|bytes| parse_rules(&bytes, config.guard.is_some()));
         let unusable = || format!("--cairn-limits-file={} cannot be used", path.display());
         limiter.set_rules(rules.with_context(unusable)?);
         anyhow::Ok(Arc::new(limiter))
@@ -50,6 +50,20 @@ pub(super) fn open(config: &Config) -> anyhow::Result<Option<Supervisor>> {
     let audit = config.audit.as_ref().map(|of| open_audit(of, &config.name));
     let (limiter, audit) = (limiter.transpose()?, audit.transpose()?);
     Ok((limiter.is_some() || audit.is_some()).then_some(Supervisor { limiter, audit }))
+}
+
+/// Refuses rules that would never match, except under the operator. There they may be from before an upgrade, which
+/// must not stop the members, and the cluster's status reports them.
+fn parse_rules(bytes: &[u8], is_operated: bool) -> anyhow::Result<Rules> {
+    let rules = Rules::parse(bytes)?;
+    match rules.find_unmatchable() {
+        Some(problem) if is_operated => warn!(problem, "a rule of the limits may never match"),
+        Some(problem) => {
+            bail!("{problem}. If the rule is meant as it stands, add literal: true to it")
+        }
+        None => {}
+    }
+    Ok(rules)
 }
 
 fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audit>> {
@@ -96,6 +110,7 @@ pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Conf
         Arc::clone(shared),
         Arc::clone(limiter),
         path.clone(),
+        config.guard.is_some(),
     ));
     tasks.spawn(count_prefixes(Arc::clone(shared), Arc::clone(limiter)));
     let accounts = Arc::clone(limiter);
@@ -117,11 +132,17 @@ pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Conf
 }
 
 /// Applies the file when it changes. An unusable file leaves the limits as they are.
-async fn apply_changes(shared: Arc<Shared>, limiter: Arc<Limiter>, path: PathBuf) {
+async fn apply_changes(
+    shared: Arc<Shared>,
+    limiter: Arc<Limiter>,
+    path: PathBuf,
+    is_operated: bool,
+) {
     let mut changes = Changes::new(path.clone(), MAX_FILE_BYTES, None);
     loop {
         let rules = changes.wait().await;
-        let rules = rules.and_then(|bytes| Rules::parse(&bytes).map_err(|error| error.to_string()));
+        let rules = rules
+            .and_then(|bytes| parse_rules(&bytes, is_operated).map_err(|error| error.to_string()));
         let unusable = &shared.counters.limits_file_unusable;
         unusable.store(rules.is_err(), Ordering::Relaxed);
         match rules {
@@ -192,6 +213,12 @@ impl Supervision for NodeBackend {
     fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64 {
         let view = &self.shared().published.load().view;
         view.key_count_at_most(key, range_end)
+    }
+
+    fn has_few_keys(&self, lease: i64, limit: usize) -> bool {
+        let view = &self.shared().published.load().view;
+        let keys = self.map_store_error(view.first_lease_keys(lease, limit + 1));
+        keys.is_ok_and(|keys| keys.len() <= limit)
     }
 
     fn value_length(&self, key: &[u8]) -> Option<usize> {

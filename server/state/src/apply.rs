@@ -292,13 +292,16 @@ impl<E: Engine> Batch<'_, E> {
             return Ok(Err(refusal));
         }
         // As in etcd each of its keys is deleted by itself.
-        let keys = self.writer.delete_lease_keys(id)?;
+        let mut revoked = Box::<crate::Revoked>::default();
+        let keys = self.writer.delete_lease_keys(id, |key| revoked.add(key))?;
         self.counts.deletes += keys as u64;
         self.counts.revoked += 1;
         self.delete_row(Family::Lease, &id.to_be_bytes())?;
-        Ok(Ok(Reply::LeaseRevoke(LeaseRevokeResponse {
-            header: header(self.writer.revision()),
-        })))
+        let header = header(self.writer.revision());
+        Ok(Ok(Reply::LeaseRevoke(
+            LeaseRevokeResponse { header },
+            revoked,
+        )))
     }
 
     fn checkpoint(&mut self, r: LeaseCheckpointRequest) -> ApplyResult {

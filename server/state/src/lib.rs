@@ -27,6 +27,7 @@ pub mod members;
 mod new_cluster;
 mod persisted;
 mod request;
+mod revoked;
 mod short;
 pub mod takeover;
 #[cfg(test)]
@@ -52,6 +53,7 @@ pub use members::{Member, MemberChange, Members};
 pub use mvcc::is_read_only;
 pub use new_cluster::{NewCluster, RestorePass};
 pub use persisted::{Persisted, applied_of, cluster_version_of, persisted};
+pub use revoked::Revoked;
 pub use short::{is_short, is_short_txn};
 pub use v2store::{founding_snapshot, raft_snapshot, v2_store};
 pub use version::Version;

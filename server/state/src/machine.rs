@@ -86,7 +86,7 @@ pub enum Reply {
     /// To a lease grant.
     LeaseGrant(LeaseGrantResponse),
     /// To a lease revocation.
-    LeaseRevoke(LeaseRevokeResponse),
+    LeaseRevoke(LeaseRevokeResponse, Box<crate::Revoked>),
     /// To a lease checkpoint, or a change of a version or of a member's attributes. Also in place of a response with
     /// KeyValues that no caller waits for.
     Done,

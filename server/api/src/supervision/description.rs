@@ -12,6 +12,7 @@ use proto::{
     framed, v3electionpb as election, v3lockpb as lock,
 };
 use serde_json::{Value, json};
+use state::Revoked;
 
 use crate::concurrency::{first, key_of, prefix_of};
 
@@ -30,6 +31,8 @@ pub(crate) struct Description {
     pub is_grant: bool,
     /// The lease that it has granted or revoked.
     pub lease: Option<i64>,
+    /// The lease whose time to live it reads, and whether it reads the keys too.
+    pub inspected: Option<(i64, bool)>,
     /// The transaction, to find the operations that ran. The clone shares keys and values.
     txn: Option<TxnRequest>,
 }
@@ -54,6 +57,16 @@ pub(crate) trait Outcome {
 }
 
 impl Description {
+    pub(super) fn add_revoked(&mut self, revoked: &Revoked) {
+        let keys = revoked.first_keys.iter();
+        self.operations
+            .extend(keys.map(|key| delete(key, &Bytes::new())));
+        self.details.push(("deleted", json!(revoked.count)));
+        if let more @ 1.. = revoked.count - revoked.first_keys.len() {
+            self.details.push(("moreOperations", json!(more)));
+        }
+    }
+
     fn short(mut self) -> Self {
         self.is_short = true;
         self
@@ -231,7 +244,7 @@ describe! {
 
     LeaseGrantRequest => |r| Description { is_grant: true, ..change().short().with("ttl", r.ttl) },
     LeaseRevokeRequest => |r| Description { lease: Some(r.id), ..change().short().with_id("lease", r.id) },
-    LeaseTimeToLiveRequest => |r| read().short().with_id("lease", r.id),
+    LeaseTimeToLiveRequest => |r| Description { inspected: Some((r.id, r.keys)), ..read().short().with_id("lease", r.id) },
     LeaseLeasesRequest => |_| read().short(),
 
     lock::LockRequest => |r| change().on(join(&r.name, &Bytes::new(), r.lease)),

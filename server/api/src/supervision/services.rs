@@ -68,7 +68,10 @@ macro_rules! supervise {
                 let (backend, method) = (&self.0.0, const { position($name, $method) });
                 let call = Call::begin(backend, Source::of(backend, &request), method, request.get_ref()).await?;
                 let reply = self.0.$unary(request).await;
-                if let Some(call) = call {
+                if let Some(mut call) = call {
+                    if let Some(revoked) = reply.as_ref().ok().and_then(|reply| reply.extensions().get()) {
+                        call.description.add_revoked(revoked);
+                    }
                     call.end(reply.as_ref().map(Response::get_ref));
                 }
                 reply

@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use state::{Auth, AuthInfo, Error, Reply};
+use state::{Auth, AuthInfo, Error, Reply, Revoked};
 use tokio::time::{sleep, timeout};
 
 use super::{NodeBackend, POLL_INTERVAL, expect_reply};
@@ -209,7 +209,7 @@ impl api::Leases for NodeBackend {
         &self,
         caller: &Caller,
         r: LeaseRevokeRequest,
-    ) -> Result<LeaseRevokeResponse, Error> {
+    ) -> Result<(LeaseRevokeResponse, Revoked), Error> {
         let part = parts::lease_revoke(&r);
         self.require_user(caller).await?;
         let request = InternalRaftRequest {
@@ -217,7 +217,11 @@ impl api::Leases for NodeBackend {
             ..InternalRaftRequest::default()
         };
         let proposed = part.run(self.propose_for(caller, request));
-        expect_reply!(proposed.await?, LeaseRevoke)
+        match proposed.await? {
+            Reply::LeaseRevoke(response, revoked) => Ok((response, *revoked)),
+            // As in `expect_reply`.
+            _ => Err(Error::Stopped),
+        }
     }
 
     async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
