@@ -64,7 +64,9 @@ async fn run(settings: &Mcp) -> anyhow::Result<()> {
     match &settings.http {
         Some(http) => serve_http(&server, http, signalled).await,
         None => {
-            let served = server.serve_stdio(signalled).await;
+            let served = server
+                .serve_stdio(settings.caller_id.clone(), signalled)
+                .await;
             served.context("could not serve MCP on standard input and output")
         }
     }
@@ -134,7 +136,7 @@ fn load_oauth(http: &McpHttp) -> anyhow::Result<Option<OAuth>> {
     };
     let verifier = Verifier::open(&settings.file, None).context("--oidc-file cannot be used")?;
     tokio::spawn(Arc::clone(&verifier).run());
-    let oauth = OAuth::new(verifier, settings.resource, settings.users);
+    let oauth = OAuth::new(verifier, settings.resource, settings.users, settings.scopes);
     oauth.context("--resource-url is not a valid URL").map(Some)
 }
 

@@ -81,7 +81,9 @@ impl Agent<'_> {
         arguments["ttl_seconds"] = json!(TTL_SECONDS);
         let earlier = self.seen.lock().holders.keys().max().copied();
         let claim = self.change(tool, arguments);
-        let claim = claim.inspect_err(|code| assert_eq!(code, refusal)).ok()?;
+        // A claim can end before its call is repeated.
+        let is_expected = |code: &String| assert!(code == refusal || code == "lost", "{code}");
+        let claim = claim.inspect_err(is_expected).ok()?;
         let token = claim["token"].as_i64().unwrap();
         assert!(Some(token) > earlier, "token {token} after {earlier:?}");
         let holder = claim["holder"].as_str().unwrap().to_owned();
@@ -187,8 +189,10 @@ fn check(history: &[Event], seen: &Seen) {
             );
         }
     }
-    // No answer is missing either, because the agents repeat each call until they have one.
-    assert_eq!(holders, seen.holders);
+    // The store can have more: a claim that ends before its call is repeated is never reported.
+    for (token, holder) in &seen.holders {
+        assert_eq!(holders.get(token), Some(holder), "token {token}");
+    }
     for (key, revision) in &seen.writes {
         assert_eq!(writes.get(key.as_str()), revision.as_ref(), "{key}");
     }

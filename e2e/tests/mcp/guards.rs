@@ -15,6 +15,7 @@ fn wrong_flags_are_refused_before_anything_listens() {
         ("start", "unexpected argument"),
         ("--prefix=", "must end with a slash"),
         ("--require-user", "also give --listen-addr"),
+        ("--caller-id=a --listen-addr=127.0.0.1:0", "is for stdio"),
         ("--listen-addr=2390", "an IP address and a port"),
         ("--endpoints=nothing", "names no member"),
         (

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use super::store::Direct;
 
 const VERSION: &str = "2026-07-28";
+const PATH: &str = "/mcp";
 /// What an instance logs when it accepts connections.
 const READY: &str = "serving MCP over HTTP";
 
@@ -28,7 +29,10 @@ pub struct Site {
 impl Site {
     pub fn start(kind: Kind, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let server = Server::start(kind, folder.path(), &[]);
+        Self::around(Server::start(kind, folder.path(), &[]), folder, flags)
+    }
+
+    pub fn around(server: Server, folder: TempDir, flags: &[&str]) -> Self {
         Self {
             mcp: Instance::start(folder.path(), server.url(), flags),
             store: Direct::new(server.url()),
@@ -129,11 +133,15 @@ impl Client {
             lines.push(format!("Host: 127.0.0.1:{}", self.port));
         }
         lines.extend(headers.iter().map(|line| (*line).to_owned()));
-        let (lines, body) = (lines.join("\r\n"), request.to_string());
+        self.send_to(PATH, &lines.join("\r\n"), request)
+    }
+
+    fn send_to(&self, path: &str, lines: &str, message: &Value) -> io::Result<TcpStream> {
+        let body = message.to_string();
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
         stream.set_read_timeout(Some(2 * LIMIT))?;
         let text = format!(
-            "POST /mcp HTTP/1.1\r\n{lines}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            "POST {path} HTTP/1.1\r\n{lines}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
         // The server may answer before it has read a request that is too large.
@@ -144,6 +152,24 @@ impl Client {
     /// The status and body of the response.
     pub fn post(&self, request: &Value, headers: &[&str]) -> (u16, String) {
         receive(self.send(request, headers).unwrap()).unwrap()
+    }
+
+    /// Cancels the calls of this harness, which all have one ID, as clients before 2026-07-28 do.
+    pub fn cancel(&self) {
+        let params = json!({"requestId": 1});
+        let message =
+            json!({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": params});
+        assert_eq!(self.post_plain(PATH, &[], &message).0, 202);
+    }
+
+    /// Posts a message with no other headers of MCP than these.
+    pub fn post_plain(&self, path: &str, headers: &[&str], message: &Value) -> (u16, String) {
+        let lines = [
+            &["Host: localhost", "Content-Type: application/json"],
+            headers,
+        ]
+        .concat();
+        receive(self.send_to(path, &lines.join("\r\n"), message).unwrap()).unwrap()
     }
 
     /// Begins a call, whose result [`finish`] reads.

@@ -8,6 +8,7 @@ mod faults;
 mod guards;
 mod harness;
 mod identity;
+mod limited;
 mod oauth;
 mod recorder;
 mod stdio;

@@ -151,6 +151,47 @@ fn calls_of_a_token_run_as_the_servers_own_user() {
 }
 
 #[test]
+fn scopes_are_advertised_and_the_user_of_a_change_is_recorded() {
+    let (issuer, folder) = (Issuer::start(&["ec"]), tempfile::tempdir().unwrap());
+    let audit = folder.path().join("audit.log");
+    let flag = format!("--cairn-audit-log={}", audit.display());
+    let mut store = Server::start(Kind::Cairn, folder.path(), &[&flag]);
+    let mcp = start(
+        folder.path(),
+        &store,
+        &issuer,
+        &["--scopes=openid api://cairn/use,mcp"],
+    );
+    let metadata: Value = serde_json::from_str(&page(mcp.port, METADATA).unwrap().1).unwrap();
+    assert_eq!(
+        metadata["scopes_supported"],
+        json!(["openid", "api://cairn/use", "mcp"])
+    );
+    assert!(challenges(&mcp, &[]).1[0].ends_with(r#", scope="openid api://cairn/use mcp""#));
+
+    let write = tool_call("write", json!({"key": "k", "value": "v", "if_revision": 0}));
+    mcp.post(
+        &write,
+        &[&bearer(&issuer.token_for("app", &mcp.url(), 3600))],
+    );
+    store.stop();
+    let record: Value = serde_json::from_str(&std::fs::read_to_string(audit).unwrap()).unwrap();
+    assert_eq!(
+        (&record["onBehalfOf"], &record["revision"]),
+        (&json!("corp:app"), &json!(2))
+    );
+    let log = mcp.process.log();
+    let line = log
+        .lines()
+        .find(|line| line.contains("changed a key"))
+        .unwrap();
+    assert!(
+        line.contains("corp:app") && line.contains("mcp/keys/k"),
+        "{line}"
+    );
+}
+
+#[test]
 fn incomplete_flags_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let (file, url) = (
@@ -170,6 +211,11 @@ fn incomplete_flags_are_refused() {
             "needs --resource-url",
         ),
         (&[file, url], "needs --allowed-users"),
+        (&["--scopes=a"], "also give --oidc-file"),
+        (
+            &[file, url, "--allowed-users=*", "--scopes=a\\b"],
+            "--scopes has",
+        ),
         (
             &[file, url, "--allowed-users=*@example.com"],
             "only at the end",

@@ -19,8 +19,13 @@ struct Piped {
 
 impl Piped {
     fn start(site: &Site) -> Self {
+        Self::with_flags(site, &[])
+    }
+
+    fn with_flags(site: &Site, flags: &[&str]) -> Self {
         let mut child = Command::new(programs().join("cairn"))
             .args(["mcp", "--endpoints", site.server.url()])
+            .args(flags)
             .env_clear()
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -133,6 +138,35 @@ fn a_waiting_claim_ends_with_a_cancellation_a_signal_or_the_input() {
     let mut unused = Piped::start(&site);
     unused.child.stdin = None;
     unused.assert_clean_exit();
+}
+
+#[test]
+fn two_agents_with_one_idempotency_key_do_not_share_a_claim() {
+    let site = Site::start(Kind::Cairn, &[]);
+    let claim = |name| {
+        let arguments = json!({"name": name, "holder": "assistant", "ttl_seconds": 600, "idempotency_key": name});
+        tool_call("claim", arguments)
+    };
+    let in_new_process =
+        |flags: &[&str], call: &Value| outcome(&Piped::with_flags(&site, flags).ask(call));
+    let mut first = Piped::start(&site);
+    let claimed = outcome(&first.ask(&claim("first-job"))).unwrap();
+    assert_eq!(outcome(&first.ask(&claim("first-job"))), Ok(claimed));
+    let held = in_new_process(&[], &claim("first-job")).unwrap_err();
+    assert!(
+        held["error"] == "held" && held["next"].to_string().contains("--caller-id"),
+        "{held}"
+    );
+
+    // A host that starts a process for each call.
+    let of = |id| in_new_process(&[id], &claim("second-job"));
+    let claimed = of("--caller-id=a").unwrap();
+    assert_eq!(of("--caller-id=a"), Ok(claimed));
+    assert_eq!(of("--caller-id=b").unwrap_err()["error"], "held");
+    let write = json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "the-write"});
+    let write = tool_call("write", write);
+    let written = in_new_process(&[], &write).unwrap();
+    assert_eq!(in_new_process(&[], &write), Ok(written));
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! What each tool answers, and that a second instance answers the same.
 
+use e2e::Kind;
 use serde_json::{Value, json};
 
-use super::harness::{column, on_both, until};
+use super::harness::{Site, column, on_both, outcome, until};
 
 fn handle_of(answer: &Value) -> Value {
     json!({"handle": answer["handle"]})
@@ -117,7 +118,7 @@ fn all_pages_show_one_revision() {
 fn answers_are_limited_in_size() {
     on_both(&[], |site| {
         for n in 0..5 {
-            site.mcp.create(&format!("a/{n}"), &"v".repeat(64 << 10));
+            site.mcp.create(&format!("a/{n}"), &"v".repeat(15 << 10));
         }
         let first = site.mcp.ok("list", json!({"prefix": "a/"}));
         assert_eq!(
@@ -127,6 +128,10 @@ fn answers_are_limited_in_size() {
         let next = json!({"prefix": "a/", "cursor": first["next_cursor"]});
         let second = site.mcp.ok("list", next);
         assert_eq!(column(&second["entries"], "key"), json!(["a/3", "a/4"]));
+
+        site.mcp.create("largest", &"v".repeat(64 << 10));
+        let alone = site.mcp.ok("list", json!({"prefix": "largest"}));
+        assert!(alone["entries"][0]["value"].is_string());
 
         // Together they exceed the limit for one response of the store.
         for n in 0..17 {
@@ -153,6 +158,7 @@ fn instances_of_a_service_are_found_until_they_end() {
         let find = |service| mcp.ok("find", json!({"service": service}))["instances"].clone();
         let old = register("db", "http://a/", "1", 600);
         let new = register("db", "http://a/", "2", 600);
+        assert_eq!(site.store.leases().len(), 1);
         register("db2", "b", "1", 2);
         assert_eq!(
             find("db"),
@@ -181,13 +187,10 @@ fn the_same_idempotency_key_gives_the_same_answer() {
             assert_eq!(two.ok(tool, arguments), answer, "{tool}");
             answer
         };
-        let claim = json!({"name": "n", "holder": "a"});
-        let claimed = twice("claim", claim.clone());
+        let claimed = twice("claim", json!({"name": "n", "holder": "a"}));
         let handed = twice("hand_over", json!({"handle": claimed["handle"], "to": "b"}));
         one.ok("renew", handle_of(&handed));
         assert_eq!(twice("release", handle_of(&handed))["released"], true);
-        // The answer stays the same after the claim has ended.
-        assert_eq!(twice("claim", claim), claimed);
         let written = twice("write", json!({"key": "k", "value": "1", "if_revision": 0}));
         twice(
             "delete",
@@ -201,11 +204,58 @@ fn the_same_idempotency_key_gives_the_same_answer() {
         let other = json!({"name": "m", "holder": "a", "idempotency_key": "key-of-write"});
         one.fails("idempotency_key_reused", "claim", other);
         let records = site.store.list("mcp/requests/");
-        assert_eq!(records.len(), 6);
+        assert_eq!(records.len(), 4);
         assert!(records.iter().all(|record| record.lease() != 0));
-        // Only the records and the registration have leases.
-        assert_eq!(site.store.leases().len(), 7);
+        // One for the registration and its record, and one for the other records.
+        assert_eq!(site.store.leases().len(), 2);
     });
+}
+
+#[test]
+fn a_repeated_call_returns_no_handle_that_has_ended() {
+    on_both(&[], |site| {
+        let mcp = &site.mcp;
+        let claim =
+            json!({"name": "n", "holder": "a", "ttl_seconds": 600, "idempotency_key": "the-claim"});
+        let first = mcp.ok("claim", claim.clone());
+        let hand_over =
+            json!({"handle": first["handle"], "to": "b", "idempotency_key": "the-hand-over"});
+        let second = mcp.ok("hand_over", hand_over.clone());
+        assert_eq!(mcp.fails("held", "claim", claim.clone())["holder"], "b");
+        mcp.ok("release", handle_of(&second));
+        mcp.fails("lost", "hand_over", hand_over);
+        let third = mcp.ok("claim", claim.clone());
+        assert!(third["token"].as_i64() > second["token"].as_i64());
+
+        // Another client takes the name, and leaves the lease with the record.
+        site.store.put(&["mcp/claims/n"], b"c", 0);
+        mcp.fails("lost", "claim", claim);
+    });
+}
+
+#[test]
+fn calls_work_as_hosts_send_them() {
+    let site = Site::start(Kind::Cairn, &[]);
+    for (n, (path, accept)) in [
+        ("/mcp", &["Accept: application/json"][..]),
+        ("/mcp/", &["Accept: text/html, */*;q=0.8"]),
+        ("/mcp", &[]),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let arguments = json!({"name": n, "holder": "a", "ttl_seconds": "90", "wait_seconds": null, "toolCallId": "c"});
+        let params = json!({"name": "claim", "arguments": arguments});
+        let call = json!({"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params});
+        let (_, body) = site.mcp.post_plain(path, accept, &call);
+        let claimed = outcome(&serde_json::from_str(&body).expect(&body)).unwrap();
+        assert_eq!(claimed["ttl_seconds"], 90);
+        assert_eq!(claimed["ignored_arguments"], json!(["toolCallId"]));
+        assert_eq!(
+            site.mcp.post_plain(path, &["Accept: text/html"], &call).0,
+            406
+        );
+    }
 }
 
 #[test]

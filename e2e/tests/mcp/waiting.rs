@@ -51,9 +51,9 @@ fn each_change_is_reported_once_and_in_order() {
 fn an_answer_has_only_whole_revisions() {
     on_both(&[], |site| {
         // More than one fragment of the store, in revisions of which only one fits in an answer.
-        let value = vec![b'v'; 60 << 10];
+        let value = vec![b'v'; 15 << 10];
         let mut revisions = Vec::new();
-        for _ in 0..15 {
+        for _ in 0..60 {
             revisions.push(
                 site.store
                     .put(&["mcp/keys/a", "mcp/keys/b", "mcp/keys/c"], &value, 0),
@@ -98,13 +98,20 @@ fn a_waiting_claim_gets_the_name_after_a_release_or_an_expiry() {
 }
 
 #[test]
-fn a_wait_ends_with_its_connection_and_with_the_instance() {
+fn a_wait_ends_with_its_connection_a_cancellation_and_with_the_instance() {
     let mut site = Site::start(Kind::Cairn, &[]);
     let claim = json!({"name": "n", "holder": "a", "ttl_seconds": 600, "wait_seconds": 300});
     site.mcp.ok("claim", claim.clone());
     let abandoned = site.mcp.begin("claim", claim.clone());
     site.store.wait_for_watchers(1);
     drop(abandoned);
+    site.store.wait_for_watchers(0);
+
+    // Clients before 2026-07-28 leave the request open.
+    let cancelled = site.mcp.begin("claim", claim.clone());
+    site.store.wait_for_watchers(1);
+    site.mcp.cancel();
+    assert_eq!(finish(cancelled).unwrap_err()["error"], "unavailable");
     site.store.wait_for_watchers(0);
 
     let _waiting = site.mcp.begin("claim", claim);

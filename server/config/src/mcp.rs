@@ -29,6 +29,8 @@ pub struct Mcp {
     pub prefix: String,
     /// Whether the tool `delete` exists.
     pub allow_delete: bool,
+    /// Over stdio, the name under which a later process can repeat this one's claims.
+    pub caller_id: Option<String>,
     /// The HTTP listener; stdio when `None`.
     pub http: Option<McpHttp>,
 }
@@ -61,10 +63,12 @@ pub struct McpOAuth {
     pub resource: String,
     /// The users that may call, at least one. A final `*` matches any rest.
     pub users: Vec<String>,
+    /// The scopes that clients should request.
+    pub scopes: Vec<String>,
 }
 
 /// The flags that need `--listen-addr`.
-const OF_HTTP: [&str; 9] = [
+const OF_HTTP: [&str; 10] = [
     "allowed-hosts",
     "allowed-origins",
     "allowed-users",
@@ -73,6 +77,7 @@ const OF_HTTP: [&str; 9] = [
     "oidc-file",
     "require-user",
     "resource-url",
+    "scopes",
     "trusted-ca-file",
 ];
 
@@ -108,6 +113,12 @@ const COMMAND: PCommand = PCommand {
         ),
         CACERT,
         CERT,
+        PFlag::new(
+            "caller-id",
+            ValueType::Text,
+            "",
+            "over stdio, a name that only this agent uses, so that a new process can repeat a claim with its idempotency key",
+        ),
         PFlag::new(
             "cert-file",
             ValueType::Text,
@@ -157,6 +168,12 @@ const COMMAND: PCommand = PCommand {
             "with --oidc-file, the URL that clients use for this server, such as https://mcp.example.com/mcp",
         ),
         PFlag::new(
+            "scopes",
+            ValueType::Texts,
+            "",
+            "with --oidc-file, the OAuth scopes that clients should request",
+        ),
+        PFlag::new(
             "trusted-ca-file",
             ValueType::Text,
             "",
@@ -179,10 +196,17 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
         let text = "--prefix must end with a slash, as in --prefix=agents/";
         return Err(refused(text.to_owned()));
     }
+    let caller_id = Some(COMMAND.text(&values, "caller-id")).filter(|id| !id.is_empty());
+    if caller_id.is_some() && values.is_set("listen-addr") {
+        let text =
+            "--caller-id is for stdio: over HTTP, give each agent its own user or certificate";
+        return Err(refused(text.to_owned()));
+    }
     Ok(Command::Mcp(Box::new(Mcp {
         client: Client::of(&COMMAND, &values, env)?,
         prefix,
         allow_delete: COMMAND.get_bool(&values, "allow-delete"),
+        caller_id,
         http: parse_http(&values).map_err(refused)?,
     })))
 }
@@ -242,7 +266,7 @@ fn parse_http(values: &PValues) -> Result<Option<McpHttp>, String> {
 
 /// Also returns the host of the resource's URL, which clients send as `Host`.
 fn parse_oauth(values: &PValues) -> Result<Option<(McpOAuth, String)>, String> {
-    let flags = ["oidc-file", "resource-url", "allowed-users"];
+    let flags = ["oidc-file", "resource-url", "allowed-users", "scopes"];
     if !flags.iter().any(|name| values.is_set(name)) {
         return Ok(None);
     }
@@ -253,7 +277,8 @@ fn parse_oauth(values: &PValues) -> Result<Option<(McpOAuth, String)>, String> {
     let users = COMMAND.get_list(values, flags[2]);
     if file.is_empty() {
         return Err(
-            "--resource-url and --allowed-users are for tokens: also give --oidc-file".to_owned(),
+            "--resource-url, --allowed-users and --scopes are for tokens: also give --oidc-file"
+                .to_owned(),
         );
     }
     let host = resource_host(&resource).ok_or(
@@ -274,8 +299,23 @@ fn parse_oauth(values: &PValues) -> Result<Option<(McpOAuth, String)>, String> {
         file: file.into(),
         resource,
         users,
+        scopes: parse_scopes(&COMMAND.get_list(values, flags[3]))?,
     };
     Ok(Some((oauth, host)))
+}
+
+/// Issuers show scopes as a list with spaces, so spaces separate them too. RFC 6749 has the allowed characters.
+fn parse_scopes(lists: &[String]) -> Result<Vec<String>, String> {
+    let check = |scope: &str| {
+        if scope.contains(|c: char| !c.is_ascii_graphic() || "\"\\".contains(c)) {
+            return Err(format!(
+                "--scopes has {scope:?}: give scopes in ASCII, without quotes and backslashes"
+            ));
+        }
+        Ok(scope.to_owned())
+    };
+    let scopes = lists.iter().flat_map(|list| list.split_whitespace());
+    scopes.map(check).collect()
 }
 
 /// The host of a valid resource identifier, without its port. An IPv6 address keeps its brackets.

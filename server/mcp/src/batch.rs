@@ -113,6 +113,8 @@ impl Batch {
         } else if !self.changes.is_empty() {
             self.is_full = true;
             return Ok(());
+        } else if open.brief.changes.len() == 1 {
+            open.whole
         } else if open.brief.bytes <= MAX_ANSWER_BYTES {
             open.brief
         } else {

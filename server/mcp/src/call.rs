@@ -1,6 +1,6 @@
 //! One call of a tool: its identity, its cancellation, and the requests that it sends to the store.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream;
@@ -12,9 +12,8 @@ use proto::{
     },
     mvccpb::KeyValue,
 };
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Status, transport::Channel};
+use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 
 use crate::{
     error::{Error, Result},
@@ -26,10 +25,11 @@ use crate::{
     txn,
 };
 
-/// How long an answer is delayed to revoke an unused lease. The lease expires by itself otherwise.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The metadata that names the caller in the audit stream of Cairn. etcd ignores it.
+const ON_BEHALF_OF: &str = "cairn-on-behalf-of-bin";
 
 /// What a tool works with.
+#[derive(Clone)]
 pub(crate) struct Call {
     pub shared: Arc<Shared>,
     pub identity: Identity,
@@ -53,9 +53,10 @@ impl Call {
     /// clean up after themselves.
     pub async fn interruptible<T>(&self, wait: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
-            done = wait => done,
-            () = self.cancelled.cancelled() => Err(Error::unavailable("the call was cancelled")),
+            biased;
+            () = self.cancelled.cancelled() => Err(Error::cancelled()),
             () = self.shared.stopping.cancelled() => Err(Error::unavailable("this server is shutting down")),
+            done = wait => done,
         }
     }
 
@@ -65,6 +66,13 @@ impl Call {
         rpc: impl Fn(Channel, Request<Q>) -> F,
     ) -> std::result::Result<Reply<T>, Status> {
         let login = self.identity.login.as_deref();
+        let rpc = |channel, mut request: Request<Q>| {
+            if let Some(name) = &self.identity.on_behalf_of {
+                let name = MetadataValue::from_bytes(name.as_bytes());
+                request.metadata_mut().insert_bin(ON_BEHALF_OF, name);
+            }
+            rpc(channel, request)
+        };
         self.shared.store.send(login, request, rpc).await
     }
 
@@ -93,9 +101,8 @@ impl Call {
         Ok(sent.await?)
     }
 
-    /// Grants a lease with a random ID. The store's own IDs are consecutive, so handles could be guessed.
-    pub async fn grant(&self, ttl_seconds: i64) -> Result<Lease> {
-        let id = rand::random_range(1..=i64::MAX);
+    /// Grants a lease, unless it exists.
+    pub async fn grant(&self, id: i64, ttl_seconds: i64) -> Result<Lease> {
         let request = LeaseGrantRequest {
             ttl: ttl_seconds,
             id,
@@ -123,28 +130,23 @@ impl Call {
         Ok(sent.await?.response.ttl)
     }
 
-    /// The remaining time of a lease, and its keys.
-    pub async fn inspect_lease(&self, id: i64) -> Result<LeaseTimeToLiveResponse> {
-        let request = LeaseTimeToLiveRequest { id, keys: true };
+    /// The remaining time of a lease, and with `keys` its keys.
+    pub async fn inspect_lease(&self, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse> {
+        let request = LeaseTimeToLiveRequest { id, keys };
         let sent = self.send(request, |channel, request| async {
             LeaseClient::new(channel).lease_time_to_live(request).await
         });
         Ok(sent.await?.response.into_inner())
     }
 
-    /// Revokes a lease that this call granted.
-    pub async fn revoke(&self, id: i64) {
+    /// Revokes a lease, if it exists.
+    pub async fn revoke(&self, id: i64) -> Result<()> {
         let sent = self.send(LeaseRevokeRequest { id }, |channel, request| async {
             LeaseClient::new(channel).lease_revoke(request).await
         });
-        let _ = timeout(REVOKE_TIMEOUT, sent).await;
-    }
-
-    /// Revokes the lease of a handle, unless another client has attached keys to it.
-    pub async fn revoke_if_unused(&self, id: i64) {
-        let lease = timeout(REVOKE_TIMEOUT, self.inspect_lease(id)).await;
-        if matches!(lease, Ok(Ok(lease)) if lease.keys.is_empty()) {
-            self.revoke(id).await;
+        match sent.await {
+            Err(status) if status.code() != tonic::Code::NotFound => Err(status.into()),
+            _ => Ok(()),
         }
     }
 }

@@ -89,6 +89,10 @@ impl Error {
         Self::new(Code::Unavailable, message, next).retry_after(RETRY_AFTER)
     }
 
+    pub fn cancelled() -> Self {
+        Self::unavailable("the call was cancelled")
+    }
+
     pub fn busy(message: impl Into<String>) -> Self {
         Self::new(Code::Busy, message, "Back off, then repeat the call.").retry_after(RETRY_AFTER)
     }
@@ -140,7 +144,8 @@ impl From<Status> for Error {
                 None => Self::busy(message),
                 Some(Ok(wait)) => Self::busy(message).retry_after(Duration::from_millis(wait)),
                 Some(Err(_)) => {
-                    let next = "Release claims or delete keys, or ask the administrator to raise this limit.";
+                    let next = "Release claims or delete keys, or ask the administrator to raise this limit. \
+                                Idempotency records count too, and expire within 20 minutes.";
                     Self::new(Code::StoreFull, message, next)
                 }
             }

@@ -4,14 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
-    body::Body,
+    body::{Body, to_bytes},
     extract::{Request, State},
     response::{IntoResponse, Response},
     routing::{any, get},
 };
 use http::{
     Extensions, HeaderMap, HeaderValue, Method, StatusCode,
-    header::{AUTHORIZATION, RETRY_AFTER, WWW_AUTHENTICATE},
+    header::{ACCEPT, AUTHORIZATION, RETRY_AFTER, WWW_AUTHENTICATE},
     request::Parts,
 };
 use rmcp::transport::streamable_http_server::{
@@ -21,6 +21,7 @@ use tokio::{sync::Semaphore, time::timeout};
 
 use crate::{
     OAuth, Required, Server,
+    cancellation::parse_cancellation,
     error::{Code, Error},
     identity::parse_bearer,
     limits::{MAX_HTTP_REQUESTS, MAX_REQUEST_BYTES, WAIT_SECONDS},
@@ -85,6 +86,7 @@ impl Server {
         };
         Router::new()
             .route(PATH, any(serve))
+            .route(&format!("{PATH}/"), any(serve))
             .route(METADATA_PATH, get(serve_metadata))
             .route(&format!("{METADATA_PATH}/{{*path}}"), get(serve_metadata))
             .fallback(|| async { not_found() })
@@ -95,6 +97,17 @@ impl Server {
 fn not_found() -> Response {
     let text = format!("The MCP endpoint is {PATH}.\n");
     (StatusCode::NOT_FOUND, text).into_response()
+}
+
+fn accepts_json(headers: &HeaderMap) -> bool {
+    let values = headers.get_all(ACCEPT).iter();
+    let mut ranges = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    let has_json = |range: &str| {
+        let name = range.split(';').next().unwrap_or_default().trim();
+        let names = ["application/json", "application/*", "*/*"];
+        names.iter().any(|json| json.eq_ignore_ascii_case(name))
+    };
+    !headers.contains_key(ACCEPT) || ranges.any(has_json)
 }
 
 /// It needs no identity, because it is how a client finds out where to get one.
@@ -138,11 +151,27 @@ impl Endpoint {
         } = &*self.shared;
         let (required, oauth) = (self.options.required, self.options.oauth.as_ref());
         let identity = identities.identify(store, required, oauth, &parts.headers, certificate);
-        match identity.await {
-            Ok(identity) => parts.extensions.insert(identity),
+        let identity = match identity.await {
+            Ok(identity) => identity,
             Err(error) => return self.refuse(error, &parts.headers),
         };
-        let request = Request::from_parts(parts, body);
+
+        // After any other failure, the connection is broken.
+        let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES).await else {
+            let text = format!("A request can have at most {MAX_REQUEST_BYTES} bytes.\n");
+            return (StatusCode::PAYLOAD_TOO_LARGE, text).into_response();
+        };
+        if let Some(id) = parse_cancellation(&body) {
+            self.shared.cancellations.cancel(&identity.scope, &id);
+        }
+
+        // rmcp demands both types, though each answer of this server is JSON.
+        if accepts_json(&parts.headers) {
+            let both = HeaderValue::from_static("application/json, text/event-stream");
+            parts.headers.insert(ACCEPT, both);
+        }
+        parts.extensions.insert(identity);
+        let request = Request::from_parts(parts, Body::from(body));
         self.service.handle(request).await.into_response()
     }
 

@@ -46,6 +46,10 @@ pub(crate) struct Identity {
     pub scope: String,
     /// The etcd user that calls run as.
     pub login: Option<Arc<Login>>,
+    /// The user of its token or the name in its certificate. The store sees only `login`.
+    pub on_behalf_of: Option<Arc<str>>,
+    /// Tells a stdio client from the others, which all have one scope.
+    pub caller_id: Option<String>,
 }
 
 /// Logins by the SHA-256 of their credentials, with the time of the check.
@@ -73,6 +77,8 @@ impl Identities {
         Identity {
             scope: "local".to_owned(),
             login: self.own.clone(),
+            on_behalf_of: None,
+            caller_id: None,
         }
     }
 
@@ -99,9 +105,11 @@ impl Identities {
         };
         if let Some(header) = headers.get(AUTHORIZATION) {
             if let (Some(oauth), Some(token)) = (oauth, parse_bearer(header.as_bytes())) {
+                let user = oauth.admit(token).await?;
                 return Ok(Identity {
-                    scope: format!("token:{}", oauth.admit(token).await?),
-                    login: self.own.clone(),
+                    scope: format!("token:{user}"),
+                    on_behalf_of: Some(user),
+                    ..self.local()
                 });
             }
             if required == Required::Token {
@@ -112,6 +120,7 @@ impl Identities {
             return Ok(Identity {
                 scope: format!("user:{name}"),
                 login: Some(self.log_in(store, name, password).await?),
+                ..self.local()
             });
         }
         match (required, certificate) {
@@ -120,7 +129,8 @@ impl Identities {
             }
             (_, Some(name)) => Ok(Identity {
                 scope: format!("certificate:{name}"),
-                login: self.own.clone(),
+                on_behalf_of: Some(name.into()),
+                ..self.local()
             }),
             (Required::Nothing, None) => Ok(self.local()),
         }

@@ -81,6 +81,11 @@ impl Layout {
         format!("{}{RECORDS}{id}", self.prefix).into()
     }
 
+    pub fn is_record(&self, key: &[u8]) -> bool {
+        let rest = key.strip_prefix(self.prefix.as_bytes());
+        rest.is_some_and(|rest| rest.starts_with(RECORDS.as_bytes()))
+    }
+
     pub fn contains(&self, key: &[u8]) -> bool {
         key.starts_with(self.prefix.as_bytes())
     }

@@ -4,15 +4,18 @@
 //! request, its OAuth metadata, and both transports.
 //!
 //! Must never know: flags, how connections are made or accepted, or whether the store is Cairn or etcd. It keeps nothing
-//! between calls but connections and auth tokens, so any instance answers any call.
+//! between calls but connections, auth tokens and unfinished cleanups, so any instance answers any call.
 //!
 //! Start reading in `tools/claims.rs`, then `change.rs` and `watch.rs`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod arguments;
 mod batch;
 mod call;
+mod cancellation;
 mod change;
+mod cleanup;
 mod entry;
 mod error;
 mod handle;
@@ -24,6 +27,7 @@ mod oauth;
 mod page;
 mod parsers;
 mod record;
+mod record_lease;
 mod server;
 mod stdio;
 mod store;

@@ -10,8 +10,9 @@ pub const MAX_VALUE_BYTES: usize = 64 << 10;
 pub const MAX_NAME_BYTES: usize = 512;
 /// Maximum size of the metadata of a service instance, as JSON.
 pub const MAX_METADATA_BYTES: usize = 4 << 10;
-/// Maximum size of the entries of one answer, as JSON. A page always has at least one entry.
-pub const MAX_ANSWER_BYTES: usize = 256 << 10;
+/// Maximum size of the entries of one answer, as JSON, unless it has only one. Hosts refuse more than 25,000 tokens,
+/// and JSON with IDs has about two bytes in a token.
+pub const MAX_ANSWER_BYTES: usize = 48 << 10;
 /// Maximum size of a response of the store. Other clients can write larger values than the tools can.
 pub const MAX_STORE_RESPONSE_BYTES: usize = 16 << 20;
 
@@ -31,13 +32,17 @@ pub const DEFAULT_WAIT_SECONDS: i64 = 25;
 
 /// The size of an idempotency key. The minimum keeps two agents from both choosing "1".
 pub const IDEMPOTENCY_KEY_BYTES: RangeInclusive<usize> = 8..=128;
-/// How long the answer for an idempotency key is kept.
+/// How long the record of a write, a deletion or a release is kept at least.
 pub const RECORD_TTL_SECONDS: i64 = 600;
 
 /// Maximum number of concurrent calls that do not wait.
 pub const MAX_CALLS: usize = 128;
-/// Maximum number of concurrent calls that wait. They are counted separately, so that they cannot block a renewal.
+/// Maximum number of concurrent calls that wait.
 pub const MAX_WAITS: usize = 1024;
+/// Maximum number of concurrent renewals. Calls that wait for a name or for a rate limit cannot take these slots.
+pub const MAX_RENEWALS: usize = 512;
+/// Maximum number of cleanups that are being retried.
+pub const MAX_CLEANUPS: usize = 1024;
 /// Maximum number of concurrent HTTP requests, including those whose body is still arriving.
 pub const MAX_HTTP_REQUESTS: usize = 2 * MAX_WAITS;
 /// Maximum number of concurrent password checks. Each one costs the store a bcrypt hash.

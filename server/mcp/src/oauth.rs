@@ -20,6 +20,7 @@ pub struct OAuth {
     verifier: Arc<Verifier>,
     resource: String,
     users: Vec<String>,
+    scopes: Vec<String>,
     /// The path of the metadata for `resource`.
     metadata_path: String,
     challenge: HeaderValue,
@@ -28,19 +29,29 @@ pub struct OAuth {
 
 impl OAuth {
     /// `resource` is the URL that clients use for the MCP endpoint. `users` are the names that may call: a final `*`
-    /// matches any rest. Returns `None` if `resource` is not an absolute URL.
-    pub fn new(verifier: Arc<Verifier>, resource: String, users: Vec<String>) -> Option<Self> {
+    /// matches any rest. `scopes` are those that clients should request. Returns `None` if `resource` is not an absolute
+    /// URL.
+    pub fn new(
+        verifier: Arc<Verifier>,
+        resource: String,
+        users: Vec<String>,
+        scopes: Vec<String>,
+    ) -> Option<Self> {
         let url: Uri = resource.parse().ok()?;
         let path = Some(url.path()).filter(|path| *path != "/");
         let metadata_path = format!("{METADATA_PATH}{}", path.unwrap_or_default());
         let (scheme, authority) = (url.scheme()?, url.authority()?);
-        let challenge =
+        let mut challenge =
             format!(r#"Bearer resource_metadata="{scheme}://{authority}{metadata_path}""#);
+        if !scopes.is_empty() {
+            challenge = format!(r#"{challenge}, scope="{}""#, scopes.join(" "));
+        }
         let after_refusal = format!(r#"{challenge}, error="invalid_token""#);
         Some(Self {
             verifier,
             resource,
             users,
+            scopes,
             metadata_path,
             challenge: challenge.try_into().ok()?,
             challenge_after_refusal: after_refusal.try_into().ok()?,
@@ -85,12 +96,16 @@ impl OAuth {
         // An issuer can have a name that is no URL. Clients would reject the whole document for it.
         let is_url = |url: &String| url.starts_with("https://") || url.starts_with("http://");
         let servers: Vec<String> = issuers.map(|issuer| issuer.url).filter(is_url).collect();
-        Some(json!({
+        let mut metadata = json!({
             "resource": self.resource,
             "authorization_servers": servers,
             "bearer_methods_supported": ["header"],
             "resource_name": "Cairn",
-        }))
+        });
+        if !self.scopes.is_empty() {
+            metadata["scopes_supported"] = json!(self.scopes);
+        }
+        Some(metadata)
     }
 }
 

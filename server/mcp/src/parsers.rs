@@ -1,17 +1,35 @@
 //! The entry point of the fuzz target.
 
+use std::sync::LazyLock;
+
+use rmcp::model::JsonObject;
+
 use crate::{
+    arguments::Arguments,
+    cancellation::parse_cancellation,
     handle::Handle,
     identity::{parse_basic, parse_bearer},
     page::Cursor,
+    tools::{self, Listed},
 };
 
-/// Gives the input to each parser of text from callers: handles, cursors and credentials.
+static TOOLS: LazyLock<Vec<Listed>> = LazyLock::new(|| tools::all(true));
+
+/// Gives the input to each parser of text from callers: arguments, cancellations, handles, cursors and credentials.
 ///
 /// # Panics
 /// If a parsed value does not survive formatting and parsing again.
 pub fn check_parsers(input: &[u8]) {
-    let _ = (parse_basic(input), parse_bearer(input));
+    let _ = (
+        parse_basic(input),
+        parse_bearer(input),
+        parse_cancellation(input),
+    );
+    if let Ok(given) = serde_json::from_slice::<JsonObject>(input) {
+        for tool in TOOLS.iter() {
+            let _ = Arguments::convert(&tool.definition.input_schema, given.clone());
+        }
+    }
     let text = String::from_utf8_lossy(input);
     if let Ok(handle) = text.parse::<Handle>() {
         assert_eq!(handle.to_string().parse().ok(), Some(handle));

@@ -1,7 +1,7 @@
-//! Idempotency records. A record is written in the transaction of its change, so its mod revision is the change's.
+//! Idempotency records. A record is written in the transaction of its change, so its create revision is the change's.
 
 use bytes::Bytes;
-use proto::mvccpb::KeyValue;
+use proto::{etcdserverpb::TxnRequest, mvccpb::KeyValue};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -11,6 +11,7 @@ use crate::{
     change::Receipt,
     error::{Code, Error, Result, check_range},
     limits::IDEMPOTENCY_KEY_BYTES,
+    txn,
 };
 
 /// The record of one call, whether it exists yet or not.
@@ -36,13 +37,24 @@ impl Record {
         idempotency_key: Option<&str>,
         arguments: &impl Serialize,
     ) -> Result<Option<Self>> {
+        Self::in_scope(call, &call.identity.scope, tool, idempotency_key, arguments)
+    }
+
+    /// The record for a call that only callers with this scope can repeat.
+    pub fn in_scope(
+        call: &Call,
+        scope: &str,
+        tool: &str,
+        idempotency_key: Option<&str>,
+        arguments: &impl Serialize,
+    ) -> Result<Option<Self>> {
         let Some(key) = idempotency_key else {
             return Ok(None);
         };
         let length = "the length of idempotency_key";
         check_range(length, key.len(), IDEMPOTENCY_KEY_BYTES)?;
         let digest = |value: serde_json::Value| hex::encode(Sha256::digest(value.to_string()));
-        let id = digest(json!([call.identity.scope, key]));
+        let id = digest(json!([scope, key]));
         Ok(Some(Self {
             key: call.layout().record(&id),
             call: digest(json!([tool, arguments])),
@@ -54,21 +66,48 @@ impl Record {
         value.to_string().into()
     }
 
-    /// The receipt of the earlier call that wrote `found`.
-    pub fn replay(&self, found: &KeyValue) -> Result<Receipt> {
-        match serde_json::from_slice::<Stored>(&found.value) {
-            Ok(stored) if stored.call == self.call => Ok(Receipt {
-                lease: Lease {
-                    id: stored.lease,
-                    ttl_seconds: stored.ttl_seconds,
-                },
-                revision: found.mod_revision,
-            }),
-            _ => Err(Error::new(
+    /// The receipt of the earlier call that wrote `found` and changed `key`.
+    ///
+    /// # Errors
+    /// The record is of another call, or its claim or registration has ended.
+    pub async fn replay(&self, call: &Call, key: &Bytes, found: &KeyValue) -> Result<Receipt> {
+        let stored = serde_json::from_slice::<Stored>(&found.value).ok();
+        let stored = stored.filter(|stored| stored.call == self.call);
+        let stored = stored.ok_or_else(|| {
+            Error::new(
                 Code::IdempotencyKeyReused,
                 "this idempotency_key belongs to a call with another tool or other arguments",
                 "Use a new idempotency_key for each new change.",
-            )),
+            )
+        })?;
+        let receipt = Receipt {
+            lease: Lease {
+                id: stored.lease,
+                ttl_seconds: stored.ttl_seconds,
+            },
+            revision: found.create_revision,
+        };
+        if stored.lease == 0 {
+            return Ok(receipt);
         }
+
+        // The put shows a cancelled first call that its handle has an owner now.
+        let confirm = TxnRequest {
+            compare: vec![
+                txn::has_revision(key, receipt.revision),
+                txn::has_lease(key, stored.lease),
+            ],
+            success: vec![txn::put(&self.key, found.value.clone(), found.lease)],
+            failure: Vec::new(),
+        };
+        // The answer promises the whole time to live.
+        if call.txn(confirm).await?.response.succeeded && call.keep_alive(stored.lease).await? > 0 {
+            return Ok(receipt);
+        }
+        Err(Error::new(
+            Code::Lost,
+            "the call with this idempotency_key succeeded earlier, but its claim or registration has ended",
+            "Stop the work that needs it. Call claim or register with a new idempotency_key.",
+        ))
     }
 }

@@ -1,6 +1,6 @@
 //! Answers MCP's requests: describes the server, lists the tools, and runs them.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicUsize};
 
 use http::request::Parts;
 use rmcp::{
@@ -17,9 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     call::Call,
+    cancellation::Cancellations,
     identity::{Identities, Identity},
     layout::Layout,
-    limits::{MAX_CALLS, MAX_WAITS},
+    limits::{MAX_CALLS, MAX_CLEANUPS, MAX_RENEWALS, MAX_WAITS},
     store::{Login, Store},
     tools::{self, Listed},
 };
@@ -49,6 +50,13 @@ pub(crate) struct Shared {
     pub identities: Identities,
     pub calls: Semaphore,
     pub waits: Semaphore,
+    pub renewals: Semaphore,
+    pub cleanups: Arc<Semaphore>,
+    pub cancellations: Cancellations,
+    /// A random name of this process.
+    pub process: String,
+    /// The number of records that this process has needed a shared lease for.
+    pub records: AtomicUsize,
     /// Ends all waits.
     pub stopping: CancellationToken,
     tools: Vec<Listed>,
@@ -69,6 +77,11 @@ impl Server {
             identities: Identities::new(options.login),
             calls: Semaphore::new(MAX_CALLS),
             waits: Semaphore::new(MAX_WAITS),
+            renewals: Semaphore::new(MAX_RENEWALS),
+            cleanups: Arc::new(Semaphore::new(MAX_CLEANUPS)),
+            cancellations: Cancellations::default(),
+            process: hex::encode(rand::random::<[u8; 16]>()),
+            records: AtomicUsize::new(0),
             stopping: CancellationToken::new(),
             tools: tools::all(options.allow_delete),
         });
@@ -135,9 +148,16 @@ impl ServerHandler for Handler {
             shared: Arc::clone(&self.shared),
             identity: identity
                 .ok_or_else(|| ErrorData::internal_error("the request has no identity", None))?,
-            cancelled: context.ct,
+            // rmcp must still send the answer of a call that a notification has cancelled: it may be another client's.
+            cancelled: context.ct.child_token(),
         };
-        let result = match (tool.run)(call, request.arguments.unwrap_or_default()).await {
+        // Only a claim does harm if it outlives its caller.
+        let _cancellable = (parts.is_some() && request.name == "claim").then(|| {
+            let cancellations = &self.shared.cancellations;
+            cancellations.register(&call.identity.scope, context.id.clone(), &call.cancelled)
+        });
+
+        let result = match tool.call(call, request.arguments.unwrap_or_default()).await {
             Ok(answer) => CallToolResult::structured(answer),
             // As text only: some clients check the structured content of errors against the output schema too.
             Err(error) => CallToolResult::error(vec![ContentBlock::text(json!(error).to_string())]),

@@ -6,7 +6,7 @@ use rmcp::{ServiceExt, service::ServerInitializeError, transport::async_rw::Asyn
 use tokio::{fs::File, time::sleep};
 use tokio_util::io::InspectReader;
 
-use crate::{Server, limits::MAX_REQUEST_BYTES, server::Handler};
+use crate::{Server, identity::Identity, limits::MAX_REQUEST_BYTES, server::Handler};
 
 /// How long calls may continue after a signal.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -15,9 +15,15 @@ impl Server {
     /// Serves standard input and output until the input ends or `signalled` completes. A blocking thread may still
     /// be reading afterwards, so do not wait for the runtime's threads.
     ///
+    /// Processes with the same `caller_id` answer each other's repeated claims. Without one, only this process does.
+    ///
     /// # Errors
     /// The streams are unusable, or the client does not speak MCP.
-    pub async fn serve_stdio(&self, signalled: impl Future<Output = ()>) -> io::Result<()> {
+    pub async fn serve_stdio(
+        &self,
+        caller_id: Option<String>,
+        signalled: impl Future<Output = ()>,
+    ) -> io::Result<()> {
         let input = File::from_std(io::stdin().as_fd().try_clone_to_owned()?.into());
         let output = File::from_std(io::stdout().as_fd().try_clone_to_owned()?.into());
         let server = self.clone();
@@ -31,7 +37,10 @@ impl Server {
             AsyncRwTransport::new_server(input, output).with_max_line_length(MAX_REQUEST_BYTES);
         let handler = Handler {
             shared: Arc::clone(&self.shared),
-            identity: Some(self.shared.identities.local()),
+            identity: Some(Identity {
+                caller_id: caller_id.or_else(|| Some(self.shared.process.clone())),
+                ..self.shared.identities.local()
+            }),
         };
         let serving = async {
             match handler.serve(transport).await {

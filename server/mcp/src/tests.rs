@@ -1,10 +1,11 @@
 //! The parts that need no store. `e2e/tests/mcp` has the rest.
 
 use proto::mvccpb::{Event, KeyValue};
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::{
+    arguments::Arguments,
     batch::Batch,
     entry::json_bytes,
     error::{Code, Error},
@@ -44,7 +45,7 @@ fn keys(batch: &Batch) -> Vec<&str> {
 
 #[test]
 fn a_revision_that_does_not_fit_is_left_whole_for_the_next_answer() {
-    let large = |key, revision| put(key, revision, MAX_VALUE_BYTES);
+    let large = |key, revision| put(key, revision, MAX_ANSWER_BYTES * 2 / 7);
     let events = || {
         let large = [large("a", 2), large("b", 2), large("c", 3), large("d", 3)];
         large.into_iter().chain([put("e", 4, 1)])
@@ -64,6 +65,8 @@ fn a_revision_that_is_too_large_loses_its_values_and_then_needs_a_resync() {
     assert!(json_bytes(&batch.changes) < MAX_ANSWER_BYTES);
     let error = collect(1, events(20_000, 0)).err().unwrap();
     assert_eq!(error.code, Code::Resync);
+    let alone = collect(1, events(1, MAX_VALUE_BYTES)).unwrap();
+    assert!(alone.changes[0].entry.value.is_some());
 }
 
 #[test]
@@ -143,7 +146,11 @@ fn only_errors_that_pass_have_a_retry_delay() {
 fn each_tool_has_plain_schemas_and_describes_each_argument() {
     for tool in tools::all(true) {
         let tool = json!(tool.definition);
-        assert_eq!(tool["inputSchema"]["additionalProperties"], false, "{tool}");
+        // Google's SDK fails on a schema that is a boolean.
+        for boolean in ["true", "false"] {
+            let text = format!("\"additionalProperties\":{boolean}");
+            assert!(!tool.to_string().contains(&text), "{tool}");
+        }
         assert_eq!(tool["outputSchema"]["type"], "object", "{tool}");
         for (name, argument) in tool["inputSchema"]["properties"].as_object().unwrap() {
             assert!(argument["description"].is_string(), "{name} of {tool}");
@@ -162,5 +169,82 @@ fn a_limit_of_the_store_sets_the_time_to_wait() {
         metadata.insert("grpc-retry-pushback-ms", i64::into(pushback));
         let error = Error::from(status);
         assert_eq!((error.code, error.retry_after_ms), (code, wait));
+    }
+}
+
+fn convert(tool: &str, given: Value) -> Result<Arguments, Error> {
+    let mut tools = tools::all(true).into_iter();
+    let tool = tools.find(|of| of.definition.name == tool).unwrap();
+    let given = serde_json::from_value(given).unwrap();
+    Arguments::convert(&tool.definition.input_schema, given)
+}
+
+#[test]
+fn arguments_are_converted_and_text_stays_text() {
+    for (tool, given, expected) in [
+        (
+            "claim",
+            json!({"name": 42, "holder": "60.0", "ttl_seconds": 60.0, "wait_seconds": "5", "idempotency_key": ""}),
+            json!({"name": "42", "holder": "60.0", "ttl_seconds": 60, "wait_seconds": 5}),
+        ),
+        (
+            "write",
+            json!({"key": "null", "value": "", "if_revision": "0", "encoding": null, "fence": {}}),
+            json!({"key": "null", "value": "", "if_revision": 0}),
+        ),
+        (
+            "delete",
+            json!({"key": "k", "if_revision": 1, "confirm": "true", "fence": r#"{"name": "n", "token": "7"}"#}),
+            json!({"key": "k", "if_revision": 1, "confirm": true, "fence": {"name": "n", "token": 7}}),
+        ),
+        (
+            "register",
+            json!({"service": "s", "address": "a", "metadata": {"port": 80, "zone": "", "rack": null}}),
+            json!({"service": "s", "address": "a", "metadata": {"port": "80", "zone": ""}}),
+        ),
+    ] {
+        let arguments = convert(tool, given).unwrap();
+        assert_eq!(
+            (json!(arguments.known), arguments.ignored),
+            (expected, vec![])
+        );
+    }
+}
+
+#[test]
+fn an_unknown_argument_is_ignored_unless_it_stands_for_a_known_one() {
+    let with = |name: &str| {
+        let given = json!({"key": "k", "value": "v", "if_revision": 0, name: 1});
+        convert("write", given)
+    };
+    for name in ["toolCallId", "id", "wait_for_previous", "api_key"] {
+        assert_eq!(with(name).unwrap().ignored, [name]);
+    }
+    for (name, meant) in [
+        ("idempotencyKey", "use idempotency_key"),
+        ("fencing_token", "use fence"),
+        ("token", "use fence"),
+    ] {
+        assert!(with(name).unwrap_err().message.ends_with(meant), "{name}");
+    }
+}
+
+#[test]
+fn a_value_that_would_change_is_refused_with_its_name() {
+    for (name, value, message) in [
+        ("if_revision", json!(1.5), "if_revision is 1.5"),
+        ("if_revision", json!(1e17), "if_revision is 1e"),
+        ("if_revision", json!(""), "if_revision is \"\""),
+        ("if_revision", json!(null), "if_revision is missing"),
+        ("value", json!(1.1), "value is 1.1"),
+        ("value", json!({"a": 1}), "value is {"),
+        ("encoding", json!("hex"), "encoding is \"hex\""),
+        ("fence", json!("leader"), "fence is \"leader\""),
+        ("fence", json!({"name": "n"}), "fence.token is missing"),
+    ] {
+        let mut given = json!({"key": "k", "value": "v", "if_revision": 0});
+        given[name] = value;
+        let error = convert("write", given).unwrap_err();
+        assert!(error.message.starts_with(message), "{error:?}");
     }
 }

@@ -127,9 +127,7 @@ async fn open(
         let mut responses = client.watch(request).await?.into_inner();
         loop {
             match responses.message().await? {
-                Some(first) if first.canceled => {
-                    return Err(Status::failed_precondition(first.cancel_reason));
-                }
+                Some(first) if first.canceled => return Err(to_status(first.cancel_reason)),
                 Some(first) if first.created => return Ok(responses),
                 // Progress from before the watcher exists says nothing about it.
                 Some(_) => {}
@@ -138,4 +136,14 @@ async fn open(
         }
     });
     Ok(sent.await?)
+}
+
+/// The store refuses a watcher with a text, and without a code. A limit of watchers passes too, when other waits end.
+fn to_status(cancel_reason: String) -> Status {
+    let limits = ["too many requests", "is at its limit"];
+    if limits.iter().any(|text| cancel_reason.contains(text)) {
+        Status::resource_exhausted(cancel_reason)
+    } else {
+        Status::failed_precondition(cancel_reason)
+    }
 }

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use proto::{etcdserverpb::TxnRequest, mvccpb::KeyValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 use super::{Access, Tool, default_ttl};
 use crate::{
@@ -18,11 +19,11 @@ use crate::{
     layout::{Space, Span, check_name},
     limits::{TTL_SECONDS, WAIT_SECONDS},
     record::Record,
+    server::Shared,
     txn, watch,
 };
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Claim {
     /// What to claim, such as "leader" or "jobs/42".
     name: String,
@@ -32,11 +33,11 @@ pub(super) struct Claim {
     #[serde(default = "default_ttl")]
     #[schemars(range(min = *TTL_SECONDS.start(), max = *TTL_SECONDS.end()))]
     ttl_seconds: i64,
-    /// How long to wait if the name is held.
+    /// How long to wait if the name is held. Stay below your timeout for a tool call, and call again after "held".
     #[serde(default)]
     #[schemars(range(min = *WAIT_SECONDS.start(), max = *WAIT_SECONDS.end()))]
     wait_seconds: i64,
-    /// A unique string, such as a UUID. A repeated call with the same key gets the same answer.
+    /// A random string that no other agent can choose too; otherwise leave it out. A repeated call with the same key gets the same handle while the claim lasts.
     idempotency_key: Option<String>,
 }
 
@@ -81,8 +82,12 @@ impl Tool for Claim {
 
     type Answer = Claimed;
 
-    fn is_waiting(&self) -> bool {
-        self.wait_seconds > 0
+    fn slots<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
+        if self.wait_seconds > 0 {
+            &shared.waits
+        } else {
+            &shared.calls
+        }
     }
 
     async fn run(self, call: &Call) -> Result<Claimed> {
@@ -91,18 +96,26 @@ impl Tool for Claim {
         check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
         let wait = check_range("wait_seconds", self.wait_seconds, WAIT_SECONDS)?;
         let deadline = Instant::now() + Duration::from_secs(wait.unsigned_abs());
+
+        // Two agents that run one prompt choose the same holder and the same key.
+        let scope = match &call.identity.caller_id {
+            Some(id) => &format!("stdio:{id}"),
+            None => &call.identity.scope,
+        };
         // A retry may wait for less, so the wait is not part of the record.
         let arguments = (&self.name, &self.holder, self.ttl_seconds);
-        let record = Record::of(
+        let record = Record::in_scope(
             call,
+            scope,
             Self::NAME,
             self.idempotency_key.as_deref(),
             &arguments,
         )?;
+
         let receipt = self.acquire(call, &key, record.as_ref(), deadline).await?;
-        if call.cancelled.is_cancelled() && record.is_none() {
-            // The caller will never get this handle.
-            call.revoke(receipt.lease.id).await;
+        if call.cancelled.is_cancelled() {
+            abandon(call, &key.start, record.as_ref(), receipt).await;
+            return Err(Error::cancelled());
         }
         Ok(Claimed::new(self.name, self.holder, receipt))
     }
@@ -129,7 +142,10 @@ impl Claim {
             let mut found = response.responses.into_iter().map(txn::found);
             let mut current = found.next().flatten();
             if let Some((record, recorded)) = record.zip(found.next().flatten()) {
-                return record.replay(&recorded);
+                return record.replay(call, &key.start, &recorded).await;
+            }
+            if call.cancelled.is_cancelled() {
+                return Err(Error::cancelled());
             }
             if current.is_none() {
                 let change = Change {
@@ -160,7 +176,7 @@ impl Claim {
     }
 
     async fn held(&self, call: &Call, current: &KeyValue) -> Error {
-        let lease = call.inspect_lease(current.lease).await;
+        let lease = call.inspect_lease(current.lease, false).await;
         // The store rounds the remaining time down.
         let seconds = lease.map_or(0, |lease| lease.ttl.max(0)) + 1;
         let mut error = Error::new(
@@ -169,14 +185,42 @@ impl Claim {
             "Call claim with wait_seconds to get the name when it is free, or do other work.",
         );
         error.holder = Entry::new(current, 0).value;
+        let may_be_repeat = self.idempotency_key.is_some() && current.value == self.holder;
+        if may_be_repeat && call.identity.caller_id.as_ref() == Some(&call.shared.process) {
+            error.next = "The holder has your name, but may be another agent: call claim with wait_seconds, or do other work. \
+                          To repeat a claim in a new process, start cairn mcp with a --caller-id that only you use.";
+        }
         error
             .with_revision(current.mod_revision)
             .retry_after(Duration::from_secs(seconds.unsigned_abs()))
     }
 }
 
+/// Ends a claim whose handle the caller will never get.
+async fn abandon(call: &Call, key: &Bytes, record: Option<&Record>, receipt: Receipt) {
+    let Some(record) = record else {
+        return call.discard_lease(receipt.lease.id).await;
+    };
+    // A repeated call that has got the handle has changed the record. The claim is then its own.
+    let keys = [key, &record.key];
+    let request = TxnRequest {
+        compare: keys
+            .map(|key| txn::has_revision(key, receipt.revision))
+            .into(),
+        success: keys.map(txn::delete).into(),
+        failure: Vec::new(),
+    };
+    let step = move |call: Call| {
+        let request = request.clone();
+        async move {
+            call.txn(request).await?;
+            call.revoke_if_unused(receipt.lease.id).await
+        }
+    };
+    call.clean_up(step).await;
+}
+
 #[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct HandOver {
     /// Your handle of the claim.
     handle: String,
@@ -219,7 +263,7 @@ impl Tool for HandOver {
             record: record.as_ref(),
         };
         let receipt = change.commit(call).await?.map_err(|_| handle.lost())?;
-        call.revoke_if_unused(handle.lease).await;
+        call.discard_unused_lease(handle.lease).await;
         Ok(Claimed::new(handle.name, self.to, receipt))
     }
 }

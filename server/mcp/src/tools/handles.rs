@@ -1,8 +1,11 @@
 //! `renew` and `release`, for claims and registrations. Both touch a lease only after the store has confirmed that it
 //! belongs to the handle's key, so an invented handle reaches no other lease.
 
+use std::time::Duration;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::{sync::Semaphore, time::timeout};
 
 use super::{Access, Tool};
 use crate::{
@@ -11,10 +14,13 @@ use crate::{
     error::{Code, Error, Result},
     handle::Handle,
     record::Record,
+    server::Shared,
 };
 
+/// How long a renewal waits to read its key. The time to live is running meanwhile.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Renew {
     /// The handle from claim, hand_over or register.
     handle: String,
@@ -35,13 +41,19 @@ impl Tool for Renew {
 
     type Answer = Renewed;
 
+    fn slots<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
+        &shared.renewals
+    }
+
     async fn run(self, call: &Call) -> Result<Renewed> {
         let handle: Handle = self.handle.parse()?;
-        let (found, _) = call.get(&handle.key(call.layout())?.start).await?;
-        if !found.is_some_and(|found| handle.holds(&found)) {
+        let key = handle.key(call.layout())?.start;
+
+        // Cairn's limits hold back neither of the two requests for the lease.
+        let lease = call.inspect_lease(handle.lease, true).await?;
+        if !lease.keys.contains(&key) {
             return Err(handle.lost());
         }
-        let lease = call.inspect_lease(handle.lease).await?;
         if !lease.keys.iter().all(|key| call.layout().contains(key)) {
             return Err(Error::new(
                 Code::PermissionDenied,
@@ -49,15 +61,22 @@ impl Tool for Renew {
                 "Release the handle, and get a new one.",
             ));
         }
-        match call.keep_alive(handle.lease).await? {
-            ..=0 => Err(handle.lost()),
-            ttl_seconds => Ok(Renewed { ttl_seconds }),
+        let ttl_seconds = call.keep_alive(handle.lease).await?;
+        if ttl_seconds <= 0 {
+            return Err(handle.lost());
+        }
+
+        // Each holder has its own lease, so this adds only the case that another client has rewritten the key with it.
+        match timeout(READ_TIMEOUT, call.get(&key)).await {
+            Ok(Ok((found, _))) if !found.as_ref().is_some_and(|found| handle.holds(found)) => {
+                Err(handle.lost())
+            }
+            _ => Ok(Renewed { ttl_seconds }),
         }
     }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Release {
     /// The handle from claim, hand_over or register.
     handle: String,
@@ -93,7 +112,7 @@ impl Tool for Release {
         };
         let released = change.commit(call).await?.is_ok();
         if released {
-            call.revoke_if_unused(handle.lease).await;
+            call.discard_unused_lease(handle.lease).await;
         }
         Ok(Released { released })
     }

@@ -18,7 +18,6 @@ use crate::{
 };
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Read {
     /// The key, or the name of a claim.
     key: String,
@@ -64,7 +63,6 @@ impl Tool for Read {
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct List {
     /// List only keys that begin with this.
     #[serde(default)]
@@ -111,7 +109,6 @@ impl Tool for List {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 struct Fence {
     /// The name of the claim.
     name: String,
@@ -121,7 +118,6 @@ struct Fence {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Write {
     /// The key.
     key: String,
@@ -171,7 +167,6 @@ impl Tool for Write {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Delete {
     /// The key.
     key: String,

@@ -13,11 +13,14 @@ use rmcp::model::{self, JsonObject, ToolAnnotations};
 use schemars::{JsonSchema, Schema, generate::SchemaSettings, transform::RecursiveTransform};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tokio::sync::Semaphore;
 
 use crate::{
+    arguments::Arguments,
     call::Call,
     error::{Error, Result},
     limits::{DEFAULT_PAGE_ENTRIES, DEFAULT_TTL_SECONDS},
+    server::Shared,
 };
 
 /// What a tool does to the store, for its annotations.
@@ -40,9 +43,9 @@ trait Tool: DeserializeOwned + JsonSchema + Send + 'static {
 
     type Answer: Serialize + JsonSchema;
 
-    /// Whether this call may wait for other clients.
-    fn is_waiting(&self) -> bool {
-        false
+    /// The limit on concurrency that this call counts for.
+    fn slots<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
+        &shared.calls
     }
 
     fn run(self, call: &Call) -> impl Future<Output = Result<Self::Answer>> + Send;
@@ -51,7 +54,19 @@ trait Tool: DeserializeOwned + JsonSchema + Send + 'static {
 /// A tool in the table.
 pub(crate) struct Listed {
     pub definition: model::Tool,
-    pub run: fn(Call, JsonObject) -> BoxFuture<'static, Result<Value>>,
+    run: fn(Call, JsonObject) -> BoxFuture<'static, Result<Value>>,
+}
+
+impl Listed {
+    /// Runs the tool with arguments as a host sends them.
+    pub async fn call(&self, call: Call, given: JsonObject) -> Result<Value> {
+        let arguments = Arguments::convert(&self.definition.input_schema, given)?;
+        let mut answer = (self.run)(call, arguments.known).await?;
+        if !arguments.ignored.is_empty() {
+            answer["ignored_arguments"] = json!(arguments.ignored);
+        }
+        Ok(answer)
+    }
 }
 
 /// All tools, in the order in which clients list them.
@@ -94,12 +109,8 @@ fn listed<T: Tool>() -> Listed {
 async fn run<T: Tool>(call: Call, arguments: JsonObject) -> Result<Value> {
     let tool: T = serde_json::from_value(Value::Object(arguments))
         .map_err(|error| Error::invalid(error.to_string()))?;
-    let slots = if tool.is_waiting() {
-        &call.shared.waits
-    } else {
-        &call.shared.calls
-    };
-    let _slot = slots
+    let _slot = tool
+        .slots(&call.shared)
         .try_acquire()
         .map_err(|_| Error::busy("this server has too many concurrent calls"))?;
     let answer = tool.run(&call).await?;

@@ -21,7 +21,6 @@ use crate::{
 type Metadata = BTreeMap<String, String>;
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Register {
     /// The name of the service, without a slash.
     service: String,
@@ -73,7 +72,13 @@ impl Tool for Register {
             record: record.as_ref(),
         };
         let refused = |_| Error::unavailable("the store did not apply the registration");
+        let (replaced, _) = call.get(&key.start).await?;
         let receipt = change.commit(call).await?.map_err(refused)?;
+        let old_lease = replaced.map_or(0, |replaced| replaced.lease);
+        if old_lease != 0 && old_lease != receipt.lease.id {
+            call.discard_unused_lease(old_lease).await;
+        }
+
         let handle = Handle {
             space: Space::Services,
             lease: receipt.lease.id,
@@ -88,7 +93,6 @@ impl Tool for Register {
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Find {
     /// The name of the service.
     service: String,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 use super::{Access, Tool};
 use crate::{
@@ -13,11 +13,11 @@ use crate::{
     error::{Error, Result, check_range},
     layout::Space,
     limits::{DEFAULT_WAIT_SECONDS, WAIT_SECONDS},
+    server::Shared,
     watch,
 };
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Wait {
     /// The store_revision of your last read, list, find or wait.
     #[schemars(range(min = 0))]
@@ -57,8 +57,8 @@ impl Tool for Wait {
 
     type Answer = Changes;
 
-    fn is_waiting(&self) -> bool {
-        true
+    fn slots<'a>(&self, shared: &'a Shared) -> &'a Semaphore {
+        &shared.waits
     }
 
     async fn run(self, call: &Call) -> Result<Changes> {
