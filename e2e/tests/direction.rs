@@ -43,7 +43,7 @@ const CRATES: &[(&str, Part, &[&str])] = &[
         &["address", "failpoint", "proto", "state", "tls"],
     ),
     ("gateway", Edge, &["proto"]),
-    ("spans", Edge, &[]),
+    ("spans", Edge, &["address"]),
     ("budget", Edge, &[]),
     ("http2", Edge, &[]),
     ("oidc", Edge, &["address", "reload", "tls"]),

@@ -4,8 +4,10 @@ use std::{
     error::Error,
     future::Future,
     io::{self, IoSlice},
+    iter::successors,
     net::{IpAddr, SocketAddr},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
     vec,
@@ -13,7 +15,7 @@ use std::{
 
 use http::{HeaderMap, HeaderValue, Uri, header, uri::InvalidUri};
 use hyper_util::{
-    client::legacy::connect::{Connected, Connection, HttpConnector, dns::Name},
+    client::legacy::connect::{Connected, Connection, HttpConnector, dns::Name, proxy::Tunnel},
     rt::TokioIo,
 };
 use tokio::{
@@ -23,7 +25,10 @@ use tokio::{
 };
 use tower_service::Service;
 
-use crate::Url;
+use crate::{
+    Url,
+    proxy::{Proxies, Proxy, Route, destination},
+};
 
 /// The HTTP library's URIs cannot express all member URLs: unix socket paths, IPv6 zones, non-ASCII letters. Such a
 /// host is encoded in hexadecimal, followed by one of these suffixes.
@@ -150,10 +155,11 @@ pub struct Dial {
 pub struct Connector {
     http: HttpConnector<Resolver>,
     timeout: Duration,
+    proxies: Arc<Proxies>,
 }
 
 impl Connector {
-    /// A connector with these settings.
+    /// A connector with these settings. It uses no proxy.
     pub fn new(dial: Dial) -> Self {
         let mut http = HttpConnector::new_with_resolver(Resolver);
         http.set_local_address(dial.local);
@@ -165,7 +171,52 @@ impl Connector {
         Self {
             http,
             timeout: dial.timeout,
+            proxies: Arc::default(),
         }
+    }
+
+    /// The same with proxies. Requests in plain HTTP/1 must also carry [`Proxies::authorization`].
+    pub fn with_proxies(mut self, proxies: Proxies) -> Self {
+        self.proxies = Arc::new(proxies);
+        self
+    }
+
+    async fn connect_tcp(mut self, uri: Uri) -> Result<Stream, BoxError> {
+        let (proxy, connected) = match self.proxies.route(&uri)? {
+            Route::Direct => return Ok(Stream::Tcp(self.http.call(uri).await?.into_inner())),
+            Route::Tunnel(proxy) => {
+                let opened = self.open_tunnel(&proxy, &uri).await;
+                (proxy, opened.map(Stream::Tcp))
+            }
+            Route::Forward(proxy) => {
+                let connected = self.http.call(proxy.uri.clone()).await;
+                let connected = connected.map(|stream| Stream::Proxy(stream.into_inner()));
+                (proxy, connected.map_err(Into::into))
+            }
+        };
+
+        // Callers show only the innermost cause, so this error has none: it would hide the proxy.
+        connected.map_err(|error| {
+            let error: &(dyn Error + 'static) = &*error;
+            let cause = successors(Some(error), |error| (*error).source()).last();
+            let text = format!(
+                "the proxy {} of {} does not connect to {}: {}. To connect directly, add the host to NO_PROXY",
+                destination(&proxy.uri),
+                proxy.variable,
+                destination(&uri),
+                cause.unwrap_or(error)
+            );
+            text.into()
+        })
+    }
+
+    async fn open_tunnel(self, proxy: &Proxy, uri: &Uri) -> Result<TcpStream, BoxError> {
+        let mut tunnel = Tunnel::new(proxy.uri.clone(), self.http);
+        if let Some(authorization) = &proxy.authorization {
+            tunnel = tunnel.with_auth(authorization.clone());
+        }
+        let opening = tunnel.call(destination(uri).parse()?);
+        Ok(timeout(self.timeout, opening).await??.into_inner())
     }
 }
 
@@ -191,11 +242,8 @@ impl Service<Uri> for Connector {
                 }
             });
         }
-        let connecting = self.http.call(uri);
-        Box::pin(async move {
-            let stream = connecting.await?.into_inner();
-            Ok(TokioIo::new(Stream::Tcp(stream)))
-        })
+        let connecting = self.clone().connect_tcp(uri);
+        Box::pin(async move { connecting.await.map(TokioIo::new) })
     }
 }
 
@@ -227,6 +275,8 @@ impl Service<Name> for Resolver {
 pub enum Stream {
     /// Over TCP.
     Tcp(TcpStream),
+    /// Over TCP to a proxy that forwards requests.
+    Proxy(TcpStream),
     /// Over a unix socket.
     Unix(UnixStream),
 }
@@ -235,6 +285,7 @@ impl Connection for Stream {
     fn connected(&self) -> Connected {
         match self {
             Self::Tcp(stream) => stream.connected(),
+            Self::Proxy(stream) => stream.connected().proxy(true),
             Self::Unix(stream) => stream.connected(),
         }
     }
@@ -244,7 +295,7 @@ impl Connection for Stream {
 macro_rules! within {
     ($self:ident.$method:ident($($argument:expr),*)) => {
         match $self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).$method($($argument),*),
+            Self::Tcp(stream) | Self::Proxy(stream) => Pin::new(stream).$method($($argument),*),
             Self::Unix(stream) => Pin::new(stream).$method($($argument),*),
         }
     };

@@ -1,8 +1,8 @@
 //! URLs as etcd parses them, and connections to them.
 //!
 //! Owns: the rules of Go's `net/url`, by which etcd parses flags, config files and member URLs. With the feature
-//! `dial`, also name resolution and connections over TCP or unix sockets. Most libraries follow the rules of browsers,
-//! which differ: they treat `http://127.1` as an address, drop default ports, and reject IPv6 zones.
+//! `dial`, also name resolution and connections over TCP, unix sockets or an HTTP proxy. Most libraries follow the rules
+//! of browsers, which differ: they treat `http://127.1` as an address, drop default ports, and reject IPv6 zones.
 //!
 //! Must never know: flags, TLS, or the protocol on a connection.
 //!
@@ -12,8 +12,12 @@
 
 #[cfg(feature = "dial")]
 mod dial;
+#[cfg(feature = "dial")]
+mod proxy;
 mod url;
 
 #[cfg(feature = "dial")]
 pub use dial::{Connector, Dial, Stream, name_host, request_uri, resolve, server_name};
+#[cfg(feature = "dial")]
+pub use proxy::Proxies;
 pub use url::{BadUrl, Url, split_host_port};

@@ -279,6 +279,12 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
     String::from_utf8(found).map_err(|_| format!("invalid UTF-8 in {text:?}"))
 }
 
+/// Decodes the name or the password of a URL's user.
+#[cfg(feature = "dial")]
+pub(crate) fn unescape_user(text: &str) -> Option<String> {
+    unescape(text, Part::User).ok()
+}
+
 fn escape(text: &str, part: Part) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {

@@ -2,6 +2,7 @@
 
 use std::{error::Error, iter::successors, path::Path, sync::Arc};
 
+use address::{Connector, Dial, Proxies};
 use bytes::Bytes;
 use http::{
     HeaderValue, Request, StatusCode,
@@ -9,10 +10,7 @@ use http::{
 };
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_rustls::HttpsConnector;
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use serde::Deserialize;
 use tls::{ClientConfig, Tls};
 use tokio::time::timeout;
@@ -103,8 +101,13 @@ async fn get(source: &Source, url: &Location, configured: &Location) -> Result<B
     };
     let request = request.body(Empty::<Bytes>::new());
     let request = request.map_err(|error| failed(&error))?;
-    let (client, mut connector) = (Client::builder(TokioExecutor::new()), HttpConnector::new());
-    connector.enforce_http(false);
+    let client = Client::builder(TokioExecutor::new());
+    let connector = Connector::new(Dial {
+        timeout: FETCH_TIMEOUT,
+        local: None,
+        write_timeout: None,
+    });
+    let connector = connector.with_proxies(Proxies::from_environment());
     let sent = if url.is_https() {
         let connector = HttpsConnector::from((connector, trust(source).await?));
         client.build(connector).request(request)

@@ -7,8 +7,12 @@ use std::{
     time::Duration,
 };
 
+use address::{Connector, Dial, Proxies};
 use opentelemetry::KeyValue;
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithExportConfig};
+use opentelemetry_otlp::{
+    ExporterBuildError, OTEL_EXPORTER_OTLP_TIMEOUT, OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT,
+    OTEL_EXPORTER_OTLP_TRACES_TIMEOUT, SpanExporter, WithTonicConfig,
+};
 use opentelemetry_sdk::{
     Resource,
     error::OTelSdkResult,
@@ -16,6 +20,7 @@ use opentelemetry_sdk::{
     trace::{Sampler, SdkTracerProvider, SpanData},
 };
 use tokio::runtime::{self, Runtime};
+use tonic::transport::{Channel, Endpoint};
 use tracing::{info, warn};
 
 use crate::{Tracer, Work};
@@ -42,6 +47,9 @@ pub struct Settings {
 /// Why tracing cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The address is not a host and a port.
+    #[error("{0:?} is not the address of a collector: give its host and port, as localhost:4317")]
+    Address(String),
     /// The exporter cannot be configured.
     #[error("could not set up the exporter for the collector {address}: {source}")]
     Exporter {
@@ -84,7 +92,7 @@ impl Collector {
         let within = runtime.enter();
         let exporter = SpanExporter::builder()
             .with_tonic()
-            .with_endpoint(format!("http://{address}"))
+            .with_channel(channel(&address)?)
             .build();
         let exporter = exporter.map_err(|source| Error::Exporter {
             address: address.clone(),
@@ -131,6 +139,30 @@ impl Collector {
         // Otherwise a hanging DNS query would delay the shutdown.
         self.runtime.shutdown_background();
     }
+}
+
+/// A channel that connects on first use. The exporter's own channel cannot use a proxy.
+fn channel(address: &str) -> Result<Channel, Error> {
+    // The exporter applies these variables only to its own channel.
+    let variables = [
+        OTEL_EXPORTER_OTLP_TRACES_TIMEOUT,
+        OTEL_EXPORTER_OTLP_TIMEOUT,
+    ];
+    let mut variables = variables.into_iter();
+    let millis = variables.find_map(|name| std::env::var(name).ok()?.parse().ok());
+    let timeout = millis.map_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis);
+
+    let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    let endpoint = endpoint.map_err(|_| Error::Address(address.to_owned()))?;
+    let connector = Connector::new(Dial {
+        timeout,
+        local: None,
+        write_timeout: None,
+    });
+    let connector = connector.with_proxies(Proxies::from_environment().for_grpc());
+    Ok(endpoint
+        .timeout(timeout)
+        .connect_with_connector_lazy(connector))
 }
 
 fn sampler(per_million: u32) -> Sampler {
