@@ -25,6 +25,7 @@ pub mod failpoints;
 #[path = "../../server/tls/src/tests/forge.rs"]
 pub mod forge;
 mod helm;
+mod http_proxy;
 pub mod k8s;
 pub mod load;
 pub mod pages;
@@ -41,6 +42,7 @@ pub use collector::Collector;
 pub use dns::NameServer;
 pub use etcdctl::Etcdctl;
 pub use helm::{Helm, HelmOutput, root};
+pub use http_proxy::HttpProxy;
 pub use process::Process;
 pub use server::{
     Kind, Member, Server, etcd_file, free_port, program, programs, target_folder, tool,

@@ -1,10 +1,12 @@
 //! Point-in-time backups: `cairn backup` against servers, with a folder and with a real S3 server.
 
+mod buckets;
 mod clocks;
 mod clusters;
 mod damage;
 mod empty;
 mod gaps;
+mod keys;
 mod newest;
 mod proof;
 mod stores;

@@ -33,6 +33,7 @@ mod guard;
 mod hash;
 mod hostile;
 mod http2;
+mod http_proxy;
 mod kubernetes;
 mod kubernetes_api;
 mod lag;

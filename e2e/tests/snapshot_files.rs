@@ -112,6 +112,84 @@ fn files_are_saved_and_described_as_by_etcds_tools() {
     }
 }
 
+/// Command lines as Kubernetes' guide and backup jobs have them. etcd's tools show that they are right.
+#[test]
+fn the_command_lines_of_etcds_tools_work_unchanged() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    // Without this file the member counts no usage.
+    let limits = folder.join("limits.yaml");
+    fs::write(&limits, "").unwrap();
+    let limits = format!("--cairn-limits-file={}", limits.display());
+    let server = Server::start(Kind::Cairn, folder, &["--bcrypt-cost=4", &limits]);
+    for line in [
+        "user add root:secret",
+        "user grant-role root root",
+        "user add system:backup --new-user-password=word",
+        "user grant-role system:backup root",
+        "auth enable",
+    ] {
+        ok(etcdctl(&server).run(&line.split(' ').collect::<Vec<_>>()));
+    }
+    let run = |program: &Path, line: &str| {
+        let line = line.replace("URL", server.url());
+        let mut command = Command::new(program);
+        command.args(line.split(' ')).current_dir(folder);
+        command.env_clear().stdin(Stdio::null()).output().unwrap()
+    };
+    let login = r#"-s --noproxy * URL/v3/auth/authenticate -d {"name":"root","password":"secret"}"#;
+    let login: serde_json::Value =
+        serde_json::from_slice(&run(Path::new("curl"), login).stdout).unwrap();
+    let token = format!("--auth-jwt-token={}", login["token"].as_str().unwrap());
+
+    let cairn = programs().join("cairn");
+    for (theirs, line, works) in [
+        (
+            "etcdctl",
+            "--endpoints URL/ --user=system:backup --password word snapshot save s.db",
+            true,
+        ),
+        (
+            "etcdctl",
+            &format!("snapshot --endpoints=URL {token} save s.db"),
+            true,
+        ),
+        (
+            "etcdctl",
+            "snapshot save s.db --endpoints=URL --auth-jwt-token=wrong",
+            false,
+        ),
+        (
+            "etcdctl",
+            "--debug -w json --hex --keepalive-time=1s --keepalive-timeout=9s --max-recv-bytes=100000000 \
+             --max-request-bytes=1000 --insecure-discovery --insecure-transport=false snapshot save s.db \
+             --endpoints=URL --user=root:secret",
+            true,
+        ),
+        (
+            "etcdutl",
+            "--write-out=table --timeout 5s snapshot status s.db",
+            true,
+        ),
+        ("etcdutl", "--data-dir restored snapshot restore s.db", true),
+    ] {
+        for program in [&tool(theirs), &cairn] {
+            let _ = fs::remove_dir_all(folder.join("restored"));
+            let output = run(program, line);
+            assert_eq!(
+                output.status.success(),
+                works,
+                "{program:?} {line}: {output:?}"
+            );
+        }
+    }
+    assert!(folder.join("restored/member/snap/db").exists());
+    for command in ["usage", "backup now --archive=archive"] {
+        let output = run(&cairn, &format!("--endpoints=URL {token} {command}"));
+        assert!(output.status.success(), "{command}: {output:?}");
+    }
+}
+
 /// Values of half a page make leaves of many pages, which etcd itself never writes.
 #[test]
 fn a_snapshot_is_as_long_as_its_rows_and_etcd_compacts_in_it() {

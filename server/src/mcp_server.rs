@@ -4,7 +4,7 @@ use std::{net::SocketAddr, process::ExitCode, sync::Arc};
 
 use anyhow::Context;
 use api::CommonName;
-use config::{Mcp, McpHttp};
+use config::{Credentials, Mcp, McpHttp};
 use mcp::{HttpOptions, Login, OAuth, Required, Server, Store};
 use oidc::Verifier;
 use tls::{Acceptor, Pair, Tls};
@@ -48,10 +48,14 @@ pub(crate) fn start(settings: &Mcp) -> ExitCode {
 async fn run(settings: &Mcp) -> anyhow::Result<()> {
     let client = &settings.client;
     let channels = Members::new(client)?.channels();
-    let user = client.user.clone();
+    let login = match client.credentials.clone() {
+        Some(Credentials::Password { name, password }) => Some(Login::of_server(name, password)),
+        Some(Credentials::Token(token)) => Some(Login::of_token(token.parse()?)),
+        None => None,
+    };
     let server = Server::new(mcp::Options {
         store: Store::new(channels, client.dial_timeout, client.command_timeout),
-        login: user.map(|(name, password)| Login::of_server(name, password)),
+        login,
         prefix: settings.prefix.clone(),
         allow_delete: settings.allow_delete,
     });

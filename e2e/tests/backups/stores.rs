@@ -271,6 +271,54 @@ fn settings_reach_the_store_and_wrong_ones_are_refused() {
 }
 
 #[test]
+fn a_bucket_with_object_lock_takes_uploads_and_refusals_keep_their_reason() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut store = Store::s3(folder.path(), &[]);
+    let (server, _) = single(Kind::Cairn, folder.path(), &[]);
+    // Amazon's rule. The real store behind the proxy checks the sum and the signature.
+    let proxy = Proxy::before(&mut store, |head, _| {
+        if head.starts_with("PUT") && !head.contains("SignedHeaders=content-md5;") {
+            Fate::Answer(400, "<Error><Code>InvalidRequest</Code></Error>")
+        } else {
+            Fate::Pass
+        }
+    });
+    store.take_base(&server);
+    store.ok(&["verify"]);
+
+    let now = ["now", "--endpoints", server.url()];
+    proxy.set(|head, _| match head.split(' ').next() {
+        Some("PUT") => Fate::Answer(
+            403,
+            "<Error><Code>AccessDenied</Code><Message>No kms:GenerateDataKey</Message></Error>",
+        ),
+        _ => Fate::Pass,
+    });
+    store.refuses(&now, "No kms:GenerateDataKey (AccessDenied)");
+    assert!(proxy.has_seen("DELETE "), "the upload is not aborted");
+    proxy.set(|head, _| {
+        if head.contains("history.json") {
+            Fate::Answer(404, "<Error><Code>NoSuchBucket</Code></Error>")
+        } else {
+            Fate::Pass
+        }
+    });
+    store.refuses(&["list"], "NoSuchBucket");
+
+    // A policy that allows only the prefix as it was typed.
+    store.place = "s3://backups/a~".to_owned();
+    proxy.set(|head, _| {
+        if head.contains("a%257E") {
+            Fate::Answer(403, "<Error><Code>AccessDenied</Code></Error>")
+        } else {
+            Fate::Pass
+        }
+    });
+    store.take_base(&server);
+    assert!(proxy.has_seen("a%257E"));
+}
+
+#[test]
 fn a_store_with_a_private_ca_is_used_and_pruned() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("private");

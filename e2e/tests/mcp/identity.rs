@@ -184,3 +184,32 @@ fn a_client_certificate_is_an_identity() {
         );
     }
 }
+
+#[test]
+fn the_server_uses_the_token_that_it_is_given() {
+    let site = Site::start(Kind::Cairn, &[]);
+    let etcdctl = Etcdctl::new(&tool("etcdctl"), site.server.url());
+    for line in [
+        "user add root:secret",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        ok(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
+    }
+    let mut login = Command::new("curl");
+    login.args([
+        "--silent",
+        "--noproxy",
+        "*",
+        "--data",
+        r#"{"name":"root","password":"secret"}"#,
+    ]);
+    login.arg(format!("{}/v3/auth/authenticate", site.server.url()));
+    let login: Value = serde_json::from_str(&run(login, site.folder.path(), LIMIT)).unwrap();
+
+    let token = format!("--auth-jwt-token={}", login["token"].as_str().unwrap());
+    site.add_instance(&[&token]).create("k", "v");
+    let refused = site.add_instance(&["--auth-jwt-token=wrong"]);
+    let error = refused.fails("unauthenticated", "read", json!({"key": "k"}));
+    assert!(error.to_string().contains("--auth-jwt-token"), "{error}");
+}

@@ -11,12 +11,11 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, path::Path as Key};
+use object_store::{ObjectStore, ObjectStoreExt, path::Path as Key};
 use proto::cairnpb::LogObject;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
@@ -24,14 +23,16 @@ use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 pub use self::inventory::Inventory;
 use crate::{
     base::{compress, decompress},
+    deadline::{STALL_TIMEOUT, within},
     error::Error,
     layout::{
-        BASES, Base, BaseName, FORMAT, HISTORY, History, HistoryId, LOG, LogName, MANIFEST,
+        self, BASES, Base, BaseName, FORMAT, HISTORY, History, HistoryId, LOG, LogName, MANIFEST,
         Manifest, Mark, VERIFICATION, Verification,
     },
     log,
     place::{Location, Variables},
-    seal::{Key as SealKey, Seal},
+    seal::{Key as SealKey, Keys, Opener, Seal},
+    upload::Upload,
 };
 
 /// The approximate size of the entries in one log object, in bytes. It holds at least one entry.
@@ -44,17 +45,13 @@ const MAX_OBJECT_BYTES: u64 = 1 << 30;
 const MAX_CONCURRENT_READS: usize = 8;
 /// Parts of a base that wait to be uploaded, or to be decompressed.
 const MAX_QUEUED_PARTS: usize = 1;
-/// Parts that are uploaded at once.
-const MAX_CONCURRENT_UPLOADS: usize = 2;
-/// How long a store may send nothing, or take for one page of a listing.
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An archive that is open. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
     place: Location,
-    key: Option<SealKey>,
+    keys: Arc<Keys>,
     transferred: Arc<AtomicU64>,
 }
 
@@ -145,10 +142,14 @@ impl Archive {
         variables: &Variables,
         create: bool,
     ) -> Result<Self, Error> {
+        let store = match place.open_encoded(variables).await? {
+            Some(store) => store,
+            None => place.open(variables, create)?,
+        };
         let archive = Self {
-            store: place.open(variables, create)?,
+            store,
             place: place.clone(),
-            key: None,
+            keys: Arc::default(),
             transferred: Arc::default(),
         };
         let formats = archive.list_folders(&Key::default()).await?;
@@ -168,20 +169,20 @@ impl Archive {
         Ok(archive)
     }
 
-    /// The same with a key: what is written is encrypted, and what is encrypted can be read.
-    pub fn with_key(mut self, key: Option<SealKey>) -> Self {
-        self.key = key;
+    /// The same with keys: the current one encrypts what is written, and all of them decrypt.
+    pub fn with_keys(mut self, keys: Keys) -> Self {
+        self.keys = Arc::new(keys);
         self
     }
 
     /// Whether what is written is encrypted.
     pub fn is_sealed(&self) -> bool {
-        self.key.is_some()
+        self.keys.current.is_some()
     }
 
-    /// The fingerprint of the key, if there is one.
+    /// The fingerprint of the current key, if there is one.
     pub fn key_id(&self) -> Option<String> {
-        self.key.as_ref().map(SealKey::id)
+        self.keys.current.as_ref().map(SealKey::id)
     }
 
     /// Checks that the objects of a history can be decrypted.
@@ -190,13 +191,49 @@ impl Archive {
     /// There is no key, or another one.
     pub fn check_key(&self, history: &History) -> Result<(), Error> {
         let name = format!("history {}", history.id);
-        match (&history.key_id, self.key_id()) {
-            (Some(_), None) => Err(Error::Sealed(name)),
-            (Some(needed), Some(given)) if *needed != given => Err(Error::Place(format!(
-                "{name} is encrypted with another key: give the key that it was written with"
+        let given: Vec<String> = self.keys.all().map(SealKey::id).collect();
+        match &history.key_id {
+            Some(_) if given.is_empty() => Err(Error::Sealed(name)),
+            Some(needed) if !given.contains(needed) => Err(Error::Place(format!(
+                "{name} is encrypted with another key: give the key that it was written with, by \
+                 --former-encryption-key-file"
             ))),
             _ => Ok(()),
         }
+    }
+
+    /// Checks that a forgotten key adds no plain backup to encrypted ones. Call it before the first write.
+    ///
+    /// # Errors
+    /// [`Error::Unencrypted`], or an error of the store.
+    pub async fn check_encryption(&self) -> Result<(), Error> {
+        if self.is_sealed() || self.keys.allow_unencrypted {
+            return Ok(());
+        }
+        // All histories count: the one that is being written need not be the one that began last.
+        for name in self.list_folders(&Key::from(FORMAT)).await? {
+            let Ok(id) = name.parse() else { continue };
+            let is_sealed = match self.read_history(id).await? {
+                Some(history) => history.key_id.is_some(),
+                None => self.has_sealed_objects(id).await?,
+            };
+            if is_sealed {
+                return Err(Error::Unencrypted(self.place.to_string()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a history is encrypted, by the name of its first database or log object.
+    async fn has_sealed_objects(&self, history: HistoryId) -> Result<bool, Error> {
+        let folder = folder(history);
+        let (mut objects, what) = (self.store.list(Some(&folder)), format!("list {folder}"));
+        while let Some(object) = within(STALL_TIMEOUT, &what, objects.try_next()).await? {
+            if let Some(is_sealed) = object.location.filename().and_then(layout::is_sealed) {
+                return Ok(is_sealed);
+            }
+        }
+        Ok(false)
     }
 
     /// Bytes of bases that this archive and its clones have uploaded and downloaded so far.
@@ -206,7 +243,7 @@ impl Archive {
 
     /// What the object at `path` is encrypted with, if it is `sealed`.
     fn seal(&self, path: &Key, sealed: bool) -> Result<Option<Seal>, Error> {
-        match (sealed, &self.key) {
+        match (sealed, &self.keys.current) {
             (false, _) => Ok(None),
             (true, Some(key)) => Ok(Some(Seal {
                 key: key.clone(),
@@ -214,6 +251,16 @@ impl Archive {
             })),
             (true, None) => Err(Error::Sealed(path.to_string())),
         }
+    }
+
+    /// What the object at `path` is decrypted with, if it is `sealed`.
+    fn opener(&self, path: &Key, sealed: bool) -> Result<Option<Opener>, Error> {
+        let keys: Vec<SealKey> = self.keys.all().cloned().collect();
+        let path = path.to_string();
+        if sealed && keys.is_empty() {
+            return Err(Error::Sealed(path));
+        }
+        Ok(sealed.then_some(Opener { keys, path }))
     }
 
     /// Where it is.
@@ -388,10 +435,10 @@ impl Archive {
     /// An error of the store, or a damaged object.
     pub async fn get_log(&self, history: HistoryId, name: &LogName) -> Result<LogObject, Error> {
         let key = folder(history).join(LOG).join(name.to_string());
-        let seal = self.seal(&key, name.sealed)?;
+        let opener = self.opener(&key, name.sealed)?;
         let bytes = self.get(&key, MAX_OBJECT_BYTES).await?;
         let name = *name;
-        let object = spawn_blocking(move || log::decode(&name, &bytes, seal.as_ref())).await;
+        let object = spawn_blocking(move || log::decode(&name, &bytes, opener.as_ref())).await;
         object.map_err(io::Error::other)?
     }
 
@@ -417,29 +464,23 @@ impl Archive {
         let folder = base_folder(history, name);
         let key = folder.clone().join(manifest.database());
         let seal = self.seal(&key, manifest.sealed)?;
-        let failed = |error: object_store::Error| Error::store(format!("write {key}"), &error);
+        let mut upload = Upload::begin(&*self.store, &key).await?;
         let (parts, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
         let compressing = spawn_blocking(move || compress(database, seal.as_ref(), &parts));
-        let mut upload = self.store.put_multipart(&key).await.map_err(failed)?;
-        let uploaded = upload_parts(&mut *upload, receiver, &self.transferred).await;
-        // The receiver is gone when an upload failed: then this ends too.
-        let sum = compressing.await.map_err(io::Error::other)?;
-        let (sum, compressed_bytes) = match (sum, uploaded) {
-            (Ok(sum), Ok(bytes)) => (sum, bytes),
-            (sum, uploaded) => {
-                // Without it the store may keep the parts, and bill them.
-                let _ = upload.abort().await;
-                uploaded.map_err(failed)?;
-                return Err(sum
-                    .err()
-                    .unwrap_or_else(|| io::ErrorKind::Other.into())
-                    .into());
+        let sent: Result<_, Error> = async {
+            // A failure drops the receiver, which ends the compression too.
+            let bytes = upload.send(receiver, &self.transferred).await?;
+            Ok((compressing.await.map_err(io::Error::other)??, bytes))
+        }
+        .await;
+        let (sum, compressed_bytes) = match sent {
+            Ok(sent) => sent,
+            Err(error) => {
+                upload.abort().await;
+                return Err(error);
             }
         };
-        if let Err(error) = upload.complete().await {
-            let _ = upload.abort().await;
-            return Err(failed(error));
-        }
+        upload.complete().await?;
         let manifest = Manifest {
             bytes: sum.bytes,
             sha256: sum.sha256,
@@ -460,10 +501,10 @@ impl Archive {
     /// An error of the store or of the file, or a damaged base.
     pub async fn get_base(&self, history: HistoryId, base: &Base, to: &Path) -> Result<(), Error> {
         let key = base_folder(history, base.name).join(base.manifest.database());
-        let seal = self.seal(&key, base.manifest.sealed)?;
+        let opener = self.opener(&key, base.manifest.sealed)?;
         let (pieces, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
         let (to, limit) = (to.to_owned(), base.manifest.bytes);
-        let writing = spawn_blocking(move || decompress(receiver, seal.as_ref(), &to, limit));
+        let writing = spawn_blocking(move || decompress(receiver, opener.as_ref(), &to, limit));
         let what = || format!("read {key}");
         let read: Result<(), Error> = async {
             let found = timeout(STALL_TIMEOUT, self.store.get(&key)).await;
@@ -558,7 +599,9 @@ impl Archive {
     async fn delete_folder(&self, folder: &Key) -> Result<(), Error> {
         if let Location::Folder(root) = &self.place {
             // The library neither lists the files of interrupted uploads nor deletes folders.
-            return match tokio::fs::remove_dir_all(root.join(folder.as_ref())).await {
+            let removing = tokio::fs::remove_dir_all(root.join(folder.as_ref()));
+            let removed = timeout(STALL_TIMEOUT, removing).await;
+            return match removed.map_err(|_| Error::timeout(format!("delete {folder}")))? {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
                 _ => Ok(()),
             };
@@ -601,9 +644,10 @@ impl Archive {
     }
 
     async fn put(&self, key: &Key, bytes: Bytes) -> Result<(), Error> {
-        let put = self.store.put(key, bytes.into()).await;
-        put.map(|_| ())
-            .map_err(|error| Error::store(format!("write {key}"), &error))
+        let put = self.store.put(key, bytes.into());
+        within(STALL_TIMEOUT, &format!("write {key}"), put)
+            .await
+            .map(drop)
     }
 
     async fn get(&self, key: &Key, limit: u64) -> Result<Bytes, Error> {
@@ -651,26 +695,6 @@ fn folder(history: HistoryId) -> Key {
 
 fn base_folder(history: HistoryId, base: BaseName) -> Key {
     folder(history).join(BASES).join(base.to_string())
-}
-
-/// Uploads parts as they come, a few at once. Returns their bytes.
-async fn upload_parts(
-    upload: &mut dyn MultipartUpload,
-    mut parts: mpsc::Receiver<Bytes>,
-    transferred: &AtomicU64,
-) -> object_store::Result<u64> {
-    let mut bytes = 0;
-    let mut uploads = stream::FuturesUnordered::new();
-    while let Some(part) = parts.recv().await {
-        bytes += part.len() as u64;
-        transferred.fetch_add(part.len() as u64, Ordering::Relaxed);
-        uploads.push(upload.put_part(part.into()));
-        if uploads.len() >= MAX_CONCURRENT_UPLOADS {
-            uploads.try_next().await?;
-        }
-    }
-    while uploads.try_next().await?.is_some() {}
-    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -775,9 +799,12 @@ mod tests {
         let key_file = folder.path().join("key");
         let read_key = |byte: u8| {
             fs::write(&key_file, BASE64_STANDARD.encode([byte; 32])).unwrap();
-            SealKey::read(&key_file).ok()
+            Keys {
+                current: SealKey::read(&key_file).ok(),
+                ..Keys::default()
+            }
         };
-        let sealed = archive.clone().with_key(read_key(1));
+        let sealed = archive.clone().with_keys(read_key(1));
         let file = || File::open(&database).unwrap();
         let other_base = sealed
             .put_base(history.id, file(), manifest())
@@ -800,7 +827,7 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(fs::read(&copy).unwrap(), content);
-        for unable in [archive.clone(), archive.clone().with_key(read_key(2))] {
+        for unable in [archive.clone(), archive.clone().with_keys(read_key(2))] {
             assert!(unable.get_log(history.id, &sealed_name).await.is_err());
             assert!(
                 unable

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::{
     log::LEVEL,
-    seal::{Opened, Seal, Sealed},
+    seal::{Opened, Opener, Seal, Sealed},
 };
 
 /// Minimum size of a part of an upload, as S3 requires it. Up to five parts are in memory.
@@ -63,7 +63,7 @@ fn compress_to<W: Write>(file: File, to: W) -> io::Result<(Sum, W)> {
 /// Decompresses `pieces` into a file, up to `limit` bytes.
 pub(crate) fn decompress(
     pieces: mpsc::Receiver<Bytes>,
-    seal: Option<&Seal>,
+    opener: Option<&Opener>,
     to: &Path,
     limit: u64,
 ) -> io::Result<Sum> {
@@ -71,8 +71,8 @@ pub(crate) fn decompress(
         piece: Bytes::new(),
         pieces,
     };
-    let opened: Box<dyn Read> = match seal {
-        Some(Seal { key, path }) => Box::new(Opened::new(key, path, pieces)?),
+    let opened: Box<dyn Read> = match opener {
+        Some(opener) => Box::new(Opened::new(opener, pieces)?),
         None => Box::new(pieces),
     };
     let decoder = zstd::Decoder::new(opened)?;

@@ -4,6 +4,11 @@ use std::error::Error as StdError;
 
 use crate::seal::DecryptionError;
 
+/// The reason for a call that ran into its deadline.
+pub(crate) const NO_ANSWER: &str = "the store did not answer in time";
+/// Maximum number of characters of a store's reason. A proxy may answer with a whole web page.
+const MAX_REASON_CHARS: usize = 600;
+
 /// Why an archive cannot be read or written. Each text says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -36,9 +41,14 @@ pub enum Error {
     /// An object is encrypted, and there is no key.
     #[error("{0} is encrypted: give the key that it was written with, by --encryption-key-file")]
     Sealed(String),
+    /// There is no key, and the archive has encrypted backups.
+    #[error(
+        "{0} has encrypted backups, and this one would not be encrypted: give the key by --encryption-key-file. To stop encrypting, give --allow-unencrypted"
+    )]
+    Unencrypted(String),
     /// An object was encrypted with another key, or changed since.
     #[error(
-        "{0} cannot be decrypted with this key: give the key that it was written with. If the key is correct, the object is damaged"
+        "{0} cannot be decrypted with this key: give the key that it was written with, by --former-encryption-key-file. If the key is correct, the object is damaged"
     )]
     WrongKey(String),
     /// The archive was written by a newer version.
@@ -51,21 +61,29 @@ pub enum Error {
 impl Error {
     /// An error of the store, with the reasons below it.
     pub(crate) fn store(what: String, error: &object_store::Error) -> Self {
-        let reason = match error {
-            object_store::Error::NotFound { .. } => "it does not exist".to_owned(),
-            object_store::Error::PermissionDenied { .. } => {
-                "the store denies access: check the credentials, and that they may read, write and list there"
-                    .to_owned()
+        let text = innermost_reason(error);
+        let said = extract_refusal(&text);
+        // A missing bucket or upload has the status of a missing object, and says nothing about the object.
+        let missing = matches!(error, object_store::Error::NotFound { .. })
+            && !matches!(
+                element(&text, "Code"),
+                Some("NoSuchBucket" | "NoSuchUpload")
+            );
+        let reason = match said {
+            _ if missing => "it does not exist".to_owned(),
+            Some(said) if is_denied(error) => {
+                format!(
+                    "{said}. Check the credentials, and that they may read, write and list there"
+                )
             }
-            object_store::Error::Unauthenticated { .. } => {
-                "the store does not accept the credentials".to_owned()
-            }
-            error => extract_message(&innermost_reason(error)),
+            Some(said) => said,
+            // The text before it repeats the request.
+            None => shorten(text.split_once(" - ").map_or(&text[..], |(_, last)| last)),
         };
         Self::Store {
             what,
             reason,
-            missing: matches!(error, object_store::Error::NotFound { .. }),
+            missing,
         }
     }
 
@@ -88,7 +106,7 @@ impl Error {
     pub(crate) fn timeout(what: String) -> Self {
         Self::Store {
             what,
-            reason: "the store did not answer in time".to_owned(),
+            reason: NO_ANSWER.to_owned(),
             missing: false,
         }
     }
@@ -109,20 +127,44 @@ impl Error {
     }
 }
 
-/// Extracts the store's or the system's message from a text that also has the whole request and the store's XML.
-fn extract_message(text: &str) -> String {
-    let element = |name: &str| {
-        let (_, rest) = text.split_once(&format!("<{name}>"))?;
-        rest.split_once(&format!("</{name}>"))
-            .map(|(content, _)| content)
+/// Whether the store's policy forbids the request. The library has no error of its own for that in a listing.
+pub(crate) fn is_denied(error: &object_store::Error) -> bool {
+    element(&innermost_reason(error), "Code") == Some("AccessDenied")
+}
+
+/// The content of the first XML element with this name, unless it is empty.
+fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = text.split_once(&format!("<{name}>"))?;
+    let (content, _) = rest.split_once(&format!("</{name}>"))?;
+    Some(content).filter(|content| !content.is_empty())
+}
+
+/// Extracts the store's message and code from a text that also has the whole request and the store's XML.
+fn extract_refusal(text: &str) -> Option<String> {
+    let code = shorten(element(text, "Code")?);
+    let Some(message) = element(text, "Message") else {
+        return Some(code);
     };
-    match (element("Code"), element("Message")) {
-        (Some(code), Some(message)) => format!("{message} ({code})"),
-        _ => text
-            .rsplit_once(" - ")
-            .map_or(text, |(_, last)| last)
-            .to_owned(),
-    }
+    let entities = [
+        ("&quot;", "\""),
+        ("&#34;", "\""),
+        ("&apos;", "'"),
+        ("&#39;", "'"),
+        ("&lt;", "<"),
+        ("&gt;", ">"),
+        ("&amp;", "&"),
+    ];
+    let unescape = |text: String, (entity, plain)| text.replace(entity, plain);
+    let message = entities.into_iter().fold(shorten(message), unescape);
+    Some(format!("{message} ({code})"))
+}
+
+/// Makes one bounded line of a store's text.
+fn shorten(text: &str) -> String {
+    let characters = text.trim().chars().take(MAX_REASON_CHARS);
+    characters
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect()
 }
 
 /// The last reason that says something new: the library repeats the request in those above.
@@ -139,18 +181,60 @@ fn innermost_reason(error: &dyn StdError) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::extract_message;
+    use super::*;
+
+    /// The error for a response with this status and body, as the library wraps it.
+    fn answered(status: u16, body: &str) -> Error {
+        let text = format!("Error performing PUT http://127.0.0.1:1/b/o in 7ms - {status}: {body}");
+        let (path, source) = ("o".to_owned(), text.into());
+        let error = match status {
+            403 => object_store::Error::PermissionDenied { path, source },
+            404 => object_store::Error::NotFound { path, source },
+            _ => object_store::Error::Generic {
+                store: "S3",
+                source,
+            },
+        };
+        Error::store("write o".to_owned(), &error)
+    }
 
     #[test]
     fn people_read_what_the_store_said() {
-        let request = "Error performing GET http://127.0.0.1:1/b?prefix=x - Server returned non-2xx status code: 404 Not Found: ";
-        let xml =
-            "<Error><Code>NoSuchBucket</Code><Message>The bucket does not exist.</Message></Error>";
-        let text = extract_message(&format!("{request}{xml}"));
-        assert_eq!(text, "The bucket does not exist. (NoSuchBucket)");
-        let refused =
-            "Error performing GET http://127.0.0.1:1/b in 7ms - HTTP error: Connection refused";
-        assert_eq!(extract_message(refused), "HTTP error: Connection refused");
-        assert_eq!(extract_message("disk full"), "disk full");
+        for (status, code, message, expected) in [
+            (
+                403,
+                "RequestTimeTooSkewed",
+                "Skewed.",
+                "Skewed. (RequestTimeTooSkewed)",
+            ),
+            (
+                403,
+                "AccessDenied",
+                "no &quot;kms&quot;",
+                "no \"kms\" (AccessDenied). Check",
+            ),
+            (403, "AccessDenied", "", "AccessDenied. Check"),
+            (
+                404,
+                "NoSuchBucket",
+                "No bucket.",
+                "No bucket. (NoSuchBucket)",
+            ),
+            (404, "NoSuchKey", "No key.", "it does not exist"),
+            (503, "SlowDown", "Later.", "Later. (SlowDown)"),
+        ] {
+            let xml = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
+            let error = answered(status, &xml);
+            let expected = format!("could not write o: {expected}");
+            assert!(error.to_string().starts_with(&expected), "{error}");
+            assert_eq!(error.is_damage(), code == "NoSuchKey", "{error}");
+        }
+        assert!(answered(404, "").is_missing());
+        let page = answered(403, &"Blocked - ask\n".repeat(1000)).to_string();
+        assert!(
+            page.starts_with("could not write o: 403: Blocked - ask Blocked"),
+            "{page}"
+        );
+        assert!(page.len() < 2 * MAX_REASON_CHARS);
     }
 }

@@ -4,8 +4,9 @@ use std::{
     error::Error as StdError, fmt, future::Future, net::IpAddr, pin::Pin, sync::Arc, time::Duration,
 };
 
-use address::Dial;
-use http_body_util::BodyExt;
+use address::{Dial, Proxies};
+use futures::stream;
+use http_body_util::{BodyExt, StreamBody};
 use hyper_rustls::HttpsConnector;
 use hyper_util::{
     client::legacy::Client,
@@ -21,10 +22,14 @@ use object_store::{
 use tls::Tls;
 use tokio::time::timeout;
 
+use crate::{checksum::Checksums, error::NO_ANSWER};
+
 /// The connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a store may take to receive a request and begin its response. The largest request is a part of a base.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a store may send nothing within the body of a response.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection is closed when the other side accepts no data for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Stores close idle connections after some 20 s.
@@ -33,13 +38,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Makes clients for the library.
 #[derive(Clone)]
 pub(crate) struct Connector {
-    tls: Arc<Tls>,
-}
-
-impl Connector {
-    pub fn new(tls: Arc<Tls>) -> Self {
-        Self { tls }
-    }
+    pub tls: Arc<Tls>,
+    pub proxies: Proxies,
+    /// `None` for a client that uploads nothing.
+    pub checksums: Option<Checksums>,
 }
 
 impl fmt::Debug for Connector {
@@ -60,15 +62,24 @@ impl HttpConnector for Connector {
             local: None,
             write_timeout: Some(WRITE_TIMEOUT),
         });
+        let plain = plain.with_proxies(self.proxies.clone());
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build(HttpsConnector::from((plain, config)));
-        Ok(HttpClient::new(Service(client)))
+        Ok(HttpClient::new(Service {
+            client,
+            proxies: self.proxies.clone(),
+            checksums: self.checksums.clone(),
+        }))
     }
 }
 
-struct Service(Client<HttpsConnector<address::Connector>, HttpRequestBody>);
+struct Service {
+    client: Client<HttpsConnector<address::Connector>, HttpRequestBody>,
+    proxies: Proxies,
+    checksums: Option<Checksums>,
+}
 
 impl fmt::Debug for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -80,7 +91,7 @@ type ResponseFuture<'a> =
     Pin<Box<dyn Future<Output = Result<HttpResponse, HttpError>> + Send + 'a>>;
 
 impl HttpService for Service {
-    fn call<'a, 'b>(&'a self, request: HttpRequest) -> ResponseFuture<'b>
+    fn call<'a, 'b>(&'a self, mut request: HttpRequest) -> ResponseFuture<'b>
     where
         'a: 'b,
         Self: 'b,
@@ -94,7 +105,23 @@ impl HttpService for Service {
                     std::io::Error::other(format!("{host} is a link-local or metadata address"));
                 return Err(HttpError::new(HttpErrorKind::Unknown, refused));
             }
-            let response = match timeout(RESPONSE_TIMEOUT, self.0.request(request)).await {
+
+            if let Some(checksums) = self
+                .checksums
+                .as_ref()
+                .filter(|_| request.method() == "PUT")
+            {
+                let added = checksums.add(&mut request).await;
+                added.map_err(|error| {
+                    HttpError::new(HttpErrorKind::Unknown, Cause(error.to_string()))
+                })?;
+            }
+            // After the signature, because the proxy removes this header.
+            if let Some(value) = self.proxies.authorization(request.uri()) {
+                request.headers_mut().insert("proxy-authorization", value);
+            }
+
+            let response = match timeout(RESPONSE_TIMEOUT, self.client.request(request)).await {
                 Ok(response) => response.map_err(|error| {
                     let kind = if error.is_connect() {
                         HttpErrorKind::Connect
@@ -103,14 +130,28 @@ impl HttpService for Service {
                     };
                     HttpError::new(kind, Cause(innermost_reason(&error)))
                 })?,
-                Err(elapsed) => return Err(HttpError::new(HttpErrorKind::Timeout, elapsed)),
+                Err(_) => return Err(timed_out()),
             };
             Ok(response.map(|body| {
-                let failed = |error| HttpError::new(HttpErrorKind::Interrupted, error);
-                HttpResponseBody::new(body.map_err(failed))
+                // S3 begins some responses at once and sends the result later. The connection can die in between.
+                let frames = stream::try_unfold(body, |mut body| async move {
+                    match timeout(BODY_TIMEOUT, body.frame()).await {
+                        Ok(Some(Ok(frame))) => Ok(Some((frame, body))),
+                        Ok(Some(Err(error))) => {
+                            Err(HttpError::new(HttpErrorKind::Interrupted, error))
+                        }
+                        Ok(None) => Ok(None),
+                        Err(_) => Err(timed_out()),
+                    }
+                });
+                HttpResponseBody::new(StreamBody::new(frames))
             }))
         })
     }
+}
+
+fn timed_out() -> HttpError {
+    HttpError::new(HttpErrorKind::Timeout, Cause(NO_ANSWER.to_owned()))
 }
 
 /// The innermost cause of a failed request.

@@ -166,6 +166,15 @@ fn end_of(sealed: bool) -> &'static str {
     if sealed { SEALED_END } else { "" }
 }
 
+/// Whether the object with this file name is encrypted. `None` unless it is a database or a log object.
+pub(crate) fn is_sealed(name: &str) -> Option<bool> {
+    let plain = name.strip_suffix(SEALED_END);
+    plain
+        .unwrap_or(name)
+        .ends_with(LOG_END)
+        .then_some(plain.is_some())
+}
+
 /// The folder of a base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseName {

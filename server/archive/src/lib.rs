@@ -16,7 +16,9 @@
 
 mod archive;
 mod base;
+mod checksum;
 mod coverage;
+mod deadline;
 mod error;
 mod http;
 mod layout;
@@ -26,6 +28,7 @@ pub mod plan;
 mod retention;
 mod seal;
 pub mod timeline;
+mod upload;
 
 pub use archive::{Archive, Inventory, Listing, MAX_LOG_BYTES};
 pub use coverage::{Cause, Coverage, Gap};
@@ -36,4 +39,4 @@ pub use layout::{
 pub use log::decode_plain as decode_log;
 pub use place::{Location, Variables};
 pub use retention::{Expired, Retention};
-pub use seal::Key;
+pub use seal::{Key, Keys};

@@ -8,7 +8,7 @@ use proto::{cairnpb::LogObject, raftpb::Entry};
 use crate::{
     error::Error,
     layout::LogName,
-    seal::{Opened, Seal, Sealed},
+    seal::{Opened, Opener, Seal, Sealed},
 };
 
 /// zstd's own default: more takes several times the CPU for a few percent.
@@ -49,7 +49,7 @@ pub fn decode_plain(name: &LogName, bytes: &[u8]) -> Result<LogObject, Error> {
 pub(crate) fn decode(
     name: &LogName,
     bytes: &[u8],
-    seal: Option<&Seal>,
+    opener: Option<&Opener>,
 ) -> Result<LogObject, Error> {
     let damaged = |problem: String| Error::Damaged {
         path: name.to_string(),
@@ -57,9 +57,9 @@ pub(crate) fn decode(
     };
     let unread = |error: &std::io::Error| Error::content(&name.to_string(), error);
     let mut content = Vec::new();
-    let opened: Box<dyn Read + '_> = match seal {
-        Some(Seal { key, path }) => {
-            let opened = Opened::new(key, path, bytes);
+    let opened: Box<dyn Read + '_> = match opener {
+        Some(opener) => {
+            let opened = Opened::new(opener, bytes);
             Box::new(opened.map_err(|error| unread(&error))?)
         }
         None => Box::new(bytes),

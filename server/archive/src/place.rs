@@ -2,15 +2,20 @@
 
 use std::{collections::BTreeMap, fmt, fs, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
 
+use address::Proxies;
 use object_store::{
     BackoffConfig, ObjectStore, RetryConfig, aws::AmazonS3Builder, local::LocalFileSystem,
-    prefix::PrefixStore,
+    path::Path as Key, prefix::PrefixStore,
 };
 use tls::Tls;
+use url::Url;
 
 use crate::{
-    error::Error,
+    checksum::Checksums,
+    deadline::{STALL_TIMEOUT, within},
+    error::{Error, is_denied},
     http::{Connector, is_link_local},
+    layout::FORMAT,
 };
 
 /// A request that fails temporarily is retried, at most this often and for this long.
@@ -64,7 +69,16 @@ impl FromStr for Location {
                 if bucket.is_empty() {
                     return unusable("it names no bucket");
                 }
-                if object_store::path::Path::parse(prefix).is_err() {
+                // Ceph has a colon between a tenant and its bucket.
+                if !bucket
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c))
+                {
+                    return unusable(
+                        "the name of a bucket has only letters, digits, dots and hyphens",
+                    );
+                }
+                if Key::parse(prefix).is_err() {
                     return unusable("the prefix has an empty part, or one of dots");
                 }
                 Ok(Self::S3 {
@@ -119,12 +133,40 @@ impl Location {
             }
             Self::S3 { bucket, prefix } => {
                 let store = connect_s3(bucket, variables)?;
-                Ok(match prefix.as_str() {
-                    "" => Arc::new(store),
-                    prefix => Arc::new(PrefixStore::new(store, prefix)),
-                })
+                // Parsed, because a conversion would percent-encode it.
+                let prefix = Key::parse(prefix).map_err(|error| Error::Place(error.to_string()))?;
+                Ok(Arc::new(PrefixStore::new(store, prefix)))
             }
         }
+    }
+
+    /// Opens the archive below the percent-encoded prefix, if there is one. Earlier releases wrote `a~` as `a%7E`.
+    ///
+    /// # Errors
+    /// The store does not answer. Going on without the answer could begin a second archive.
+    pub(crate) async fn open_encoded(
+        &self,
+        variables: &Variables,
+    ) -> Result<Option<Arc<dyn ObjectStore>>, Error> {
+        let Self::S3 { bucket, prefix } = self else {
+            return Ok(None);
+        };
+        let encoded = Key::from(prefix.as_str());
+        if encoded.as_ref() == prefix {
+            return Ok(None);
+        }
+
+        let store = PrefixStore::new(connect_s3(bucket, variables)?, encoded);
+        let has_histories = async {
+            match store.list_with_delimiter(Some(&Key::from(FORMAT))).await {
+                Ok(listed) => Ok(!listed.common_prefixes.is_empty()),
+                // A policy may allow only the prefix as it was typed.
+                Err(error) if is_denied(&error) => Ok(false),
+                Err(error) => Err(error),
+            }
+        };
+        let is_found = within(STALL_TIMEOUT, &format!("list {self}"), has_histories).await?;
+        Ok(is_found.then(|| Arc::new(store) as _))
     }
 }
 
@@ -138,6 +180,7 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
         value.filter(|value| !value.is_empty()).map(str::to_owned)
     };
     let region = get("AWS_REGION").or_else(|| get("AWS_DEFAULT_REGION"));
+    let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
     let tls = Tls::load(
         "archive",
         tls::Options {
@@ -155,38 +198,29 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
             )));
         }
     };
+    let custom = get("AWS_ENDPOINT_URL_S3").or_else(|| get("AWS_ENDPOINT_URL"));
+    let endpoint = endpoint(custom.as_deref(), &region, virtual_hosted.then_some(bucket))?;
+    let connector = Connector {
+        tls,
+        proxies: Proxies::from_variables(get),
+        checksums: None,
+    };
+
     let mut builder = AmazonS3Builder::new()
+        .with_allow_http(endpoint.starts_with("http://"))
+        .with_endpoint(endpoint)
+        // A bulk delete needs a checksum, and compatible stores disagree on which one.
+        .with_disable_bulk_delete(custom.is_some())
         .with_virtual_hosted_style_request(virtual_hosted)
         .with_bucket_name(bucket)
-        .with_region(region.unwrap_or_else(|| DEFAULT_REGION.to_owned()))
+        .with_region(&region)
         .with_metadata_endpoint(NOWHERE)
-        .with_http_connector(Connector::new(tls))
+        .with_http_connector(connector.clone())
         .with_retry(RetryConfig {
             backoff: BackoffConfig::default(),
             max_retries: RETRIES,
             retry_timeout: RETRY_FOR,
         });
-    if let Some(endpoint) = get("AWS_ENDPOINT_URL_S3").or_else(|| get("AWS_ENDPOINT_URL")) {
-        let host = address::Url::parse(&endpoint).ok();
-        let host = host.and_then(|url| url.host_str().map(str::to_owned));
-        match host {
-            Some(host) if !is_link_local(&host) => {}
-            _ => {
-                return Err(Error::Place(format!(
-                    "AWS_ENDPOINT_URL is {endpoint:?}, which is not a valid endpoint: give http:// or https://, host and port"
-                )));
-            }
-        }
-        builder = builder
-            .with_allow_http(endpoint.starts_with("http://"))
-            // A bulk delete needs a checksum, and compatible stores disagree on which one.
-            .with_disable_bulk_delete(true)
-            .with_endpoint(if virtual_hosted {
-                endpoint.replacen("://", &format!("://{bucket}."), 1)
-            } else {
-                endpoint
-            });
-    }
     if let Some(key) = get("AWS_SSE_KMS_KEY_ID") {
         builder = builder.with_sse_kms_encryption(key);
     }
@@ -224,9 +258,53 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
             ));
         }
     };
-    builder
+
+    // The checksums need the credentials, which only a built client has. Building one sends no request.
+    let failed = |error| Error::Place(format!("could not reach the bucket {bucket}: {error}"));
+    let credentials = builder
+        .clone()
         .build()
-        .map_err(|error| Error::Place(format!("could not reach the bucket {bucket}: {error}")))
+        .map_err(failed)?
+        .credentials()
+        .clone();
+    let builder = builder.with_credentials(credentials.clone());
+    let builder = builder.with_http_connector(Connector {
+        checksums: Some(Checksums {
+            credentials,
+            region,
+        }),
+        ..connector
+    });
+    builder.build().map_err(failed)
+}
+
+/// The URL of the store, with the `bucket` in its host if one is given. It is normalized as the library does it for the
+/// signature: the store checks that against the host that was sent.
+fn endpoint(custom: Option<&str>, region: &str, bucket: Option<&str>) -> Result<String, Error> {
+    let parse = |text: &str| {
+        let url = Url::parse(text).ok()?;
+        let is_valid = text.contains("://")
+            && matches!(url.scheme(), "http" | "https")
+            && !url.host_str().is_none_or(is_link_local)
+            && url.query().or(url.fragment()).is_none();
+        is_valid.then(|| url.as_str().trim_end_matches('/').to_owned())
+    };
+    let endpoint = match custom {
+        Some(text) => parse(text).ok_or_else(|| {
+            format!("AWS_ENDPOINT_URL is {text:?}, which is not a valid endpoint: give http:// or https://, host and port")
+        }),
+        None => parse(&format!("https://s3.{region}.amazonaws.com"))
+            .ok_or_else(|| format!("AWS_REGION is {region:?}: give a region such as {DEFAULT_REGION}")),
+    };
+    let endpoint = endpoint.map_err(Error::Place)?;
+    let Some(bucket) = bucket else {
+        return Ok(endpoint);
+    };
+    parse(&endpoint.replacen("://", &format!("://{bucket}."), 1)).ok_or_else(|| {
+        Error::Place(format!(
+            "the bucket {bucket} cannot be a part of the host of {endpoint}: set AWS_S3_ADDRESSING_STYLE to path"
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -256,8 +334,32 @@ mod tests {
             "gs://b",
             "file://host/x",
             "s3://b/a//b",
+            "s3://my bucket/a",
         ] {
             assert!(text.parse::<Location>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn endpoints_are_sent_as_they_are_signed() {
+        for (custom, bucket, expected) in [
+            (None, None, "https://s3.eu-west-1.amazonaws.com"),
+            (None, Some("b"), "https://b.s3.eu-west-1.amazonaws.com"),
+            (Some("HTTPS://S3.Test:443/"), None, "https://s3.test"),
+            (Some("http://S3.Test:9/"), Some("B"), "http://b.s3.test:9"),
+            (Some("http://[0::1]:9/Path"), None, "http://[::1]:9/Path"),
+            (Some("http://b\u{fc}cher"), None, "http://xn--bcher-kva"),
+        ] {
+            assert_eq!(endpoint(custom, "eu-west-1", bucket).unwrap(), expected);
+        }
+        for (custom, bucket, advice) in [
+            (None, None, "AWS_REGION"),
+            (Some("ftp://s3.test"), None, "AWS_ENDPOINT_URL"),
+            (Some("http://s3.test?a"), None, "AWS_ENDPOINT_URL"),
+            (Some("http://127.0.0.1:9"), Some("b"), "ADDRESSING_STYLE"),
+        ] {
+            let error = endpoint(custom, "eu west", bucket).unwrap_err();
+            assert!(error.to_string().contains(advice), "{error}");
         }
     }
 

@@ -85,10 +85,36 @@ impl Key {
     }
 }
 
+/// The keys of an archive. The default has none.
+#[derive(Clone, Debug, Default)]
+pub struct Keys {
+    /// Encrypts what is written, and decrypts.
+    pub current: Option<Key>,
+    /// Only decrypt.
+    pub former: Vec<Key>,
+    /// Whether backups without a key may be added to encrypted ones.
+    pub allow_unencrypted: bool,
+}
+
+impl Keys {
+    /// All keys that decrypt, the current one first.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Key> {
+        self.current.iter().chain(&self.former)
+    }
+}
+
 /// What an object is encrypted with.
 #[derive(Clone, Debug)]
 pub(crate) struct Seal {
     pub key: Key,
+    /// Its path in the archive.
+    pub path: String,
+}
+
+/// What an object is decrypted with. An object does not name its key, so each one is tried, as in Tink.
+#[derive(Clone, Debug)]
+pub(crate) struct Opener {
+    pub keys: Vec<Key>,
     /// Its path in the archive.
     pub path: String,
 }
@@ -193,6 +219,8 @@ impl<W: Write> Write for Sealed<W> {
 pub(crate) struct Opened<R> {
     from: R,
     segments: Segments,
+    /// The keys to try if that of `segments` does not open the first segment.
+    untried: Vec<LessSafeKey>,
     /// Bytes that are read and not yet decrypted. It holds one byte more than the next segment, which shows whether
     /// that is the last one.
     sealed: Vec<u8>,
@@ -203,15 +231,17 @@ pub(crate) struct Opened<R> {
 }
 
 impl<R: Read> Opened<R> {
-    pub fn new(key: &Key, path: &str, mut from: R) -> io::Result<Self> {
+    pub fn new(Opener { keys, path }: &Opener, mut from: R) -> io::Result<Self> {
         let mut header = [0; HEADER_BYTES];
         from.read_exact(&mut header)?;
         if usize::from(header[0]) != HEADER_BYTES {
             return Err(decryption_error());
         }
         let (salt, prefix) = header[1..].split_at(KEY_BYTES);
+        let untried = keys.iter().rev().map(|key| key.derive(salt, path));
+        let mut untried = untried.collect::<io::Result<Vec<_>>>()?;
         let mut segments = Segments {
-            key: key.derive(salt, path)?,
+            key: untried.pop().ok_or_else(decryption_error)?,
             prefix: [0; PREFIX_BYTES],
             next: 0,
         };
@@ -219,6 +249,7 @@ impl<R: Read> Opened<R> {
         Ok(Self {
             from,
             segments,
+            untried,
             sealed: Vec::with_capacity(SEGMENT_BYTES + 1),
             capacity: SEGMENT_BYTES - HEADER_BYTES,
             plain: Vec::new(),
@@ -240,6 +271,22 @@ impl<R: Read> Opened<R> {
             self.sealed.split_off(self.capacity)
         };
         let nonce = self.segments.next_nonce(self.is_over)?;
+        while let Some(other) = self.untried.pop() {
+            // On a copy, because a failure overwrites the bytes.
+            let (nonce, mut copy) = (
+                Nonce::assume_unique_for_key(*nonce.as_ref()),
+                self.sealed.clone(),
+            );
+            match self
+                .segments
+                .key
+                .open_in_place(nonce, Aad::empty(), &mut copy)
+            {
+                Ok(_) => self.untried.clear(),
+                Err(_) => self.segments.key = other,
+            }
+        }
+
         let opening = &self.segments.key;
         let opened = opening.open_in_place(nonce, Aad::empty(), &mut self.sealed);
         let length = opened.map_err(|_| decryption_error())?.len();
@@ -291,9 +338,13 @@ mod tests {
         sealed.finish().unwrap()
     }
 
-    fn open(key: &Key, path: &str, sealed: &[u8]) -> io::Result<Vec<u8>> {
+    fn open(keys: &[u8], path: &str, sealed: &[u8]) -> io::Result<Vec<u8>> {
+        let opener = Opener {
+            keys: keys.iter().copied().map(key).collect(),
+            path: path.to_owned(),
+        };
         let mut content = Vec::new();
-        Opened::new(key, path, sealed)?.read_to_end(&mut content)?;
+        Opened::new(&opener, sealed)?.read_to_end(&mut content)?;
         Ok(content)
     }
 
@@ -313,19 +364,23 @@ mod tests {
         ] {
             let content: Vec<u8> = (0..length).map(|n| (n / 7) as u8).collect();
             let sealed = seal(&content, 100_000);
-            assert_eq!(open(&key(1), "log/a", &sealed).unwrap(), content);
-            assert!(open(&key(2), "log/a", &sealed).is_err());
-            assert!(open(&key(1), "log/b", &sealed).is_err());
+            for keys in [&[1][..], &[1, 2], &[2, 1, 3], &[3, 2, 1]] {
+                assert_eq!(open(keys, "log/a", &sealed).unwrap(), content);
+            }
+            for keys in [&[][..], &[2], &[2, 3]] {
+                assert!(open(keys, "log/a", &sealed).is_err());
+            }
+            assert!(open(&[1], "log/b", &sealed).is_err());
             for cut in [0, 1, HEADER_BYTES, sealed.len() - 1, SEGMENT_BYTES] {
                 let cut = cut.min(sealed.len() - 1);
                 assert!(
-                    open(&key(1), "log/a", &sealed[..cut]).is_err(),
+                    open(&[1], "log/a", &sealed[..cut]).is_err(),
                     "{length} {cut}"
                 );
             }
             let mut changed = sealed.clone();
             changed[sealed.len() / 2] ^= 1;
-            assert!(open(&key(1), "log/a", &changed).is_err());
+            assert!(open(&[1], "log/a", &changed).is_err());
         }
     }
 

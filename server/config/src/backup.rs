@@ -10,10 +10,7 @@ use address::Url;
 
 use crate::{
     Client, Command, Error,
-    calls::{
-        CACERT, CERT, COMMAND_TIMEOUT, DIAL_TIMEOUT, ENDPOINTS, INSECURE_SKIP_TLS_VERIFY, KEY,
-        PASSWORD, USER,
-    },
+    calls::CLIENT_FLAGS,
     pflags::{PCommand, PFlag, PGroup, ValueType},
 };
 
@@ -27,6 +24,10 @@ pub struct Backup {
     pub archive: String,
     /// The file with the encryption key, if the archive is encrypted.
     pub key_file: Option<PathBuf>,
+    /// Files with earlier keys, which only decrypt.
+    pub former_key_files: Vec<PathBuf>,
+    /// Whether backups without a key may be added to encrypted ones.
+    pub allow_unencrypted: bool,
     /// The directory for temporary files. `None` means the system's, or beside the output of a restore.
     pub scratch_dir: Option<PathBuf>,
     /// Whether the output is JSON.
@@ -130,6 +131,18 @@ const ENCRYPTION_KEY_FILE: PFlag = PFlag::new(
     "",
     "file with the key that the archive is encrypted with: 32 bytes in base64",
 );
+const FORMER_ENCRYPTION_KEY_FILE: PFlag = PFlag::new(
+    "former-encryption-key-file",
+    ValueType::Repeated,
+    "",
+    "file with an earlier key, which only decrypts; repeat the flag for each key",
+);
+const ALLOW_UNENCRYPTED: PFlag = PFlag::new(
+    "allow-unencrypted",
+    ValueType::Bool,
+    "false",
+    "write without --encryption-key-file although the archive has encrypted backups",
+);
 const SCRATCH_DIR: PFlag = PFlag::new(
     "scratch-dir",
     ValueType::Text,
@@ -170,7 +183,7 @@ const fn count(name: &'static str, usage: &'static str) -> PFlag {
     PFlag::new(name, ValueType::Uint32, "0", usage)
 }
 
-const COMMANDS: PGroup = PGroup {
+pub(crate) const COMMANDS: PGroup = PGroup {
     name: BACKUP,
     short: "Back up a cluster, and restore it to any point in time",
     commands: &[
@@ -178,8 +191,10 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "run",
             words: "",
+            shared: CLIENT_FLAGS,
             short: "Back up a cluster continuously: its log every 10 seconds, and a full backup (base) periodically",
             flags: &[
+                ALLOW_UNENCRYPTED,
                 ARCHIVE,
                 PFlag::new(
                     "base-interval",
@@ -187,14 +202,9 @@ const COMMANDS: PGroup = PGroup {
                     "24h0m0s",
                     "interval between full backups (bases); a restore starts from a base and replays the log after it",
                 ),
-                CACERT,
-                CERT,
                 CLUSTER,
-                COMMAND_TIMEOUT,
-                DIAL_TIMEOUT,
                 ENCRYPTION_KEY_FILE,
-                ENDPOINTS,
-                INSECURE_SKIP_TLS_VERIFY,
+                FORMER_ENCRYPTION_KEY_FILE,
                 PFlag::new(
                     "keep",
                     ValueType::Duration,
@@ -209,14 +219,12 @@ const COMMANDS: PGroup = PGroup {
                     "also keep the last base of this many months",
                 ),
                 count("keep-weekly", "also keep the last base of this many weeks"),
-                KEY,
                 PFlag::new(
                     "listen-metrics-url",
                     ValueType::Text,
                     "",
                     "URL on which to serve /metrics, /status and /livez, such as http://127.0.0.1:2382",
                 ),
-                PASSWORD,
                 SCRATCH_DIR,
                 PFlag::new(
                     "scrub-interval",
@@ -224,7 +232,6 @@ const COMMANDS: PGroup = PGroup {
                     "168h0m0s",
                     "time in which each object of the archive is read once, to find damage; 0s turns that off",
                 ),
-                USER,
                 PFlag::new(
                     "verify",
                     ValueType::Bool,
@@ -237,23 +244,17 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "now",
             words: "",
+            shared: CLIENT_FLAGS,
             short: "Write one full backup (base) of the current database",
             flags: &[
+                ALLOW_UNENCRYPTED,
                 ARCHIVE,
-                CACERT,
-                CERT,
                 CLUSTER,
-                COMMAND_TIMEOUT,
-                DIAL_TIMEOUT,
                 ENCRYPTION_KEY_FILE,
-                ENDPOINTS,
-                INSECURE_SKIP_TLS_VERIFY,
-                KEY,
+                FORMER_ENCRYPTION_KEY_FILE,
                 OUTPUT,
-                PASSWORD,
                 RESULT_FILE,
                 SCRATCH_DIR,
-                USER,
                 WRITE_OUT,
             ],
         },
@@ -261,13 +262,21 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "list",
             words: "",
+            shared: &[],
             short: "Show the time ranges that can be restored",
-            flags: &[ARCHIVE, ENCRYPTION_KEY_FILE, OUTPUT, WRITE_OUT],
+            flags: &[
+                ARCHIVE,
+                ENCRYPTION_KEY_FILE,
+                FORMER_ENCRYPTION_KEY_FILE,
+                OUTPUT,
+                WRITE_OUT,
+            ],
         },
         PCommand {
             group: BACKUP,
             name: "verify",
             words: "",
+            shared: &[],
             short: "Replay the log from one base to the next, and compare the result with that base",
             flags: &[
                 PFlag::new(
@@ -278,6 +287,7 @@ const COMMANDS: PGroup = PGroup {
                 ),
                 ARCHIVE,
                 ENCRYPTION_KEY_FILE,
+                FORMER_ENCRYPTION_KEY_FILE,
                 HISTORY,
                 OUTPUT,
                 SCRATCH_DIR,
@@ -288,10 +298,12 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "log",
             words: "",
+            shared: &[],
             short: "Show the changes of a key: user, time and value",
             flags: &[
                 ARCHIVE,
                 ENCRYPTION_KEY_FILE,
+                FORMER_ENCRYPTION_KEY_FILE,
                 HISTORY,
                 PFlag::new("key", ValueType::Text, "", "the key"),
                 OUTPUT,
@@ -303,6 +315,7 @@ const COMMANDS: PGroup = PGroup {
             group: BACKUP,
             name: "restore",
             words: "",
+            shared: &[],
             short: "Restore to a point in time: as the data directory of a new member, or as a snapshot file",
             flags: &[
                 ARCHIVE,
@@ -319,6 +332,7 @@ const COMMANDS: PGroup = PGroup {
                     "path to the data directory to create; not with --snapshot",
                 ),
                 ENCRYPTION_KEY_FILE,
+                FORMER_ENCRYPTION_KEY_FILE,
                 PFlag::new(
                     "history",
                     ValueType::Text,
@@ -401,6 +415,13 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
     if archive.is_empty() {
         return invalid("--archive is missing: give a folder, or s3://BUCKET/PREFIX");
     }
+    let allow_unencrypted = command.get_bool(&values, "allow-unencrypted");
+    // A script passes an empty value when its variable is missing.
+    let lacks_key = values.is_set("encryption-key-file") && text("encryption-key-file").is_empty();
+    if lacks_key && !allow_unencrypted && matches!(command.name, "run" | "now") {
+        return invalid("--encryption-key-file is empty: give the file, or --allow-unencrypted");
+    }
+    let former_key_files = command.get_list(&values, "former-encryption-key-file");
     let format = if values.is_set("output") {
         "output"
     } else {
@@ -493,6 +514,8 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
     Ok(Command::Backup(Box::new(Backup {
         archive,
         key_file: path("encryption-key-file"),
+        former_key_files: former_key_files.into_iter().map(PathBuf::from).collect(),
+        allow_unencrypted,
         scratch_dir: path("scratch-dir"),
         json,
         result_file: path("result-file"),
@@ -528,7 +551,7 @@ mod tests {
         let plain = client(&[], &[]);
         assert_eq!(plain.endpoints, ["127.0.0.1:2379"]);
         assert_eq!(
-            (plain.user, plain.ca, plain.certificate),
+            (plain.credentials, plain.ca, plain.certificate),
             (None, None, None)
         );
         let env = [
@@ -538,16 +561,12 @@ mod tests {
         ];
         let given = client(&["--cacert=c"], &env);
         assert_eq!(given.endpoints, ["a:1", "b:2"]);
-        assert_eq!(given.user, Some(("ann".to_owned(), "x".to_owned())));
+        assert!(given.credentials.is_some());
         assert_eq!(given.ca, Some("c".into()));
         assert!(!format!("{given:?}").contains("\"x\""));
         // Flags take precedence over variables.
-        let given = client(
-            &["--endpoints", "c:3", "--user=bob:y:z", "--password="],
-            &env,
-        );
+        let given = client(&["--endpoints", "c:3"], &env);
         assert_eq!(given.endpoints, ["c:3"]);
-        assert_eq!(given.user, Some(("bob".to_owned(), "y:z".to_owned())));
     }
 
     #[test]
@@ -558,6 +577,10 @@ mod tests {
             (&["list", "--archive=/a", "more"], "unexpected argument"),
             (&["list", "--archive=/a", "-w", "yaml"], "--write-out"),
             (&["log", "--archive=/a"], "--key"),
+            (
+                &["now", "--archive=/a", "--encryption-key-file="],
+                "--allow-unencrypted",
+            ),
             (&["verify", "--archive=/a", "-o", "yaml"], "--output"),
             (&["run", "--archive=/a", "--keep=-1h"], "--keep"),
             (&["run", "--archive=/a", "--keep-daily=-1"], "--keep-daily"),

@@ -106,6 +106,7 @@ const COMMAND: PCommand = PCommand {
     group: GRPC_PROXY,
     name: START,
     words: "",
+    shared: &[],
     short: "start the grpc proxy",
     flags: &[
         PFlag::new(

@@ -13,6 +13,7 @@
 mod audit;
 mod backup;
 mod calls;
+mod commands;
 mod compaction;
 mod discovery;
 mod experimental;
@@ -24,6 +25,7 @@ mod pflags;
 mod security;
 mod snapshot;
 mod sources;
+mod spelling;
 mod tcp_gateway;
 #[cfg(test)]
 mod tests;
@@ -43,7 +45,7 @@ use std::{
 pub use address::Url;
 pub use audit::{Audit, AuditLog};
 pub use backup::{Backup, BackupRestore, BackupRun, BackupTask, RestoreOutput};
-pub use calls::Client;
+pub use calls::{Client, Credentials};
 pub use compaction::AutoCompaction;
 pub use discovery::{Discovery, Registry, Secret, Srv};
 pub use flags::{Effect, FLAGS, Flag, Kind, OWN};
@@ -358,28 +360,17 @@ pub fn parse(
     read_file: impl FnOnce(&str) -> std::io::Result<Vec<u8>>,
 ) -> Result<Command, Error> {
     let mut args: Vec<String> = args.collect();
-    // As in etcd, these two are checked first.
-    match args.first().map(String::as_str) {
-        Some(tcp_gateway::GATEWAY) => return tcp_gateway::parse(&args[1..]),
-        Some(grpc_proxy::GRPC_PROXY) => return grpc_proxy::parse(&args[1..]),
-        Some(backup::BACKUP) => return backup::parse(&args[1..], &env.collect()),
-        Some(mcp::MCP) => return mcp::parse(&args[1..], &env.collect()),
-        Some(usage::USAGE) => return usage::parse(&args[1..], &env.collect()),
-        Some(snapshot::SNAPSHOT) => return snapshot::parse(&args[1..], &env.collect()),
+    match commands::take_name(&mut args)? {
+        Some(tcp_gateway::GATEWAY) => return tcp_gateway::parse(&args),
+        Some(grpc_proxy::GRPC_PROXY) => return grpc_proxy::parse(&args),
+        Some(backup::BACKUP) => return backup::parse(&args, &env.collect()),
+        Some(mcp::MCP) => return mcp::parse(&args, &env.collect()),
+        Some(usage::USAGE) => return usage::parse(&args, &env.collect()),
+        Some(snapshot::SNAPSHOT) => return snapshot::parse(&args, &env.collect()),
+        Some(EXPORT) => return export(args, env, read_file),
+        Some(CHECK) => return check(args, env, read_file),
+        Some(commands::VERSION) => args.insert(0, "--version".to_owned()),
         _ => {}
-    }
-    if let Some(at) = sources::first_word(&args) {
-        match args[at].as_str() {
-            EXPORT => {
-                args.remove(at);
-                return export(args, env, read_file);
-            }
-            CHECK => {
-                args.remove(at);
-                return check(args, env, read_file);
-            }
-            _ => {}
-        }
     }
     let mut line = sources::command_line(args.into_iter())?;
     if line.help {
@@ -430,6 +421,9 @@ fn export(
     env: impl Iterator<Item = (String, String)>,
     read_file: impl FnOnce(&str) -> std::io::Result<Vec<u8>>,
 ) -> Result<Command, Error> {
+    if let Some(help) = commands::help_of(EXPORT, &args) {
+        return Ok(help);
+    }
     let Some(output) = sources::first_word(&args).map(|at| args.remove(at)) else {
         let usage = "usage: cairn export --data-dir DIRECTORY [--wal-dir DIRECTORY] NEW-DIRECTORY";
         return Err(Error::Usage(usage.to_owned()));
@@ -451,6 +445,9 @@ fn check(
     env: impl Iterator<Item = (String, String)>,
     read_file: impl FnOnce(&str) -> std::io::Result<Vec<u8>>,
 ) -> Result<Command, Error> {
+    if let Some(help) = commands::help_of(CHECK, &args) {
+        return Ok(help);
+    }
     let usage = "usage: cairn check --data-dir DIRECTORY [--wal-dir DIRECTORY] [-w simple|json]";
     let mut rest = Vec::new();
     let mut form = None;
@@ -474,7 +471,7 @@ fn check(
     let names_data = |arg: &String| arg.trim_start_matches('-').starts_with("data-dir");
     let env: Vec<_> = env.collect();
     let from_env = env.iter().any(|(name, _)| name == "ETCD_DATA_DIR");
-    let asks = |arg: &String| matches!(arg.as_str(), "-h" | "--help" | "--version");
+    let asks = |arg: &String| arg == "--version";
     if !from_env && !rest.iter().any(|arg| names_data(arg) || asks(arg)) {
         return Err(Error::Usage(usage.to_owned()));
     }
@@ -503,7 +500,9 @@ pub fn help() -> String {
          cairn mcp [--help]\n    \
          Serve claims, keys and services to agents, over the Model Context Protocol.\n\n  \
          cairn usage [--help]\n    \
-         Show what each client and prefix uses of the members, beside its limits.\n",
+         Show what each client and prefix uses of the members, beside its limits.\n\n  \
+         cairn help [COMMAND]\n    \
+         Print this help, or that of a command.\n",
     );
     let mut section = "";
     for flag in flags::all_flags() {

@@ -10,10 +10,7 @@ use address::{Url, split_host_port};
 
 use crate::{
     Client, Command, Error, KeyPair,
-    calls::{
-        CACERT, CERT, COMMAND_TIMEOUT, DIAL_TIMEOUT, ENDPOINTS, INSECURE_SKIP_TLS_VERIFY, KEY,
-        PASSWORD, USER,
-    },
+    calls::CLIENT_FLAGS,
     pflags::{PCommand, PFlag, PValues, ValueType},
 };
 
@@ -81,10 +78,11 @@ const OF_HTTP: [&str; 10] = [
     "trusted-ca-file",
 ];
 
-const COMMAND: PCommand = PCommand {
+pub(crate) const COMMAND: PCommand = PCommand {
     group: "",
     name: MCP,
     words: "",
+    shared: CLIENT_FLAGS,
     short: "Serve claims, keys and services of a Cairn or etcd cluster to agents, over the Model Context Protocol",
     flags: &[
         PFlag::new(
@@ -111,8 +109,6 @@ const COMMAND: PCommand = PCommand {
             "",
             "with --oidc-file, the users of tokens that may call, such as corp:ann; a final * matches any rest",
         ),
-        CACERT,
-        CERT,
         PFlag::new(
             "caller-id",
             ValueType::Text,
@@ -125,11 +121,6 @@ const COMMAND: PCommand = PCommand {
             "",
             "serve HTTPS with this TLS certificate file",
         ),
-        COMMAND_TIMEOUT,
-        DIAL_TIMEOUT,
-        ENDPOINTS,
-        INSECURE_SKIP_TLS_VERIFY,
-        KEY,
         PFlag::new(
             "key-file",
             ValueType::Text,
@@ -148,7 +139,6 @@ const COMMAND: PCommand = PCommand {
             "",
             "require a bearer token of one of the issuers in this file in each HTTP request",
         ),
-        PASSWORD,
         PFlag::new(
             "prefix",
             ValueType::Text,
@@ -179,7 +169,6 @@ const COMMAND: PCommand = PCommand {
             "",
             "require a client certificate from this CA bundle of each HTTP client",
         ),
-        USER,
     ],
 };
 

@@ -3,10 +3,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{Command, Error, values};
+use crate::{
+    Command, Error,
+    spelling::{closest, suggest},
+    values,
+};
 
 /// The command that starts a gateway or proxy.
 pub(crate) const START: &str = "start";
+/// The command that prints the help of another one.
+pub(crate) const HELP: &str = "help";
 
 /// The value type of a sub-command's flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +20,8 @@ pub(crate) enum ValueType {
     Text,
     /// A comma-separated list. Repeating the flag appends to it.
     Texts,
+    /// One text each time that the flag is given. It may have commas.
+    Repeated,
     Bool,
     Duration,
     Int,
@@ -76,6 +84,8 @@ pub(crate) struct PCommand {
     pub name: &'static str,
     /// Its positional arguments, as the usage shows them; none when empty.
     pub words: &'static str,
+    /// Flags that it has in common with other commands. The usage lists them after its own.
+    pub shared: &'static [PFlag],
     pub short: &'static str,
     /// In alphabetical order.
     pub flags: &'static [PFlag],
@@ -106,17 +116,30 @@ impl PGroup {
         &self,
         args: &[String],
     ) -> Result<Result<(&'static PCommand, PValues), Command>, Error> {
-        let (word, args) = match args.split_first() {
-            Some((word, args)) if !matches!(word.as_str(), "-h" | "--help" | "help") => {
-                (word, args)
+        let mut args = args.to_vec();
+        if args.first().is_some_and(|word| word == HELP) {
+            "--help".clone_into(&mut args[0]);
+        }
+        let group = self.name;
+        let names: Vec<&str> = self.commands.iter().map(|command| command.name).collect();
+        let flags = || self.commands.iter().flat_map(PCommand::all_flags);
+        let Some(at) = find_word(&args, &names, |arg| takes_value(flags(), arg)) else {
+            if args.is_empty() || args.iter().any(|arg| is_help_flag(arg)) {
+                return Ok(Err(Command::Say(self.usage())));
             }
-            _ => return Ok(Err(Command::Say(self.usage()))),
+            return Err(refusal(
+                &format!("cairn {group} needs a command"),
+                &self.usage(),
+            ));
         };
+
+        let word = args.remove(at);
         let Some(command) = self.commands.iter().find(|command| command.name == word) else {
-            let problem = format!("cairn {} has no command {word:?}", self.name);
+            let meant = closest(&word, names).map(|name| format!("cairn {group} {name}"));
+            let problem = format!("cairn {group} has no command {word:?}{}", suggest(meant));
             return Err(refusal(&problem, &self.usage()));
         };
-        Ok(command.parse(args)?.map(|values| (command, values)))
+        Ok(command.parse(&args)?.map(|values| (command, values)))
     }
 
     fn usage(&self) -> String {
@@ -140,13 +163,59 @@ fn refusal(problem: &str, usage: &str) -> Error {
     Error::Command(format!("Error: {problem}\n\n{usage}"))
 }
 
+/// Whether an argument asks for help.
+pub(crate) fn is_help_flag(arg: &str) -> bool {
+    matches!(arg, "-h" | "-help" | "--help")
+}
+
+/// Whether `arg`, such as `--user` or `-w`, is followed by its value. `None` if it is none of `flags`.
+pub(crate) fn takes_value<'a>(
+    mut flags: impl Iterator<Item = &'a PFlag>,
+    arg: &str,
+) -> Option<bool> {
+    let is_named = |flag: &&PFlag| match arg.strip_prefix("--") {
+        Some(name) => name == flag.name,
+        None => flag
+            .letter
+            .is_some_and(|letter| arg.chars().eq(['-', letter])),
+    };
+    flags
+        .find(is_named)
+        .map(|flag| flag.takes != ValueType::Bool)
+}
+
+/// The index of the first argument that is neither a flag nor the value of one. A word after an unknown flag counts as
+/// its value unless it is one of `commands`, so that the error is about the flag.
+pub(crate) fn find_word(
+    args: &[String],
+    commands: &[&str],
+    takes_value: impl Fn(&str) -> Option<bool>,
+) -> Option<usize> {
+    let mut at = 0;
+    loop {
+        let arg = args.get(at).filter(|arg| *arg != "--")?;
+        if !arg.starts_with('-') {
+            return Some(at);
+        }
+        let next = args.get(at + 1)?;
+        let is_value = || !next.starts_with('-') && !commands.contains(&next.as_str());
+        let has_value = !arg.contains('=') && takes_value(arg).unwrap_or_else(is_value);
+        at += 1 + usize::from(has_value);
+    }
+}
+
 impl PCommand {
+    /// Its own flags, then the shared ones.
+    pub fn all_flags(&self) -> impl Iterator<Item = &PFlag> {
+        self.flags.iter().chain(self.shared)
+    }
+
     /// Parses the arguments after the command's name. Returns its values, or the help to print.
     ///
     /// # Errors
     /// An invalid flag, with the usage.
     pub fn parse(&self, args: &[String]) -> Result<Result<PValues, Command>, Error> {
-        match parse(args, self.flags) {
+        match parse(args, &[self.flags, self.shared].concat()) {
             Ok(Parsed::Help) => Ok(Err(Command::Say(self.help()))),
             Ok(Parsed::Values(values)) if self.words.is_empty() && !values.words.is_empty() => {
                 let problem = format!("unexpected argument {:?}", values.words[0]);
@@ -208,6 +277,7 @@ impl PCommand {
                 ValueType::Bool => "",
                 ValueType::Text => " string",
                 ValueType::Texts => " strings",
+                ValueType::Repeated => " stringArray",
                 ValueType::Duration => " duration",
                 ValueType::Int => " int",
                 ValueType::Uint => " uint",
@@ -216,7 +286,7 @@ impl PCommand {
             format!("  {letter}--{}{kind}", flag.name)
         };
         let help = ("  -h, --help".to_owned(), format!("help for {}", self.name));
-        let lines = self.flags.iter().map(|flag| {
+        let lines = self.all_flags().map(|flag| {
             let default = match (flag.takes, flag.default) {
                 (_, "" | "false" | "0" | "0s") => String::new(),
                 (ValueType::Texts, default) => format!(" (default [{default}])"),
@@ -239,7 +309,10 @@ impl PCommand {
         let path = format!("{} {}", self.group, self.name);
         let path = path.trim_start();
         let mut text = format!("Usage:\n  cairn {path}{words} [flags]\n\nFlags:\n");
-        for (left, right) in lines {
+        for (number, (left, right)) in lines.into_iter().enumerate() {
+            if number == self.flags.len() + 1 {
+                text += "\nGlobal Flags:\n";
+            }
             text += &format!("{left:width$}   {right}\n");
         }
         text
@@ -280,7 +353,7 @@ impl PCommand {
     }
 
     fn default(&self, name: &str) -> &'static str {
-        let flag = self.flags.iter().find(|flag| flag.name == name);
+        let flag = self.all_flags().find(|flag| flag.name == name);
         flag.map_or("", |flag| flag.default)
     }
 }
@@ -373,7 +446,13 @@ fn parse(args: &[String], flags: &[PFlag]) -> Result<Parsed, String> {
             continue;
         }
         let flag = flags.iter().find(|flag| flag.name == name);
-        let flag = flag.ok_or_else(|| format!("unknown flag: --{name}"))?;
+        let flag = flag.ok_or_else(|| {
+            let meant = closest(name, flags.iter().map(|flag| flag.name));
+            format!(
+                "unknown flag: --{name}{}",
+                suggest(meant.map(|name| format!("--{name}")))
+            )
+        })?;
         let value = match (value, flag.takes) {
             (Some(value), _) => value,
             (None, ValueType::Bool) => "true".to_owned(),
@@ -390,6 +469,7 @@ fn parse(args: &[String], flags: &[PFlag]) -> Result<Parsed, String> {
         let known = values.flags.entry(flag.name).or_default();
         match flag.takes {
             ValueType::Texts => known.extend(split_list(&value)),
+            ValueType::Repeated => known.push(value),
             _ => *known = vec![value],
         }
     }
@@ -419,7 +499,7 @@ fn value_error(takes: ValueType, value: &str) -> Option<String> {
         ValueType::Int => no_number::<i64>("ParseInt", value),
         ValueType::Uint => no_number::<u64>("ParseUint", value),
         ValueType::Uint32 => no_number::<u32>("ParseUint", value),
-        ValueType::Text | ValueType::Texts => None,
+        ValueType::Text | ValueType::Texts | ValueType::Repeated => None,
         ValueType::Bool => values::parse_bool(value)
             .is_none()
             .then(|| format!("strconv.ParseBool: parsing {value:?}: invalid syntax")),

@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     Client, Command, Config, Error,
-    calls::{
-        CACERT, CERT, COMMAND_TIMEOUT, DIAL_TIMEOUT, ENDPOINTS, INSECURE_SKIP_TLS_VERIFY, KEY,
-        PASSWORD, USER,
-    },
+    calls::{CLIENT_FLAGS, ClientSettings, NO_EFFECT},
     pflags::{PCommand, PFlag, PGroup, ValueType},
 };
 
@@ -29,7 +26,7 @@ pub enum SnapshotTask {
     /// Save a snapshot of a running member.
     Save {
         /// How to connect to the member.
-        client: Client,
+        client: Box<Client>,
         /// The timeout; `None` for no limit.
         limit: Option<Duration>,
     },
@@ -70,7 +67,15 @@ const OF_MEMBER: [&str; 6] = [
     "wal-dir",
 ];
 
-const COMMANDS: PGroup = PGroup {
+/// etcdutl waits this long for a lock on the file. Cairn takes none.
+const TIMEOUT: PFlag = PFlag::new("timeout", ValueType::Duration, "0s", NO_EFFECT);
+/// As in etcd's tools, only `status` has formats.
+const WRITE_OUT: PFlag =
+    PFlag::new("write-out", ValueType::Text, "simple", NO_EFFECT).with_shorthand('w');
+
+/// All commands take the client flags, though only `save` connects: scripts that were written for etcdctl 3.5 give them
+/// to each one.
+pub(crate) const COMMANDS: PGroup = PGroup {
     name: SNAPSHOT,
     short: "Save, inspect, check and restore snapshots of a cluster, also those of etcdctl",
     commands: &[
@@ -78,43 +83,37 @@ const COMMANDS: PGroup = PGroup {
             group: SNAPSHOT,
             name: "save",
             words: FILE,
+            shared: CLIENT_FLAGS,
             short: "Save a snapshot of a running member to a file",
-            flags: &[
-                CACERT,
-                CERT,
-                COMMAND_TIMEOUT,
-                DIAL_TIMEOUT,
-                ENDPOINTS,
-                INSECURE_SKIP_TLS_VERIFY,
-                KEY,
-                PASSWORD,
-                USER,
-            ],
+            flags: &[WRITE_OUT],
         },
         PCommand {
             group: SNAPSHOT,
             name: "status",
             words: FILE,
+            shared: CLIENT_FLAGS,
             short: "Print hash, revision, total keys, total size and version of a snapshot",
-            flags: &[PFlag::new(
-                "write-out",
-                ValueType::Text,
-                "simple",
-                "set the output format (fields, json, simple, table)",
-            )
-            .with_shorthand('w')],
+            flags: &[
+                TIMEOUT,
+                PFlag {
+                    usage: "set the output format (fields, json, simple, table)",
+                    ..WRITE_OUT
+                },
+            ],
         },
         PCommand {
             group: SNAPSHOT,
             name: "verify",
             words: FILE,
+            shared: CLIENT_FLAGS,
             short: "Check the SHA-256, every page and every row of a snapshot",
-            flags: &[],
+            flags: &[TIMEOUT, WRITE_OUT],
         },
         PCommand {
             group: SNAPSHOT,
             name: "restore",
             words: FILE,
+            shared: CLIENT_FLAGS,
             short: "Create the data directory of a member of a new cluster from a snapshot",
             flags: &[
                 PFlag::new(
@@ -172,12 +171,14 @@ const COMMANDS: PGroup = PGroup {
                     "false",
                     "Ignore snapshot integrity hash value (required if copied from data directory)",
                 ),
+                TIMEOUT,
                 PFlag::new(
                     "wal-dir",
                     ValueType::Text,
                     "",
                     "Path to the WAL directory (use --data-dir if none given)",
                 ),
+                WRITE_OUT,
             ],
         },
     ],
@@ -190,13 +191,19 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
         Err(said) => return Ok(said),
     };
     let task = match command.name {
-        "save" => SnapshotTask::Save {
-            client: Client::of(command, &values, env)?,
+        "save" => {
+            let client = Box::new(Client::of(command, &values, env)?);
             // Saving has no timeout unless one was set explicitly.
-            limit: (values.is_set("command-timeout")
-                || env.contains_key("ETCDCTL_COMMAND_TIMEOUT"))
-            .then(|| command.duration(&values, "command-timeout")),
-        },
+            let settings = ClientSettings {
+                command,
+                values: &values,
+                env,
+            };
+            let limit = settings
+                .is_set("command-timeout")
+                .then_some(client.command_timeout);
+            SnapshotTask::Save { client, limit }
+        }
         "status" => SnapshotTask::Status {
             write_out: command.text(&values, "write-out"),
         },
@@ -290,6 +297,8 @@ mod tests {
         assert_eq!(limit(&["save", "f"], &[]), None);
         let given = limit(&["save", "f", "--command-timeout=9s"], &[]);
         assert_eq!(given, Some(Duration::from_secs(9)));
+        let given = limit(&["save", "f"], &[("ETCDCTL_COMMAND_TIMEOUT", "9m")]);
+        assert_eq!(given, Some(Duration::from_secs(9 * 60)));
     }
 
     #[test]

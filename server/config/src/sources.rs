@@ -6,6 +6,7 @@ use crate::{
     Error,
     experimental::KEY_IN_FILES,
     flags::{Effect, FLAGS, Flag, IGNORED, Kind, accepted_flags, find},
+    spelling::{closest, suggest},
     values,
     yaml::{self, Node},
 };
@@ -81,7 +82,12 @@ pub(crate) fn command_line(mut args: impl Iterator<Item = String>) -> Result<Com
             name => {
                 let flag = find(name).ok_or_else(|| {
                     let since = removal_hint(name);
-                    Error::Usage(format!("flag provided but not defined: -{name}{since}"))
+                    let names = accepted_flags().map(|flag| flag.name);
+                    let meant = closest(name, names).filter(|_| since.is_empty());
+                    let meant = suggest(meant.map(|name| format!("--{name}")));
+                    Error::Usage(format!(
+                        "flag provided but not defined: -{name}{since}{meant}"
+                    ))
                 })?;
                 let value = match (flag.kind, value) {
                     (Kind::Bool, None) => "true".to_owned(),

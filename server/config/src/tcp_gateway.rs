@@ -33,6 +33,7 @@ const COMMAND: PCommand = PCommand {
     group: GATEWAY,
     name: START,
     words: "",
+    shared: &[],
     short: "start the gateway",
     flags: &[
         PFlag::new(

@@ -64,7 +64,6 @@ fn a_check_names_what_it_reads() {
     }
     let simple = run(&["check", "--data-dir=d"], &[], "");
     assert!(matches!(simple, Ok(Command::Check { json: false, .. })));
-    assert_eq!(run(&["check", "-h"], &[], ""), Ok(Command::Help));
     for args in [
         &["check"][..],
         &["check", "--data-dir=d", "-w"],
@@ -115,7 +114,6 @@ fn flags_are_written_as_in_go() {
     for args in [&["-h"][..], &["--version", "--help=false", "--nonsense"]] {
         assert_eq!(run(args, &[], ""), Ok(Command::Help));
     }
-    assert_eq!(run(&["export", "-h", "x"], &[], ""), Ok(Command::Help));
 }
 
 #[test]

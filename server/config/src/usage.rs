@@ -4,39 +4,26 @@ use std::collections::BTreeMap;
 
 use crate::{
     Client, Command, Error,
-    calls::{
-        CACERT, CERT, COMMAND_TIMEOUT, DIAL_TIMEOUT, ENDPOINTS, INSECURE_SKIP_TLS_VERIFY, KEY,
-        PASSWORD, USER,
-    },
+    calls::CLIENT_FLAGS,
     pflags::{PCommand, PFlag, ValueType},
 };
 
 /// The sub-command's name.
 pub(crate) const USAGE: &str = "usage";
 
-const COMMAND: PCommand = PCommand {
+pub(crate) const COMMAND: PCommand = PCommand {
     group: "",
     name: USAGE,
     words: "",
+    shared: CLIENT_FLAGS,
     short: "Show what each client and prefix uses of the members, beside its limits",
-    flags: &[
-        CACERT,
-        CERT,
-        COMMAND_TIMEOUT,
-        DIAL_TIMEOUT,
-        ENDPOINTS,
-        INSECURE_SKIP_TLS_VERIFY,
-        KEY,
-        PASSWORD,
-        USER,
-        PFlag::new(
-            "write-out",
-            ValueType::Text,
-            "table",
-            "set the output format (json, table)",
-        )
-        .with_shorthand('w'),
-    ],
+    flags: &[PFlag::new(
+        "write-out",
+        ValueType::Text,
+        "table",
+        "set the output format (json, table)",
+    )
+    .with_shorthand('w')],
 };
 
 /// Parses the arguments after `usage`.

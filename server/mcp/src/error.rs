@@ -133,6 +133,10 @@ impl From<Status> for Error {
             let next =
                 "The store requires a user: start cairn mcp with --user, or log in over HTTP.";
             Self::new(Code::Unauthenticated, message, next)
+        } else if has("invalid auth token") {
+            let next =
+                "Try again. If cairn mcp runs with --auth-jwt-token, restart it with a new token.";
+            Self::new(Code::Unauthenticated, message, next)
         } else if has("authentication failed") {
             let next = "Check the name and password of the etcd user.";
             Self::new(Code::Unauthenticated, message, next)

@@ -24,8 +24,8 @@ type Token = MetadataValue<Ascii>;
 
 /// An etcd user, and its current auth token.
 pub struct Login {
-    name: String,
-    password: String,
+    /// Name and password. Without them the token cannot be replaced.
+    user: Option<(String, String)>,
     /// Whether requests continue without a token while the store has authentication disabled.
     is_optional: bool,
     token: Mutex<Option<Token>>,
@@ -40,21 +40,29 @@ impl Login {
         }
     }
 
+    /// A token that the server was given for its own user.
+    pub fn of_token(token: MetadataValue<Ascii>) -> Self {
+        Self {
+            user: None,
+            is_optional: false,
+            token: Mutex::new(Some(token)),
+        }
+    }
+
     /// A caller's user. A store with authentication disabled cannot check the password, so the login fails there.
     pub(crate) fn of_caller(name: String, password: String) -> Self {
         Self {
-            name,
-            password,
+            user: Some((name, password)),
             is_optional: false,
             token: Mutex::default(),
         }
     }
 
     async fn fetch_token(&self, channel: Channel) -> Result<Option<Token>, Status> {
-        let request = AuthenticateRequest {
-            name: self.name.clone(),
-            password: self.password.clone(),
+        let Some((name, password)) = self.user.clone() else {
+            return Err(Status::unauthenticated("invalid auth token"));
         };
+        let request = AuthenticateRequest { name, password };
         let mut client = AuthClient::new(channel);
         let token = match client.authenticate(with_metadata(request, None)).await {
             Ok(response) => {

@@ -2,10 +2,10 @@
 
 use std::{error::Error as _, iter::successors, sync::Arc, time::Duration};
 
-use address::{Dial, Url, request_uri, server_name};
+use address::{Dial, Proxies, Url, request_uri, server_name};
 use anyhow::{Context, anyhow, bail, ensure};
 use aws_lc_rs::digest;
-use config::Client;
+use config::{Client, Credentials};
 use futures::future::join_all;
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ use tonic::{
 };
 use tower::{Service, service_fn};
 
-/// The keepalive interval. gRPC servers disconnect clients that ping more often.
+/// The minimum keepalive interval. gRPC servers disconnect clients that ping more often.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error for a login while authentication is disabled.
@@ -68,8 +68,7 @@ pub(crate) struct Members {
     endpoints: Arc<Vec<Member>>,
     /// The members of the last member list, if all of them are to be used.
     discovered: Option<Arc<Mutex<Vec<Member>>>>,
-    tls: Arc<Tls>,
-    dial_timeout: Duration,
+    dialer: Dialer,
     user: Option<(String, String)>,
     token: Arc<Mutex<Option<Token>>>,
     limit: Duration,
@@ -135,8 +134,6 @@ impl Members {
     /// # Errors
     /// An endpoint is invalid, or the certificates cannot be read.
     pub fn new(client: &Client) -> anyhow::Result<Self> {
-        let secure =
-            client.certificate.is_some() || client.ca.is_some() || client.insecure_skip_verify;
         let tls = Tls::load(
             "members",
             tls::Options {
@@ -151,8 +148,24 @@ impl Members {
         )?;
         // The archiver runs for longer than a certificate is valid.
         tokio::spawn(Arc::clone(&tls).reload_on_change());
+        let dialer = Dialer {
+            tls,
+            proxies: Proxies::default(),
+            timeout: client.dial_timeout,
+            keepalive: client.keepalive_time.max(KEEPALIVE),
+            keepalive_timeout: match client.keepalive_timeout {
+                Duration::ZERO => KEEPALIVE_TIMEOUT,
+                timeout => timeout,
+            },
+        };
+        let (user, token) = match client.credentials.clone() {
+            Some(Credentials::Password { name, password }) => (Some((name, password)), None),
+            Some(Credentials::Token(token)) => (None, Some(token.parse()?)),
+            None => (None, None),
+        };
+
         let members = client.endpoints.iter().map(|endpoint| {
-            let channel = channel(endpoint, secure, &tls, client.dial_timeout);
+            let channel = channel(endpoint, client.secure, &dialer);
             Ok(Member {
                 endpoint: endpoint.clone(),
                 channel: channel?,
@@ -161,10 +174,9 @@ impl Members {
         Ok(Self {
             endpoints: Arc::new(members.collect::<anyhow::Result<_>>()?),
             discovered: None,
-            tls,
-            dial_timeout: client.dial_timeout,
-            user: client.user.clone(),
-            token: Arc::default(),
+            dialer,
+            user,
+            token: Arc::new(Mutex::new(token)),
             limit: client.dial_timeout + client.command_timeout,
         })
     }
@@ -194,7 +206,7 @@ impl Members {
             let connect = |endpoint: String| {
                 let same = known.iter().find(|known| known.endpoint == endpoint);
                 same.cloned().or_else(|| {
-                    let channel = channel(&endpoint, false, &self.tls, self.dial_timeout).ok()?;
+                    let channel = channel(&endpoint, false, &self.dialer).ok()?;
                     Some(Member { endpoint, channel })
                 })
             };
@@ -229,7 +241,7 @@ impl Members {
             .collect())
     }
 
-    /// Calls a member, with an auth token if a user is configured. An expired token is replaced once.
+    /// Calls a member, with an auth token if there are credentials. The expired token of a login is replaced once.
     async fn call<T>(
         &self,
         member: &Member,
@@ -240,10 +252,10 @@ impl Members {
             let asked = timeout(limit, call(member.channel.clone(), token)).await;
             asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
         };
-        let Some((name, password)) = &self.user else {
-            return limited(None).await;
-        };
         let known = self.token.lock().clone();
+        let Some((name, password)) = &self.user else {
+            return limited(known).await;
+        };
         if known.is_some() {
             match limited(known).await {
                 Err(status) if status.code() == Code::Unauthenticated => {}
@@ -538,13 +550,34 @@ fn with_token<T>(token: Option<Token>, request: T) -> Request<T> {
     request
 }
 
-/// A channel that connects on first use, and reconnects after a failure.
-pub(crate) fn channel(
-    endpoint: &str,
-    secure: bool,
+/// The settings of connections.
+#[derive(Clone)]
+struct Dialer {
+    tls: Arc<Tls>,
+    proxies: Proxies,
+    timeout: Duration,
+    keepalive: Duration,
+    keepalive_timeout: Duration,
+}
+
+/// A channel to an OTLP collector. Unlike members, a collector may be behind a proxy.
+pub(crate) fn collector_channel(
+    url: &Url,
     tls: &Arc<Tls>,
-    limit: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<Channel> {
+    let dialer = Dialer {
+        tls: Arc::clone(tls),
+        proxies: Proxies::from_environment().for_grpc(),
+        timeout,
+        keepalive: KEEPALIVE,
+        keepalive_timeout: KEEPALIVE_TIMEOUT,
+    };
+    channel(url.as_str(), false, &dialer)
+}
+
+/// A channel that connects on first use, and reconnects after a failure.
+fn channel(endpoint: &str, secure: bool, dialer: &Dialer) -> anyhow::Result<Channel> {
     let unusable = || {
         anyhow!(
             "the endpoint {endpoint:?} names no member: give host:port, with http:// or https:// in front or nothing"
@@ -561,12 +594,14 @@ pub(crate) fn channel(
     });
     let uri = url.and_then(|url| request_uri(&url, "/").ok());
     let uri = uri.with_context(unusable)?;
+    let limit = dialer.timeout;
     let plain = address::Connector::new(Dial {
         timeout: limit,
         local: None,
         write_timeout: None,
     });
-    let (tls, place) = (Arc::clone(tls), uri.clone());
+    let plain = plain.with_proxies(dialer.proxies.clone());
+    let (tls, place) = (Arc::clone(&dialer.tls), uri.clone());
     let connect = move |_: Uri| {
         let (mut plain, tls, uri) = (plain.clone(), Arc::clone(&tls), place.clone());
         async move {
@@ -588,7 +623,7 @@ pub(crate) fn channel(
     let authority = uri.authority().with_context(unusable)?;
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?
         .origin(uri)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT);
+        .http2_keep_alive_interval(dialer.keepalive)
+        .keep_alive_timeout(dialer.keepalive_timeout);
     Ok(endpoint.connect_with_connector_lazy(service_fn(connect)))
 }

@@ -282,6 +282,8 @@ async fn find_history(
         };
         let reason = match &error {
             history::Error::Archive(error) if error.is_transient() => Reason::StoreFailing,
+            // An archiver that exits would show only as a crash loop.
+            history::Error::Archive(archive::Error::Unencrypted(_)) => Reason::StoreFailing,
             history::Error::Members(FollowError::Failed(_) | FollowError::Gone) => {
                 Reason::ClusterUnreachable
             }

@@ -69,6 +69,7 @@ pub(super) enum Error {
 
 /// Finds the history whose last entry is in the cluster's log, and opens the journal there.
 pub(super) async fn find(archive: &Archive, members: &Members) -> Result<ResumedHistory, Error> {
+    archive.check_encryption().await?;
     let newest = members.open_journal(None).await?;
     let cluster_id = format!("{:x}", newest.opened.cluster_id);
     let (mut gaps, mut parent) = (Vec::new(), None);

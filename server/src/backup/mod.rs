@@ -38,8 +38,8 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use archive::{Archive, Key, Location, Variables};
-pub(crate) use client::{Members, channel, receive};
+use archive::{Archive, Key, Keys, Location, Variables};
+pub(crate) use client::{Members, collector_channel, receive};
 use config::{Backup, BackupTask};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -93,10 +93,15 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
     let variables: Variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let key = backup.key_file.as_deref().map(Key::read).transpose()?;
+    let former = backup.former_key_files.iter().map(|path| Key::read(path));
+    let keys = Keys {
+        current: backup.key_file.as_deref().map(Key::read).transpose()?,
+        former: former.collect::<Result<_, _>>()?,
+        allow_unencrypted: backup.allow_unencrypted,
+    };
     let open = async |create| {
         let archive = Archive::open(&place, &variables, create).await;
-        archive.map(|archive| archive.with_key(key.clone()))
+        archive.map(|archive| archive.with_keys(keys.clone()))
     };
     let scratch = || {
         Scratch::new(

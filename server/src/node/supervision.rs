@@ -25,7 +25,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{NodeBackend, Snapshot, lock_lessor, shared::Shared};
-use crate::{backup::channel, rotation::RotatingFile};
+use crate::{backup::collector_channel, rotation::RotatingFile};
 
 /// How often idle accounts are dropped.
 const IDLE_POLL: Duration = Duration::from_millis(500);
@@ -95,7 +95,7 @@ fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audi
             Tls::load("audit", options).context("--cairn-audit-otlp-ca-file cannot be used")?;
         audit.add_collector(|| {
             tokio::spawn(Arc::clone(&tls).reload_on_change());
-            channel(&url.to_string(), false, &tls, COLLECTOR_DIAL_TIMEOUT)
+            collector_channel(url, &tls, COLLECTOR_DIAL_TIMEOUT)
         })?;
     }
     Ok(Arc::new(audit))
