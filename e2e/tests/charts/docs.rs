@@ -15,13 +15,24 @@ use super::{CLUSTER, documents, fields, file, only, render, try_render, used};
 const FOREIGN: [&str; 4] = ["/*", "/resources/", "/restore/s3/", "/restore/to/"];
 
 /// Commands that no story runs, and why.
-const EXCUSED: [(&str, &str); 27] = [
+const EXCUSED: [(&str, &str); 32] = [
     (
         "cargo install --locked --git URL cairn",
         "it compiles for half an hour",
     ),
     ("cairn backup", NAMED),
+    ("cairn backup list", NAMED),
     ("cairn backup run", NAMED),
+    ("cairn backup verify", NAMED),
+    (
+        "cairn backup verify --all --history ID",
+        "`backups` runs both flags",
+    ),
+    ("cairn snapshot save db.snapshot", "`takeover` runs it"),
+    (
+        "cairn snapshot restore db.snapshot --data-dir NEW-DIRECTORY",
+        "`takeover` runs it",
+    ),
     ("cairn check", NAMED),
     ("cairn snapshot", NAMED),
     ("cairn gateway start", NAMED),
