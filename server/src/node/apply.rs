@@ -241,8 +241,10 @@ impl Applier {
         if let Some(limiter) = shared.limiter() {
             let mut growth = outcome.changes.growth().peekable();
             while growth.peek().is_some() {
-                let stored = limiter.stored();
-                stored.record(growth.by_ref().take(CHANGES_PER_LOCK));
+                let mut some = growth.by_ref().take(CHANGES_PER_LOCK);
+                limiter.stored().record(&mut some);
+                // Without limits on prefixes, none is taken.
+                some.for_each(drop);
             }
         }
         shared
