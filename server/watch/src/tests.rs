@@ -103,8 +103,8 @@ impl World {
     fn catch_up(&mut self) {
         let view = self.view();
         while self.hub.is_behind() {
-            // Three small events at a time.
-            self.hub.catch_up(&view, 360).unwrap();
+            // Four small events at a time.
+            self.hub.catch_up(&view, 450).unwrap();
         }
     }
 
