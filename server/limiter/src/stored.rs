@@ -11,6 +11,9 @@ use tokio::sync::Notify;
 
 use crate::{Reason, account::KeyLimit};
 
+/// Changes that are counted under one lock, which the admission of writes needs too.
+const CHANGES_PER_LOCK: usize = 4096;
+
 /// Returns the bytes that a call can add to the keys under a prefix.
 pub type Growth<'a> = &'a (dyn Fn(&[u8]) -> u64 + Sync);
 
@@ -113,16 +116,20 @@ impl Stored {
 
     /// Adds applied changes: the revision, the key, and the bytes by which it grew.
     pub fn record<'a>(&self, changes: impl Iterator<Item = (i64, &'a [u8], i64)>) {
-        let State { tallies, lengths } = &mut *self.state.lock();
-        if lengths.is_empty() {
-            return;
-        }
-        for (revision, key, growth) in changes {
-            for length in lengths.range(..=key.len()) {
-                if let Some(tally) = tallies.get_mut(&key[..*length])
-                    && tally.since.is_some_and(|since| since < revision)
-                {
-                    tally.bytes += growth;
+        let mut changes = changes.peekable();
+        while changes.peek().is_some() {
+            let State { tallies, lengths } = &mut *self.state.lock();
+            // A prefix that gets a limit from now on is read at a revision that has these changes.
+            if lengths.is_empty() {
+                return;
+            }
+            for (revision, key, growth) in changes.by_ref().take(CHANGES_PER_LOCK) {
+                for length in lengths.range(..=key.len()) {
+                    if let Some(tally) = tallies.get_mut(&key[..*length])
+                        && tally.since.is_some_and(|since| since < revision)
+                    {
+                        tally.bytes += growth;
+                    }
                 }
             }
         }

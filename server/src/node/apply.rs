@@ -56,9 +56,6 @@ const STORE_PER_FLUSH: usize = 16;
 const MIN_FLUSH_LOG_BYTES: usize = 4 << 20;
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Changes that are counted for the limits of prefixes under one lock, which the admission of writes needs too.
-const CHANGES_PER_LOCK: usize = 4096;
-
 /// After this time without input, the engine's queue is drained.
 const IDLE: Duration = Duration::from_millis(250);
 
@@ -239,13 +236,7 @@ impl Applier {
         shared.publish(Arc::clone(&outcome.published));
         // After the state is published, so that a count that begins now has either the state or its changes.
         if let Some(limiter) = shared.limiter() {
-            let mut growth = outcome.changes.growth().peekable();
-            while growth.peek().is_some() {
-                let mut some = growth.by_ref().take(CHANGES_PER_LOCK);
-                limiter.stored().record(&mut some);
-                // Without limits on prefixes, none is taken.
-                some.for_each(drop);
-            }
+            limiter.stored().record(outcome.changes.growth());
         }
         shared
             .watches

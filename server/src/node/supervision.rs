@@ -16,7 +16,7 @@ use config::{AuditLog, Config};
 use limiter::{Limiter, Rules};
 use proto::etcdserverpb::RangeRequest;
 use reload::Changes;
-use state::AuthInfo;
+use state::{AuthInfo, Published};
 use tls::Tls;
 use tokio::{
     task::{JoinSet, spawn_blocking},
@@ -222,11 +222,20 @@ impl Supervision for NodeBackend {
     }
 
     fn value_length(&self, key: &[u8]) -> Option<usize> {
-        let request = RangeRequest {
-            key: Bytes::copy_from_slice(key),
-            ..RangeRequest::default()
-        };
-        let found = self.shared().published.load().view.range(&request);
-        Some(self.map_store_error(found).ok()?.kvs.first()?.value.len())
+        let found = value_length(&self.shared().published.load(), Bytes::copy_from_slice(key));
+        self.map_store_error(found).ok()?
     }
+}
+
+/// The length of a key's value; `None` if the key does not exist.
+pub(super) fn value_length(
+    state: &Published<Snapshot>,
+    key: Bytes,
+) -> Result<Option<usize>, mvcc::Error> {
+    let get = RangeRequest {
+        key,
+        ..RangeRequest::default()
+    };
+    let found = state.view.range(&get)?;
+    Ok(found.kvs.first().map(|kv| kv.value.len()))
 }

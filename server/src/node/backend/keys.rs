@@ -14,7 +14,7 @@ use proto::{
 use state::{AuthInfo, Error, Published, Reply};
 
 use super::{NodeBackend, expect_reply};
-use crate::node::{parts, shared::Snapshot, telemetry, watches};
+use crate::node::{parts, shared::Snapshot, supervision::value_length, telemetry, watches};
 
 /// A value that a put keeps is in memory about this often, on its way into RocksDB.
 const COPIES_OF_KEPT_VALUES: usize = 4;
@@ -35,16 +35,7 @@ impl NodeBackend {
         let mut left = self.shared.budget.max_response_bytes() / COPIES_OF_KEPT_VALUES;
         let fits = self.read_blocking(published, move |of| {
             for key in keys {
-                let get = RangeRequest {
-                    key,
-                    ..RangeRequest::default()
-                };
-                let bytes = of
-                    .view
-                    .range(&get)?
-                    .kvs
-                    .first()
-                    .map_or(0, |kv| kv.value.len());
+                let bytes = value_length(of, key)?.unwrap_or(0);
                 let Some(rest) = left.checked_sub(bytes) else {
                     return Ok(false);
                 };
