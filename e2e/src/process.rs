@@ -119,9 +119,8 @@ impl Process {
 
     /// Its peak resident memory in MiB, or `None` after it has exited.
     pub fn peak_mib(&self) -> Option<f64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
-        let kib = status.split_once("VmHWM:")?.1.split_whitespace().next()?;
-        Some(kib.parse::<f64>().ok()? / 1024.0)
+        let bytes = Memory::of(self.child.id()).read("VmHWM:")?;
+        Some(bytes as f64 / f64::from(1 << 20))
     }
 
     /// Whether it runs.
@@ -293,18 +292,19 @@ impl Memory {
 
     /// The most that it had.
     pub fn peak(&self) -> usize {
-        self.read("VmHWM:")
+        self.read("VmHWM:").unwrap()
     }
 
     /// What it has.
     pub fn now(&self) -> usize {
-        self.read("VmRSS:")
+        self.read("VmRSS:").unwrap()
     }
 
-    fn read(&self, line: &str) -> usize {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap();
-        let line = status.lines().find_map(|of| of.strip_prefix(line)).unwrap();
+    /// `None` after the process has exited.
+    fn read(&self, line: &str) -> Option<usize> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
+        let line = status.lines().find_map(|of| of.strip_prefix(line))?;
         let kib = line.trim_matches(|c: char| !c.is_ascii_digit());
-        kib.parse::<usize>().unwrap() << 10
+        Some(kib.parse::<usize>().ok()? << 10)
     }
 }

@@ -2,15 +2,17 @@
 //!
 //! Three members hold far more data than each may have memory. One gets short requests that touch all of it, in an order
 //! that the seed chooses. The second only applies them. The third is down meanwhile, and then gets them all at once. At
-//! last the second one is killed, and replays its log. The cap is on each member's peak of resident memory.
+//! last the second one is killed, and replays its log. The cap is on each member's peak of resident memory, and on that
+//! of a restore that replays such requests from an archive.
 
-use std::time::Duration;
+use std::{process::Command, time::Duration};
 
 use bytes::Bytes;
 use e2e::{
-    Kind, Member, Server,
+    Kind, Member, Process, Server,
     client::{LIMIT, agree, endpoint, eventually, status},
     process::Memory,
+    program,
 };
 use futures::{StreamExt, stream};
 use proto::etcdserverpb::{
@@ -25,6 +27,7 @@ use proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use serde_json::Value;
 use tokio::task::JoinHandle;
 use tonic::{Code, Status, transport::Channel};
 
@@ -43,6 +46,7 @@ const FLAGS: [&str; 6] = [
 ];
 const MAX_TXN_OPS: usize = 20_000;
 const LEASE: i64 = 7;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes of values in one transaction.
 const TXN_BYTES: usize = MIB;
 /// More puts could wait for each other until they time out, on a busy machine.
@@ -81,11 +85,11 @@ fn connect(server: &Server) -> Channel {
     endpoint(server.url()).timeout(5 * LIMIT).connect_lazy()
 }
 
-fn key(number: usize) -> Bytes {
+pub(super) fn key(number: usize) -> Bytes {
     format!("k{number:08}").into()
 }
 
-fn txn(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
+pub(super) fn txn(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
     let ops = ops.into_iter().map(|op| RequestOp { request: Some(op) });
     TxnRequest {
         success: ops.collect(),
@@ -124,6 +128,29 @@ fn expect<T>(answer: Result<T, Status>, is_too_large: bool) -> Option<String> {
 }
 
 impl Data {
+    /// Writes keys with `data_bytes` of values, all with one lease.
+    async fn fill(server: &Server, data_bytes: usize, value_bytes: usize) -> Self {
+        let data = Self {
+            channel: connect(server),
+            keys: data_bytes / value_bytes,
+            value_bytes,
+        };
+        let grant = LeaseGrantRequest {
+            id: LEASE,
+            ttl: 36_000,
+        };
+        let mut leases = LeaseClient::new(data.channel.clone());
+        leases.lease_grant(grant).await.unwrap();
+
+        let put = PutRequest {
+            value: vec![b'v'; value_bytes].into(),
+            lease: LEASE,
+            ..PutRequest::default()
+        };
+        data.put_all(put, 4).await;
+        data
+    }
+
     fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
@@ -310,25 +337,7 @@ async fn check_memory(seed: u64, data_bytes: usize) {
             servers.swap(0, at);
         }
     }
-    let data = Data {
-        channel: connect(&servers[0]),
-        keys: data_bytes / value_bytes,
-        value_bytes,
-    };
-    let grant = LeaseGrantRequest {
-        id: LEASE,
-        ttl: 36_000,
-    };
-    LeaseClient::new(data.channel.clone())
-        .lease_grant(grant)
-        .await
-        .unwrap();
-    let put = PutRequest {
-        value: vec![b'v'; value_bytes].into(),
-        lease: LEASE,
-        ..PutRequest::default()
-    };
-    data.put_all(put, 4).await;
+    let data = Data::fill(&servers[0], data_bytes, value_bytes).await;
     let mut faults = Faults::default();
     faults.check("the puts", &servers).await;
 
@@ -382,4 +391,56 @@ async fn the_cap_holds_for_four_times_as_much_data() {
     for seed in first_seed()..first_seed() + 3 {
         check_memory(seed, 4 * CAP).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes gigabytes: make full SHARD=memory"]
+async fn a_restore_replays_large_entries_within_the_cap() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name);
+    let server = Server::start(Kind::Cairn, folder.path(), &FLAGS);
+    let data = Data::fill(&server, CAP + CAP / 8, 20_000).await;
+    let archive = format!("--archive={}", path("archive").display());
+    let endpoints = format!("--endpoints={}", server.url());
+    let run = ["backup", "run", &archive, &endpoints, "--verify=false"];
+    let mut archiver = Process::cairn(&path("archiver.log"), &run, &[]);
+    while !archiver.log().contains("archived a base") {
+        assert!(archiver.is_running(), "{}", archiver.log());
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    for touch in [Touch::Lists, Touch::Comparison, Touch::Copies] {
+        assert_eq!(data.touch(touch).await, None);
+    }
+    assert_eq!(data.remove(Removal::Delete { prev_kv: true }).await, None);
+    let revision = status(server.url()).await.header.unwrap().revision;
+    // The archiver uploads its entries every eight seconds.
+    let list = ["backup", "list", &archive, "--write-out=json"];
+    let is_archived = async || {
+        let listed = Command::new(program(Kind::Cairn)).args(list).output();
+        let listed: Value = serde_json::from_slice(&listed.unwrap().stdout).unwrap();
+        let newest = &listed["histories"][0]["restorable"][0]["to"]["revision"];
+        let is_newest = *newest == revision;
+        is_newest.then_some(()).ok_or(listed)
+    };
+    eventually("the delete in the archive", is_archived).await;
+
+    let output = format!("--data-dir={}", path("restored").display());
+    let restore = ["backup", "restore", &archive, &output];
+    let mut restore = Process::cairn(&path("restore.log"), &restore, &[]);
+    let mut peak_mib = 0.0;
+    while restore.is_running() {
+        peak_mib = restore.peak_mib().unwrap_or(peak_mib);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let log = restore.log();
+    assert!(
+        log.contains(&format!("Restored revision {revision} ")),
+        "{log}"
+    );
+    println!("the restore had {peak_mib:.0} MiB");
+    assert!(
+        (1.0..(CAP / MIB) as f64).contains(&peak_mib),
+        "{peak_mib} MiB"
+    );
 }

@@ -3,18 +3,19 @@
 
 mod memory;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use e2e::{
     Etcdctl, Kind, Member, Server,
-    client::{channel, eventually, put, status},
+    client::{LIMIT, channel, eventually, put, status},
     etcdctl::ok,
+    process::Memory,
     tool,
 };
 use proto::etcdserverpb::{
     AuthenticateRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseKeepAliveRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
-    lease_client::LeaseClient,
+    LeaseKeepAliveRequest, PutRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
+    lease_client::LeaseClient, request_op::Request as Op,
 };
 use tonic::{Request, service::interceptor::InterceptedService};
 
@@ -121,4 +122,61 @@ async fn hashes_of_compactions_do_not_pile_up() {
     let skipped = count("skipping the hash");
     assert!(skipped > 0);
     assert_eq!(count("storing new hash") + skipped, COMPACTIONS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes 600,000 keys: make full SHARD=memory"]
+async fn a_short_lease_outlives_the_delete_of_very_many_keys() {
+    const KEYS: usize = 600_000;
+    const KEYS_PER_TXN: usize = 100;
+    const LEASE: i64 = 7;
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Cairn, folder.path(), &["--unsafe-no-fsync"]);
+    let mut writer = KvClient::new(channel(server.url()));
+    let mut reader = KvClient::new(channel(server.url()));
+    for first in (0..KEYS).step_by(KEYS_PER_TXN) {
+        let puts = (first..first + KEYS_PER_TXN).map(|number| {
+            Op::RequestPut(PutRequest {
+                key: memory::key(number),
+                ..PutRequest::default()
+            })
+        });
+        writer.txn(memory::txn(puts)).await.unwrap();
+    }
+
+    let mut leases = LeaseClient::new(channel(server.url()));
+    let grant = LeaseGrantRequest { id: LEASE, ttl: 2 };
+    leases.lease_grant(grant).await.unwrap();
+    let memory = Memory::of(server.pid());
+    memory.reset_peak();
+    let (before, began) = (memory.now(), Instant::now());
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: false,
+    };
+    // Its answer may time out on a busy machine. The reads show when it is applied.
+    tokio::spawn(async move { writer.delete_range(delete).await });
+
+    let (mut is_applied, mut slowest) = (false, Duration::ZERO);
+    while !is_applied {
+        assert!(began.elapsed() < LIMIT, "the keys are still there");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let asked = Instant::now();
+        let get = RangeRequest {
+            key: memory::key(0),
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        is_applied = reader.range(get).await.unwrap().into_inner().count == 0;
+        let renewal = tokio_stream::once(LeaseKeepAliveRequest { id: LEASE });
+        let mut renewed = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
+        assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 2);
+        slowest = slowest.max(asked.elapsed());
+    }
+    println!(
+        "the delete took {:?} and {} bytes for each key; a get and a renewal together at most {slowest:?}",
+        began.elapsed(),
+        memory.peak().saturating_sub(before) / KEYS
+    );
 }
