@@ -34,6 +34,7 @@ mod hash;
 mod hostile;
 mod http2;
 mod http_proxy;
+mod key_commands;
 mod kubernetes;
 mod kubernetes_api;
 mod lag;

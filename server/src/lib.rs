@@ -10,6 +10,7 @@
 mod addresses;
 mod backup;
 mod check;
+mod command;
 mod database;
 mod debug;
 mod discover;
@@ -22,6 +23,7 @@ mod grpc_proxy;
 mod guard;
 mod http2_debug;
 mod journal;
+mod keys;
 mod listen;
 mod logging;
 mod mcp_server;
@@ -97,6 +99,7 @@ pub fn main() -> ExitCode {
         Ok(Command::Backup(backup)) => backup::start(&backup),
         Ok(Command::Snapshot(snapshot)) => snapshot::start(*snapshot),
         Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
+        Ok(Command::Keys(command)) => keys::start(&command),
         Ok(Command::Usage { client, json }) => usage::start(&client, json),
         Ok(Command::Say(text)) => {
             print!("{text}");

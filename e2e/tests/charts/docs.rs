@@ -15,7 +15,7 @@ use super::{CLUSTER, documents, fields, file, only, render, try_render, used};
 const FOREIGN: [&str; 4] = ["/*", "/resources/", "/restore/s3/", "/restore/to/"];
 
 /// Commands that no story runs, and why.
-const EXCUSED: [(&str, &str); 32] = [
+const EXCUSED: [(&str, &str); 30] = [
     (
         "cargo install --locked --git URL cairn",
         "it compiles for half an hour",
@@ -54,8 +54,6 @@ const EXCUSED: [(&str, &str); 32] = [
          --from-file=tls.key",
         "only kubectl's own work, on files that a tested command writes",
     ),
-    ("etcdctl put greeting hello", ETCDCTL),
-    ("etcdctl get greeting", ETCDCTL),
     ("etcdctl auth disable", SHUT_OUT),
     ("etcdctl auth enable", SHUT_OUT),
     ("etcdctl member add", NAMED),
@@ -75,8 +73,6 @@ const EXCUSED: [(&str, &str); 32] = [
 ];
 /// The reason for commands that are only mentioned in a sentence.
 const NAMED: &str = "only the name of a command, not a complete command line";
-/// The reason for the first commands in README.md.
-const ETCDCTL: &str = "`etcdctl::one_script_says_the_same_on_both` puts and gets";
 /// The reason for commands about authentication.
 const SHUT_OUT: &str =
     "`certificates::tls` of the operator's model has members that refuse the operator";
@@ -167,8 +163,8 @@ fn commands_are_run_by_the_stories() {
     let mut run = BTreeSet::new();
     let stories = fs::read_dir(root().join("e2e/tests/operator")).unwrap();
     let stories = stories.map(|file| file.unwrap().path());
-    let beside =
-        ["backups", "snapshot_files"].map(|name| root().join(format!("e2e/tests/{name}.rs")));
+    let beside = ["backups", "key_commands", "snapshot_files"]
+        .map(|name| root().join(format!("e2e/tests/{name}.rs")));
     for file in stories.chain(beside) {
         let story = fs::read_to_string(file).unwrap();
         let typed = typed(&story).into_iter();

@@ -26,7 +26,7 @@ const SHOWN: usize = 3;
 const SET_UP: [&str; 3] = ["guard", "charts", "operator"];
 
 /// Files whose flags mostly belong to a sub-command and only share their names with server flags.
-const OF_COMMANDS: [&str; 3] = ["backups", "grpc_proxy", "snapshot_files"];
+const OF_COMMANDS: [&str; 4] = ["backups", "grpc_proxy", "key_commands", "snapshot_files"];
 
 /// The sources of the tests, by the name of the file or folder.
 fn sources() -> BTreeMap<String, String> {

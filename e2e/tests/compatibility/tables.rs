@@ -129,6 +129,10 @@ pub(crate) const COMMANDS: &[(&str, Test)] = &[
         "grpc-proxy start",
         ("grpc_proxy", "commands_say_the_same_through_either"),
     ),
+    ("get", ("key_commands", "get_prints_as_etcdctl_does")),
+    ("put", ("key_commands", "put_and_del_print_as_etcdctl_does")),
+    ("del", ("key_commands", "put_and_del_print_as_etcdctl_does")),
+    ("watch", ("key_commands", "watch_prints_as_etcdctl_does")),
     (
         "snapshot save",
         (

@@ -107,7 +107,12 @@ pub(crate) const CLIENT_FLAGS: &[PFlag] = &[
         "127.0.0.1:2379",
         "gRPC endpoints",
     ),
-    PFlag::new("hex", ValueType::Bool, "false", NO_EFFECT),
+    PFlag::new(
+        "hex",
+        ValueType::Bool,
+        "false",
+        "get, put, del and watch print keys and values in hexadecimal",
+    ),
     PFlag::new("insecure-discovery", ValueType::Bool, "true", NO_EFFECT),
     PFlag::new(
         "insecure-skip-tls-verify",
@@ -178,7 +183,7 @@ impl ClientSettings<'_> {
         self.values.is_set(name) || self.variable(name).is_some_and(|value| !value.is_empty())
     }
 
-    fn text(&self, name: &str) -> String {
+    pub fn text(&self, name: &str) -> String {
         let variable = self.variable(name).filter(|value| !value.is_empty());
         variable.map_or_else(|| self.command.text(self.values, name), String::clone)
     }
@@ -188,7 +193,7 @@ impl ClientSettings<'_> {
         (!text.is_empty()).then(|| PathBuf::from(text))
     }
 
-    fn boolean(&self, name: &str) -> Result<bool, String> {
+    pub fn boolean(&self, name: &str) -> Result<bool, String> {
         values::parse_bool(&self.text(name))
             .ok_or_else(|| format!("--{name} must be true or false"))
     }

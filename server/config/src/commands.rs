@@ -4,7 +4,7 @@ use crate::{
     CHECK, Command, EXPORT, Error, backup,
     flags::{self, Kind},
     grpc_proxy::GRPC_PROXY,
-    mcp,
+    keys, mcp,
     pflags::{HELP, PCommand, PGroup, find_word, is_help_flag, takes_value},
     snapshot,
     spelling::{closest, suggest},
@@ -15,9 +15,13 @@ use crate::{
 /// The same as `--version`.
 pub(crate) const VERSION: &str = "version";
 
-const NAMES: [&str; 10] = [
+const NAMES: [&str; 14] = [
     backup::BACKUP,
     CHECK,
+    keys::DEL,
+    keys::GET,
+    keys::PUT,
+    keys::WATCH,
     EXPORT,
     GATEWAY,
     GRPC_PROXY,
@@ -67,7 +71,9 @@ fn flag_takes_value(arg: &str) -> Option<bool> {
     let name = arg.trim_start_matches('-');
     let of_server = flags::find(name).map(|flag| flag.kind != Kind::Bool);
     let commands = GROUPS.iter().flat_map(|group| group.commands);
-    let commands = commands.chain([&mcp::COMMAND, &usage::COMMAND]);
+    let commands = commands
+        .chain([&mcp::COMMAND, &usage::COMMAND])
+        .chain(&keys::COMMANDS);
     of_server
         .or((name == "config-file").then_some(true))
         .or_else(|| takes_value(commands.flat_map(PCommand::all_flags), arg))
@@ -132,6 +138,7 @@ mod tests {
             ("--skip-hash-check", "snapshot restore f"),
             ("--archive list --cluster", "backup now"),
             ("--endpoints a:1", "usage"),
+            ("--lease get --hex -w json", "put k v"),
             ("--prefix p/ --allow-delete", "mcp"),
             ("-w json --data-dir d", "check"),
         ] {

@@ -19,6 +19,7 @@ mod discovery;
 mod experimental;
 mod flags;
 mod grpc_proxy;
+mod keys;
 mod logging;
 mod mcp;
 mod pflags;
@@ -50,6 +51,7 @@ pub use compaction::AutoCompaction;
 pub use discovery::{Discovery, Registry, Secret, Srv};
 pub use flags::{Effect, FLAGS, Flag, Kind, OWN};
 pub use grpc_proxy::{Calls, GrpcProxy, ListenTls};
+pub use keys::{DelFlags, GetFlags, KeyCommand, KeyTask, PutFlags, WatchFlags};
 pub use logging::{JOURNAL, Log, LogRotation};
 pub use mcp::{Mcp, McpHttp, McpOAuth};
 pub use security::{KeyPair, Security, TlsLimits, is_secure};
@@ -111,6 +113,8 @@ pub enum Command {
     Snapshot(Box<Snapshot>),
     /// Serve the Model Context Protocol.
     Mcp(Box<Mcp>),
+    /// Get, put, delete or watch keys.
+    Keys(Box<KeyCommand>),
     /// Show what clients use of running members.
     Usage {
         /// How to connect to the members.
@@ -360,7 +364,14 @@ pub fn parse(
     read_file: impl FnOnce(&str) -> std::io::Result<Vec<u8>>,
 ) -> Result<Command, Error> {
     let mut args: Vec<String> = args.collect();
-    match commands::take_name(&mut args)? {
+    let name = commands::take_name(&mut args)?;
+    if let Some(command) = keys::COMMANDS
+        .iter()
+        .find(|command| Some(command.name) == name)
+    {
+        return keys::parse(command, &args, &env.collect());
+    }
+    match name {
         Some(tcp_gateway::GATEWAY) => return tcp_gateway::parse(&args),
         Some(grpc_proxy::GRPC_PROXY) => return grpc_proxy::parse(&args),
         Some(backup::BACKUP) => return backup::parse(&args, &env.collect()),
@@ -485,6 +496,8 @@ fn check(
 pub fn help() -> String {
     let mut text = String::from(
         "Usage:\n\n  cairn [flags]\n    Start a cairn server.\n\n  \
+         cairn get|put|del|watch KEY [--help]\n    \
+         Read, write, delete or watch keys, as etcdctl does.\n\n  \
          cairn export --data-dir DIRECTORY [--wal-dir DIRECTORY] NEW-DIRECTORY\n    \
          Convert the data of a stopped server into a data directory for etcd.\n\n  \
          cairn check --data-dir DIRECTORY [--wal-dir DIRECTORY] [-w simple|json]\n    \

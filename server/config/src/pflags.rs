@@ -411,10 +411,10 @@ fn parse(args: &[String], flags: &[PFlag]) -> Result<Parsed, String> {
             });
             if let Some(flag) = flag {
                 let value = letters[1..].trim_start_matches('=');
-                let value = if value.is_empty() {
-                    args.next().cloned()
-                } else {
-                    Some(value.to_owned())
+                let value = match value {
+                    "" if flag.takes == ValueType::Bool => Some("true".to_owned()),
+                    "" => args.next().cloned(),
+                    value => Some(value.to_owned()),
                 };
                 let missing = || {
                     let letter = flag.letter.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The client that backups use to reach the members of a cluster.
+//! The client that backups and other commands use to reach the members of a cluster.
 
 use std::{error::Error as _, iter::successors, sync::Arc, time::Duration};
 
@@ -6,7 +6,7 @@ use address::{Dial, Proxies, Url, request_uri, server_name};
 use anyhow::{Context, anyhow, bail, ensure};
 use aws_lc_rs::digest;
 use config::{Client, Credentials};
-use futures::future::join_all;
+use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use parking_lot::Mutex;
 use proto::{
@@ -21,7 +21,7 @@ use proto::{
     },
 };
 use tls::{Pair, ServerName, Tls};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{
     Code, Request, Status, Streaming,
     metadata::{Ascii, MetadataValue},
@@ -34,8 +34,10 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error for a login while authentication is disabled.
 const NO_AUTH: &str = "authentication is not enabled";
+/// The pause before members that did not answer are asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of a message. An entry can be as large as the members allow a request to be.
-const MAX_MESSAGE_BYTES: usize = 1 << 30;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 /// Bytes of the SHA-256 at the end of a snapshot.
 const SUM_BYTES: usize = 32;
@@ -57,7 +59,7 @@ type Token = MetadataValue<Ascii>;
 
 /// A member.
 #[derive(Clone)]
-pub(super) struct Member {
+pub(crate) struct Member {
     pub endpoint: String,
     channel: Channel,
 }
@@ -371,6 +373,59 @@ impl Members {
         Ok(status.await?.into_inner())
     }
 
+    /// The first member that answers and has a leader, or else any that answers. A request that is then sent to it need
+    /// never be sent to a second one, which could apply a write twice.
+    ///
+    /// # Errors
+    /// No member answers within `wait`.
+    pub async fn reach(&self, wait: Duration) -> anyhow::Result<&Member> {
+        let deadline = Instant::now() + wait;
+        loop {
+            let mut answers: FuturesUnordered<_> = self
+                .endpoints
+                .iter()
+                .map(|member| async move { (member, self.status(member).await) })
+                .collect();
+            let (mut answering, mut failed) = (None, Vec::new());
+            while let Some((member, answer)) = answers.next().await {
+                match answer {
+                    Ok(status) if !is_unfit(&status) => return Ok(member),
+                    Err(status) if is_unanswered(&status) => {
+                        failed.push(describe_error(member, &status));
+                    }
+                    // A user may lack the permission for the status.
+                    _ => answering = answering.or(Some(member)),
+                }
+            }
+
+            if let Some(member) = answering {
+                return Ok(member);
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "no member answers: {}",
+                failed.join("; ")
+            );
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Sends a request to a member, with the credentials.
+    ///
+    /// # Errors
+    /// That of the call, or of the login.
+    pub async fn send<R: Clone, T>(
+        &self,
+        member: &Member,
+        request: &R,
+        call: impl AsyncFn(Channel, Request<R>) -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        let with_credentials = async |channel: Channel, token: Option<Token>| {
+            call(channel, with_token(token, request.clone())).await
+        };
+        self.call(member, self.limit, with_credentials).await
+    }
+
     /// What clients use of the member at a configured endpoint.
     pub async fn usage(&self, endpoint: &str) -> anyhow::Result<UsageResponse> {
         let member = self.endpoints.iter().find(|of| of.endpoint == endpoint);
@@ -530,7 +585,12 @@ fn is_unfit(status: &StatusResponse) -> bool {
     status.is_learner || status.leader == 0 || backlog > MAX_BACKLOG
 }
 
-fn describe_error(member: &Member, status: &Status) -> String {
+/// Whether an error is of the connection, and not an answer of the member.
+pub(crate) fn is_unanswered(status: &Status) -> bool {
+    status.source().is_some() || status.code() == Code::DeadlineExceeded
+}
+
+pub(crate) fn describe_error(member: &Member, status: &Status) -> String {
     // The operating system's connection error is the last in the chain.
     let causes = successors(status.source(), |error| (**error).source());
     let cause = causes.last().map(ToString::to_string);

@@ -39,7 +39,9 @@ use std::{
 
 use anyhow::{Context, anyhow};
 use archive::{Archive, Key, Keys, Location, Variables};
-pub(crate) use client::{Members, collector_channel, receive};
+pub(crate) use client::{
+    MAX_MESSAGE_BYTES, Member, Members, collector_channel, describe_error, is_unanswered, receive,
+};
 use config::{Backup, BackupTask};
 use jiff::Timestamp;
 use serde::Serialize;

@@ -5,7 +5,7 @@ mod restore;
 mod save;
 mod status;
 
-use std::{fmt, path::Path, process::ExitCode};
+use std::{path::Path, process::ExitCode};
 
 use anyhow::Context;
 use config::{Snapshot, SnapshotTask};
@@ -14,59 +14,11 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-use crate::{FAILED, failure};
-
-/// Exit codes of etcd's tools.
-const BAD_FEATURE: u8 = 4;
-const INTERRUPTED: u8 = 5;
-const BAD_ARGUMENTS: u8 = 128;
-/// The exit code of a program that SIGINT ended, as shells have it.
-const SIGNALED: u8 = 130;
-
-/// Why a command failed, with its exit code.
-#[derive(Debug)]
-struct CommandError {
-    code: u8,
-    why: anyhow::Error,
-}
-
-impl CommandError {
-    fn new(code: u8, why: impl fmt::Display + fmt::Debug + Send + Sync + 'static) -> Self {
-        Self {
-            code,
-            why: anyhow::Error::msg(why),
-        }
-    }
-}
-
-impl<E: Into<anyhow::Error>> From<E> for CommandError {
-    fn from(error: E) -> Self {
-        Self {
-            code: FAILED,
-            why: error.into(),
-        }
-    }
-}
+use crate::command::{self, BAD_ARGUMENTS, CommandError};
 
 /// Runs a `cairn snapshot` command.
 pub(crate) fn start(snapshot: Snapshot) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("could not start the runtime");
-    let done = runtime.map_err(CommandError::from).and_then(|runtime| {
-        let done = runtime.block_on(run(snapshot));
-        // A thread may hang in a cancelled call.
-        runtime.shutdown_background();
-        done
-    });
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(CommandError { code, why }) => {
-            eprintln!("Error: {}", failure::describe(&why));
-            ExitCode::from(code)
-        }
-    }
+    command::run_to_end(run(snapshot))
 }
 
 async fn run(Snapshot { files, task }: Snapshot) -> Result<(), CommandError> {

@@ -14,8 +14,11 @@ use restore::{Founding, FoundingMember, Revisions, Rows, Snapshot, Target};
 use state::{BucketSink, CopyError};
 use tokio::{select, task::spawn_blocking};
 
-use super::{BAD_ARGUMENTS, CommandError, SIGNALED, wait_for_signal};
-use crate::discover;
+use super::wait_for_signal;
+use crate::{
+    command::{BAD_ARGUMENTS, CommandError, SIGNALED},
+    discover,
+};
 
 /// Creates the data directory of a member from `file`.
 pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), CommandError> {

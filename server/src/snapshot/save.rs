@@ -13,9 +13,10 @@ use anyhow::{Context, bail, ensure};
 use config::Client;
 use tokio::{select, time::timeout};
 
-use super::{CommandError, INTERRUPTED, SIGNALED, wait_for_signal};
+use super::wait_for_signal;
 use crate::{
     backup::{Members, receive},
+    command::{CommandError, INTERRUPTED, SIGNALED},
     export::folder_of,
     node::{free_bytes, sync_folder},
 };

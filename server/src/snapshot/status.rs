@@ -5,7 +5,7 @@ use std::path::Path;
 use restore::{Snapshot, Status};
 use serde_json::json;
 
-use super::{BAD_FEATURE, CommandError};
+use crate::command::{BAD_FEATURE, CommandError};
 
 /// Prints what is in `file`.
 pub(super) fn print(file: &Path, write_out: &str) -> Result<(), CommandError> {

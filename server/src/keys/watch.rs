@@ -1,0 +1,207 @@
+//! `cairn watch`. After a lost connection it continues at any member, without missing or repeating an event.
+
+use std::{ffi::OsString, process::Command, time::Duration};
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use config::{Client, WatchFlags};
+use futures::{StreamExt, stream};
+use proto::etcdserverpb::{
+    WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
+    watch_request::RequestUnion,
+};
+use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue, transport::Channel};
+
+use super::{
+    as_typed, connect,
+    output::{Printer, event_type, quote},
+    refusal, requests,
+};
+use crate::{
+    backup::{MAX_MESSAGE_BYTES, Member, Members, describe_error, is_unanswered},
+    command::{CommandError, INTERRUPTED},
+    failure,
+};
+
+/// The pause before a watch is created again.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+/// A member says this in a response, and not by the status of the call.
+const EXPIRED_TOKEN: &str = "invalid auth token";
+
+/// Why a watch at one member ended.
+enum End {
+    /// The call failed.
+    Failed(Status),
+    /// The command ends.
+    Fatal(CommandError),
+}
+
+struct Watcher<'a> {
+    /// Its start revision is the first one that is not printed yet.
+    create: WatchCreateRequest,
+    printer: &'a Printer,
+    /// What runs for each event, with its arguments; empty if nothing does.
+    program: Vec<OsString>,
+}
+
+/// Watches until the watch is canceled.
+pub(super) async fn run(
+    client: &Client,
+    words: &[Bytes],
+    flags: &WatchFlags,
+    printer: &Printer,
+) -> Result<(), CommandError> {
+    let mut watcher = Watcher {
+        create: requests::watch(words, flags)?,
+        printer,
+        program: as_typed(flags.program.as_deref().unwrap_or_default()),
+    };
+    let members = connect(client)?;
+
+    let mut last_warning = String::new();
+    loop {
+        let warning = match members.reach(client.command_timeout).await {
+            Err(error) => failure::describe(&error),
+            Ok(member) => match watcher.follow(&members, member).await {
+                End::Fatal(error) => return Err(error),
+                End::Failed(status) if is_temporary(&status) => describe_error(member, &status),
+                End::Failed(status) => return Err(refusal(&status)),
+            },
+        };
+        if warning != last_warning {
+            eprintln!("Warning: {warning}. The watch continues when a member answers.");
+            last_warning = warning;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+fn is_temporary(status: &Status) -> bool {
+    is_unanswered(status)
+        || matches!(
+            status.code(),
+            Code::Unavailable | Code::Cancelled | Code::Internal | Code::Unknown
+        )
+}
+
+/// Creates a watch, and returns the response to that with the stream of the following ones.
+async fn open(
+    channel: Channel,
+    request: Request<WatchCreateRequest>,
+) -> Result<(WatchResponse, Streaming<WatchResponse>), Status> {
+    let mut request = request.map(|create| {
+        let request_union = Some(RequestUnion::CreateRequest(create));
+        stream::iter([WatchRequest { request_union }]).chain(stream::pending())
+    });
+    // A member that is cut off from the others would keep the watch open, and send nothing.
+    request
+        .metadata_mut()
+        .insert("hasleader", MetadataValue::from_static("true"));
+
+    let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut responses = client.watch(request).await?.into_inner();
+    let created = next_response(&mut responses).await?;
+    if created.cancel_reason.contains(EXPIRED_TOKEN) {
+        return Err(Status::unauthenticated(created.cancel_reason));
+    }
+    Ok((created, responses))
+}
+
+/// The next response, with all its fragments. So a lost connection never leaves a revision half printed.
+async fn next_response(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse, Status> {
+    let mut events = Vec::new();
+    loop {
+        let Some(mut response) = responses.message().await? else {
+            return Err(Status::unavailable("the member closed the stream"));
+        };
+        events.append(&mut response.events);
+        if response.canceled {
+            return Ok(response);
+        }
+        if !response.fragment {
+            return Ok(WatchResponse { events, ..response });
+        }
+    }
+}
+
+fn revision_of(response: &WatchResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
+}
+
+impl Watcher<'_> {
+    /// Prints the events from one member.
+    async fn follow(&mut self, members: &Members, member: &Member) -> End {
+        let (created, mut responses) = match members.send(member, &self.create, open).await {
+            Ok(opened) => opened,
+            Err(status) => return End::Failed(status),
+        };
+        if created.canceled {
+            let refused = WatchResponse {
+                canceled: true,
+                ..WatchResponse::default()
+            };
+            return End::Fatal(self.report_cancellation(&refused, &created.cancel_reason));
+        }
+        if self.create.start_revision == 0 {
+            self.create.start_revision = revision_of(&created) + 1;
+        }
+
+        loop {
+            let response = match next_response(&mut responses).await {
+                Ok(response) => response,
+                Err(status) => return End::Failed(status),
+            };
+            if let Err(error) = self.pass_on(&response) {
+                return End::Fatal(error);
+            }
+        }
+    }
+
+    fn pass_on(&mut self, response: &WatchResponse) -> Result<(), CommandError> {
+        if response.compact_revision > 0 {
+            return Err(self.report_cancellation(response, COMPACTED));
+        }
+        if response.canceled {
+            return Err(self.report_cancellation(response, &response.cancel_reason));
+        }
+
+        self.printer.print_watch(response)?;
+        self.run_program(response)?;
+
+        // The header of a response with events can be ahead of them.
+        let last_event = response.events.last().and_then(|event| event.kv.as_ref());
+        let printed = last_event.map_or(revision_of(response), |kv| kv.mod_revision);
+        self.create.start_revision = self.create.start_revision.max(printed + 1);
+        Ok(())
+    }
+
+    fn report_cancellation(&self, response: &WatchResponse, reason: &str) -> CommandError {
+        eprintln!("watch was canceled ({reason})");
+        match self.printer.print_watch(response) {
+            Ok(()) => CommandError::new(INTERRUPTED, "watch is canceled by the server"),
+            Err(error) => error,
+        }
+    }
+
+    /// Runs the program for each event, one after the other. The variables are etcdctl's, with their quotes.
+    fn run_program(&self, response: &WatchResponse) -> anyhow::Result<()> {
+        let Some((program, arguments)) = self.program.split_first() else {
+            return Ok(());
+        };
+        for event in &response.events {
+            let kv = event.kv.clone().unwrap_or_default();
+            let status = Command::new(program)
+                .args(arguments)
+                .env("ETCD_WATCH_REVISION", revision_of(response).to_string())
+                .env("ETCD_WATCH_EVENT_TYPE", quote(event_type(event).as_bytes()))
+                .env("ETCD_WATCH_KEY", quote(&kv.key))
+                .env("ETCD_WATCH_VALUE", quote(&kv.value))
+                .stdin(std::process::Stdio::null())
+                .status()
+                .with_context(|| format!("could not run {program:?}"))?;
+            ensure!(status.success(), "{program:?} failed: {status}");
+        }
+        Ok(())
+    }
+}
