@@ -5,8 +5,10 @@ use std::fs;
 use crate::root;
 
 /// The paths of the pages.
-pub const PAGES: [&str; 22] = [
+pub const PAGES: [&str; 24] = [
     "README.md",
+    "SECURITY.md",
+    "docs/security.md",
     "docs/install.md",
     "docs/backups.md",
     "docs/backups-kubernetes.md",
