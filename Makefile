@@ -159,11 +159,11 @@ k8s-up: build ## Start a Kubernetes of NODES=1 or 3 on STORE=cairn or etcd, in n
 	$(K8S) up --nodes $(NODES) --store $(STORE)
 
 .PHONY: k8s-down
-k8s-down: ## End it and remove all of it.
+k8s-down: ## Stop the Kubernetes of k8s-up, and delete its data.
 	@if [ -x $(K8S) ]; then $(K8S) down; else echo "nothing was built, so nothing runs"; fi
 
 .PHONY: demo
-demo: ## Watch it: three servers, then a Kubernetes of three nodes, the operator, and a cluster that loses its leader.
+demo: ## Show three servers, then the operator on a Kubernetes of three nodes, with a cluster that loses its leader.
 	@echo "The first demo takes about 40 minutes on two cores, nearly all of it for builds. Later ones take about three."
 	@echo "0. Build RocksDB and Cairn (in a first run: about 23 of the remaining 40 min)"
 	@$(MAKE) --no-print-directory build
@@ -173,7 +173,7 @@ demo: ## Watch it: three servers, then a Kubernetes of three nodes, the operator
 demo-down: k8s-down ## Remove all that the demo started.
 
 .PHONY: test
-test: ## Everything that decides whether a change lands; the last line counts the tests.
+test: ## Run the gate: all lints, and all tests that are not ignored (root).
 	@.ci/mirrored $(MAKE) --no-print-directory gate
 
 # What `test` runs, in a copy of the tree.
@@ -184,11 +184,11 @@ gate: lint
 # As in: make full SHARD='crash power'.
 SHARD :=
 .PHONY: full
-full: build ## Run every other check that passes or fails, in shards (hours), or those that SHARD names; results go to e2e/full.txt.
+full: build ## Run the long checks (hours), or the shards that SHARD names. Results go to e2e/full.txt.
 	@.ci/full $(SHARD)
 
 .PHONY: e2e
-e2e: build ## Run the tests of the tree whose names contain ONLY, as in: make e2e ONLY=tls::
+e2e: build ## Run the end-to-end tests whose names contain ONLY, as in: make e2e ONLY=tls::
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- $(ONLY)
 
 # As in: make bench BENCH='--quick --only put-1,list-1000'
@@ -211,7 +211,7 @@ bench: release-server bench-client ## Measure Cairn beside the newest etcd, with
 	$(PROGRAMS)/bench $(BENCH)
 
 .PHONY: bench-foreign
-bench-foreign: release-server bench-client ## Only the lines of etcd's load generator (about five minutes).
+bench-foreign: release-server bench-client ## Run only the benchmarks that use etcd's load generator (five minutes).
 	$(PROGRAMS)/bench --foreign $(if $(filter file,$(origin BENCH)),,$(BENCH))
 
 .PHONY: pictures
@@ -227,10 +227,10 @@ scale: export CAIRN_PROGRAMS = $(RELEASE)
 scale: release-server bench-client ## Measure how Cairn grows up to 10 million keys and 20 GB: start, CPU per request, compaction, a member that catches up; many watches and leases (25 minutes, 30 GB).
 	$(PROGRAMS)/bench --scale $(SCALE)
 
-# Worlds of the simulator; SEED=n is one of them again.
+# Runs of the simulator. Each simulates one minute.
 SEEDS ?= 1000
 .PHONY: sim
-sim: build ## Live through SEEDS=1000 simulated worlds of a minute each, or through SEED=n again.
+sim: build ## Simulate a cluster with faults for SEEDS=1000 seeds, or repeat SEED=n.
 	$(PROGRAMS)/sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 
 # As in: make etcd-suite SUITE='TestKVPut TestWatch', or SUITE=--etcd for real etcd.
@@ -242,31 +242,31 @@ etcd-suite: build ## Run all of etcd's own client suite on Cairn, in all cluster
 # Of `make crash`: rounds of faults; SEED=n says which ones.
 ROUNDS ?= 320
 .PHONY: crash
-crash: build ## Kill, stop and fail three members under load, ROUNDS=320 times (about 15 minutes), and judge all that clients saw.
+crash: build ## Crash and pause members under load ROUNDS=320 times, and check linearizability (15 minutes).
 	CAIRN_ROUNDS=$(ROUNDS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture crash::
 
 # Of `make differential`; SEED=n says which ones.
 REQUESTS ?= 200000
 .PHONY: differential
-differential: build ## Ask Cairn and real etcd the same, REQUESTS=200000 times and a tenth of it with users, and compare every answer.
+differential: build ## Send REQUESTS=200000 random requests to Cairn and to etcd, and compare the responses.
 	CAIRN_REQUESTS=$(REQUESTS) CAIRN_AUTH_REQUESTS=$$(($(REQUESTS) / 10)) CAIRN_SEED=$(or $(SEED),1) \
 		cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture differential:: auth::
 
 # Of `make power`, of each kind; SEED=n says what they leave.
 CUTS ?= 500
 .PHONY: power
-power: build ## Cut the power of a member CUTS=500 times under load, and as often in the middle of an install, a takeover or an export (root).
+power: build ## Simulate CUTS=500 power cuts under load, and as many during snapshot installs, takeovers and exports (root).
 	CAIRN_CUTS=$(CUTS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture --include-ignored power:: power_moves::
 
 # Of `make operator-faults`: lives of random events and faults; SEED=n says which ones. ONLY=certificates:: is a part of it.
 LIVES ?= 5000
 .PHONY: operator-faults
-operator-faults: build ## Live through LIVES=5000 lives of a cluster in the operator's model, and through every scenario with faults at every call, then again at a real kube-apiserver (hours).
+operator-faults: build ## Test the operator with LIVES=5000 random event sequences, and with a fault at each call of each scenario (hours).
 	CAIRN_LIVES=$(LIVES) CAIRN_SEED=$(or $(SEED),0) CAIRN_FAULTS=all \
 		cargo test $(CARGO_FLAGS) --test operator_tests -- --nocapture --include-ignored --skip cost:: model::$(ONLY)
 
 .PHONY: operator-e2e
-operator-e2e: build ## What takes long on a real Kubernetes: nodes that crash, are cut off or never come back, disks, full and damaged data, certificates, the chart before (an hour, root).
+operator-e2e: build ## Test the operator on a real Kubernetes: node failures, volumes, damaged data, certificates, upgrades (an hour, root).
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture --test-threads=1 operator::
 
 .PHONY: operator-cost
@@ -282,7 +282,7 @@ FUZZ_FLAGS := --cfg fuzzing -Ccodegen-units=1 -Cpasses=sancov-module -Cllvm-args
 	-Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares
 FUZZ_HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 .PHONY: fuzz
-fuzz: deps $(ROCKSDB)/librocksdb.a ## Give arbitrary bytes to parsers, guided by coverage: TARGET=apply SECONDS=600, or a minute to each; what fails is kept in server/fuzz/found.
+fuzz: deps $(ROCKSDB)/librocksdb.a ## Fuzz each parser for a minute, or one as in TARGET=apply SECONDS=600. Failing inputs go to server/fuzz/found.
 	CARGO_TARGET_DIR=$(FUZZ)/target RUSTFLAGS='$(FUZZ_FLAGS)' cargo build --locked --config profile.dev.opt-level=3 -p fuzz --target $(FUZZ_HOST)
 	@for target in $(TARGET); do \
 		echo "== $$target"; mkdir -p server/fuzz/found/$$target $(FUZZ)/corpus/$$target; \
