@@ -57,7 +57,9 @@ fn watch(layout: &Layout, done: &mut BTreeMap<String, String>) -> Result<()> {
         };
         // Only the launcher's volumes: users may add their own.
         let ours = Path::new(path).starts_with(layout.root());
-        if !ours || done.get(name).is_some_and(|last| last == claim) {
+        // After the patch below, the volume is still released for a moment, without a PVC.
+        let is_done = claim.is_empty() || done.get(name).is_some_and(|last| last == claim);
+        if !ours || is_done {
             continue;
         }
         empty(Path::new(path)).with_context(|| format!("could not empty {path}"))?;
