@@ -44,6 +44,9 @@ const FLAGS: [&str; 6] = [
     "--election-timeout=5000",
     "--heartbeat-interval=500",
 ];
+/// More data means larger values, not more keys. The memory of a delete does follow the number of its keys, by the rate
+/// that `a_short_lease_outlives_the_delete_of_very_many_keys` checks.
+const MAX_KEYS: usize = 128 << 10;
 const MAX_TXN_OPS: usize = 20_000;
 const LEASE: i64 = 7;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -311,6 +314,7 @@ impl Faults {
 async fn check_memory(seed: u64, data_bytes: usize) {
     let mut rng = StdRng::seed_from_u64(seed);
     let value_bytes = [5_000, 20_000, 300_000, 1_400_000][rng.random_range(0..4)];
+    let value_bytes = (data_bytes / MAX_KEYS).max(value_bytes);
     let mut touches = [
         Touch::Lists,
         Touch::Comparison,

@@ -129,6 +129,8 @@ async fn hashes_of_compactions_do_not_pile_up() {
 async fn a_short_lease_outlives_the_delete_of_very_many_keys() {
     const KEYS: usize = 600_000;
     const KEYS_PER_TXN: usize = 100;
+    /// As `docs/limits.md` states it.
+    const MAX_BYTES_PER_KEY: usize = 1 << 10;
     const LEASE: i64 = 7;
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &["--unsafe-no-fsync"]);
@@ -174,9 +176,11 @@ async fn a_short_lease_outlives_the_delete_of_very_many_keys() {
         assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 2);
         slowest = slowest.max(asked.elapsed());
     }
+
+    let bytes_per_key = memory.peak().saturating_sub(before) / KEYS;
     println!(
-        "the delete took {:?} and {} bytes for each key; a get and a renewal together at most {slowest:?}",
-        began.elapsed(),
-        memory.peak().saturating_sub(before) / KEYS
+        "the delete took {:?} and {bytes_per_key} bytes for each key; a get and a renewal together at most {slowest:?}",
+        began.elapsed()
     );
+    assert!(bytes_per_key <= MAX_BYTES_PER_KEY);
 }
