@@ -5,7 +5,10 @@
 //! last the second one is killed, and replays its log. The cap is on each member's peak of resident memory, and on that
 //! of a restore that replays such requests from an archive.
 
-use std::{process::Command, time::Duration};
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use e2e::{
@@ -49,6 +52,7 @@ const FLAGS: [&str; 6] = [
 const MAX_KEYS: usize = 128 << 10;
 const MAX_TXN_OPS: usize = 20_000;
 const LEASE: i64 = 7;
+const MAX_CATCH_UP: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes of values in one transaction.
 const TXN_BYTES: usize = MIB;
@@ -311,6 +315,16 @@ impl Faults {
     }
 }
 
+/// Restarts a member that copies all data before it is ready.
+async fn restart(server: &mut Server) {
+    server.relaunch();
+    let began = Instant::now();
+    while !server.is_ready() && server.ended().is_none() && began.elapsed() < MAX_CATCH_UP {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    server.wait_ready();
+}
+
 async fn check_memory(seed: u64, data_bytes: usize) {
     let mut rng = StdRng::seed_from_u64(seed);
     let value_bytes = [5_000, 20_000, 300_000, 1_400_000][rng.random_range(0..4)];
@@ -368,13 +382,13 @@ async fn check_memory(seed: u64, data_bytes: usize) {
         .await;
     assert!(!unrelated.is_finished());
 
-    servers[2].restart();
+    restart(&mut servers[2]).await;
     faults.check("catching up", &servers).await;
     servers[1].kill();
-    servers[1].restart();
+    restart(&mut servers[1]).await;
     faults.check("a replay", &servers).await;
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-    tokio::time::timeout(Duration::from_secs(600), agree(&urls))
+    tokio::time::timeout(MAX_CATCH_UP, agree(&urls))
         .await
         .unwrap();
     assert!(faults.0.is_empty(), "CAIRN_SEED={seed}: {:#?}", faults.0);

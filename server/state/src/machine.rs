@@ -47,6 +47,9 @@ pub(crate) const DOWNGRADE: &[u8] = b"downgrade";
 /// A batch ends with the entry at which its rows and responses have this many bytes. A short entry can delete many keys,
 /// copy a long value, or have a long response.
 const MAX_BATCH_BYTES: usize = 16 << 20;
+/// It also ends with the entry at which it has this many puts. The store's cache holds that many keys, so those that were
+/// prefetched for a batch that ends early are not read again for the next one.
+pub(crate) const MAX_BATCH_PUTS: usize = 32_768;
 
 /// Settings that apply depends on. Members of one cluster must agree on all but the member ID.
 #[derive(Clone, Copy, Debug)]
@@ -283,7 +286,7 @@ impl<E: Engine> Machine<E> {
     /// Applies a batch of committed entries that follows the last batch. Entries that are already in the state are
     /// skipped: after a crash, the replay may start before the applied index.
     ///
-    /// The batch ends early if it takes much memory. Pass [`Outcome::rest_of`] the entries to the next call.
+    /// The batch ends early if it takes much memory, or has very many puts. Pass [`Outcome::rest_of`] the entries to the next call.
     ///
     /// `now` affects the deadlines of leases and never the data. `wanted` returns whether a caller waits for the reply
     /// to a request; if not, no rows are read for it.
@@ -296,7 +299,8 @@ impl<E: Engine> Machine<E> {
         now: Duration,
         wanted: &dyn Fn(u64) -> bool,
     ) -> Result<Outcome<E::Snapshot>, Fatal> {
-        self.store.prefetch(put_keys(entries))?;
+        let (entries, put_keys) = limit_puts(entries);
+        self.store.prefetch(put_keys)?;
         let mut writer = self.store.begin();
         writer.reserve(entries.len(), data_bytes(entries));
         let mut batch = Batch {
@@ -432,13 +436,16 @@ impl<E: Engine> Machine<E> {
     }
 }
 
-/// The keys that entries will probably put.
-fn put_keys(entries: &[Entry]) -> Vec<&[u8]> {
-    let mut keys = Vec::with_capacity(entries.len());
-    for data in entries.iter().filter_map(|entry| entry.data.as_ref()) {
-        request::add_put_keys(data, &mut keys);
+/// The first entries, up to [`MAX_BATCH_PUTS`], and the keys that they put.
+fn limit_puts(entries: &[Entry]) -> (&[Entry], Vec<&[u8]>) {
+    let mut keys = Vec::with_capacity(entries.len().min(MAX_BATCH_PUTS));
+    for (at, entry) in entries.iter().enumerate() {
+        request::add_put_keys(entry.data(), &mut keys);
+        if keys.len() >= MAX_BATCH_PUTS {
+            return (&entries[..=at], keys);
+        }
     }
-    keys
+    (entries, keys)
 }
 
 /// Loads everything except leases from the rows.

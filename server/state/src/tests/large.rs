@@ -97,3 +97,22 @@ fn a_batch_ends_early_when_short_entries_copy_long_values() {
     assert_eq!(replies, (1..=43).collect::<Vec<u64>>());
     assert_eq!(machine.published().view.revision(), 44);
 }
+
+#[test]
+fn batch_ends_early_after_many_puts() {
+    let mut log = filled();
+    let put = Request::RequestPut(PutRequest {
+        key: "small".into(),
+        ..PutRequest::default()
+    });
+    for _ in 0..crate::machine::MAX_BATCH_PUTS + 10 {
+        log.request(txn([put.clone()]));
+    }
+
+    let mut machine = open(&Arc::new(MemEngine::default()));
+    let first = machine.apply(&log.entries, NOW, &|_| false).unwrap();
+    assert_eq!(first.changes.len(), crate::machine::MAX_BATCH_PUTS);
+    let rest = first.rest_of(&log.entries);
+    let second = machine.apply(rest, NOW, &|_| false).unwrap();
+    assert!(second.rest_of(rest).is_empty());
+}
