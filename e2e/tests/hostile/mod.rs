@@ -281,8 +281,10 @@ async fn unread_small_responses(url: &str) {
         // An error means that the connection was closed.
         let _ = raw.send(&calls.collect::<Vec<u8>>()).await;
         dead.push(raw);
+        // The responses must pile up, and not the calls: no limit covers small calls that still run.
+        tokio::time::sleep(FILLING / 8).await;
     }
-    tokio::time::sleep(3 * FILLING).await;
+    tokio::time::sleep(FILLING).await;
 }
 
 /// Transactions that write and also read all keys.
