@@ -35,9 +35,12 @@ use tokio::task::JoinHandle;
 use tonic::{Code, Status, transport::Channel};
 
 const MIB: usize = 1 << 20;
-/// The most memory that a member may have: what caches and memtables take under plain puts, and three copies of the
-/// largest response.
-const CAP: usize = (320 + 3 * 64) * MIB;
+/// What caches and memtables take under plain puts.
+const BASE: usize = 320 * MIB;
+/// The most memory that a member may have: that, and three copies of the largest response.
+const CAP: usize = BASE + 3 * 64 * MIB;
+/// A member returns its freed pages a few seconds after a burst of work.
+const MAX_SETTLING: Duration = Duration::from_secs(20);
 const FLAGS: [&str; 6] = [
     "--unsafe-no-fsync",
     "--cairn-client-memory-bytes=67108864",
@@ -310,6 +313,12 @@ impl Faults {
             let peak = format!("{step}: member {number} had {} MiB", memory.peak() / MIB);
             println!("{peak}");
             self.0.extend((memory.peak() > CAP).then_some(peak));
+
+            // Otherwise the next step would be charged with what this one has freed.
+            let began = Instant::now();
+            while memory.now() > BASE && began.elapsed() < MAX_SETTLING {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
             memory.reset_peak();
         }
     }
