@@ -274,7 +274,7 @@ operator-cost: build ## Measure the operator's memory and requests with 200 clus
 	cargo test $(CARGO_FLAGS) --test operator_tests -- --ignored --nocapture --test-threads=1 cost::
 
 # Of `make fuzz`: which parsers (all when none is named), and seconds for each.
-TARGET := $(shell grep -oE '^    [a-z_]+ "[a-z0-9-]+"' server/fuzz/tests/short.rs | cut -d'"' -f2)
+TARGET := $(shell grep -oE '^    [a-z_]+ "[a-z0-9-]+"' server/testing/fuzz/tests/short.rs | cut -d'"' -f2)
 SECONDS := 60
 FUZZ := $(CACHE)/fuzz
 # What libFuzzer needs of the compiler, which stable Rust has. Only code for this machine is counted, no build scripts.
@@ -282,14 +282,14 @@ FUZZ_FLAGS := --cfg fuzzing -Ccodegen-units=1 -Cpasses=sancov-module -Cllvm-args
 	-Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares
 FUZZ_HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 .PHONY: fuzz
-fuzz: deps $(ROCKSDB)/librocksdb.a ## Fuzz each parser for a minute, or one as in TARGET=apply SECONDS=600. Failing inputs go to server/fuzz/found.
+fuzz: deps $(ROCKSDB)/librocksdb.a ## Fuzz each parser for a minute, or one as in TARGET=apply SECONDS=600. Failing inputs go to server/testing/fuzz/found.
 	CARGO_TARGET_DIR=$(FUZZ)/target RUSTFLAGS='$(FUZZ_FLAGS)' cargo build --locked --config profile.dev.opt-level=3 -p fuzz --target $(FUZZ_HOST)
 	@for target in $(TARGET); do \
-		echo "== $$target"; mkdir -p server/fuzz/found/$$target $(FUZZ)/corpus/$$target; \
+		echo "== $$target"; mkdir -p server/testing/fuzz/found/$$target $(FUZZ)/corpus/$$target; \
 		CAIRN_FUZZ=$$target CAIRN_FUZZ_CORPUS=$(FUZZ)/corpus/$$target $(FUZZ)/target/$(FUZZ_HOST)/debug/fuzz \
 			-max_total_time=$(SECONDS) -max_len=65536 -timeout=30 -rss_limit_mb=4096 -print_final_stats=1 -verbosity=0 \
-			-artifact_prefix=server/fuzz/found/$$target/ $(FUZZ)/corpus/$$target; \
-		rmdir --ignore-fail-on-non-empty server/fuzz/found/$$target server/fuzz/found; \
+			-artifact_prefix=server/testing/fuzz/found/$$target/ $(FUZZ)/corpus/$$target; \
+		rmdir --ignore-fail-on-non-empty server/testing/fuzz/found/$$target server/testing/fuzz/found; \
 	done
 
 # The folder of a tool is named after it and its version.

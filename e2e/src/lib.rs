@@ -22,7 +22,7 @@ mod dns;
 pub mod etcd_metrics;
 pub mod etcdctl;
 pub mod failpoints;
-#[path = "../../server/tls/src/tests/forge.rs"]
+#[path = "../../server/net/tls/src/tests/forge.rs"]
 pub mod forge;
 mod helm;
 mod http_proxy;

@@ -3,6 +3,7 @@
 
 use std::{fmt::Debug, future::Future, time::Duration};
 
+use contract::Action;
 use crds::{EtcdCluster, EtcdClusterStatus};
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -22,7 +23,6 @@ use kube::{
     api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions},
     core::NamespaceResourceScope,
 };
-use record::Action;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 

@@ -9,6 +9,7 @@ pub mod requests;
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
+use contract::backup::{Report, Restored};
 use crds::{
     EtcdBackup, EtcdClusterSpec, EtcdRestore,
     backup::{Backup, BootstrapRestore, Bucket, Moment, SecretRef},
@@ -16,7 +17,6 @@ use crds::{
 };
 use jiff::Timestamp;
 use kube::ResourceExt;
-use record::backup::{Report, Restored};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{

@@ -8,6 +8,7 @@ mod wal;
 
 use std::collections::BTreeMap;
 
+use contract::{RECORD_FILE, Record};
 use crds::{
     EtcdClusterSpec, EtcdClusterStatus,
     cluster::{ClientService, Image, LogLevel, PodSettings, PullPolicy, RetainPolicy},
@@ -21,7 +22,6 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::OwnerReference},
 };
-use record::{RECORD_FILE, Record};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

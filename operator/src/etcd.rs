@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use contract::{backup::Report, clients::Client};
 use futures::future::join_all;
 use http::{Request, Response};
 use proto::etcdserverpb::{
@@ -16,7 +17,6 @@ use proto::etcdserverpb::{
     alarm_request::AlarmAction, auth_client::AuthClient, cluster_client::ClusterClient,
     downgrade_request::DowngradeAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
-use record::{backup::Report, clients::Client};
 use spans::{Within, attribute};
 use tonic::{
     body::Body,
@@ -41,7 +41,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Timeout for hashing all keys of a member.
 const HASH_TIMEOUT: Duration = Duration::from_secs(1800);
-/// Metadata key in Cairn's status response: the last log entry (`server/api/src/maintenance.rs`).
+/// Metadata key in Cairn's status response: the last log entry (`server/frontend/api/src/maintenance.rs`).
 pub const LAST_ENTRY: &str = "cairn-last-entry";
 /// Metadata key in Cairn's status response: free disk space and the space that a snapshot needs, in bytes.
 const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
@@ -429,7 +429,7 @@ impl Etcd for Grpc {
     async fn backup_report(&self, address: &str, limit: Duration) -> Result<Report, String> {
         let page = self
             .dialer
-            .metrics_page(address, record::backup::REPORT_PATH, limit)
+            .metrics_page(address, contract::backup::REPORT_PATH, limit)
             .await?;
         serde_json::from_str(&page).map_err(|error| error.to_string())
     }

@@ -15,9 +15,9 @@ use std::{
     time::Duration,
 };
 
+use contract::clients::Client;
 use jiff::{SignedDuration, Timestamp};
 use pem::{EncodeConfig, LineEnding, Pem};
-use record::clients::Client;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use sha2::{Digest, Sha256};
 use tls::X509;

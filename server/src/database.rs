@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use bolt::{Database, Plan};
 use engine::RocksEngine;
 use mvcc::{Read, Store};
-use restore::{State, has_intact_sum};
+use snapshot::{State, has_intact_sum};
 use state::{Applied, BucketRow, BucketSource, Members, Version};
 
 use crate::{engine_files, failure::Damaged, files};
@@ -21,7 +21,7 @@ use crate::{engine_files, failure::Damaged, files};
 /// # Errors
 /// The engine fails.
 pub(crate) fn plan<S: Read>(rows: &S) -> io::Result<Plan> {
-    restore::plan(&State(rows))
+    snapshot::plan(&State(rows))
 }
 
 /// Writes the state in the planned layout.
@@ -29,7 +29,7 @@ pub(crate) fn plan<S: Read>(rows: &S) -> io::Result<Plan> {
 /// # Errors
 /// The engine or the sink fails.
 pub(crate) fn write<S: Read>(rows: &S, plan: Plan, sink: impl Write) -> io::Result<()> {
-    restore::write(&State(rows), plan, sink)
+    snapshot::write(&State(rows), plan, sink)
 }
 
 /// The folder and the options of a member's engines.

@@ -185,7 +185,7 @@ pub(crate) fn write_snap(
     published: &Published<engine::RocksSnapshot>,
     folder: &Path,
 ) -> anyhow::Result<()> {
-    restore::write_snap(&state::raft_snapshot(published), folder)
+    snapshot::write_snap(&state::raft_snapshot(published), folder)
         .with_context(|| format!("could not write a .snap file into {}", folder.display()))
 }
 

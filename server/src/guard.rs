@@ -20,7 +20,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use config::{Config, Guard};
-use record::{Decision, Disk, IDENTITY_FILE, Identity, Pod, Record, Refusal, decide_start};
+use contract::{Decision, Disk, IDENTITY_FILE, Identity, Pod, Record, Refusal, decide_start};
 use tracing::{info, warn};
 
 use crate::{

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use history::{Compare, Comparison, KeyRange, Outcome, Request, Txn, TxnOp};
+use checker::{Compare, Comparison, KeyRange, Outcome, Request, Txn, TxnOp};
 use proto::etcdserverpb::{DefragmentRequest, maintenance_client::MaintenanceClient};
 use rand::{Rng, rngs::StdRng};
 
@@ -197,9 +197,9 @@ impl Dice<'_> {
     fn txn(&mut self) -> Txn {
         let keys = KeyRange::one(self.key());
         let target = match self.rng.random_range(0..3) {
-            0 => history::Target::Version(self.rng.random_range(0..4)),
-            1 => history::Target::ModRevision(self.shared.witnessed()),
-            _ => history::Target::CreateRevision(0),
+            0 => checker::Target::Version(self.rng.random_range(0..4)),
+            1 => checker::Target::ModRevision(self.shared.witnessed()),
+            _ => checker::Target::CreateRevision(0),
         };
         let comparison = [Comparison::Equal, Comparison::Greater, Comparison::NotEqual]
             [self.rng.random_range(0..3)];

@@ -1,6 +1,6 @@
-//! Sends recorded requests to members. `history::wire` converts the messages.
+//! Sends recorded requests to members. `checker::wire` converts the messages.
 
-use history::{
+use checker::{
     Outcome, Refusal, Request, Response, ResponseKind,
     wire::{of_delete, of_put, of_range, of_txn, to_delete, to_put, to_range, to_txn},
 };

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use history::{Outcome, Request};
+use checker::{Outcome, Request};
 use rand::{Rng, rngs::StdRng};
 
 use super::{CALL, Shared, rest};

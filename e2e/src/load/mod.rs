@@ -18,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use history::{Base, History, Operation, Outcome, Request, Summary, WatchRecord};
+use checker::{Base, History, Operation, Outcome, Request, Summary, WatchRecord};
 use parking_lot::Mutex;
 use proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
@@ -315,7 +315,7 @@ impl Load {
     pub async fn finish(self) -> Verdict {
         let seed = self.shared.options.seed;
         let history = self.history().await;
-        let summary = history::check(&history).unwrap_or_else(|violation| {
+        let summary = checker::check(&history).unwrap_or_else(|violation| {
             // Print this first, because the disk may have no space for the history.
             eprintln!("seed {seed}: {violation}");
             panic!("the history is in {:?}", keep(&history, seed));
@@ -349,7 +349,7 @@ impl Load {
         let watches = std::mem::take(&mut *shared.watches.lock());
         let failures = std::mem::take(&mut *shared.failures.lock());
         assert!(failures.is_empty(), "{failures:#?}");
-        let log = history::log_of(&watches);
+        let log = checker::log_of(&watches);
         History {
             base: self.base,
             operations,
@@ -388,7 +388,7 @@ async fn base(channel: Channel) -> Base {
     let found = found.into_inner();
     Base {
         revision: found.header.unwrap().revision,
-        kvs: found.kvs.into_iter().map(history::wire::of_kv).collect(),
+        kvs: found.kvs.into_iter().map(checker::wire::of_kv).collect(),
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use history::{KeyRange, WatchRecord, WatchReport, WatchResponse};
+use checker::{KeyRange, WatchRecord, WatchReport, WatchResponse};
 use proto::{
     etcdserverpb::{
         self, WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_client::WatchClient,
@@ -210,10 +210,10 @@ impl Watcher<'_> {
             self.next = self.next.max(revision + 1);
             self.note(revision, WatchReport::Progress);
         } else {
-            let events: Vec<history::Event> = answer
+            let events: Vec<checker::Event> = answer
                 .events
                 .into_iter()
-                .map(history::wire::of_watched)
+                .map(checker::wire::of_watched)
                 .collect();
             let last = events.last().map_or(0, |event| event.kv.mod_revision);
             self.next = self.next.max(last + 1);

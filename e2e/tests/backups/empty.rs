@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::symlink;
 
-use record::backup::NO_ARCHIVE;
+use contract::backup::NO_ARCHIVE;
 
 use super::*;
 

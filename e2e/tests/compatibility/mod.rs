@@ -124,7 +124,7 @@ fn rpcs(page: &mut String, sources: &BTreeMap<String, String>) {
 
 fn paths(page: &mut String, sources: &BTreeMap<String, String>) {
     *page += "\n## REST paths\n\n| path | method | shown by |\n|---|---|---|\n";
-    for (path, method) in gateway::PATHS {
+    for (path, method) in rest::PATHS {
         let test = PATHS.iter().find(|(of, _)| path.starts_with(of));
         let test = test.unwrap_or_else(|| panic!("no test shows {path}: see tables.rs"));
         assert!(exists(sources, test.1), "{path}: there is no {:?}", test.1);

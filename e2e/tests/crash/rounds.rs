@@ -526,7 +526,7 @@ async fn three_members_keep_every_promise_through_rounds_of_faults() {
             println!("round {done}: {fault:?}, {:?}", began.elapsed());
         }
         let history = load.history().await;
-        match history::check(&history) {
+        match checker::check(&history) {
             Ok(summary) => {
                 println!("{summary:?}");
                 acknowledged += summary.writes;

@@ -183,7 +183,7 @@ fn paths() -> Vec<(&'static str, MessageDescriptor)> {
         let method = service.methods().find(|of| of.name() == method);
         method.unwrap().input()
     };
-    gateway::PATHS
+    rest::PATHS
         .iter()
         .filter(|(path, _)| !LEFT_OUT.iter().any(|left| path.starts_with(left)))
         .map(|(path, method)| (*path, input_of(method)))

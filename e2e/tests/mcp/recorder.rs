@@ -7,8 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use checker::{History, Operation, Outcome, Request, Response, ResponseKind, Summary, wire};
 use e2e::{client::eventually, free_port, load};
-use history::{History, Operation, Outcome, Request, Response, ResponseKind, Summary, wire};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -87,12 +87,12 @@ impl Recorder {
             log,
             ..History::default()
         };
-        history::check(&history).unwrap_or_else(|violation| panic!("{violation}"))
+        checker::check(&history).unwrap_or_else(|violation| panic!("{violation}"))
     }
 }
 
 /// All events until now.
-async fn events(url: &str) -> Vec<history::Event> {
+async fn events(url: &str) -> Vec<checker::Event> {
     let channel = e2e::client::channel(url);
     let end = PutRequest {
         key: END.into(),

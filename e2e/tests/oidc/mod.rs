@@ -1,4 +1,4 @@
-//! Logins with the tokens of a real OIDC issuer. `mcp/oauth.rs` has those of `cairn mcp`, and `server/oidc/tests` the
+//! Logins with the tokens of a real OIDC issuer. `mcp/oauth.rs` has those of `cairn mcp`, and `server/frontend/oidc/tests` the
 //! cases that a real issuer does not produce.
 
 mod clients;

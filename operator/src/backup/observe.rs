@@ -2,13 +2,13 @@
 
 use std::{fmt::Debug, time::Duration};
 
+use contract::backup::Report;
 use crds::{backup::Backup, requests::RestorePhase};
 use k8s_openapi::api::{
     apps::v1::Deployment,
     core::v1::{PersistentVolumeClaim, Pod, Secret},
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::NamespaceResourceScope};
-use record::backup::Report;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 

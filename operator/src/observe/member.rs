@@ -1,5 +1,6 @@
 //! A member's Kubernetes objects: its StatefulSet, PVC and bootstrap record.
 
+use contract::{RECORD_FILE, Record};
 use crds::quantity;
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -10,7 +11,6 @@ use k8s_openapi::{
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
 };
 use kube::ResourceExt;
-use record::{RECORD_FILE, Record};
 
 use crate::{
     desired::{QUOTA, TemplateId},

@@ -1,8 +1,8 @@
 //! The state of pods, and why they do not run.
 
+use contract::Termination;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
-use record::Termination;
 use serde_json::Value;
 
 use crate::{desired::TemplateId, names, normalize_message};

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use contract::clients::{CLIENTS_PATH, Client};
 use futures::future::join;
 use http::{Request, Uri, header::HOST};
 use http_body_util::{BodyExt, Empty, Limited};
@@ -15,7 +16,6 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use record::clients::{CLIENTS_PATH, Client};
 use rustls_pki_types::ServerName;
 use tls::ClientConfig;
 use tokio::{

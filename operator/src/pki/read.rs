@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use contract::clients::Client;
 use crds::{
     EtcdClusterSpec, EtcdClusterStatus,
     status::{TlsChange, TlsStatus},
@@ -14,7 +15,6 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::ResourceExt;
-use record::clients::Client;
 
 use crate::{
     desired::TemplateId,

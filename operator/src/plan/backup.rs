@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use contract::backup::{BaseInfo, MAX_REPORTED_BASES};
 use crds::{
     EtcdBackup, quantity,
     requests::{BackupPhase, EtcdBackupStatus},
 };
 use kube::ResourceExt;
-use record::backup::{BaseInfo, MAX_REPORTED_BASES};
 use serde_json::json;
 
 use super::{

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use contract::backup::{MAX_REPORTED_GAPS, Reason, Report};
 use crds::{
     backup::{BackupStatus, Gap},
     duration,
 };
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
-use record::backup::{MAX_REPORTED_GAPS, Reason, Report};
 
 use super::{ConditionReason, Facts, backup::due_steps, operation::saturating_add};
 use crate::{backup::Location, normalize_message, observe::trouble_of_backup};

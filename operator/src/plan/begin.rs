@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use contract::{Action, Record};
 use crds::status::OperationType;
-use record::{Action, Record};
 use sha2::{Digest, Sha256};
 
 use crate::{names::REPLACE, observe::MemberSeen};

@@ -5,12 +5,12 @@ use std::{
     time::Duration,
 };
 
+use contract::Action;
 use crds::{
     duration,
     status::{MemberStatus, Operation, Role},
 };
 use jiff::Timestamp;
-use record::Action;
 
 use crate::{
     etcd::{ALARM, Alarm, AlarmKind, Hash, Member, StatusReport, USER_EMPTY},

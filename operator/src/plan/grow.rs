@@ -1,12 +1,12 @@
 //! Adding members. Two join together and are promoted one right after the other, so the number of voters is even only
 //! for a moment.
 
+use contract::Action;
 use crds::{
     EtcdClusterStatus,
     status::{Operation, OperationType},
 };
 use jiff::SignedDuration;
-use record::Action;
 
 use crate::{
     desired::MAX_LEARNERS,

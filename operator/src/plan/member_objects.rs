@@ -1,7 +1,7 @@
 //! Maintains each member's own objects outside of operations.
 
+use contract::Action;
 use crds::EtcdClusterStatus;
-use record::Action;
 
 use crate::observe::MemberSeen;
 

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
+use contract::Action;
 use crds::{
     EtcdClusterStatus, duration,
     status::{Abandoned, Operation, OperationType},
 };
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use record::Action;
 
 use crate::{
     backoff,

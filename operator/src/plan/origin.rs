@@ -4,11 +4,11 @@
 //! look healthy, and would become the newest backup in the archive. So a pod lists the archive before the first member
 //! is created. Only the answer that there is no archive counts as empty.
 
+use contract::backup::NO_ARCHIVE;
 use crds::{
     backup::{ExistingBackupPolicy, Moment},
     status::condition::STALLED,
 };
-use record::backup::NO_ARCHIVE;
 use serde_json::json;
 
 use super::{ConditionReason, Facts, Step, Verdict, deferred, version::refuse_version};

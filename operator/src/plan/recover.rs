@@ -17,13 +17,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use contract::Action;
 use crds::{
     EtcdClusterStatus,
     status::{LogEntry, Operation, OperationType, RecoveryStatus, Role},
 };
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use record::Action;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 

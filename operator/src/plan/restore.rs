@@ -12,6 +12,10 @@
 
 use std::time::Duration;
 
+use contract::{
+    Action,
+    backup::{BaseInfo, Restored},
+};
 use crds::{
     EtcdClusterStatus, EtcdRestore,
     backup::Moment,
@@ -21,10 +25,6 @@ use crds::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
-use record::{
-    Action,
-    backup::{BaseInfo, Restored},
-};
 
 use super::{
     Facts, Step, Verdict, deferred, hex, operation::saturating_add, origin::bootstrap_from, quorum,

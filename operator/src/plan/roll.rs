@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
+use contract::Action;
 use crds::{
     EtcdClusterStatus,
     status::{Halted, Operation, OperationType},
 };
-use record::Action;
 
 use crate::{
     desired::TemplateId,

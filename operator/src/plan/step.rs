@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use record::Record;
+use contract::Record;
 
 use crate::{backup, common::Relabel, etcd::Alarm, observe::Target, pki};
 

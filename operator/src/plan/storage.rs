@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crds::{cluster::RetainPolicy, quantity};
 
+use contract::room::Transfer;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use record::room::Transfer;
 
 use crate::observe::Volume;
 
@@ -274,7 +274,7 @@ fn needed_bytes(facts: &Facts<'_>) -> u64 {
     let sizes = facts
         .voter_numbers()
         .filter_map(|voter| Some(facts.status_of(voter)?.db_size));
-    record::room::of_disk(sizes.max().unwrap_or_default(), snapshot_transfer(facts))
+    contract::room::of_disk(sizes.max().unwrap_or_default(), snapshot_transfer(facts))
 }
 
 /// How a member of this cluster receives a snapshot. All members have to send and take engine files.

@@ -633,7 +633,7 @@ async fn the_operator_reads_the_clients_of_a_real_member_without_itself() {
         client.status(StatusRequest::default()).await.unwrap();
 
         let etcd = member.grpc.for_cluster(&member.settings);
-        let expected = record::clients::Client {
+        let expected = contract::clients::Client {
             ca: ca.certificate.name.clone(),
             name: "shop".into(),
             address: ADDRESS.into(),

@@ -1,5 +1,6 @@
 //! Backups and restores. `world/backups.rs` checks at each tick that clients never reach two clusters.
 
+use contract::backup::{BaseInfo, Gap};
 use crds::{
     EtcdClusterSpec,
     backup::ExistingBackupPolicy,
@@ -9,7 +10,6 @@ use operator::{
     names::{RESTORE, RETIRED_BY},
     plan::plan,
 };
-use record::backup::{BaseInfo, Gap};
 use serde_json::{Value, from_value, json};
 
 use crate::model::{

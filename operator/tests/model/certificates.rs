@@ -5,6 +5,7 @@ mod tls;
 
 use std::collections::BTreeSet;
 
+use contract::clients::Client;
 use crds::{
     EtcdClusterSpec,
     status::{AuthorityStatus, Rotation, condition},
@@ -18,7 +19,6 @@ use operator::{
     pki::{Certificate, Side},
     plan::plan,
 };
-use record::clients::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -43,6 +43,7 @@ use std::{
 };
 
 use alike::KnownStates;
+use contract::Action;
 use crds::{
     EtcdCluster, EtcdClusterSpec,
     cluster::Services,
@@ -62,7 +63,6 @@ use operator::{
     versions::Release,
 };
 use parking_lot::Mutex;
-use record::Action;
 use serde_json::json;
 use world::{Fate, Fault, Members, NAMESPACE, World};
 

@@ -19,6 +19,7 @@ use std::{
     sync::Arc,
 };
 
+use contract::{Identity, Record};
 use crds::EtcdCluster;
 use jiff::Timestamp;
 use operator::{
@@ -26,7 +27,6 @@ use operator::{
     versions::Number,
 };
 use parking_lot::Mutex;
-use record::{Identity, Record};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -150,7 +150,7 @@ pub struct World {
     /// The URL schemes that clients use, if the scenario has clients.
     pub clients: BTreeSet<&'static str>,
     /// The clients that each member reports; `None` for servers that are too old for that.
-    pub connected: Option<Vec<record::clients::Client>>,
+    pub connected: Option<Vec<contract::clients::Client>>,
     /// Whether servers run out of memory unless their limit is 4Gi.
     pub hungry: bool,
     /// The prefix of images that can no longer be pulled. Running pods continue.

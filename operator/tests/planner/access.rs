@@ -702,7 +702,7 @@ fn a_server_that_lacks_a_flag_is_reported_with_the_field() {
     let mut seen = healthy_cluster(3);
     let pod = seen.members.get_mut(&2).unwrap().pod.as_mut().unwrap();
     (pod.ready, pod.running) = (false, false);
-    pod.refused = Some(record::Termination {
+    pod.refused = Some(contract::Termination {
         reason: INVALID_FLAGS.into(),
         message: "flag provided but not defined: -cairn-oidc-file".into(),
         exit_code: 2,

@@ -1,8 +1,8 @@
 //! `status.backup` and the condition BackupHealthy follow the archiver's report.
 
+use contract::backup::{Problem, Report};
 use crds::status::condition::BACKUP_HEALTHY;
 use operator::{observe::Observed, plan::Step};
-use record::backup::{Problem, Report};
 use serde_json::{from_value, json};
 
 use super::{

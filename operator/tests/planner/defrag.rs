@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use contract::{Action, Record};
 use crds::{
     cluster::{Defrag, DefragRule},
     status::{DefragCause, DefragRun, DefragStatus, OperationType},
@@ -15,7 +16,6 @@ use operator::{
     plan::{Facts, Step},
     report::all_ready,
 };
-use record::{Action, Record};
 
 use crate::planner::picture::{Dice, healthy_cluster, names as own};
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use contract::{Action, Record, Termination};
 use crds::{
     EtcdClusterSpec, EtcdClusterStatus,
     cluster::NetworkAccess,
@@ -23,7 +24,6 @@ use operator::{
     schedule::Maintenance,
     versions::RELEASES,
 };
-use record::{Action, Record, Termination};
 
 use crate::planner::{defrag, recover};
 

@@ -1,5 +1,6 @@
 //! The invariants of steps, which must hold for any observed state.
 
+use contract::{Action, Record};
 use crds::{cluster::RetainPolicy, status::OperationType};
 use jiff::SignedDuration;
 use operator::{
@@ -7,7 +8,6 @@ use operator::{
     observe::{DISK_FAILED, FOREIGN_DATA, MemberSeen, Observed},
     plan::{Facts, Step, quorum},
 };
-use record::{Action, Record};
 
 use crate::planner::{defrag, picture::picture, recover, settled};
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use contract::Action;
 use crds::status::OperationType;
 use operator::{
     names::RECOVER,
     observe::{MemberSeen, Observed},
     plan::Facts,
 };
-use record::Action;
 
 use crate::planner::picture::{Dice, made, names, record};
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use contract::{Action, Termination};
 use crds::{
     cluster::{AntiAffinity, RepairMode, RetainPolicy},
     requests::RestorePhase,
@@ -20,7 +21,6 @@ use operator::{
     plan::{AT_REST, Facts, RULES, Step, Verdict, plan},
     versions::Release,
 };
-use record::{Action, Termination};
 use serde_json::{from_value, json};
 
 use crate::planner::{

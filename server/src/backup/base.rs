@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, ensure};
 use archive::{Archive, Base, HistoryId, Manifest};
 use bolt::Database;
-use record::backup::BaseInfo;
+use contract::backup::BaseInfo;
 use tokio::task::spawn_blocking;
 
 use super::{

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use archive::timeline::RESOLUTION_MS;
+use contract::backup::Reason;
 use futures::future::join_all;
 use proto::cairnpb::{Moment, Position};
-use record::backup::Reason;
 use tokio::time::{Instant, timeout};
 
 use super::{

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use archive::{Archive, History, LogName};
+use contract::backup::Reason;
 use futures::{
     FutureExt,
     future::{BoxFuture, OptionFuture},
 };
 use proto::cairnpb::{FollowResponse, Moment, Position};
-use record::backup::Reason;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},

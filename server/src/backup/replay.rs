@@ -4,6 +4,7 @@ use std::{cell::Cell, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use archive::{Archive, Base, plan::Stop};
+use contract::room;
 use engine::RocksEngine;
 use futures::{StreamExt, stream};
 use mvcc::{CompactionProgress, Engine};
@@ -11,7 +12,6 @@ use proto::{
     cairnpb::{LogObject, Position},
     raftpb::Entry,
 };
-use record::room;
 use state::{
     Machine, Options, Outcome,
     journal::{position, without_members},

@@ -6,12 +6,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use ::restore::{Founding, FoundingMember, Revisions, Rows, Target};
+use ::snapshot::{Founding, FoundingMember, Revisions, Rows, Target};
 use anyhow::{Context, ensure};
 use archive::{Archive, Listing, plan};
 use aws_lc_rs::digest;
 use config::{BackupRestore, RestoreOutput};
-use record::{IDENTITY_FILE, Identity, backup::Restored};
+use contract::{IDENTITY_FILE, Identity, backup::Restored};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -234,7 +234,7 @@ fn create(rows: &impl Rows, output: &Output, mut restored: Restored) -> anyhow::
         mark_compacted: true,
     };
     let create_member = |founding, target| {
-        ::restore::restore_rows(rows, founding, &revisions, target)
+        ::snapshot::restore_rows(rows, founding, &revisions, target)
             .map(|member| format!("{:x}", member.cluster_id))
     };
     match output {
@@ -299,7 +299,7 @@ fn write_summed(rows: &impl Rows, file: &File) -> io::Result<()> {
         file: BufWriter::with_capacity(BUFFER_BYTES, file),
         sum: digest::Context::new(&digest::SHA256),
     };
-    ::restore::write(rows, ::restore::plan(rows)?, &mut summed)?;
+    ::snapshot::write(rows, ::snapshot::plan(rows)?, &mut summed)?;
     let HashingWriter { mut file, sum } = summed;
     file.write_all(sum.finish().as_ref())?;
     file.flush()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ::restore::Rows;
+use ::snapshot::Rows;
 use mvcc::{Direction, Family, Read};
 use prost::Message;
 use proto::leasepb::Lease;

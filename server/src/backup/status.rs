@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use archive::Location;
 use axum::{Json, Router, extract, routing::get};
+use contract::backup::{Problem, REPORT_PATH, Reason, Report};
 use parking_lot::{Mutex, MutexGuard};
-use record::backup::{Problem, REPORT_PATH, Reason, Report};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},

@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use archive::{
     Archive, Base, Cause, Coverage, HistoryId, Inventory, Listing, Mark, Retention, plan,
 };
-use record::backup::{Gap, MAX_REPORTED_BASES, MAX_REPORTED_GAPS, Reason};
+use contract::backup::{Gap, MAX_REPORTED_BASES, MAX_REPORTED_GAPS, Reason};
 use tokio::{
     sync::{Mutex, Notify, watch},
     time::sleep,

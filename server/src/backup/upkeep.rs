@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use archive::{Archive, Base, Retention};
 use config::BackupRun;
-use record::backup::Reason;
+use contract::backup::Reason;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},

@@ -7,8 +7,8 @@ use std::{
 };
 
 use axum::{Json, Router};
+use contract::clients::{CLIENTS_PATH, Client};
 use parking_lot::Mutex;
-use record::clients::{CLIENTS_PATH, Client};
 
 /// Maximum number of reported clients of one CA, so that many clients of one CA hide none of another.
 const MAX_REPORTED_PER_CA: usize = 200;

@@ -112,7 +112,7 @@ impl Node {
         let mut parts = bootstrap::open(config, min_lease_ttl(election), &client).await?;
         let members = &parts.machine.published().members;
         if guarded && members.is_removed(parts.metadata.node_id) {
-            return Err(record::Refusal::Removed.into());
+            return Err(contract::Refusal::Removed.into());
         }
         let settings = Settings {
             member_id: parts.metadata.node_id,

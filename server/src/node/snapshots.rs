@@ -18,10 +18,10 @@ use anyhow::{Context, ensure};
 use api::backend::SnapshotRoom;
 use aws_lc_rs::digest;
 use bytes::{Buf, Bytes};
+use contract::room::{self, Transfer};
 use parking_lot::Mutex;
 use peer::{OutgoingSnapshot, SnapshotBody, SnapshotForm, snapshot_index};
 use proto::raftpb::{self, Message};
-use record::room::{self, Transfer};
 use state::Published;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
@@ -380,7 +380,7 @@ pub(crate) async fn stream_database(
         let _turn = turn;
         let began = Instant::now();
         let view = published.view.map_snapshot(Snapshot::without_cache_fill);
-        let layout = match restore::plan_by_size(&view) {
+        let layout = match snapshot::plan_by_size(&view) {
             Ok(layout) => layout,
             Err(error) => {
                 let _ = planned.send(Err(error));

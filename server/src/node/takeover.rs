@@ -307,7 +307,7 @@ fn snapshot_at(places: &DataPaths, mark: SnapshotMark) -> anyhow::Result<Option<
         return Ok(Some(Snapshot::default()));
     }
     let folder = places.snapshot_folder();
-    restore::read_snap(mark, &folder)
+    snapshot::read_snap(mark, &folder)
         .with_context(|| format!("could not read a .snap file in {}", folder.display()))
 }
 

@@ -42,7 +42,7 @@ async fn run(Snapshot { files, task }: Snapshot) -> Result<(), CommandError> {
 
 /// Checks everything in a file that can be checked.
 fn verify(file: &Path) -> Result<(), CommandError> {
-    let snapshot = ::restore::Snapshot::open(file)?;
+    let snapshot = ::snapshot::Snapshot::open(file)?;
     snapshot.verify()?;
     // A checksum only says that the file is as it was written.
     snapshot.check_pages()?;

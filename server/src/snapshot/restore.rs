@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{anyhow, ensure};
 use config::{Config, SnapshotRestore};
-use restore::{Founding, FoundingMember, Revisions, Rows, Snapshot, Target};
+use snapshot::{Founding, FoundingMember, Revisions, Rows, Snapshot, Target};
 use state::{BucketSink, CopyError};
 use tokio::{select, task::spawn_blocking};
 
@@ -53,7 +53,7 @@ pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), 
             snapshot: open(&path, skip_hash_check)?,
             stop: stopped,
         };
-        Ok(restore::restore_rows(
+        Ok(snapshot::restore_rows(
             &rows, &founding, &revisions, &target,
         )?)
     });

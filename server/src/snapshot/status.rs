@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use restore::{Snapshot, Status};
 use serde_json::json;
+use snapshot::{Snapshot, Status};
 
 use crate::command::{BAD_FEATURE, CommandError};
 

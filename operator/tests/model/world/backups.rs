@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use contract::{
+    Identity,
+    backup::{BaseInfo, Gap, Problem, Report, Restored},
+};
 use operator::{
     etcd::Member,
     names::{ARCHIVER_COMPONENT, COMPONENT, RESTORE, SERVING, TASK_COMPONENT},
-};
-use record::{
-    Identity,
-    backup::{BaseInfo, Gap, Problem, Report, Restored},
 };
 use serde_json::{Value, json};
 

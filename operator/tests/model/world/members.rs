@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use contract::{backup::Report, clients::Client};
 use operator::{
     etcd::{Alarm, AlarmKind, CallOutcome, Entry, Etcd, Hash, Hashes, Member, StatusReport},
     pki::{PresentedCertificates, connect::ConnectionSettings},
 };
 use parking_lot::Mutex;
-use record::{backup::Report, clients::Client};
 use serde_json::Value;
 use tokio::time::sleep;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use contract::{Action, Decision, Disk as Held, Identity, Pod, Record, Refusal, decide_start};
 use operator::etcd::Member;
-use record::{Action, Decision, Disk as Held, Identity, Pod, Record, Refusal, decide_start};
 use serde_json::{Value, json};
 
 use crate::model::level::Level;

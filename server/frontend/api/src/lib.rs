@@ -1,0 +1,242 @@
+//! The API layer: gRPC services and HTTP endpoints.
+//!
+//! Owns: what clients see of the server: request validation, etcd's errors as gRPC statuses, response headers, streams,
+//! health and metrics over HTTP. It calls the traits of [`backend`] for everything else.
+//!
+//! Must never know: raft, the engine, how the store keeps its rows, or sockets.
+//!
+//! Start reading in `backend.rs`, then [`Edge::router`] and `kv.rs`. `layer.rs` is in front of every service, and
+//! `hot.rs` is the short way for small KV calls. `supervision.rs` adds limits and the audit stream.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod access;
+mod arriving;
+mod auth;
+pub mod backend;
+mod caller;
+pub mod checks;
+mod cluster;
+mod concurrency;
+mod deadline;
+mod election;
+mod endpoints;
+mod gate;
+mod health;
+mod hot;
+mod journal;
+mod kv;
+mod layer;
+mod lease;
+mod linger;
+mod lock;
+mod maintenance;
+mod messages;
+mod meter;
+mod methods;
+mod range_stream;
+mod refusals;
+mod slow;
+mod snapshot;
+mod status;
+mod stream;
+mod supervision;
+mod usage;
+mod watch;
+
+use std::sync::Arc;
+
+use axum::{Router, extract::Request, response::IntoResponse};
+use budget::Budget;
+use http::{HeaderValue, Version, header};
+use proto::{
+    cairnpb::{journal_server::JournalServer, usage_server::UsageServer},
+    etcdserverpb::{
+        auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
+        lease_server::LeaseServer, maintenance_server::MaintenanceServer,
+        watch_server::WatchServer,
+    },
+    health::health_server::HealthServer,
+    v3electionpb::election_server::ElectionServer,
+    v3lockpb::lock_server::LockServer,
+};
+use rest::Gateway;
+use spans::Tracer;
+use tonic::{Status, codec::CompressionEncoding, service::Routes};
+
+pub use access::{Access, OverTls};
+pub use backend::{Backend, Keys, Leases, Membership, Permissions, Services, Supervision, Upkeep};
+pub use caller::{Caller, CommonName};
+pub use endpoints::{error_response, get, versions_json};
+pub use hot::{HotCalls, Origin};
+pub use linger::with_draining;
+pub use meter::Meter;
+pub use slow::{Remote, SlowThresholds, format_timestamp};
+pub use snapshot::SnapshotFile;
+use supervision::Supervised;
+pub use supervision::Supervisor;
+
+/// Bytes that a request may have beyond `max_request_bytes`, for framing and metadata, as in etcd.
+const REQUEST_OVERHEAD: usize = 512 << 10;
+/// Maximum size of a response, as in etcd.
+const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
+
+/// What a client port serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Serves {
+    /// gRPC and HTTP.
+    All,
+    /// Only gRPC, because HTTP has its own ports.
+    Grpc,
+    /// Only HTTP.
+    Http,
+}
+
+/// The settings of the API layer.
+#[derive(Clone, Debug)]
+pub struct Edge {
+    /// The allowed origins and hosts of HTTP requests.
+    pub access: Access,
+    /// Whether the JSON gateway is enabled.
+    pub gateway: bool,
+    /// Creates spans for gRPC calls, if tracing is enabled.
+    pub tracer: Option<Tracer>,
+    /// Additional endpoints for HTTP ports.
+    pub more: Router,
+}
+
+impl Edge {
+    /// The router of a client port.
+    ///
+    /// # Errors
+    /// The gateway cannot be built, which is a bug.
+    pub fn router<B: Services>(&self, backend: B, serves: Serves) -> Result<Router, rest::Error> {
+        let services = services(backend.clone(), self.tracer.clone());
+        if serves == Serves::Grpc {
+            return Ok(services.fallback(respond_unknown));
+        }
+        let mut http = endpoints::client(backend.clone()).merge(self.more.clone());
+        if self.gateway {
+            let longest = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
+            let called = services.clone().fallback(respond_unknown);
+            let budget = backend.budget().clone();
+            let count = move |body| arriving::count_body(&budget, body);
+            let gateway = Gateway::new(called, longest, count)?;
+            http = http.merge(gateway.router());
+        }
+        let http = self
+            .access
+            .guard(http.fallback(respond_unknown), backend, self.gateway);
+        Ok(match serves {
+            Serves::Http => http,
+            _ => services.merge(http),
+        })
+    }
+
+    /// The calls of a client port that bypass its router. There are none while calls are traced.
+    pub fn hot_calls<B: Keys>(&self, backend: B, serves: Serves) -> Option<Arc<dyn HotCalls>> {
+        if serves == Serves::Http || self.tracer.is_some() {
+            return None;
+        }
+        Some(Arc::new(kv::KvService(backend)))
+    }
+}
+
+/// All gRPC services, wrapped in metrics and tracing.
+fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
+    let decoding = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
+    macro_rules! limited {
+        ($server:ident, $service:expr) => {
+            $server::new($service)
+                .max_decoding_message_size(decoding)
+                .accept_compressed(CompressionEncoding::Gzip)
+                .max_encoding_message_size(MAX_RESPONSE_BYTES)
+        };
+    }
+    let mut routes = Routes::builder();
+    routes
+        .add_service(limited!(
+            KvServer,
+            Supervised(kv::KvService(backend.clone()))
+        ))
+        .add_service(limited!(WatchServer, watch::WatchService(backend.clone())))
+        .add_service(limited!(
+            LeaseServer,
+            Supervised(lease::LeaseService(backend.clone()))
+        ))
+        .add_service(limited!(
+            AuthServer,
+            Supervised(auth::AuthService(backend.clone()))
+        ))
+        .add_service(limited!(
+            ClusterServer,
+            Supervised(cluster::ClusterService(backend.clone()))
+        ))
+        .add_service(limited!(
+            MaintenanceServer,
+            Supervised(maintenance::MaintenanceService(backend.clone()))
+        ))
+        .add_service(limited!(
+            JournalServer,
+            Supervised(journal::JournalService(backend.clone()))
+        ))
+        .add_service(limited!(
+            UsageServer,
+            Supervised(usage::UsageService(backend.clone()))
+        ))
+        .add_service(limited!(
+            LockServer,
+            Supervised(lock::LockService(backend.clone()))
+        ))
+        .add_service(limited!(
+            ElectionServer,
+            Supervised(election::ElectionService(backend.clone()))
+        ))
+        .add_service(limited!(
+            HealthServer,
+            health::HealthService(backend.clone())
+        ));
+    let services = routes.routes().into_axum_router().reset_fallback();
+    let (meter, budget) = (Arc::clone(backend.meter()), backend.budget().clone());
+    with_metrics(services, meter, budget, backend.limits().slow, tracer)
+}
+
+/// Wraps a router so that its gRPC calls are counted, traced, and logged if they are slow.
+pub fn with_metrics(
+    router: Router,
+    meter: Arc<Meter>,
+    budget: Budget,
+    slow: SlowThresholds,
+    tracer: Option<Tracer>,
+) -> Router {
+    let state = layer::Layer {
+        meter,
+        budget,
+        slow,
+        tracer,
+    };
+    router.layer(axum::middleware::from_fn_with_state(state, layer::run))
+}
+
+/// The endpoints of a port for metrics and probes.
+pub fn metrics_router<B: Keys>(backend: B) -> Router {
+    endpoints::metrics(backend).fallback(respond_unknown)
+}
+
+/// Responds to an unknown path, with a gRPC status if the request is gRPC.
+async fn respond_unknown(request: Request) -> axum::response::Response {
+    if is_grpc(&request) {
+        let service = request.uri().path().trim_start_matches('/');
+        let service = service.split('/').next().unwrap_or_default();
+        return Status::unimplemented(format!("unknown service {service}")).into_http();
+    }
+    endpoints::not_found().into_response()
+}
+
+/// gRPC requires HTTP/2. Check the version too: a web page could make a browser send the rest over HTTP/1.1.
+fn is_grpc<T>(request: &http::Request<T>) -> bool {
+    let grpc = HeaderValue::from_static("application/grpc");
+    let kind = request.headers().get(header::CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && kind.is_some_and(|kind| kind.as_bytes().starts_with(grpc.as_bytes()))
+}

@@ -1,0 +1,111 @@
+//! The JSON gateway: paths, headers and bodies of REST calls, up to the messages that the services
+//! get.
+
+use std::io;
+
+use ::rest::Gateway;
+use axum::{Router, body::Body, extract::Request as Called, response::Response};
+use bytes::Bytes;
+use http::{HeaderMap, Request};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use tower::ServiceExt;
+
+/// The maximum message size.
+const MAX_BYTES: usize = 32 << 10;
+/// A valid response for any method: an empty header.
+const ANSWER: &[u8] = b"\0\0\0\0\x02\x0a\0";
+
+async fn answered(called: Called) -> Response {
+    let frames = called.into_body().collect().await;
+    let frames = frames.map(|frames| frames.to_bytes()).unwrap_or_default();
+    // The services get only complete messages within the size limit.
+    let mut rest = &frames[..];
+    while let Some((head, behind)) = rest.split_first_chunk::<5>() {
+        let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
+        assert!(head[0] == 0 && behind.len() >= length, "{frames:?}");
+        assert!(length <= 2 * MAX_BYTES, "{length}");
+        rest = &behind[length..];
+    }
+    assert!(rest.is_empty(), "{rest:?}");
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", 0.into());
+    let answer = Ok::<_, io::Error>(Frame::data(Bytes::from_static(ANSWER)));
+    let frames = tokio_stream::iter([answer, Ok(Frame::trailers(trailers))]);
+    Response::builder()
+        .header("content-type", "application/grpc")
+        .body(Body::new(StreamBody::new(frames)))
+        .unwrap()
+}
+
+/// A path, then headers as `name: value`, a line each, an empty line, the body.
+pub(super) fn call(input: &[u8]) {
+    let Some(request) = super::request(input, |_| "POST") else {
+        return;
+    };
+    super::block_on(async {
+        let gateway =
+            Gateway::new(Router::new().fallback(answered), MAX_BYTES, |body| body).unwrap();
+        let request: Request<Body> = request;
+        // A stream ends when its requests end, so none of these calls blocks.
+        let response = gateway.router().oneshot(request).await;
+        let response = response.unwrap_or_else(|never| match never {});
+        let body = response.into_body().collect().await;
+        let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+        // Every response is JSON, line by line, or plain text from the HTTP library.
+        if body.starts_with(b"{") {
+            for line in body
+                .split(|byte| *byte == b'\n')
+                .filter(|line| !line.is_empty())
+            {
+                let parsed = serde_json::from_slice::<serde_json::Value>(line);
+                assert!(parsed.is_ok(), "{:?}", String::from_utf8_lossy(line));
+            }
+        }
+    });
+}
+
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let of = |path: &str, body: &str| format!("{path}\nauthorization: a.1\n\n{body}").into_bytes();
+    vec![
+        of(
+            "/v3/kv/range",
+            r#"{"key":"YQ==","range_end":"Yg==","limit":"5","sort_order":"DESCEND","sort_target":2}"#,
+        ),
+        of(
+            "/v3/kv/put",
+            r#"{"key":"YQ==","value":"\u0059Q==","lease":7,"prevKv":true}"#,
+        ),
+        of(
+            "/v3/kv/txn",
+            r#"{"compare":[{"key":"YQ==","target":"VALUE","result":"EQUAL","value":"Yg=="}],
+               "success":[{"request_put":{"key":"YQ==","value":"Yg=="}},
+                          {"request_txn":{"failure":[{"requestRange":{"key":"YQ=="}}]}}],
+               "failure":[{"request_delete_range":{"key":"YQ=="}}]}"#,
+        ),
+        of(
+            "/v3/watch",
+            "{\"create_request\":{\"key\":\"YQ==\",\"filters\":[\"NOPUT\",1],\"start_revision\":\"-1\"}}\n\
+             {\"cancel_request\":{\"watch_id\":1e0}}{\"progress_request\":{}}",
+        ),
+        of(
+            "/v3/lease/grant",
+            r#"{"TTL":60,"ID":"9223372036854775807"}"#,
+        ),
+        of("/v3/lease/keepalive", r#"{"ID":7} {"ID":null}"#),
+        of(
+            "/v3/cluster/member/add",
+            r#"{"peerURLs":["http://a:1"],"isLearner":true}"#,
+        ),
+        of("/v3/maintenance/snapshot", "{}"),
+        of(
+            "/v3/auth/role/grant",
+            r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"AA=="}}"#,
+        ),
+        of(
+            "/v3beta/election/campaign",
+            r#"{"name":"YQ==","lease":1.0,"value":"Yg"}"#,
+        ),
+        b"/v3/kv/range\ngrpc-timeout: 5S\ngrpc-metadata-a: b\ncookie: token=a\n\n{}".to_vec(),
+    ]
+}

@@ -1,0 +1,116 @@
+//! Runs every target with its seeds, with inputs that once failed, and with mutated inputs. `CAIRN_SEED` sets the
+//! random seed, and `CAIRN_FUZZ_TIMES` makes the run longer.
+
+#![allow(clippy::unwrap_used)]
+
+use std::{
+    fs,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+};
+
+use fuzz::{TARGETS, Target, mutate};
+use rand::{SeedableRng, rngs::StdRng};
+
+#[global_allocator]
+static ALLOCATOR: fuzz::memory::Counting = fuzz::memory::Counting;
+
+fn number(variable: &str, default: u64) -> u64 {
+    let given = std::env::var(variable).ok();
+    given.map_or(default, |text| text.parse().unwrap())
+}
+
+/// Runs one input. On failure, saves the input and prints its path.
+fn give(target: &Target, what: &str, input: &[u8]) {
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| target.run(input))) {
+        let path = std::env::temp_dir().join(format!("cairn-fuzz-{}", target.name));
+        fs::write(&path, input).unwrap();
+        eprintln!(
+            "{} failed on {what}; the input is {}: put it into server/testing/fuzz/found/{}/",
+            target.name,
+            path.display(),
+            target.name
+        );
+        std::panic::resume_unwind(panic);
+    }
+}
+
+fn run(name: &str) {
+    let target = fuzz::named(name).unwrap();
+    let seeds = (target.seeds)();
+    for (n, seed) in seeds.iter().enumerate() {
+        give(target, &format!("its valid input {n}"), seed);
+    }
+    let found = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("found")
+        .join(name);
+    for file in fs::read_dir(found).into_iter().flatten() {
+        let path = file.unwrap().path();
+        give(
+            target,
+            &path.display().to_string(),
+            &fs::read(&path).unwrap(),
+        );
+    }
+    let (seed, times) = (number("CAIRN_SEED", 1), number("CAIRN_FUZZ_TIMES", 1));
+    println!("CAIRN_SEED={seed}");
+    let mut random = StdRng::seed_from_u64(seed);
+    for n in 0..u64::from(target.short) * times {
+        let input = mutate::next(&mut random, &seeds);
+        give(target, &format!("input {n} of CAIRN_SEED={seed}"), &input);
+    }
+}
+
+macro_rules! targets {
+    ($($test:ident $name:literal)*) => {
+        $(
+            #[test]
+            fn $test() {
+                run($name);
+            }
+        )*
+
+        #[test]
+        fn every_target_is_run() {
+            let run = [$($name),*];
+            let all: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
+            assert_eq!(all, run);
+        }
+    };
+}
+
+targets! {
+    wal_file "wal-file"
+    wal_records "wal-records"
+    database "database"
+    log_object "log-object"
+    peer_streams "peer-streams"
+    peer_requests "peer-requests"
+    engine_files "engine-files"
+    raft "raft"
+    apply "apply"
+    connection "http2"
+    requests "requests"
+    gateway "gateway"
+    framed "framed"
+    command_line "command-line"
+    config_file "config-file"
+    record "record"
+    texts "texts"
+    limits_file "limits-file"
+    tls_files "tls-files"
+    oidc_file "oidc-file"
+    oidc_keys "oidc-keys"
+    oidc_token "oidc-token"
+}
+
+/// A panic is detected, and so is an allocation that a length field controls.
+#[test]
+fn a_fault_is_found() {
+    let mut random = StdRng::seed_from_u64(1);
+    let seeds = [b"abcdefgh".to_vec()];
+    let changed = (0..1000).filter(|_| mutate::next(&mut random, &seeds) != seeds[0]);
+    assert!(changed.count() > 900);
+    let peak = fuzz::memory::peak_of(|| drop(vec![0u8; 50 << 20]));
+    assert!((50 << 20..60 << 20).contains(&peak), "{peak}");
+}
