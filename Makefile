@@ -256,7 +256,7 @@ differential: build ## Send REQUESTS=200000 random requests to Cairn and to etcd
 CUTS ?= 500
 .PHONY: power
 power: build ## Simulate CUTS=500 power cuts under load, and as many during snapshot installs, takeovers and exports (root).
-	CAIRN_CUTS=$(CUTS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture --include-ignored power:: power_moves::
+	CAIRN_CUTS=$(CUTS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture --include-ignored power:: power_transfers::
 
 # Of `make operator-faults`: lives of random events and faults; SEED=n says which ones. ONLY=certificates:: is a part of it.
 LIVES ?= 5000

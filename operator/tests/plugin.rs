@@ -1,4 +1,4 @@
-//! The kubectl plugin as a process, without Kubernetes. `e2e/tests/operator/plugin.rs` runs it on a real one.
+//! The kubectl plugin as a process, without Kubernetes. `e2e/tests/kubernetes/operator/plugin.rs` runs it on a real one.
 
 use std::{
     fs, io,

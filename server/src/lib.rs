@@ -5,7 +5,7 @@
 //!
 //! Must never know: that its failpoints can be enabled. Only `bin/cairn-failpoints` does that.
 //!
-//! Start reading in `run`, then `node/mod.rs`.
+//! Start reading in `run`, then `node.rs`.
 
 mod addresses;
 mod backup;

@@ -2,7 +2,7 @@
 //! happen. All other values are read from the state at each scrape.
 //!
 //! `text.rs` has the format, `process.rs` the process metrics, `snapshots.rs` snapshots and probes, and `tls.rs` the
-//! certificates in use. `e2e/tests/metrics.rs` lists the etcd metrics that are missing, with reasons.
+//! certificates in use. `e2e/tests/process/metrics.rs` lists the etcd metrics that are missing, with reasons.
 
 mod process;
 mod snapshots;

@@ -5,7 +5,7 @@
 //! provider, and is always passed explicitly.
 //!
 //! A certificate is trusted when Go's `crypto/x509` trusts it: etcd's users have certificates that the TLS library's
-//! own verifier rejects. `e2e/tests/tls/chains.rs` compares the two on random chains.
+//! own verifier rejects. `e2e/tests/security/tls/chains.rs` compares the two on random chains.
 //!
 //! Must never know: HTTP, flags, raft, or the data on a connection.
 //!

@@ -1,4 +1,4 @@
-//! What was written is read again, what is damaged is refused. `e2e/tests/bolt.rs` has real bbolt on
+//! What was written is read again, what is damaged is refused. `e2e/tests/durability/bolt.rs` has real bbolt on
 //! the other side.
 
 mod damage;

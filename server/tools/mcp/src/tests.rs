@@ -1,4 +1,4 @@
-//! The parts that need no store. `e2e/tests/mcp` has the rest.
+//! The parts that need no store. `e2e/tests/clients/mcp` has the rest.
 
 use proto::mvccpb::{Event, KeyValue};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The protocol, frame by frame. h2spec (`e2e/tests/http2.rs`) checks the errors that RFC 9113 prescribes.
+//! The protocol, frame by frame. h2spec (`e2e/tests/api/http2.rs`) checks the errors that RFC 9113 prescribes.
 
 use std::sync::{
     Arc,

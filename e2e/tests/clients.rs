@@ -1,0 +1,6 @@
+//! What people run against Cairn: client libraries, recipes, applications and MCP hosts.
+
+pub(crate) mod applications;
+pub(crate) mod libraries;
+pub(crate) mod mcp;
+pub(crate) mod recipes;

@@ -1,0 +1,121 @@
+//! Applications that run on etcd, in their usual deployment: three members with TLS and authentication. The leader is
+//! killed during each test.
+
+mod coredns;
+mod patroni;
+mod tooz;
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use e2e::{Etcdctl, Kind, Member, Server, etcdctl::ok, tool};
+
+use crate::clients::libraries::{FETCH, fetched, run, secured};
+
+/// How long an application may take for a step on a busy machine.
+const LIMIT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ROOT_PASSWORD: &str = "rootpw";
+
+/// Three members with TLS and users.
+struct Cluster {
+    folder: tempfile::TempDir,
+    bundle: PathBuf,
+    servers: Vec<Server>,
+}
+
+impl Cluster {
+    /// Starts a cluster with root and the user `name`, which has full access below `prefix`.
+    fn start(name: &str, password: &str, prefix: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let (bundle, flags) = secured(folder.path());
+        let members =
+            ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_tls(flags.clone()));
+        let servers = Server::found(folder.path(), &members);
+        let cluster = Self {
+            folder,
+            bundle,
+            servers,
+        };
+        let etcdctl = cluster.etcdctl(0);
+        let root = format!("--new-user-password={ROOT_PASSWORD}");
+        let user = format!("--new-user-password={password}");
+        for command in [
+            &["user", "add", "root", &root][..],
+            &["user", "grant-role", "root", "root"],
+            &["role", "add", name],
+            &[
+                "role",
+                "grant-permission",
+                name,
+                "readwrite",
+                prefix,
+                "--prefix",
+            ],
+            &["user", "add", name, &user],
+            &["user", "grant-role", name, name],
+            &["auth", "enable"],
+        ] {
+            ok(etcdctl.run(command));
+        }
+        cluster
+    }
+
+    fn etcdctl(&self, member: usize) -> Etcdctl {
+        Etcdctl::new(&tool("etcdctl"), self.servers[member].url()).with_ca(&self.bundle)
+    }
+
+    /// The members' addresses without their scheme, separated by commas.
+    fn hosts(&self) -> String {
+        let hosts = self.servers.iter().map(|server| {
+            let url = server.url();
+            url.strip_prefix("https://").unwrap()
+        });
+        hosts.collect::<Vec<&str>>().join(",")
+    }
+
+    /// The index of the leader.
+    fn leader(&self) -> usize {
+        let user = format!("--user=root:{ROOT_PASSWORD}");
+        let leads = |member: &usize| {
+            let status = self.etcdctl(*member).status(&[&user]);
+            status["leader"] == status["header"]["member_id"]
+        };
+        (0..self.servers.len()).find(leads).expect("a leader")
+    }
+}
+
+/// A Python with the packages that the applications need.
+fn python() -> PathBuf {
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications");
+    let folder = fetched(&sources, &["requirements.txt"], |folder| {
+        let mut make = Command::new("python3");
+        make.args(["-m", "venv"]).arg(folder.join("venv"));
+        run(make, folder, FETCH);
+        let mut install = Command::new(folder.join("venv/bin/pip"));
+        install
+            .args(["install", "--disable-pip-version-check", "--no-deps", "-r"])
+            .arg(folder.join("requirements.txt"));
+        run(install, folder, FETCH);
+    });
+    folder.join("venv/bin")
+}
+
+/// Waits until `found` returns `expected`.
+fn wait_for<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, mut found: impl FnMut() -> T) {
+    let began = Instant::now();
+    loop {
+        let found = found();
+        if found == expected {
+            return;
+        }
+        assert!(
+            began.elapsed() < LIMIT,
+            "{what}: {found:?}, not {expected:?}"
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

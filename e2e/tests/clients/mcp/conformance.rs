@@ -1,0 +1,227 @@
+//! The conformance suite and the inspector of the MCP project, for the specifications 2026-07-28 and 2025-11-25.
+
+use std::{env, fs, iter::once, path::PathBuf, process::Command, sync::LazyLock};
+
+use e2e::{Kind, programs};
+use serde_json::{Value, json};
+
+use super::{
+    clients::{LIMIT, sources},
+    harness::{Site, column},
+};
+use crate::clients::libraries::{FETCH, fetched, install_npm_packages, run};
+
+/// The suite needs this major version of Node, or a newer one. Debian's is older.
+const MIN_NODE: u32 = 22;
+/// The package of conda-forge that is installed then.
+const NODE_PACKAGE: &str = "nodejs=22.22.3";
+
+/// Scenarios that do not apply, or single checks as `scenario:check`, with the reason.
+const EXCUSED: [(&str, &[&str]); 5] = [
+    (
+        "they call a tool of the suite's own fixture server",
+        &[
+            "elicitation-sep1034-defaults",
+            "elicitation-sep1330-enums",
+            "input-required-result-basic-elicitation",
+            "input-required-result-basic-list-roots",
+            "input-required-result-basic-sampling",
+            "input-required-result-capability-check",
+            "input-required-result-ignore-extra-params",
+            "input-required-result-missing-input-response",
+            "input-required-result-multi-round",
+            "input-required-result-multiple-input-requests",
+            "input-required-result-request-state",
+            "input-required-result-result-type",
+            "input-required-result-tampered-state",
+            "json-schema-2020-12",
+            "server-stateless:sep-2575-http-server-no-independent-requests-on-stream",
+            "server-stateless:sep-2575-missing-capability-http-400",
+            "server-stateless:sep-2575-server-no-log-without-loglevel",
+            "server-stateless:sep-2575-server-rejects-undeclared-capability",
+            "tools-call-audio",
+            "tools-call-elicitation",
+            "tools-call-embedded-resource",
+            "tools-call-error",
+            "tools-call-image",
+            "tools-call-mixed-content",
+            "tools-call-sampling",
+            "tools-call-simple-text",
+            "tools-call-with-logging",
+            "tools-call-with-progress",
+        ],
+    ),
+    (
+        "the server declares no prompts and no resources",
+        &[
+            "caching:sep-2549-prompts-list-caching-hints",
+            "caching:sep-2549-resources-list-caching-hints",
+            "caching:sep-2549-resources-templates-list-caching-hints",
+            "input-required-result-non-tool-request",
+            "prompts-get-embedded-resource",
+            "prompts-get-simple",
+            "prompts-get-with-args",
+            "prompts-get-with-image",
+            "prompts-list",
+            "resources-list",
+            "resources-read-binary",
+            "resources-read-text",
+            "resources-subscribe",
+            "resources-templates-read",
+            "resources-unsubscribe",
+            "sep-2164-resource-not-found",
+        ],
+    ),
+    (
+        "the server declares no completions and no logging",
+        &["completion-complete", "logging-set-level"],
+    ),
+    (
+        "no tool takes an argument from a header",
+        &["http-custom-header-server-validation"],
+    ),
+    (
+        "they warn that the server has no sessions, which are optional",
+        &[
+            "server-sse-multiple-streams:server-sse-multiple-streams-session",
+            "server-sse-polling",
+        ],
+    ),
+];
+
+/// For each specification, the scenarios that apply and the number of their checks that pass.
+const PASSED: [(&str, &[(&str, usize)]); 2] = [
+    (
+        "2026-07-28",
+        &[
+            ("caching", 4),
+            ("dns-rebinding-protection", 2),
+            ("http-header-validation", 14),
+            ("server-sse-multiple-streams", 1),
+            ("server-stateless", 21),
+            ("tools-list", 4),
+        ],
+    ),
+    (
+        "2025-11-25",
+        &[
+            ("dns-rebinding-protection", 2),
+            ("ping", 2),
+            ("server-initialize", 2),
+            ("tools-list", 3),
+        ],
+    ),
+];
+
+fn has_recent_node() -> bool {
+    let version = Command::new("node").arg("--version").output().unwrap();
+    let version = String::from_utf8(version.stdout).unwrap();
+    let major = version.trim_start_matches('v').split('.').next().unwrap();
+    major.parse::<u32>().unwrap() >= MIN_NODE
+}
+
+/// The folder with the packages, and with a Node of its own if the system's is too old.
+static PACKAGES: LazyLock<PathBuf> = LazyLock::new(|| {
+    let pins = ["package.json", "package-lock.json"];
+    fetched(&sources("mcp-tools"), &pins, |folder| {
+        if !has_recent_node() {
+            let found = Command::new("micromamba").arg("--version").output();
+            assert!(
+                found.is_ok(),
+                "install Node {MIN_NODE} or newer, or micromamba"
+            );
+            let mut create = Command::new("micromamba");
+            create
+                .args(["create", "-y", "-c", "conda-forge", NODE_PACKAGE, "-p"])
+                .arg(folder.join("node"));
+            run(create, folder, FETCH);
+        }
+        install_npm_packages(folder);
+    })
+});
+
+/// Runs a program of the packages. What it stores goes to the folder of the test.
+fn run_package(site: &Site, program: &str, arguments: &[&str]) -> String {
+    let folder = site.folder.path();
+    let mut command = Command::new(PACKAGES.join("node_modules/.bin").join(program));
+    command.args(arguments).current_dir(folder).env_clear();
+    let path = env::var_os("PATH").unwrap();
+    let path = once(PACKAGES.join("node/bin")).chain(env::split_paths(&path));
+    command
+        .env("HOME", folder)
+        .env("PATH", env::join_paths(path).unwrap());
+    run(command, folder, LIMIT)
+}
+
+#[test]
+#[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
+fn the_suite_passes_but_for_the_excused_scenarios() {
+    let site = Site::start(Kind::Cairn, &[]);
+    let excused: Vec<_> = EXCUSED.iter().flat_map(|(_, names)| *names).collect();
+    // JSON is YAML.
+    let baseline = json!({"server": excused}).to_string();
+    fs::write(site.folder.path().join("excused.yml"), baseline).unwrap();
+    let url = format!("--url={}", site.mcp.url());
+    for (version, passed) in PASSED {
+        let arguments = [
+            "server",
+            &url,
+            "--suite=all",
+            &format!("--spec-version={version}"),
+            "--expected-failures=excused.yml",
+        ];
+        // The suite fails if an excused scenario passes, or another one fails.
+        let output = run_package(&site, "conformance", &arguments);
+        for (scenario, checks) in passed {
+            let line = format!(" {scenario}: {checks} passed");
+            assert!(output.contains(&line), "{version}:{line} in {output}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
+fn the_inspector_accepts_the_schemas_and_calls_tools() {
+    let site = Site::start(Kind::Cairn, &["--allow-delete"]);
+    let cairn = programs().join("cairn");
+    let stdio = json!({"command": cairn, "args": ["mcp", "--endpoints", site.server.url(), "--allow-delete"]});
+    let servers = json!({"stdio": stdio, "http": {"type": "http", "url": site.mcp.url()}});
+    let config = json!({"mcpServers": servers}).to_string();
+    fs::write(site.folder.path().join("servers.json"), config).unwrap();
+    for server in ["stdio", "http"] {
+        for era in ["legacy", "modern"] {
+            let inspect = |more: &[&str]| -> Value {
+                let common = [
+                    "--cli",
+                    "--config",
+                    "servers.json",
+                    "--server",
+                    server,
+                    "--protocol-era",
+                    era,
+                    "--format",
+                    "json",
+                ];
+                let output = run_package(&site, "mcp-inspector", &[&common, more].concat());
+                serde_json::from_str(&output).unwrap()
+            };
+            let listed = inspect(&["--method", "tools/list", "--strict"]);
+            let names = "claim renew release hand_over read write list wait register find delete";
+            let names: Value = names.split(' ').collect();
+            assert_eq!(column(&listed["result"]["tools"], "name"), names);
+            let name = format!("name={server}-{era}");
+            let claimed = inspect(&[
+                "--method",
+                "tools/call",
+                "--tool-name",
+                "claim",
+                "--tool-arg",
+                &name,
+                "holder=a",
+                "ttl_seconds=600",
+            ]);
+            let handle = &claimed["result"]["structuredContent"]["handle"];
+            site.mcp.ok("renew", json!({"handle": handle}));
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Clients that use a cluster through its Service, and whose history is checked.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::Path,
+    process::{Child, Stdio},
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use serde_json::Value;
+use tempfile::{NamedTempFile, TempDir};
+
+use crate::kubernetes::operator::{LIMIT, NS, Story, text};
+
+/// The key prefix of a [`Writer`].
+pub const WRITTEN: &str = "written/";
+
+/// A running load. Nothing else may write to its cluster meanwhile.
+pub struct Load<'a> {
+    story: &'a Story,
+    program: Child,
+    output_file: NamedTempFile,
+    certificates: TempDir,
+}
+
+/// Writes the files of a Secret, each one atomically, because a client may be reading it.
+pub fn show(secret: &Value, folder: &Path) {
+    for (file, data) in secret["data"].as_object().unwrap() {
+        let draft = folder.join("draft");
+        fs::write(&draft, BASE64_STANDARD.decode(text(data)).unwrap()).unwrap();
+        fs::rename(draft, folder.join(file)).unwrap();
+    }
+}
+
+/// A writer in the tools pod, for periods without a quorum, which exceed the read timeout of a [`Load`]. Each write
+/// uses a new key, so a write with an unknown outcome cannot affect another.
+pub struct Writer<'a> {
+    story: &'a Story,
+    cluster: String,
+}
+
+impl Story {
+    /// Starts clients that read, write, watch and hold leases, with the cluster's current client credentials.
+    pub fn load(&self, cluster: &str) -> Load<'_> {
+        let certificates = tempfile::tempdir().unwrap();
+        let service = format!("{cluster}-client.{NS}.svc:2379");
+        let mut program = self.k8s.command(env!("CARGO_BIN_EXE_load"));
+        if let Some(secret) = self.client_secret(cluster) {
+            show(&secret, certificates.path());
+            program.arg(format!("https://{service}"));
+            program.arg("--certificates").arg(certificates.path());
+        } else {
+            program.arg(format!("http://{service}"));
+        }
+        let output_file = NamedTempFile::new().unwrap();
+        program
+            .stdin(Stdio::piped())
+            .stdout(output_file.reopen().unwrap());
+        Load {
+            story: self,
+            program: program.spawn().unwrap(),
+            output_file,
+            certificates,
+        }
+    }
+
+    /// Starts a writer that runs until it is stopped, and waits for its first write.
+    pub fn write_on(&self, cluster: &str) -> Writer<'_> {
+        let flags = self.copy_client_files(cluster).join(" ");
+        let put = format!("etcdctl {flags} --command-timeout=3s put {WRITTEN}$n yes");
+        let each = format!("n=$((n + 1)); {put} && echo {WRITTEN}$n >> answered");
+        self.shell(&format!(
+            "cd /tmp; rm -f answered end ended; n=0; \
+             (until [ -e end ]; do {each}; done; touch ended) > /dev/null 2>&1 < /dev/null & \
+             until [ -s /tmp/answered ]; do sleep 1; done"
+        ));
+        Writer {
+            story: self,
+            cluster: cluster.to_owned(),
+        }
+    }
+}
+
+impl Writer<'_> {
+    /// Stops the writer, and checks that every acknowledged write exists.
+    pub fn end(self) {
+        let ended = "cd /tmp; touch end; until [ -e ended ]; do sleep 1; done; cat answered";
+        let answered = self.story.shell(ended);
+        let keys = ["get", "--prefix", WRITTEN, "--keys-only"];
+        let kept = self.story.etcdctl(&self.cluster, &keys);
+        let kept: BTreeSet<&str> = kept.lines().collect();
+        let lost: Vec<&str> = answered.lines().filter(|key| !kept.contains(key)).collect();
+        assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
+        println!("{} writes were acknowledged", answered.lines().count());
+    }
+}
+
+impl Load<'_> {
+    fn done(&self) -> usize {
+        let output_file = fs::read_to_string(self.output_file.path()).unwrap();
+        let whole = output_file.rsplit_once('\n').map_or("", |(whole, _)| whole);
+        let last = whole.lines().next_back();
+        last.map_or(0, |count| count.parse().unwrap())
+    }
+
+    /// Updates the load's files from the cluster's current client Secret, as a kubelet does after a while.
+    pub fn renew(&self, cluster: &str) {
+        let secret = self.story.client_secret(cluster).unwrap();
+        show(&secret, self.certificates.path());
+    }
+
+    /// Waits for `requests` more requests.
+    pub fn wait(&self, requests: usize) {
+        let before = self.done();
+        let more = || Ok((self.done() >= before + requests).then_some(()));
+        self.story.k8s.wait_for("the load", LIMIT, more).unwrap();
+    }
+
+    /// Stops the load and checks that its history is valid for etcd: no acknowledged write is lost, and every read got
+    /// a response. Client wait times are printed, not checked.
+    pub fn end(mut self, meanwhile: &str) {
+        self.wait(50);
+        drop(self.program.stdin.take());
+        let ended = self.program.wait().unwrap();
+        let output_file = fs::read_to_string(self.output_file.path()).unwrap();
+        let verdict = output_file.lines().next_back().unwrap_or_default();
+        assert!(ended.success(), "{meanwhile}: {verdict}");
+        println!("{meanwhile}: {verdict}");
+    }
+}
+
+impl Drop for Load<'_> {
+    fn drop(&mut self) {
+        let _ = self.program.kill();
+        let _ = self.program.wait();
+    }
+}

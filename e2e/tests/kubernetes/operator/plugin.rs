@@ -1,0 +1,334 @@
+//! The commands of `docs/kubectl.md`, typed as the page has them.
+
+use std::os::unix::fs::symlink;
+
+use e2e::{k8s::Output, programs};
+use serde_json::{Value, json};
+
+use crate::{
+    backups::now,
+    kubernetes::operator::{LIMIT, NS, Story, cluster, text, uid},
+};
+
+/// A credential in the cluster's spec, which no report may contain.
+const PASSWORD: &str = "correct-horse-battery";
+/// In place of the page's `--wait`.
+const WAIT: (&str, &str) = ("--wait", "--wait --timeout=8m");
+const CONFIRM_AND_WAIT: (&str, &str) = ("--wait", "--yes --wait --timeout=8m");
+
+#[test]
+#[ignore = "about eight minutes: make full SHARD=operator-plugin"]
+fn the_plugin_operates_a_cluster() {
+    let story = Story::begin();
+    story.install(&[], "");
+    let spec = json!({
+        "replicas": 3,
+        "pod": { "annotations": { "example.com/password": PASSWORD } },
+        "backup": { "volume": { "size": "10Gi" } },
+    });
+    story.try_apply(&cluster("db", &spec.to_string())).unwrap();
+    story.install_the_plugin();
+    story.wait_ready("db", 3);
+    story.run_etcdctl_by_plugin();
+    story.wait_condition("db", "BackupHealthy", "True");
+    story.inspect_by_plugin();
+    story.refuse_wrong_commands();
+    story.change_nothing_in_dry_runs();
+    story.report_by_plugin();
+    story.defragment_and_move_the_leader_by_plugin();
+    story.fence_by_plugin();
+    story.restart_and_replace_by_plugin();
+    story.restore_by_plugin();
+    story.hibernate_by_plugin();
+    story.recover_by_plugin();
+    story.rotate_by_plugin();
+}
+
+fn assert_contains(output: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(output.contains(part), "no {part:?} in:\n{output}");
+    }
+}
+
+impl Story {
+    /// Runs a script in the folder of the typed commands.
+    fn run_script(&self, script: &str) -> Output {
+        let desk = self.desk.path().display();
+        self.k8s.script(&format!("cd {desk}\n{script}")).unwrap()
+    }
+
+    /// Runs a command of the plugin that the page does not have. It must succeed.
+    fn plugin(&self, arguments: &str) -> String {
+        let output = self.run_script(&format!("kubectl cairn -n {NS} {arguments}"));
+        assert!(output.ok, "{arguments}: {output:?}");
+        output.stdout
+    }
+
+    /// What the plugin can change: the cluster's spec and annotations, and the requests that are not scheduled.
+    fn requests(&self) -> Value {
+        let cluster = self.object("db");
+        let kinds = "etcdbackups,etcdrestores";
+        let objects = self.k8s.get(&[kinds, "--namespace", NS]).unwrap();
+        let names: Vec<&Value> = objects["items"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|object| object["metadata"]["annotations"]["cairn.dev/base"].is_null())
+            .map(|object| &object["metadata"]["name"])
+            .collect();
+        json!([cluster["spec"], cluster["metadata"]["annotations"], names])
+    }
+
+    /// The leader as the members report it. The status of the cluster follows later.
+    fn live_leader(&self) -> String {
+        let status = self.plugin("status db");
+        assert!(!status.contains("No live status"), "{status}");
+        let (_, rest) = status.split_once("Members: leader ").unwrap();
+        rest.split(',').next().unwrap().to_owned()
+    }
+
+    fn greeting(&self) -> String {
+        self.etcdctl("db", &["get", "greeting", "--print-value-only"])
+    }
+
+    fn install_the_plugin(&self) {
+        for name in ["kubectl-cairn", "kubectl_complete-cairn"] {
+            let link = self.k8s.folder().join("bin").join(name);
+            symlink(programs().join("cairn-operator"), link).unwrap();
+        }
+        let help = self.typed("docs/kubectl.md", "--help", &[]);
+        assert_contains(&help, &["Usage: kubectl cairn", "move-leader"]);
+    }
+
+    fn run_etcdctl_by_plugin(&self) {
+        assert_eq!(self.typed("docs/kubectl.md", "put greeting", &[]), "OK\n");
+        assert_eq!(self.greeting(), "hello\n");
+        let table = self.typed("docs/kubectl.md", "--in-pod", &[]);
+        assert_contains(&table, &["db-0-0", "db-1-0", "db-2-0"]);
+        let failed =
+            self.run_script("kubectl cairn etcdctl db -n prod -- get --rev 99999 greeting");
+        assert!(!failed.ok, "{failed:?}");
+        assert_contains(&failed.stderr, &["future revision"]);
+        // kubectl replaces itself with the plugin, so the signal reaches the plugin.
+        let interrupted = self.run_script(
+            r#"mkdir keys
+            TMPDIR=$PWD/keys kubectl cairn etcdctl db -n prod watch greeting > /dev/null 2>&1 &
+            for _ in $(seq 600); do [ -s keys/kubectl-cairn-*/tls.key ] && break; sleep 0.1; done
+            stat -c %a keys/kubectl-cairn-*
+            kill -INT $!; wait $!; echo "exit code $?"; ls keys"#,
+        );
+        assert_eq!(
+            interrupted.stdout, "700\nexit code 130\n",
+            "{interrupted:?}"
+        );
+    }
+
+    fn inspect_by_plugin(&self) {
+        self.wait_condition("db", "TLSReady", "True");
+        let status = self.typed("docs/kubectl.md", "status db", &[]);
+        let parts = [
+            "prod/db: Running, 3/3 ready",
+            ", revision ",
+            "Client CA: ",
+            "Backups: PVC db-backup",
+        ];
+        assert_contains(&status, &parts);
+        assert_eq!(self.live_leader(), text(&self.status("db")["leader"]));
+        let all = self.typed("docs/kubectl.md", "explain db -n", &[]);
+        assert_contains(&all, &["needs attention"]);
+        let ready = self.typed("docs/kubectl.md", "explain db Ready", &[]);
+        assert_contains(&ready, &["Ready=True"]);
+        let reason = self.typed("docs/kubectl.md", "explain QuorumLost", &[]);
+        assert_contains(&reason, &["What to do: "]);
+        for (words, candidate) in [
+            ("hib", "hibernate\t"),
+            ("status -n prod ''", "db\n"),
+            ("fence -n prod db db-", "db-2\n"),
+        ] {
+            let completed = self.run_script(&format!("kubectl __complete cairn {words}"));
+            assert_contains(&completed.stdout, &[candidate]);
+        }
+    }
+
+    fn refuse_wrong_commands(&self) {
+        let before = self.requests();
+        for (arguments, message) in [
+            ("status bd -n prod", "EtcdClusters there: db"),
+            ("restart db -n default", "add -n prod"),
+            ("replace db db-7 -n prod", "Members: db-0, db-1, db-2"),
+            ("fence db db-0 db-1 -n prod", "would lose the quorum"),
+            ("recover db --yes -n prod", "needs no recovery"),
+            ("restore db --latest -n prod", "Add --yes"),
+            (
+                "restore db --backup typo -n prod",
+                "no completed EtcdBackup",
+            ),
+            ("rotate db --leaked client -n prod", "Add --yes"),
+        ] {
+            let output = self.run_script(&format!("kubectl cairn {arguments}"));
+            assert!(!output.ok, "{arguments}: {output:?}");
+            assert_contains(&output.stderr, &[message]);
+        }
+        assert_eq!(self.requests(), before);
+    }
+
+    fn change_nothing_in_dry_runs(&self) {
+        let (before, leader) = (self.requests(), self.live_leader());
+        for (arguments, output) in [
+            ("restart db --wait --dry-run", "cairn.dev/restart"),
+            ("replace db db-1 --dry-run", "cairn.dev/replace"),
+            ("fence db db-1 --dry-run=client", "cairn.dev/fence"),
+            ("defrag db --dry-run", "cairn.dev/defragment"),
+            ("hibernate db --dry-run", r#""hibernated":true"#),
+            ("rotate db --dry-run", "cairn.dev/rotate-ca"),
+            ("rotate db --leaked client --dry-run", "cairn.dev/leaked-ca"),
+            ("move-leader db --dry-run", "(dry run)"),
+            ("backup db --dry-run", "kind: EtcdBackup"),
+            ("etcdctl db --dry-run del greeting", "(dry run)"),
+        ] {
+            assert_contains(&self.plugin(arguments), &[output]);
+        }
+        let moment = now();
+        let own = [("2026-12-24T18:00:00Z", moment.as_str())];
+        let manifest = self.typed("docs/kubectl.md", "restore db --time", &own);
+        assert_contains(&manifest, &["kind: EtcdRestore"]);
+        assert_eq!((self.requests(), self.live_leader()), (before, leader));
+        assert_eq!(self.greeting(), "hello\n");
+    }
+
+    fn report_by_plugin(&self) {
+        self.typed("docs/kubectl.md", "report db", &[]);
+        let files = self.run_script("tar -tzf report.tar.gz").stdout;
+        let expected = [
+            "/status.txt",
+            "/events.yaml",
+            "/logs/db-0-0.log",
+            "/logs/cairn-operator-",
+        ];
+        assert_contains(&files, &expected);
+        let contents = self.run_script("tar -xzOf report.tar.gz").stdout;
+        assert_contains(
+            &contents,
+            &["example.com/password", "REDACTED", "clusterID"],
+        );
+        let key = text(&self.client_secret("db").unwrap()["data"]["tls.key"]);
+        for secret in [PASSWORD, "PRIVATE KEY", &key] {
+            assert!(!contents.contains(secret), "the report has {secret}");
+        }
+    }
+
+    fn defragment_and_move_the_leader_by_plugin(&self) {
+        self.typed("docs/kubectl.md", "defrag db", &[WAIT]);
+        let defrag = &self.status("db")["defrag"];
+        assert_eq!(defrag["history"][0]["cause"], "Annotation", "{defrag}");
+        let leader = self.live_leader();
+        let follower = if leader == "db-1" { "db-2" } else { "db-1" };
+        self.typed("docs/kubectl.md", "move-leader", &[("db-1", follower)]);
+        assert_eq!(self.live_leader(), follower);
+    }
+
+    fn fence_by_plugin(&self) {
+        self.typed("docs/kubectl.md", "cairn fence", &[WAIT]);
+        assert!(!self.pods("db").contains_key("db-1-0"));
+        assert_contains(&self.plugin("status db"), &["Stopped", "Fenced"]);
+        self.typed("docs/kubectl.md", "unfence", &[WAIT]);
+        assert!(self.pods("db").contains_key("db-1-0"));
+        assert!(self.object("db")["metadata"]["annotations"]["cairn.dev/fence"].is_null());
+        self.wait_ready("db", 3);
+    }
+
+    fn restart_and_replace_by_plugin(&self) {
+        let before = self.pods("db");
+        self.typed("docs/kubectl.md", "restart db", &[WAIT]);
+        let after = self.pods("db");
+        for (name, pod) in &before {
+            assert_ne!(uid(&after[name]), uid(pod), "{name} was not restarted");
+        }
+        self.typed("docs/kubectl.md", "replace db", &[WAIT]);
+        let pods: Vec<String> = self.pods("db").into_keys().collect();
+        assert_eq!(pods, ["db-0-0", "db-2-0", "db-3-0"]);
+    }
+
+    fn restore_by_plugin(&self) {
+        self.typed("docs/kubectl.md", "backup db", &[WAIT]);
+        self.etcdctl("db", &["put", "greeting", "a mistake"]);
+        let restored = self.try_typed(
+            "docs/kubectl.md",
+            "restore db --backup",
+            &[CONFIRM_AND_WAIT],
+        );
+        assert!(restored.ok, "{restored:?}\n{}", self.operator_log());
+        assert_contains(&restored.stderr, &["ARE UNDONE", "go back from revision"]);
+        assert_eq!(self.greeting(), "hello\n");
+        self.wait_status("db", "three new members", LIMIT, |status| {
+            status["readyReplicas"] == 3 && status["members"][0]["name"] != "db-0"
+        });
+        self.wait_ready("db", 3);
+    }
+
+    fn hibernate_by_plugin(&self) {
+        self.typed("docs/kubectl.md", "hibernate", &[WAIT]);
+        assert!(self.pods("db").is_empty());
+        self.typed("docs/kubectl.md", "resume", &[WAIT]);
+        assert_eq!(self.status("db")["readyReplicas"], 3);
+    }
+
+    /// Two of three members lose their PVCs.
+    fn recover_by_plugin(&self) {
+        let pods: Vec<String> = self.pods("db").into_keys().collect();
+        let members: Vec<&str> = pods
+            .iter()
+            .map(|pod| pod.strip_suffix("-0").unwrap())
+            .collect();
+        for (kind, first, second) in [
+            ("pvc", members[1], members[2]),
+            ("pod", pods[1].as_str(), pods[2].as_str()),
+        ] {
+            let delete = [
+                "delete",
+                kind,
+                first,
+                second,
+                "--namespace",
+                NS,
+                "--wait=false",
+            ];
+            self.k8s.must(&delete).unwrap();
+        }
+        self.wait_status("db", "the lost quorum", LIMIT, |status| {
+            status["phase"] == "QuorumLost"
+        });
+        let explained = self.plugin("explain db");
+        assert_contains(&explained, &["Stalled=True (QuorumLost", "What to do: "]);
+        let before = self.requests();
+        assert_contains(
+            &self.plugin("recover db --dry-run"),
+            &["cairn.dev/recover-quorum"],
+        );
+        let unconfirmed = self.try_typed("docs/kubectl.md", "recover db", &[]);
+        assert_contains(&unconfirmed.stderr, &["ARE LOST", "Add --yes"]);
+        assert_eq!(self.requests(), before);
+        let recovered = self.typed("docs/kubectl.md", "recover db", &[CONFIRM_AND_WAIT]);
+        assert_contains(&recovered, &[&format!("recovery from {} ", members[0])]);
+        assert_eq!(self.greeting(), "hello\n");
+        self.wait_ready("db", 3);
+    }
+
+    /// The rotation itself takes more than five minutes. `story` follows it to its end.
+    fn rotate_by_plugin(&self) {
+        self.typed("docs/kubectl.md", "rotate db -n", &[]);
+        self.wait_status("db", "a new client CA", LIMIT, |status| {
+            status["tls"]["clientCA"]["next"].is_string()
+        });
+        assert_contains(&self.plugin("status db"), &["Rotation: step Announcing"]);
+        self.typed("docs/kubectl.md", "--skip-wait", &[]);
+        let own = [("--leaked peer", "--leaked peer --yes")];
+        self.typed("docs/kubectl.md", "--leaked", &own);
+        let cluster = self.object("db");
+        let annotations = &cluster["metadata"]["annotations"];
+        let next = &cluster["status"]["tls"]["clientCA"]["next"];
+        assert_eq!(&annotations["cairn.dev/clients-trust"], next);
+        let named = text(&annotations["cairn.dev/leaked-ca"]);
+        assert!(named.starts_with("peer CA "), "{annotations}");
+    }
+}

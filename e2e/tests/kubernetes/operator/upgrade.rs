@@ -1,0 +1,115 @@
+//! Upgrades the chart from the previous version, without any effect on clusters.
+
+use std::path::Path;
+
+use e2e::{
+    k8s,
+    previous::{self, Release},
+    programs,
+};
+
+use serde_json::Value;
+
+use crate::kubernetes::operator::{
+    LIMIT, NS, OPERATOR_NS, OPERATOR_PODS, Story, cluster, text, uid,
+};
+
+#[test]
+#[ignore = "about five minutes for each release: make full SHARD=operator-upgrade"]
+fn an_operator_takes_over_the_clusters_of_the_one_before() {
+    for release in previous::tried() {
+        match ["cairn", "cairn-operator"].map(|name| release.program(name)) {
+            [Some(server), Some(operator)] => take_over(release, [&server, &operator]),
+            _ => println!("{} is not in this clone: not tried", release.commit()),
+        }
+    }
+}
+
+fn take_over(release: Release, programs: [&Path; 2]) {
+    let story = Story::begin();
+    let folder = tempfile::tempdir().unwrap();
+    assert!(release.extract(folder.path()));
+    let old = folder.path().join("charts/cairn-operator");
+    story.install_from(&old.display().to_string(), programs, &[], "");
+    // The default would be the operator's own version, which `previous` changes.
+    let version = env!("CARGO_PKG_VERSION");
+    let spec = format!("{{replicas: 3, version: {version}, storage: {{size: 1Gi}}}}");
+    story.try_apply(&cluster("db", &spec)).unwrap();
+    story.wait_ready("db", 3);
+    story.upgrade_the_chart(release);
+    story.watch_one_namespace();
+}
+
+impl Story {
+    /// No member is restarted. The features of the new operator arrive with the new server, on request.
+    fn upgrade_the_chart(&self, from: Release) {
+        let pods = self.pods("db");
+        let has_tls = self.status("db")["tls"]["enabled"] == true;
+        let load = self.load("db");
+        let bin = programs();
+        let operator = k8s::operator(&bin.join("cairn-operator")).unwrap();
+        self.k8s.load_image(&operator).unwrap();
+        // The images of both versions have the same name here.
+        let flags = "--wait --timeout=4m --set=podAnnotations.image=new";
+        self.typed("docs/upgrade.md", "helm upgrade", &[("--wait", flags)]);
+        self.wait_condition("db", "MembersUpdated", "True");
+        self.wait_ready("db", 3);
+        load.wait(100);
+        self.assert_not_restarted(&pods);
+        assert_eq!(self.status("db")["tls"]["enabled"], has_tls);
+        self.k8s
+            .load_image(&k8s::cairn(&bin.join("cairn")).unwrap())
+            .unwrap();
+        self.typed("docs/clusters.md", "cairn.dev/restart", &[]);
+        self.k8s
+            .wait_for("all members to be restarted", 2 * LIMIT, || {
+                let now = self.pods("db");
+                let new = |(name, pod): (&String, &Value)| uid(pod) != uid(&pods[name]);
+                Ok((now.len() == 3 && now.iter().all(new)).then_some(()))
+            })
+            .unwrap();
+        self.wait_ready("db", 3);
+        if from == previous::oldest() {
+            self.give_an_older_cluster_requests();
+        }
+        load.end("operator and members are upgraded");
+    }
+
+    /// An older cluster gets no resource requests until a user sets them.
+    fn give_an_older_cluster_requests(&self) {
+        let memory = |pod: &Value| {
+            let resources = &pod["spec"]["containers"][0]["resources"];
+            text(&resources["requests"]["memory"])
+        };
+        assert!(self.pods("db").values().all(|pod| memory(pod).is_empty()));
+        self.typed("docs/clusters.md", "patch etcd db", &[]);
+        self.k8s
+            .wait_for("all members to have requests", 2 * LIMIT, || {
+                let pods = self.pods("db");
+                let all = pods.len() == 3 && pods.values().all(|pod| memory(pod) == "256Mi");
+                Ok(all.then_some(()))
+            })
+            .unwrap();
+        self.wait_ready("db", 3);
+    }
+
+    /// An operator that is limited to one namespace makes no forbidden request.
+    fn watch_one_namespace(&self) {
+        self.k8s
+            .helm(&["uninstall", "cairn-operator", OPERATOR_NS, "--wait"])
+            .unwrap();
+        let watched =
+            format!("--wait --timeout=4m '--set=crds.enabled=false,watchNamespaces={{{NS}}}'");
+        let own: [(&str, &str); 2] = [("REGISTRY", "cairn.test"), ("--wait", &watched)];
+        self.typed("docs/install.md", "helm install cairn-operator", &own);
+        let one = [("replicas=5", "replicas=1")];
+        self.typed("docs/clusters.md", "scale etcd/db", &one);
+        self.wait_ready("db", 1);
+        let log = self
+            .k8s
+            .must(&["logs", OPERATOR_NS, OPERATOR_PODS, "--tail=-1"])
+            .unwrap();
+        assert!(log.contains("db"), "{log}");
+        assert!(!log.to_lowercase().contains("forbidden"), "{log}");
+    }
+}

@@ -1,0 +1,4 @@
+//! Checks of the tree itself.
+
+pub(crate) mod compatibility;
+pub(crate) mod direction;

@@ -1,0 +1,138 @@
+//! Keepalives and connection limits, compared with real etcd: the same frames must get the same responses.
+
+use std::time::Duration;
+
+use e2e::{Kind, Server};
+use futures::future::join_all;
+use proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
+
+use crate::security::hostile::frames::{
+    ACK, DATA, Frame, GOAWAY, MAX_CONCURRENT_STREAMS, PING, RST_STREAM, Raw, SETTINGS, call, frame,
+    framed,
+};
+
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+/// One more early ping than Go's server tolerates.
+const TOO_MANY: usize = 4;
+
+/// Sends pings, each after the previous acknowledgement. Returns the server's last frame if it disconnects.
+async fn ping(raw: &mut Raw, times: usize, pause: Duration) -> Option<Frame> {
+    for _ in 0..times {
+        // A send error shows up in the following read.
+        let _ = raw.send(&frame(PING, 0, 0, &[7; 8])).await;
+        loop {
+            match raw.next().await {
+                Some(frame) if frame.kind == GOAWAY => {
+                    raw.until_left().await;
+                    return Some(frame);
+                }
+                Some(frame) if frame.kind == PING && frame.flags == ACK => break,
+                Some(_) => {}
+                None => panic!("left without a word"),
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+    None
+}
+
+/// Opens a watch that stays open, and waits for its response.
+async fn watch(raw: &mut Raw) {
+    let create = WatchCreateRequest {
+        key: "k".into(),
+        ..WatchCreateRequest::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
+    let mut frames = call(1, WATCH);
+    frames.extend(frame(DATA, 0, 1, &framed(&request)));
+    raw.send(&frames).await.unwrap();
+    raw.next_of(DATA).await.unwrap();
+}
+
+#[tokio::test]
+async fn too_many_pings_close_the_connection_as_in_etcd() {
+    let mut seen = Vec::new();
+    for kind in [Kind::Etcd, Kind::Cairn] {
+        let folder = tempfile::tempdir().unwrap();
+        let patient = Server::start(kind, folder.path(), &["--grpc-keepalive-min-time=1ms"]);
+        let mut left = Vec::new();
+        // Without an active call, frequent pings are not allowed, whatever the flag says.
+        let mut raw = Raw::open(patient.url()).await;
+        left.push(ping(&mut raw, TOO_MANY + 1, Duration::from_millis(10)).await);
+        let mut raw = Raw::open(patient.url()).await;
+        watch(&mut raw).await;
+        left.push(ping(&mut raw, 3 * TOO_MANY, Duration::from_millis(10)).await);
+        drop(patient);
+        let folder = tempfile::tempdir().unwrap();
+        let strict = Server::start(kind, folder.path(), &[]);
+        let mut raw = Raw::open(strict.url()).await;
+        watch(&mut raw).await;
+        left.push(ping(&mut raw, TOO_MANY, Duration::ZERO).await);
+        left.push(ping(&mut raw, 1, Duration::ZERO).await);
+        seen.push(left);
+    }
+    let [etcd, cairn] = &seen[..] else {
+        panic!("two servers")
+    };
+    println!("{cairn:?}");
+    assert_eq!(cairn, etcd);
+}
+
+#[tokio::test]
+async fn silent_clients_and_more_streams_than_allowed_are_met_as_by_etcd() {
+    let mut seen = Vec::new();
+    for kind in [Kind::Etcd, Kind::Cairn] {
+        let folder = tempfile::tempdir().unwrap();
+        let flags = [
+            "--grpc-keepalive-interval=1s",
+            "--grpc-keepalive-timeout=1s",
+            "--max-concurrent-streams=2",
+        ];
+        let server = Server::start(kind, folder.path(), &flags);
+        let mut silent = Raw::open(server.url()).await;
+        let streams = silent.next_of(SETTINGS).await.unwrap();
+        let streams = streams.setting(MAX_CONCURRENT_STREAMS);
+        let asked = silent.next_of(PING).await.is_some();
+        // This client answers no ping.
+        silent.until_left().await;
+        let mut greedy = Raw::open(server.url()).await;
+        for stream in [1, 3, 5] {
+            greedy.send(&call(stream, WATCH)).await.unwrap();
+        }
+        let refused = greedy.next_of(RST_STREAM).await.unwrap();
+        seen.push((streams, asked, refused.stream, refused.payload));
+    }
+    println!("{:?}", seen[1]);
+    assert_eq!(seen[1], seen[0]);
+    assert_eq!(seen[1].0, Some(2));
+}
+
+#[tokio::test]
+async fn idle_http_connections_are_kept_as_by_etcd() {
+    let kept = [Kind::Etcd, Kind::Cairn].map(async |kind| {
+        let folder = tempfile::tempdir().unwrap();
+        let server = Server::start(kind, folder.path(), &[]);
+        let mut stream = TcpStream::connect(server.url().strip_prefix("http://").unwrap())
+            .await
+            .unwrap();
+        for pause in [0, 25] {
+            tokio::time::sleep(Duration::from_secs(pause)).await;
+            let request = b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n";
+            stream.write_all(request).await.unwrap();
+            let mut answer = [0; 1000];
+            let length = stream.read(&mut answer).await.unwrap();
+            let answer = String::from_utf8_lossy(&answer[..length]);
+            assert!(
+                answer.starts_with("HTTP/1.1 200"),
+                "{kind:?} after {pause} s: {answer}"
+            );
+        }
+    });
+    join_all(kept).await;
+}

@@ -1,0 +1,122 @@
+//! A real issuer over HTTPS: oidc-provider, as `e2e/clients/oidc-issuer` pins it.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::LazyLock,
+};
+
+use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use e2e::{Authority, Issue, Process, client::LIMIT, free_port, replace};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::clients::libraries::{fetched, install_npm_packages, run};
+
+/// The audience of tokens for the store.
+pub const AUDIENCE: &str = "urn:cairn";
+
+static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/oidc-issuer");
+    let pins = ["package.json", "package-lock.json", "main.js"];
+    let folder = fetched(&sources, &pins, install_npm_packages);
+    folder.join("main.js")
+});
+
+pub struct Issuer {
+    process: Option<Process>,
+    port: u16,
+    folder: TempDir,
+}
+
+impl Issuer {
+    /// The first key signs. One whose name begins with "ec" is P-256, and the others are RSA.
+    pub fn start(keys: &[&str]) -> Self {
+        let mut issuer = Self {
+            process: None,
+            port: free_port(),
+            folder: tempfile::tempdir().unwrap(),
+        };
+        let ca = Authority::new("ca");
+        replace(&issuer.ca_file(), ca.pem().as_bytes());
+        ca.issue(issuer.folder.path(), "issuer", &Issue::default());
+        issuer.restart(keys);
+        issuer
+    }
+
+    /// Starts it again at the same URL, with these keys.
+    pub fn restart(&mut self, keys: &[&str]) {
+        self.stop();
+        let (port, folder) = (self.port.to_string(), self.folder.path());
+        let program = [PROGRAM.to_str().unwrap(), &port, folder.to_str().unwrap()];
+        let path = std::env::var("PATH").unwrap();
+        let (node, log) = (Command::new("node"), folder.join("log"));
+        let mut process = Process::of(node, &log, &[&program, keys].concat(), &[("PATH", &path)]);
+        process.wait_for("the issuer is ready");
+        self.process = Some(process);
+    }
+
+    pub fn stop(&mut self) {
+        self.process = None;
+    }
+
+    pub fn url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.port)
+    }
+
+    pub fn ca_file(&self) -> PathBuf {
+        self.folder.path().join("ca.crt")
+    }
+
+    /// Writes a file with this issuer under the name `corp`. `more` are lines of YAML for its entry.
+    pub fn write_file(&self, path: &Path, audience: &str, more: &[&str]) {
+        let (url, ca) = (self.url(), self.ca_file());
+        let mut text = format!(
+            "issuers:\n- name: corp\n  url: {url}\n  audiences: ['{audience}']\n  caFile: {}\n",
+            ca.display()
+        );
+        text.extend(more.iter().map(|line| format!("  {line}\n")));
+        replace(path, text.as_bytes());
+    }
+
+    /// A token of a client for the store.
+    pub fn token(&self, client: &str) -> String {
+        self.token_for(client, AUDIENCE, 3600)
+    }
+
+    pub fn token_for(&self, client: &str, audience: &str, seconds: i64) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--show-error", "--noproxy", "*", "--cacert"])
+            .arg(self.ca_file())
+            .args(["--user", &format!("{client}:secret")])
+            .args([
+                "--data",
+                &format!("grant_type=client_credentials&lifetime={seconds}"),
+            ])
+            .args(["--data-urlencode", &format!("resource={audience}")])
+            .arg(format!("{}/token", self.url()));
+        let answer: Value = serde_json::from_str(&run(curl, self.folder.path(), LIMIT)).unwrap();
+        let log = || fs::read_to_string(self.folder.path().join("log")).unwrap();
+        let token = answer["access_token"].as_str();
+        token
+            .unwrap_or_else(|| panic!("{answer}\n{}", log()))
+            .to_owned()
+    }
+}
+
+/// The claims of a token without a signature, under the algorithm `none`.
+pub fn unsigned(token: &str) -> String {
+    let header = BASE64_URL_SAFE_NO_PAD.encode(json!({"alg": "none"}).to_string());
+    format!("{header}.{}.", token.split('.').nth(1).unwrap())
+}
+
+/// The refusals of tokens in a log.
+pub fn refusals(log: &str) -> Vec<Value> {
+    let lines = log
+        .lines()
+        .filter(|line| line.contains("refused an OIDC token"));
+    lines
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
+}
