@@ -27,10 +27,9 @@ use crate::{
     front::METRICS_TYPE,
     listen::{self, BoundSockets, PingRule, TlsMode},
     node::process_metrics,
-    profile,
-    records::Records,
-    run_command,
+    profile, run_command,
     security::{SELF_MADE, describe_options, self_signed_pair},
+    srv::Records,
     systemd,
 };
 

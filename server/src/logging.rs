@@ -21,7 +21,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::{journal::Journal, rotation::RotatingFile};
+use crate::{journald::Journal, rotation::RotatingFile};
 
 /// The flag whose value must not be logged.
 const PASSWORD: &str = "discovery-password";

@@ -1,6 +1,6 @@
 //! A node: the raft, log and apply threads, their background tasks, the peers, and the backend of the client API.
 //!
-//! - `bootstrap.rs` opens a data directory, and `takeover.rs` checks one that an etcd left.
+//! - `open.rs` opens a data directory, and `takeover.rs` checks one that an etcd left.
 //! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state, and `inbox.rs` batches
 //!   what goes to the raft thread.
 //! - `tasks.rs` has the periodic tasks.
@@ -14,7 +14,6 @@
 mod apply;
 mod auth;
 mod backend;
-mod bootstrap;
 mod compactor;
 mod corruption;
 mod disk;
@@ -23,11 +22,13 @@ mod forced;
 mod founding;
 mod hasher;
 mod inbox;
+mod interceptor;
 mod journal;
 mod jwt;
 mod log;
 mod membership;
 mod oidc;
+mod open;
 mod pace;
 mod parts;
 mod peer_runtime;
@@ -38,7 +39,6 @@ mod reads;
 mod reclaim;
 mod shared;
 mod snapshots;
-mod supervision;
 mod sweeper;
 mod takeover;
 mod tasks;
@@ -72,10 +72,10 @@ use crate::{addresses, security::MemberTls};
 
 pub(crate) use self::{
     backend::NodeBackend,
-    bootstrap::{DataPaths, has_data, make_private, owner, sync_folder},
     disk::free_bytes,
     forced::Unfit,
     founding::NoAnswer,
+    open::{DataPaths, has_data, make_private, owner, sync_folder},
     shared::{Snapshot, StopReason},
     snapshots::{ReceivedFile, SaveError, SavedSnapshot, list_received},
     takeover::complete_state,
@@ -104,12 +104,12 @@ impl Node {
         let election = config.heartbeat * u32::try_from(config.election_ticks)?;
         let local = addresses::local_address(config);
         let client = peer::Client::new(secured.peer(), config.raft_write_timeout, local);
-        let supervisor = supervision::open(config)?;
+        let interceptor = interceptor::open(config)?;
         let had_data = has_data(config)?;
         let disk = disk::Policy::of(config);
         disk.release_ballast()
             .context("could not delete the ballast file in the data directory")?;
-        let mut parts = bootstrap::open(config, min_lease_ttl(election), &client).await?;
+        let mut parts = open::open(config, min_lease_ttl(election), &client).await?;
         let members = &parts.machine.published().members;
         if guarded && members.is_removed(parts.metadata.node_id) {
             return Err(contract::Refusal::Removed.into());
@@ -176,7 +176,7 @@ impl Node {
             alone_from: parts.alone_from,
             lessor: parts.machine.lessor(),
             access,
-            supervisor,
+            interceptor,
             tls: secured.all(),
             extensive_metrics: config.extensive_metrics,
             budget,
@@ -250,7 +250,7 @@ impl Node {
             compactions_every: config.compact_hash_check_time,
         };
         corruption::spawn(&mut tasks, &shared, checks);
-        supervision::spawn(&mut tasks, &shared, config);
+        interceptor::spawn(&mut tasks, &shared, config);
         tasks.spawn(reclaim::run(Arc::clone(&shared)));
         tasks.spawn(disk::run(Arc::clone(&shared), disk));
         if config.lease_checkpoint {
@@ -337,7 +337,7 @@ impl Node {
 
     /// The audit stream, if there is one.
     pub fn audit(&self) -> Option<Arc<audit::Audit>> {
-        self.shared.supervisor.as_ref()?.audit.clone()
+        self.shared.interceptor.as_ref()?.audit.clone()
     }
 
     /// Waits until the member is known in the cluster and may serve clients.

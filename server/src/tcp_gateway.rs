@@ -14,7 +14,7 @@ use discovery::Clients;
 use proxy::{Endpoint, Options, Tcp};
 
 use crate::{
-    FAILED, addresses::leads_to, files, listen, logging, records::Records, run_command, systemd,
+    FAILED, addresses::leads_to, files, listen, logging, run_command, srv::Records, systemd,
 };
 
 /// Maximum number of concurrent clients.

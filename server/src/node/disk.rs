@@ -56,7 +56,7 @@ pub(crate) struct Policy {
 
 impl Policy {
     pub fn of(config: &Config) -> Self {
-        let places = bootstrap::DataPaths::of(config);
+        let places = open::DataPaths::of(config);
         let segment = config.wal_segment_bytes;
         let flush = (engine::MEMTABLE_BYTES as u64).min(2 * segment);
         Self {

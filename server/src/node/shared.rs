@@ -120,7 +120,7 @@ pub(crate) struct Shared {
     /// Whether authentication is enabled in the published state.
     pub auth_enabled: AtomicBool,
     pub access: Access,
-    pub supervisor: Option<api::Supervisor>,
+    pub interceptor: Option<api::Interceptor>,
     /// For metrics.
     pub tls: Vec<Arc<Tls>>,
     pub watches: Watches,
@@ -166,7 +166,7 @@ pub(crate) struct SharedParts {
     pub alone_from: u64,
     pub lessor: Arc<StdMutex<Lessor>>,
     pub access: Access,
-    pub supervisor: Option<api::Supervisor>,
+    pub interceptor: Option<api::Interceptor>,
     pub tls: Vec<Arc<Tls>>,
     /// Whether the duration of each call is measured.
     pub extensive_metrics: bool,
@@ -190,7 +190,7 @@ impl Shared {
             compacted: watch::Sender::new(view.compact_revision()),
             auth_enabled: AtomicBool::new(parts.published.auth.is_enabled()),
             access: parts.access,
-            supervisor: parts.supervisor,
+            interceptor: parts.interceptor,
             alone_from: parts.alone_from,
             published: ArcSwap::new(parts.published),
             log: parts.log,
@@ -245,7 +245,7 @@ impl Shared {
 
     /// The limiter, with `--cairn-limits-file`.
     pub fn limiter(&self) -> Option<&Arc<limiter::Limiter>> {
-        self.supervisor.as_ref()?.limiter.as_ref()
+        self.interceptor.as_ref()?.limiter.as_ref()
     }
 
     /// Sets the transport, once, before any thread runs.

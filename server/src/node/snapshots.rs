@@ -31,8 +31,8 @@ use wal::{OsVfs, Vfs};
 use self::pieces::{Pieces, WAITING_PIECES};
 pub(crate) use self::received_file::ReceivedFile;
 use super::{
-    bootstrap::sync_folder,
     disk::free_bytes,
+    open::sync_folder,
     raft::RaftInput,
     shared::{Shared, Snapshot},
 };

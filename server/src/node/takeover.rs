@@ -19,9 +19,8 @@ use tracing::{info, warn};
 use wal::{LogSummary, OsVfs, Reader, SnapshotMark, Wal};
 
 use super::{
-    auth,
-    bootstrap::{DataPaths, FOUNDING_TERM},
-    founding,
+    auth, founding,
+    open::{DataPaths, FOUNDING_TERM},
 };
 use crate::database::{self, Source};
 

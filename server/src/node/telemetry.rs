@@ -4,9 +4,9 @@
 //! `text.rs` has the format, `process.rs` the process metrics, `snapshots.rs` snapshots and probes, and `tls.rs` the
 //! certificates in use. `e2e/tests/process/metrics.rs` lists the etcd metrics that are missing, with reasons.
 
+mod interceptor;
 mod process;
 mod snapshots;
-mod supervision;
 mod text;
 mod tls;
 
@@ -311,7 +311,7 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     write_network_metrics(shared, &published, &mut text);
     snapshots::write(&shared.counters.snapshots, &mut text);
     write_cairn_metrics(shared, &mut text);
-    supervision::write(shared, &mut text);
+    interceptor::write(shared, &mut text);
     tls::write(&shared.tls, &mut text);
     super::oidc::write_metrics(shared.access.oidc(), &mut text);
     process::write(&mut text);

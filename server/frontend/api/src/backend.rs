@@ -26,7 +26,7 @@ use proto::{
 use state::{AuthReply, Error};
 use tokio::sync::mpsc;
 
-use crate::{Caller, Meter, SlowThresholds, SnapshotFile, Supervisor};
+use crate::{Caller, Interceptor, Meter, SlowThresholds, SnapshotFile};
 
 /// The cancel reason of a watcher whose user may not read its keys, formatted as a Go gRPC error.
 pub const PERMISSION_DENIED: &str =
@@ -184,9 +184,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
 }
 
 /// What limits and the audit stream need.
-pub trait Supervision: Backend {
+pub trait Interception: Backend {
     /// The limits and the audit stream; `None` if neither is configured. Constant for the life of the process.
-    fn supervisor(&self) -> Option<&Supervisor>;
+    fn interceptor(&self) -> Option<&Interceptor>;
     /// The name of a caller; `None` if authentication is disabled, or the caller has no valid credentials.
     fn user_name(&self, caller: &Caller) -> impl Future<Output = Option<String>> + Send;
     /// Whether a user may read, or write, `[key, range_end)` now.
@@ -206,7 +206,7 @@ pub trait Supervision: Backend {
 }
 
 /// Users and what they may do.
-pub trait Permissions: Supervision {
+pub trait Permissions: Interception {
     /// Checks that a caller may read `[key, range_end)` now. An empty end means the single key. Pass the result to
     /// [`Permissions::recheck_permit`].
     fn permit_read(

@@ -22,8 +22,9 @@ use tonic::{Request, Status};
 use crate::{
     Caller, Keys, Leases,
     backend::{PERMISSION_DENIED, WatchHandle},
-    checks, status,
-    supervision::Source,
+    checks,
+    interceptor::Source,
+    status,
 };
 
 /// The TTL in seconds of the lease that the server grants to a caller without one. It is never renewed.
@@ -34,7 +35,7 @@ const LEASE_TTL: i64 = 60;
 pub(crate) struct Client<B> {
     backend: B,
     caller: Caller,
-    /// Set if calls are supervised.
+    /// Set if calls are intercepted.
     source: Option<Box<Source>>,
 }
 

@@ -18,12 +18,12 @@ use tonic::Status;
 use crate::{
     Caller, CommonName, Keys, MAX_RESPONSE_BYTES, Remote, deadline,
     gate::{API_VERSION, HAS_LEADER, Requirements},
+    interceptor::{ON_BEHALF_OF, Source},
     kv::{KvCall, KvRequest, KvService},
     layer::is_grpc_type,
     messages::PREFIX,
     meter::MeteredCall,
     methods::OK,
-    supervision::{ON_BEHALF_OF, Source},
 };
 
 const SERVICE_PATH: &[u8] = b"/etcdserverpb.KV/";
@@ -94,7 +94,7 @@ where
         return None;
     }
     // The router decodes binary metadata.
-    if backend.supervisor().is_some() && find_values(head, [ON_BEHALF_OF])[0].is_some() {
+    if backend.interceptor().is_some() && find_values(head, [ON_BEHALF_OF])[0].is_some() {
         return None;
     }
     let request = Q::decode(body.slice(PREFIX..)).ok()?;
@@ -104,7 +104,7 @@ where
         Caller::default()
     };
     let deadline = timeout.and_then(deadline::parse);
-    let source = backend.supervisor().map(|_| {
+    let source = backend.interceptor().map(|_| {
         Box::new(Source {
             caller: caller.clone(),
             remote: origin.remote,

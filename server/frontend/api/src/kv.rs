@@ -15,10 +15,10 @@ use crate::{
     caller::Caller,
     checks,
     gate::{self, Requirements},
+    interceptor::{Call, Describe, Outcome, Source},
     methods, range_stream,
     slow::{Clock, LoggedRequest},
     status,
-    supervision::{Call, Describe, Outcome, Source},
 };
 
 const SERVICE: &str = "etcdserverpb.KV";
@@ -97,7 +97,7 @@ pub(crate) struct KvCall {
     pub requirements: Requirements,
     pub caller: Caller,
     pub remote: Option<Remote>,
-    /// Set if calls are supervised.
+    /// Set if calls are intercepted.
     pub source: Option<Box<Source>>,
 }
 

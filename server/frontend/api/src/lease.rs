@@ -46,7 +46,7 @@ impl<B: Leases> Lease for LeaseService<B> {
         let (mut response, revoked) = response.map_err(status::of)?;
         status::fill_header(&self.0, &mut response.header);
         let mut response = Response::new(response);
-        if self.0.supervisor().is_some() {
+        if self.0.interceptor().is_some() {
             response.extensions_mut().insert(revoked);
         }
         Ok(response)

@@ -6,7 +6,7 @@
 //! Must never know: raft, the engine, how the store keeps its rows, or sockets.
 //!
 //! Start reading in `backend.rs`, then [`Edge::router`] and `kv.rs`. `layer.rs` is in front of every service, and
-//! `hot.rs` is the short way for small KV calls. `supervision.rs` adds limits and the audit stream.
+//! `hot.rs` is the short way for small KV calls. `interceptor.rs` adds limits and the audit stream.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -24,6 +24,7 @@ mod endpoints;
 mod gate;
 mod health;
 mod hot;
+mod interceptor;
 mod journal;
 mod kv;
 mod layer;
@@ -40,7 +41,6 @@ mod slow;
 mod snapshot;
 mod status;
 mod stream;
-mod supervision;
 mod usage;
 mod watch;
 
@@ -65,16 +65,16 @@ use spans::Tracer;
 use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
 pub use access::{Access, OverTls};
-pub use backend::{Backend, Keys, Leases, Membership, Permissions, Services, Supervision, Upkeep};
+pub use backend::{Backend, Interception, Keys, Leases, Membership, Permissions, Services, Upkeep};
 pub use caller::{Caller, CommonName};
 pub use endpoints::{error_response, get, versions_json};
 pub use hot::{HotCalls, Origin};
+use interceptor::Intercepted;
+pub use interceptor::Interceptor;
 pub use linger::with_draining;
 pub use meter::Meter;
 pub use slow::{Remote, SlowThresholds, format_timestamp};
 pub use snapshot::SnapshotFile;
-use supervision::Supervised;
-pub use supervision::Supervisor;
 
 /// Bytes that a request may have beyond `max_request_bytes`, for framing and metadata, as in etcd.
 const REQUEST_OVERHEAD: usize = 512 << 10;
@@ -157,40 +157,40 @@ fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
     routes
         .add_service(limited!(
             KvServer,
-            Supervised(kv::KvService(backend.clone()))
+            Intercepted(kv::KvService(backend.clone()))
         ))
         .add_service(limited!(WatchServer, watch::WatchService(backend.clone())))
         .add_service(limited!(
             LeaseServer,
-            Supervised(lease::LeaseService(backend.clone()))
+            Intercepted(lease::LeaseService(backend.clone()))
         ))
         .add_service(limited!(
             AuthServer,
-            Supervised(auth::AuthService(backend.clone()))
+            Intercepted(auth::AuthService(backend.clone()))
         ))
         .add_service(limited!(
             ClusterServer,
-            Supervised(cluster::ClusterService(backend.clone()))
+            Intercepted(cluster::ClusterService(backend.clone()))
         ))
         .add_service(limited!(
             MaintenanceServer,
-            Supervised(maintenance::MaintenanceService(backend.clone()))
+            Intercepted(maintenance::MaintenanceService(backend.clone()))
         ))
         .add_service(limited!(
             JournalServer,
-            Supervised(journal::JournalService(backend.clone()))
+            Intercepted(journal::JournalService(backend.clone()))
         ))
         .add_service(limited!(
             UsageServer,
-            Supervised(usage::UsageService(backend.clone()))
+            Intercepted(usage::UsageService(backend.clone()))
         ))
         .add_service(limited!(
             LockServer,
-            Supervised(lock::LockService(backend.clone()))
+            Intercepted(lock::LockService(backend.clone()))
         ))
         .add_service(limited!(
             ElectionServer,
-            Supervised(election::ElectionService(backend.clone()))
+            Intercepted(election::ElectionService(backend.clone()))
         ))
         .add_service(limited!(
             HealthServer,

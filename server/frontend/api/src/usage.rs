@@ -18,7 +18,7 @@ impl<B: Permissions> Usage for UsageService<B> {
     ) -> Result<Response<UsageResponse>, Status> {
         let caller = Caller::of(&self.0, &request);
         self.0.require_root(&caller).await.map_err(status::of)?;
-        let Some(limiter) = self.0.supervisor().and_then(|of| of.limiter.as_ref()) else {
+        let Some(limiter) = self.0.interceptor().and_then(|of| of.limiter.as_ref()) else {
             return Err(Status::failed_precondition(
                 "the member does not count usage: start it with --cairn-limits-file; an empty file sets no limits",
             ));

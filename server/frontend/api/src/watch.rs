@@ -25,9 +25,10 @@ use crate::{
     Keys, Meter,
     backend::{WatchHandle, WatchPermit},
     caller::Caller,
-    gate, methods, status,
+    gate,
+    interceptor::{Call, Source},
+    methods, status,
     stream::{self, Leaderless},
-    supervision::{Call, Source},
 };
 use state::Error;
 
@@ -158,7 +159,7 @@ async fn serve<B: Keys>(
 /// The caller of a stream, and what its watchers count for.
 struct Watchers {
     caller: Caller,
-    /// Set if calls are supervised. Each new watcher is then a call.
+    /// Set if calls are intercepted. Each new watcher is then a call.
     source: Option<Box<Source>>,
     held: HashMap<i64, Vec<Held>>,
     /// The account that the responses count for.

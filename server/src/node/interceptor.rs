@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use api::{Caller, Supervision, Supervisor};
+use api::{Caller, Interception, Interceptor};
 use audit::Audit;
 use bytes::Bytes;
 use config::{AuditLog, Config};
@@ -34,11 +34,11 @@ const LEASE_POLL: Duration = Duration::from_millis(100);
 const MAX_FILE_BYTES: usize = 1 << 20;
 const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The supervisor that the flags describe, if any.
+/// The interceptor that the flags describe, if any.
 ///
 /// # Errors
 /// The file of limits is invalid, or an audit output cannot be opened.
-pub(super) fn open(config: &Config) -> anyhow::Result<Option<Supervisor>> {
+pub(super) fn open(config: &Config) -> anyhow::Result<Option<Interceptor>> {
     let limiter = config.limits_file.as_deref().map(|path| {
         let limiter = Limiter::default();
         let rules = reload::read(path, MAX_FILE_BYTES).map_err(anyhow::Error::from);
@@ -49,7 +49,7 @@ pub(super) fn open(config: &Config) -> anyhow::Result<Option<Supervisor>> {
     });
     let audit = config.audit.as_ref().map(|of| open_audit(of, &config.name));
     let (limiter, audit) = (limiter.transpose()?, audit.transpose()?);
-    Ok((limiter.is_some() || audit.is_some()).then_some(Supervisor { limiter, audit }))
+    Ok((limiter.is_some() || audit.is_some()).then_some(Interceptor { limiter, audit }))
 }
 
 /// Refuses rules that would never match, except under the operator. There they may be from before an upgrade, which
@@ -178,9 +178,9 @@ async fn count_prefixes(shared: Arc<Shared>, limiter: Arc<Limiter>) {
     }
 }
 
-impl Supervision for NodeBackend {
-    fn supervisor(&self) -> Option<&Supervisor> {
-        self.shared().supervisor.as_ref()
+impl Interception for NodeBackend {
+    fn interceptor(&self) -> Option<&Interceptor> {
+        self.shared().interceptor.as_ref()
     }
 
     async fn user_name(&self, caller: &Caller) -> Option<String> {

@@ -1,8 +1,8 @@
 //! Limits and the audit stream, around each call. Without `--cairn-limits-file` and an audit output there is no
-//! [`Supervisor`], and a call pays one branch.
+//! [`Interceptor`], and a call pays one branch.
 //!
 //! `description.rs` says what each request does, and `services.rs` wraps the services. KV calls and watchers use
-//! [`Call`] themselves. Lease renewals and health checks are not supervised: a limit must not cost a client its locks.
+//! [`Call`] themselves. Lease renewals and health checks are not intercepted: a limit must not cost a client its locks.
 //! For the same reason, no limit holds back the check of a small lease.
 
 mod description;
@@ -20,7 +20,7 @@ use tonic::{Code, Request, Status};
 use self::description::Description;
 pub(crate) use self::{
     description::{Describe, Outcome},
-    services::Supervised,
+    services::Intercepted,
 };
 use crate::{
     Caller, CommonName, Permissions, Remote, deadline,
@@ -55,7 +55,7 @@ const REJECTED: [Code; 7] = [
 
 /// The limits and the audit stream of a member. At least one of them is set.
 #[derive(Clone)]
-pub struct Supervisor {
+pub struct Interceptor {
     /// With `--cairn-limits-file`.
     pub limiter: Option<Arc<Limiter>>,
     /// With an audit output.
@@ -75,9 +75,9 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// The source of a call through the router. `None` without a supervisor.
+    /// The source of a call through the router. `None` without a interceptor.
     pub fn of<B: Permissions, T>(backend: &B, request: &Request<T>) -> Option<Box<Self>> {
-        backend.supervisor()?;
+        backend.interceptor()?;
         let forwarded = request.extensions().get::<Forwarded>();
         let connection = forwarded.map_or(request.extensions(), |forwarded| &forwarded.0);
         let timeout = request.metadata().get(deadline::TIMEOUT);
@@ -112,7 +112,7 @@ impl Source {
         backend: &B,
         grant: impl Future<Output = Result<i64, Status>>,
     ) -> Result<i64, Status> {
-        let Some(limiter) = backend.supervisor().and_then(|of| of.limiter.as_ref()) else {
+        let Some(limiter) = backend.interceptor().and_then(|of| of.limiter.as_ref()) else {
             return grant.await;
         };
         let user = backend.user_name(&self.caller).await;
@@ -124,9 +124,9 @@ impl Source {
     }
 }
 
-/// A supervised call. It is recorded when it is dropped, so also when its client leaves: the write may still be applied.
+/// A intercepted call. It is recorded when it is dropped, so also when its client leaves: the write may still be applied.
 pub(crate) struct Call {
-    supervisor: Supervisor,
+    interceptor: Interceptor,
     source: Box<Source>,
     /// The position in [`METHODS`].
     method: usize,
@@ -143,7 +143,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Waits until a call may run. `None` without a supervisor.
+    /// Waits until a call may run. `None` without a interceptor.
     ///
     /// # Errors
     /// A limit refuses it, or its record could be lost.
@@ -153,11 +153,11 @@ impl Call {
         method: usize,
         request: &impl Describe,
     ) -> Result<Option<Box<Self>>, Status> {
-        let (Some(source), Some(supervisor)) = (source, backend.supervisor()) else {
+        let (Some(source), Some(interceptor)) = (source, backend.interceptor()) else {
             return Ok(None);
         };
         let mut call = Box::new(Self {
-            supervisor: supervisor.clone(),
+            interceptor: interceptor.clone(),
             source,
             method,
             description: request.describe(),
@@ -168,7 +168,7 @@ impl Call {
             held: Vec::new(),
             outcome: None,
         });
-        // Boxed: the future would enlarge all calls, also without a supervisor.
+        // Boxed: the future would enlarge all calls, also without a interceptor.
         match Box::pin(call.admit(backend, request.encoded_len())).await {
             Ok(()) => Ok(Some(call)),
             Err(status) => {
@@ -186,16 +186,16 @@ impl Call {
         }
         let is_cheap =
             |(id, keys): (i64, bool)| !keys || backend.has_few_keys(id, SMALL_LEASE_KEYS);
-        if let Some(limiter) = self.supervisor.limiter.clone()
+        if let Some(limiter) = self.interceptor.limiter.clone()
             && !self.description.inspected.is_some_and(is_cheap)
         {
             let admitted = self.wait_for_limits(backend, &limiter, bytes).await;
             admitted.map_err(|refused| refusal::to_status(&refused))?;
         }
-        let audit = self.supervisor.audit.as_ref();
+        let audit = self.interceptor.audit.as_ref();
         if audit.is_some_and(|audit| self.is_recorded(audit) && audit.must_refuse()) {
             // It has no effect, and its record would take the space of the calls that are running.
-            self.supervisor.audit = None;
+            self.interceptor.audit = None;
             return Err(Status::unavailable(
                 "cairn: the audit stream of this member is behind, and --cairn-audit-required is set: see its log",
             ));
@@ -271,7 +271,7 @@ impl Call {
         let reply = reply.map_err(|status| (status.code(), status.message().to_owned()));
         if let Ok(reply) = reply {
             reply.amend(&mut self.description);
-            if let (Some(limiter), Some(id)) = (&self.supervisor.limiter, self.description.lease) {
+            if let (Some(limiter), Some(id)) = (&self.interceptor.limiter, self.description.lease) {
                 match self.held.pop() {
                     Some(held) => limiter.leases().insert(id, held),
                     None => limiter.leases().remove(id),
@@ -293,7 +293,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let audit = self.supervisor.audit.as_ref();
+        let audit = self.interceptor.audit.as_ref();
         let Some(audit) = audit.filter(|audit| self.is_recorded(audit)) else {
             return;
         };

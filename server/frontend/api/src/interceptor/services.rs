@@ -1,4 +1,4 @@
-//! Wraps the services, so that their handlers need not know of supervision. A method that is missing here does not
+//! Wraps the services, so that their handlers need not know of interceptor. A method that is missing here does not
 //! compile.
 
 use futures::{Stream, StreamExt, stream::BoxStream};
@@ -22,8 +22,8 @@ use crate::{
     maintenance::MaintenanceService, methods::position, usage::UsageService,
 };
 
-/// A service whose calls are supervised.
-pub(crate) struct Supervised<S>(pub S);
+/// A service whose calls are intercepted.
+pub(crate) struct Intercepted<S>(pub S);
 
 type Responses<R> = BoxStream<'static, Result<R, Status>>;
 
@@ -54,16 +54,16 @@ fn pace<R: Message + 'static>(
     Ok(opened?.map(|responses| responses.then(send).boxed()))
 }
 
-macro_rules! supervise {
+macro_rules! intercept {
     ($trait:ident for $service:ident, $name:literal {
         $($unary:ident $method:literal ($request:ty) -> $response:ty;)*
     } streams {
         $($stream:ident $stream_method:literal ($stream_request:ty) -> $kind:ident of $item:ty;)*
-    } unsupervised {
+    } direct {
         $($own:ident ($own_request:ty) -> $own_response:ty $(, type $own_kind:ident)?;)*
     }) => {
         #[tonic::async_trait]
-        impl<B: Services> $trait for Supervised<$service<B>> {
+        impl<B: Services> $trait for Intercepted<$service<B>> {
             $(async fn $unary(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let (backend, method) = (&self.0.0, const { position($name, $method) });
                 let call = Call::begin(backend, Source::of(backend, &request), method, request.get_ref()).await?;
@@ -94,42 +94,42 @@ macro_rules! supervise {
     };
 }
 
-// The last four meet their hot calls in `KvCall::serve`, which supervises them.
-supervise! { Kv for KvService, "etcdserverpb.KV" {
+// The last four meet their hot calls in `KvCall::serve`, which intercepts them.
+intercept! { Kv for KvService, "etcdserverpb.KV" {
     compact "Compact" (CompactionRequest) -> CompactionResponse;
 } streams {
     range_stream "RangeStream" (RangeRequest) -> RangeStreamStream of RangeStreamResponse;
-} unsupervised {
+} direct {
     range (RangeRequest) -> framed::RangeResponse;
     put (PutRequest) -> PutResponse;
     delete_range (DeleteRangeRequest) -> DeleteRangeResponse;
     txn (TxnRequest) -> TxnResponse;
 }}
 
-supervise! { Lease for LeaseService, "etcdserverpb.Lease" {
+intercept! { Lease for LeaseService, "etcdserverpb.Lease" {
     lease_grant "LeaseGrant" (LeaseGrantRequest) -> LeaseGrantResponse;
     lease_revoke "LeaseRevoke" (LeaseRevokeRequest) -> LeaseRevokeResponse;
     lease_time_to_live "LeaseTimeToLive" (LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse;
     lease_leases "LeaseLeases" (LeaseLeasesRequest) -> LeaseLeasesResponse;
-} streams {} unsupervised {
+} streams {} direct {
     lease_keep_alive (Streaming<LeaseKeepAliveRequest>) -> Responses<LeaseKeepAliveResponse>, type LeaseKeepAliveStream;
 }}
 
-supervise! { Lock for LockService, "v3lockpb.Lock" {
+intercept! { Lock for LockService, "v3lockpb.Lock" {
     lock "Lock" (lock::LockRequest) -> lock::LockResponse;
     unlock "Unlock" (lock::UnlockRequest) -> lock::UnlockResponse;
-} streams {} unsupervised {}}
+} streams {} direct {}}
 
-supervise! { Election for ElectionService, "v3electionpb.Election" {
+intercept! { Election for ElectionService, "v3electionpb.Election" {
     campaign "Campaign" (election::CampaignRequest) -> election::CampaignResponse;
     proclaim "Proclaim" (election::ProclaimRequest) -> election::ProclaimResponse;
     leader "Leader" (election::LeaderRequest) -> election::LeaderResponse;
     resign "Resign" (election::ResignRequest) -> election::ResignResponse;
 } streams {
     observe "Observe" (election::LeaderRequest) -> ObserveStream of election::LeaderResponse;
-} unsupervised {}}
+} direct {}}
 
-supervise! { Auth for AuthService, "etcdserverpb.Auth" {
+intercept! { Auth for AuthService, "etcdserverpb.Auth" {
     authenticate "Authenticate" (AuthenticateRequest) -> AuthenticateResponse;
     auth_enable "AuthEnable" (AuthEnableRequest) -> AuthEnableResponse;
     auth_disable "AuthDisable" (AuthDisableRequest) -> AuthDisableResponse;
@@ -147,17 +147,17 @@ supervise! { Auth for AuthService, "etcdserverpb.Auth" {
     role_delete "RoleDelete" (AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
     role_grant_permission "RoleGrantPermission" (AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
     role_revoke_permission "RoleRevokePermission" (AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
-} streams {} unsupervised {}}
+} streams {} direct {}}
 
-supervise! { Cluster for ClusterService, "etcdserverpb.Cluster" {
+intercept! { Cluster for ClusterService, "etcdserverpb.Cluster" {
     member_add "MemberAdd" (MemberAddRequest) -> MemberAddResponse;
     member_remove "MemberRemove" (MemberRemoveRequest) -> MemberRemoveResponse;
     member_update "MemberUpdate" (MemberUpdateRequest) -> MemberUpdateResponse;
     member_list "MemberList" (MemberListRequest) -> MemberListResponse;
     member_promote "MemberPromote" (MemberPromoteRequest) -> MemberPromoteResponse;
-} streams {} unsupervised {}}
+} streams {} direct {}}
 
-supervise! { Maintenance for MaintenanceService, "etcdserverpb.Maintenance" {
+intercept! { Maintenance for MaintenanceService, "etcdserverpb.Maintenance" {
     alarm "Alarm" (AlarmRequest) -> AlarmResponse;
     status "Status" (StatusRequest) -> StatusResponse;
     defragment "Defragment" (DefragmentRequest) -> DefragmentResponse;
@@ -167,12 +167,12 @@ supervise! { Maintenance for MaintenanceService, "etcdserverpb.Maintenance" {
     downgrade "Downgrade" (DowngradeRequest) -> DowngradeResponse;
 } streams {
     snapshot "Snapshot" (SnapshotRequest) -> SnapshotStream of SnapshotResponse;
-} unsupervised {}}
+} direct {}}
 
-supervise! { Journal for JournalService, "cairnpb.Journal" {} streams {
+intercept! { Journal for JournalService, "cairnpb.Journal" {} streams {
     follow "Follow" (cairnpb::FollowRequest) -> FollowStream of cairnpb::FollowResponse;
-} unsupervised {}}
+} direct {}}
 
-supervise! { Usage for UsageService, "cairnpb.Usage" {
+intercept! { Usage for UsageService, "cairnpb.Usage" {
     list "List" (cairnpb::UsageRequest) -> cairnpb::UsageResponse;
-} streams {} unsupervised {}}
+} streams {} direct {}}

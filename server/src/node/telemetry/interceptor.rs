@@ -93,7 +93,7 @@ pub(super) fn write(shared: &Shared, text: &mut Text) {
             f64::from(u8::from(shared.counters.limits_file_unusable.load(Relaxed))),
         );
     }
-    if let Some(audit) = shared.supervisor.as_ref().and_then(|of| of.audit.as_ref()) {
+    if let Some(audit) = shared.interceptor.as_ref().and_then(|of| of.audit.as_ref()) {
         let counts = audit.counts().into_iter();
         let counts: Vec<_> = counts
             .map(|of| (format!("output=\"{}\"", of.output), of))
