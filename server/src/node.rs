@@ -14,12 +14,12 @@
 mod apply;
 mod auth;
 mod backend;
+mod bootstrap;
 mod compactor;
 mod corruption;
 mod disk;
 mod downgrade;
 mod forced;
-mod founding;
 mod hasher;
 mod inbox;
 mod interceptor;
@@ -72,9 +72,9 @@ use crate::{addresses, security::MemberTls};
 
 pub(crate) use self::{
     backend::NodeBackend,
+    bootstrap::NoAnswer,
     disk::free_bytes,
     forced::Unfit,
-    founding::NoAnswer,
     open::{DataPaths, has_data, make_private, owner, sync_folder},
     shared::{Snapshot, StopReason},
     snapshots::{ReceivedFile, SaveError, SavedSnapshot, list_received},

@@ -19,8 +19,8 @@ use tracing::{info, warn};
 use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 
 use super::{
+    bootstrap::Founding,
     forced::{self, LocalState},
-    founding::Founding,
     snapshots, takeover,
 };
 use crate::{

@@ -112,7 +112,7 @@ pub(super) async fn inspect(
         );
     }
     if version.is_some_and(|version| version < MIN_CLUSTER) {
-        founding::refuse_old_peers_at_start(client, listed.iter(), summary.metadata.node_id)
+        bootstrap::refuse_old_peers_at_start(client, listed.iter(), summary.metadata.node_id)
             .await?;
     }
     Ok(None)
