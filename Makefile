@@ -216,7 +216,7 @@ bench-foreign: release-server bench-client ## Run only the benchmarks that use e
 
 .PHONY: pictures
 pictures: export CAIRN_PROGRAMS = $(RELEASE)
-pictures: release-server bench-client ## Draw the pictures of docs/performance.md: the figures of `make bench`, a failover and a rolling restart (needs gnuplot).
+pictures: release-server bench-client ## Draw the pictures of docs/reference/performance.md: the figures of `make bench`, a failover and a rolling restart (needs gnuplot).
 	$(PROGRAMS)/bench --timelines $(CACHE)/timelines
 	gnuplot -e 'timelines = "$(CACHE)/timelines"; figures = "e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt"' docs/pictures/draw.gnuplot
 

@@ -95,7 +95,7 @@ metrics:
     enabled: false
     interval: 30s
     labels: {}
-  # A PrometheusRule; docs/alerts.md says what to do for each alert.
+  # A PrometheusRule; docs/troubleshooting/alerts.md says what to do for each alert.
   alerts:
     enabled: false
     labels: {}
@@ -124,7 +124,7 @@ resources:
     cpu: 10m
     memory: 32Mi
 # Null lets the platform choose, as OpenShift wants it for this pod; what
-# members need there is in docs/install.md.
+# members need there is in docs/start/kubernetes.md.
 runAsUser: 65532
 runAsGroup: 65532
 # Of the pod and of the container. Each field replaces the default, which meets the pod security standard `restricted`.

@@ -1,4 +1,4 @@
-//! The API reference, `docs/api.md`: every field of every kind, from the schemas.
+//! The API reference, `docs/reference/crds.md`: every field of every kind, from the schemas.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     JSONSchemaProps as Schema, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
@@ -9,7 +9,7 @@ use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
 
 const HEAD: &str = "# API reference
 
-The kinds of `cairn.dev/v1alpha1`. [clusters.md](clusters.md), [backups-kubernetes.md](backups-kubernetes.md) and [users.md](users.md) have examples.
+The kinds of `cairn.dev/v1alpha1`. [kubernetes/configuration.md](../kubernetes/configuration.md), [kubernetes/backups.md](../kubernetes/backups.md) and [kubernetes/users.md](../kubernetes/users.md) have examples.
 
 This page is generated from the CRDs by `crdgen`. To change it, change the comments in `crds/src`.
 ";

@@ -30,7 +30,7 @@ fn the_files_are_what_the_types_say() {
 
 #[test]
 fn the_api_reference_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/api.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/crds.md");
     let page = fs::read_to_string(path).unwrap();
     assert!(
         page == crds::reference::page(),

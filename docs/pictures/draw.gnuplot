@@ -1,4 +1,4 @@
-# Draws the pictures of docs/performance.md. `make pictures` runs it with the variables `timelines` and `figures`.
+# Draws the pictures of docs/reference/performance.md. `make pictures` runs it with the variables `timelines` and `figures`.
 set terminal svg size 760,320 font "sans-serif,12" background "white"
 set border 3
 set tics nomirror

@@ -540,7 +540,7 @@ fn a_gap_is_closed_by_a_new_base() {
     );
 }
 
-/// Runs the commands of `docs/backups.md`.
+/// Runs the commands of `docs/server/backups.md`.
 #[test]
 fn the_page_works_as_it_is_written() {
     let folder = tempfile::tempdir().unwrap();
@@ -568,7 +568,7 @@ fn the_page_works_as_it_is_written() {
         assert!(output.status.success(), "{command:?}: {errors}");
         String::from_utf8(output.stdout).unwrap()
     };
-    let archiver = typed("docs/backups.md", "backup run --archive", "").spawn();
+    let archiver = typed("docs/server/backups.md", "backup run --archive", "").spawn();
     let archiver = Archiver(archiver.unwrap());
     store.wait_for(2);
     ok(etcdctl.run(&["put", "orders/17", "paid"]));
@@ -578,11 +578,11 @@ fn the_page_works_as_it_is_written() {
     ok(etcdctl.run(&["del", "orders/17"]));
     store.wait_for(4);
     archiver.stop();
-    assert!(printed(typed("docs/backups.md", "backup list", "")).contains("revisions 2 to 4"));
-    assert!(printed(typed("docs/backups.md", "backup log", "")).contains("put \"paid\""));
-    assert!(printed(typed("docs/backups.md", "backup now --archive", "")).contains("revision 4 "));
-    assert!(printed(typed("docs/backups.md", "backup verify", "")).contains("equals the base"));
-    let restored = printed(typed("docs/backups.md", "backup restore", &moment));
+    assert!(printed(typed("docs/server/backups.md", "backup list", "")).contains("revisions 2 to 4"));
+    assert!(printed(typed("docs/server/backups.md", "backup log", "")).contains("put \"paid\""));
+    assert!(printed(typed("docs/server/backups.md", "backup now --archive", "")).contains("revision 4 "));
+    assert!(printed(typed("docs/server/backups.md", "backup verify", "")).contains("equals the base"));
+    let restored = printed(typed("docs/server/backups.md", "backup restore", &moment));
     assert!(restored.contains("revision 3 "), "{restored}");
     assert!(folder.path().join("recovered/member").is_dir());
 }

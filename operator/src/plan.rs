@@ -106,7 +106,7 @@ pub struct Plan {
 /// The reason and message of a condition: why the operator is stalled, or what is in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionReason {
-    /// One word in CamelCase, listed in `docs/conditions.md`.
+    /// One word in CamelCase, listed in `docs/troubleshooting/conditions.md`.
     pub reason: &'static str,
     /// What the user should do, or what the operator waits for.
     pub message: String,

@@ -483,7 +483,7 @@ mod tests {
                 labels.join(", ")
             ));
         }
-        let page = include_str!("../../docs/metrics.md");
+        let page = include_str!("../../docs/reference/operator-metrics.md");
         let documented: Vec<&str> = page
             .lines()
             // The server's tests check the archiver's metrics.
@@ -492,7 +492,7 @@ mod tests {
         assert_eq!(
             documented,
             rows,
-            "docs/metrics.md wants these rows:\n{}",
+            "docs/reference/operator-metrics.md wants these rows:\n{}",
             rows.join("\n")
         );
     }

@@ -174,11 +174,11 @@ fn a_change_ends_no_pod_whose_node_is_out_of_reach() {
     }
 }
 
-/// `docs/conditions.md` must describe every reason of a condition. Reasons are the capitalized one-word strings in the
+/// `docs/troubleshooting/conditions.md` must describe every reason of a condition. Reasons are the capitalized one-word strings in the
 /// planner's sources, except steps, rules and the words listed below.
 #[test]
 fn every_reason_has_its_words() {
-    let page = include_str!("../../docs/conditions.md");
+    let page = include_str!("../../docs/troubleshooting/conditions.md");
     let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let folders = ["plan", "plan/certificates"].map(|folder| sources.join(folder));
     let folders = folders.into_iter().filter(|folder| folder.exists());
@@ -217,7 +217,7 @@ fn the_pictures_lead_to_every_step() {
     use rand::{RngCore, SeedableRng};
     let mut chance = rand::rngs::StdRng::seed_from_u64(1);
     let mut seen = BTreeMap::<String, u32>::new();
-    let page = include_str!("../../docs/conditions.md");
+    let page = include_str!("../../docs/troubleshooting/conditions.md");
     for _ in 0..100_000 {
         let mut choices = vec![0; 320];
         chance.fill_bytes(&mut choices);
@@ -227,7 +227,7 @@ fn the_pictures_lead_to_every_step() {
             let known = !asks || condition.status != "True" || page.contains(&condition.reason);
             assert!(
                 known,
-                "docs/conditions.md says nothing of {}",
+                "docs/troubleshooting/conditions.md says nothing of {}",
                 condition.reason
             );
         }

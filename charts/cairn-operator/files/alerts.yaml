@@ -1,4 +1,4 @@
-# Alerts for the operator, its clusters and their members. What to do for each: docs/alerts.md.
+# Alerts for the operator, its clusters and their members. What to do for each: docs/troubleshooting/alerts.md.
 groups:
   - name: cairn-operator
     rules:

@@ -14,6 +14,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let schema = root.join("charts/cairn-cluster/values.schema.json");
     fs::write(schema, crds::values::schema()?)?;
-    fs::write(root.join("docs/api.md"), crds::reference::page())?;
+    fs::write(root.join("docs/reference/crds.md"), crds::reference::page())?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-// Logs in with clientv3 and an OIDC token, in the three ways of docs/oidc.md.
+// Logs in with clientv3 and an OIDC token, in the three ways of docs/server/oidc.md.
 //
 // Usage: go-oidc ENDPOINT USER TOKEN EXPIRED_TOKEN FILE
 package main

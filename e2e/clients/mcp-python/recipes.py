@@ -1,4 +1,4 @@
-"""The five recipes of docs/mcp.md, with the official MCP client.
+"""The five recipes of docs/applications/mcp.md, with the official MCP client.
 
 Usage: recipes.py URL, or recipes.py cairn mcp [FLAG...]
 """

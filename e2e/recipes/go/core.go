@@ -1,4 +1,4 @@
-// Package recipes has coordination recipes for etcd's Go client. docs/recipes.md explains them.
+// Package recipes has coordination recipes for etcd's Go client. docs/applications/recipes.md explains them.
 package recipes
 
 import (

@@ -1,4 +1,4 @@
-//! Coordination recipes for the crate `etcd-client`, with `tokio` and `tokio-util`. `docs/recipes.md` explains them.
+//! Coordination recipes for the crate `etcd-client`, with `tokio` and `tokio-util`. `docs/applications/recipes.md` explains them.
 //! Drop the future of a recipe to stop it.
 
 pub mod config;

@@ -23,7 +23,7 @@ use super::*;
 /// How long status and list may claim what the bucket has lost. The archiver lists it every 10 seconds, and here reads
 /// each object within 4 seconds. The rest is for a busy machine.
 const NOTICE: Duration = Duration::from_secs(30);
-/// The resolution of a restore by time in milliseconds, as `docs/archive.md` states it.
+/// The resolution of a restore by time in milliseconds, as `docs/reference/archive.md` states it.
 const RESOLUTION_MS: i64 = 1_500;
 /// Without a warning, a restore has no write that was sent more milliseconds than this after its time.
 const MAX_LATER_MS: i64 = 3_000;

@@ -1,4 +1,4 @@
-//! Runs the recipes of `docs/recipes.md` in all languages, against Cairn and against real etcd.
+//! Runs the recipes of `docs/applications/recipes.md` in all languages, against Cairn and against real etcd.
 //!
 //! The languages share one server and compete with each other. This shows that they agree on the key layout, and they
 //! wait for their leases to expire at the same time. Start reading in `driver.rs`.

@@ -160,7 +160,7 @@ async fn members_removed_by_force_are_rejected() {
     assert_eq!(members(alone.url()).await.len(), 1);
 }
 
-/// To choose the surviving member, a user must know which one has the longest log (`docs/quorum.md`). The log can
+/// To choose the surviving member, a user must know which one has the longest log (`docs/troubleshooting/lost-quorum.md`). The log can
 /// extend beyond the commit index: here it has an entry that no other member received.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_surviving_member_reports_its_last_index() {

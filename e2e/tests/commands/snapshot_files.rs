@@ -451,7 +451,7 @@ fn a_restored_cluster_goes_on_where_no_client_has_been() {
     assert!(json["kvs"][0]["mod_revision"].as_i64().unwrap() > 1_000_000);
 }
 
-/// Runs the commands of `docs/backups.md`.
+/// Runs the commands of `docs/server/backups.md`.
 #[test]
 fn the_page_works_as_it_is_written() {
     let folder = tempfile::tempdir().unwrap();
@@ -474,11 +474,11 @@ fn the_page_works_as_it_is_written() {
         assert!(output.status.success(), "{words}: {result}{errors}");
         result
     };
-    typed("docs/backups.md", "snapshot save");
-    assert!(typed("docs/backups.md", "snapshot status").contains("TOTAL KEYS"));
-    assert!(typed("docs/backups.md", "snapshot verify").contains("is intact"));
-    typed("docs/backups.md", "--data-dir restored");
+    typed("docs/server/backups.md", "snapshot save");
+    assert!(typed("docs/server/backups.md", "snapshot status").contains("TOTAL KEYS"));
+    assert!(typed("docs/server/backups.md", "snapshot verify").contains("is intact"));
+    typed("docs/server/backups.md", "--data-dir restored");
     assert!(folder.join("restored/member/snap/db").exists());
-    typed("docs/backups.md", "--name m1");
+    typed("docs/server/backups.md", "--name m1");
     assert!(folder.join("m1.etcd/member/snap/db").exists());
 }

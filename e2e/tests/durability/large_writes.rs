@@ -129,7 +129,7 @@ async fn hashes_of_compactions_do_not_pile_up() {
 async fn a_short_lease_outlives_the_delete_of_very_many_keys() {
     const KEYS: usize = 600_000;
     const KEYS_PER_TXN: usize = 100;
-    /// As `docs/limits.md` states it.
+    /// As `docs/server/limits.md` states it.
     const MAX_BYTES_PER_KEY: usize = 1 << 10;
     const LEASE: i64 = 7;
     let folder = tempfile::tempdir().unwrap();

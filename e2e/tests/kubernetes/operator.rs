@@ -90,7 +90,7 @@ impl Story {
                 &format!("--wait --timeout=4m --set=replicas=2{flags}"),
             ),
         ];
-        self.typed("docs/install.md", "helm install cairn-operator", &own);
+        self.typed("docs/start/kubernetes.md", "helm install cairn-operator", &own);
         k8s.must(&["create", "namespace", NS]).unwrap();
         let enforce = "pod-security.kubernetes.io/enforce=restricted";
         k8s.must(&["label", "namespace", NS, enforce]).unwrap();

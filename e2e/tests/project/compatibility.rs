@@ -1,4 +1,4 @@
-//! Generates `docs/compatibility.md`: the supported parts of etcd's interface, each with the test that covers it. The
+//! Generates `docs/reference/compatibility.md`: the supported parts of etcd's interface, each with the test that covers it. The
 //! inputs are the .proto files, the tables of flags, REST paths and metrics, and the test names. The test compares the
 //! page, or writes it with `CAIRN_WRITE=1`.
 
@@ -232,7 +232,7 @@ fn page() -> String {
 #[test]
 fn the_page_is_up_to_date() {
     let page = page();
-    let path = root().join("docs/compatibility.md");
+    let path = root().join("docs/reference/compatibility.md");
     if setting("CAIRN_WRITE", 0) == 1 {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, &page).unwrap();
@@ -240,7 +240,7 @@ fn the_page_is_up_to_date() {
     let found = fs::read_to_string(&path).unwrap_or_default();
     assert!(
         found == page,
-        "docs/compatibility.md is not what the tables say: run this test with CAIRN_WRITE=1"
+        "docs/reference/compatibility.md is not what the tables say: run this test with CAIRN_WRITE=1"
     );
 }
 

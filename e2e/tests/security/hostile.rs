@@ -1,5 +1,5 @@
 //! Hostile and careless clients: they send incomplete requests, do not read responses, request everything at once, or
-//! violate HTTP/2. The server's memory stays below the bounds in docs/limits.md, and other clients are served
+//! violate HTTP/2. The server's memory stays below the bounds in docs/server/limits.md, and other clients are served
 //! throughout.
 
 mod early;

@@ -1,4 +1,4 @@
-//! Explains conditions and reasons with the text of `docs/conditions.md`.
+//! Explains conditions and reasons with the text of `docs/troubleshooting/conditions.md`.
 
 use anyhow::{Result, bail};
 use crds::{
@@ -11,7 +11,7 @@ use kube::ResourceExt;
 
 use super::{cluster::ClusterExt, status::format_condition};
 
-const PAGE: &str = include_str!("../../../docs/conditions.md");
+const PAGE: &str = include_str!("../../../docs/troubleshooting/conditions.md");
 const MAX_SUGGESTIONS: usize = 8;
 
 /// A row of a table on the page.

@@ -264,7 +264,7 @@ mod tests {
     fn every_reason_and_metric_is_documented() {
         for reason in Reason::ALL {
             assert!(
-                include_str!("../../../docs/conditions.md")
+                include_str!("../../../docs/troubleshooting/conditions.md")
                     .contains(&format!("`{}`", reason.name())),
                 "{reason:?}"
             );
@@ -277,7 +277,7 @@ mod tests {
             .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
         {
             assert!(
-                include_str!("../../../docs/metrics.md").contains(name),
+                include_str!("../../../docs/reference/operator-metrics.md").contains(name),
                 "{name}"
             );
         }

@@ -246,7 +246,7 @@ impl Surveyor {
         let damaged = damaged.map(|gap| {
             format!(
                 "nothing can be restored {gap}. Copy the object back and run 'cairn backup verify', or accept the \
-                 loss as docs/archive.md describes"
+                 loss as docs/reference/archive.md describes"
             )
         });
         for (reason, problem) in [

@@ -1,10 +1,10 @@
-//! `docs/recipes.md` shows the code that the tests run, and `docs/llms.txt` lists all pages.
+//! `docs/applications/recipes.md` shows the code that the tests run, and `docs/llms.txt` lists all pages.
 
 use std::{collections::BTreeSet, fs};
 
 use e2e::{pages::page, root, setting};
 
-const RECIPES: &str = "docs/recipes.md";
+const RECIPES: &str = "docs/applications/recipes.md";
 const FENCE: &str = "```";
 
 /// Replaces each code block with the file that the line above it names, as in `<!-- e2e/recipes/python/lock.py -->`.
@@ -42,7 +42,7 @@ fn the_page_shows_the_code_that_runs() {
     for link in expected.split("](").skip(1) {
         let file = link.split([')', '#']).next().unwrap();
         assert!(
-            root().join("docs").join(file).exists(),
+            root().join("docs/applications").join(file).exists(),
             "a dead link: {file}"
         );
     }

@@ -44,7 +44,7 @@ fn dashboards() -> Vec<PathBuf> {
 
 /// The series that Prometheus has: those of members, of the operator, and its own.
 fn known() -> BTreeSet<String> {
-    let page = fs::read_to_string(root().join("docs/metrics.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/operator-metrics.md")).unwrap();
     let own = page.lines().filter_map(|line| line.strip_prefix("| `"));
     let own = own.filter_map(|row| row.split('`').next());
     let families = etcd_metrics::FAMILIES.iter().map(|(family, _)| *family);
@@ -510,7 +510,7 @@ fn alerts() -> Vec<Value> {
 
 #[test]
 fn each_alert_has_a_case_a_page_and_words() {
-    let page = fs::read_to_string(root().join("docs/alerts.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/troubleshooting/alerts.md")).unwrap();
     let mut headings: BTreeSet<&str> = page
         .lines()
         .filter_map(|line| line.strip_prefix("## "))
@@ -519,7 +519,7 @@ fn each_alert_has_a_case_a_page_and_words() {
         let name = text(&alert, "/alert");
         assert!(
             headings.remove(name),
-            "docs/alerts.md says nothing of {name}"
+            "docs/troubleshooting/alerts.md says nothing of {name}"
         );
         assert!(
             CASES.iter().any(|(case, ..)| *case == name),

@@ -1,4 +1,4 @@
-//! The disaster scenarios of `docs/backups-kubernetes.md`, with the commands of that page.
+//! The disaster scenarios of `docs/kubernetes/backups.md`, with the commands of that page.
 
 use std::{fs, thread::sleep, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::{
     kubernetes::operator::{LIMIT, NS, Story, cluster, text},
 };
 
-const PAGE: &str = "docs/backups-kubernetes.md";
+const PAGE: &str = "docs/kubernetes/backups.md";
 
 #[test]
 #[ignore = "fifteen minutes: make full SHARD=operator-backups"]
@@ -91,16 +91,16 @@ impl Story {
         self.etcdctl("db", &["put", "orders/1", "in the base"]);
         self.patch("db", &pages::yaml(PAGE, "size: 10Gi"));
         self.wait_condition("db", "BackupHealthy", "True");
-        self.typed("docs/backups-kubernetes.md", "condition=BackupHealthy", &[]);
+        self.typed("docs/kubernetes/backups.md", "condition=BackupHealthy", &[]);
         self.wait_status("db", "a test restore", LIMIT, |status| {
             status["backup"]["lastVerified"].is_string()
         });
-        let status = self.typed("docs/backups-kubernetes.md", ".status.backup", &[]);
+        let status = self.typed("docs/kubernetes/backups.md", ".status.backup", &[]);
         assert!(status.contains("recoverableFrom"), "{status}");
         self.try_apply(&pages::yaml(PAGE, "kind: EtcdBackup"))
             .unwrap();
         self.wait_request("EtcdBackup", "before-migration");
-        let listed = self.typed("docs/backups-kubernetes.md", "get etcdbackups", &[]);
+        let listed = self.typed("docs/kubernetes/backups.md", "get etcdbackups", &[]);
         assert_eq!(listed.matches("Completed").count(), 2, "{listed}");
         let wrong = "{cluster: db, to: {time: 2001-01-01T00:00:00Z}, skipSafetyBackup: true}";
         self.request(
@@ -121,21 +121,21 @@ impl Story {
         sleep(Duration::from_secs(2));
         let moment = now();
         sleep(Duration::from_secs(1));
-        self.typed("docs/backups-kubernetes.md", "etcdctl del", &[]);
+        self.typed("docs/kubernetes/backups.md", "etcdctl del", &[]);
         assert_eq!(orders(), "");
         self.k8s
             .wait_for("the deletion in the archive", LIMIT, || {
-                let log = self.typed("docs/backups-kubernetes.md", "backup log", &[]);
+                let log = self.typed("docs/kubernetes/backups.md", "backup log", &[]);
                 Ok(log.contains("delete").then_some(()))
             })
             .unwrap();
         let request =
             pages::yaml(PAGE, "kind: EtcdRestore").replace("2026-12-24T18:00:00Z", &moment);
         fs::write(self.desk.path().join("undo.yaml"), request).unwrap();
-        self.typed("docs/backups-kubernetes.md", "apply -f undo.yaml", &[]);
+        self.typed("docs/kubernetes/backups.md", "apply -f undo.yaml", &[]);
         let status = self.wait_request("EtcdRestore", "undo");
         assert_eq!(status["phase"], "Completed", "{status}");
-        self.typed("docs/backups-kubernetes.md", "wait etcdrestore/undo", &[]);
+        self.typed("docs/kubernetes/backups.md", "wait etcdrestore/undo", &[]);
         // Writes after the restored point are undone. The writer continues, and must lose no write from here on.
         self.shell("cd /tmp; : > answered; until [ -s answered ]; do sleep 1; done");
         assert_eq!(orders(), before);
@@ -158,11 +158,11 @@ impl Story {
 
     fn back_up_to_a_bucket(&self, address: &str) {
         self.typed(
-            "docs/backups-kubernetes.md",
+            "docs/kubernetes/backups.md",
             "generic s3",
             &[("=ID", "=key"), ("=SECRET", "=wrong")],
         );
-        self.typed("docs/backups-kubernetes.md", "generic backup-key", &[]);
+        self.typed("docs/kubernetes/backups.md", "generic backup-key", &[]);
         let more = "    volume: null\n    beforeDeletion: true\n";
         self.patch(
             "db",
@@ -190,9 +190,9 @@ impl Story {
 
     fn recreate_the_cluster(&self, address: &str) {
         self.etcdctl("db", &["put", "orders/18", "last"]);
-        self.typed("docs/install.md", "delete etcd db", &[]);
+        self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
-        self.typed("docs/quorum.md", "delete pvc", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
         self.k8s
             .get(&["pvc", "db-backup", "--namespace", NS])
             .unwrap();
@@ -226,7 +226,7 @@ impl Story {
             .unwrap();
 
         let history = self.status("db")["backup"]["history"].clone();
-        self.typed("docs/backups-kubernetes.md", "generic new-key", &[]);
+        self.typed("docs/kubernetes/backups.md", "generic new-key", &[]);
         self.patch("db", &pages::yaml(PAGE, "# the key before"));
         self.wait_status("db", "a history with the new key", LIMIT, |status| {
             status["backup"]["history"] != history && status["backup"]["lastVerified"].is_string()
@@ -242,9 +242,9 @@ impl Story {
     /// As a GitOps tool does after the loss of a namespace.
     fn apply_the_first_manifests_again(&self) {
         let backup = self.object("db")["spec"]["backup"].clone();
-        self.typed("docs/install.md", "delete etcd db", &[]);
+        self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
-        self.typed("docs/quorum.md", "delete pvc", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
         self.k8s
             .must(&["delete", "etcduser", "stays", "--namespace", NS])
             .unwrap();

@@ -55,7 +55,7 @@ impl Story {
         self.k8s.crash_node(2).unwrap();
         self.wait_members(2);
         let load = self.load("db");
-        self.typed("docs/tls.md", "cairn.dev/rotate-ca", &[]);
+        self.typed("docs/kubernetes/tls.md", "cairn.dev/rotate-ca", &[]);
         let stage = |side: &str| text(&self.status("db")["tls"][side]["rotation"]);
         self.k8s
             .wait_for("the new CAs", LIMIT, || {
@@ -66,7 +66,7 @@ impl Story {
         assert_eq!(stage("peerCA"), "Announcing");
         assert_eq!(stage("clientCA"), "Announcing");
         load.renew("db");
-        self.typed("docs/tls.md", "cairn.dev/clients-trust", &[]);
+        self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-trust", &[]);
         self.k8s.return_node(2).unwrap();
         let what = "the new CAs to sign all that is shown";
         self.wait_status("db", what, 4 * LIMIT, |status| {
@@ -85,7 +85,7 @@ impl Story {
             .replace("/tmp/db/", "/tmp/old/");
         self.shell("cp -r /tmp/db /tmp/old");
         let leaked = self.status("db")["tls"]["clientCA"]["name"].clone();
-        self.typed("docs/tls.md", "cairn.dev/leaked-ca", &[]);
+        self.typed("docs/kubernetes/tls.md", "cairn.dev/leaked-ca", &[]);
         let what = "the leaked CA to be trusted no longer";
         self.wait_status("db", what, 4 * LIMIT, |status| {
             let ca = &status["tls"]["clientCA"];

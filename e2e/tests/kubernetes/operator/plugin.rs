@@ -1,4 +1,4 @@
-//! The commands of `docs/kubectl.md`, typed as the page has them.
+//! The commands of `docs/kubernetes/kubectl.md`, typed as the page has them.
 
 use std::os::unix::fs::symlink;
 
@@ -96,14 +96,14 @@ impl Story {
             let link = self.k8s.folder().join("bin").join(name);
             symlink(programs().join("cairn-operator"), link).unwrap();
         }
-        let help = self.typed("docs/kubectl.md", "--help", &[]);
+        let help = self.typed("docs/kubernetes/kubectl.md", "--help", &[]);
         assert_contains(&help, &["Usage: kubectl cairn", "move-leader"]);
     }
 
     fn run_etcdctl_by_plugin(&self) {
-        assert_eq!(self.typed("docs/kubectl.md", "put greeting", &[]), "OK\n");
+        assert_eq!(self.typed("docs/kubernetes/kubectl.md", "put greeting", &[]), "OK\n");
         assert_eq!(self.greeting(), "hello\n");
-        let table = self.typed("docs/kubectl.md", "--in-pod", &[]);
+        let table = self.typed("docs/kubernetes/kubectl.md", "--in-pod", &[]);
         assert_contains(&table, &["db-0-0", "db-1-0", "db-2-0"]);
         let failed =
             self.run_script("kubectl cairn etcdctl db -n prod -- get --rev 99999 greeting");
@@ -125,7 +125,7 @@ impl Story {
 
     fn inspect_by_plugin(&self) {
         self.wait_condition("db", "TLSReady", "True");
-        let status = self.typed("docs/kubectl.md", "status db", &[]);
+        let status = self.typed("docs/kubernetes/kubectl.md", "status db", &[]);
         let parts = [
             "prod/db: Running, 3/3 ready",
             ", revision ",
@@ -134,11 +134,11 @@ impl Story {
         ];
         assert_contains(&status, &parts);
         assert_eq!(self.live_leader(), text(&self.status("db")["leader"]));
-        let all = self.typed("docs/kubectl.md", "explain db -n", &[]);
+        let all = self.typed("docs/kubernetes/kubectl.md", "explain db -n", &[]);
         assert_contains(&all, &["needs attention"]);
-        let ready = self.typed("docs/kubectl.md", "explain db Ready", &[]);
+        let ready = self.typed("docs/kubernetes/kubectl.md", "explain db Ready", &[]);
         assert_contains(&ready, &["Ready=True"]);
-        let reason = self.typed("docs/kubectl.md", "explain QuorumLost", &[]);
+        let reason = self.typed("docs/kubernetes/kubectl.md", "explain QuorumLost", &[]);
         assert_contains(&reason, &["What to do: "]);
         for (words, candidate) in [
             ("hib", "hibernate\t"),
@@ -190,14 +190,14 @@ impl Story {
         }
         let moment = now();
         let own = [("2026-12-24T18:00:00Z", moment.as_str())];
-        let manifest = self.typed("docs/kubectl.md", "restore db --time", &own);
+        let manifest = self.typed("docs/kubernetes/kubectl.md", "restore db --time", &own);
         assert_contains(&manifest, &["kind: EtcdRestore"]);
         assert_eq!((self.requests(), self.live_leader()), (before, leader));
         assert_eq!(self.greeting(), "hello\n");
     }
 
     fn report_by_plugin(&self) {
-        self.typed("docs/kubectl.md", "report db", &[]);
+        self.typed("docs/kubernetes/kubectl.md", "report db", &[]);
         let files = self.run_script("tar -tzf report.tar.gz").stdout;
         let expected = [
             "/status.txt",
@@ -218,20 +218,20 @@ impl Story {
     }
 
     fn defragment_and_move_the_leader_by_plugin(&self) {
-        self.typed("docs/kubectl.md", "defrag db", &[WAIT]);
+        self.typed("docs/kubernetes/kubectl.md", "defrag db", &[WAIT]);
         let defrag = &self.status("db")["defrag"];
         assert_eq!(defrag["history"][0]["cause"], "Annotation", "{defrag}");
         let leader = self.live_leader();
         let follower = if leader == "db-1" { "db-2" } else { "db-1" };
-        self.typed("docs/kubectl.md", "move-leader", &[("db-1", follower)]);
+        self.typed("docs/kubernetes/kubectl.md", "move-leader", &[("db-1", follower)]);
         assert_eq!(self.live_leader(), follower);
     }
 
     fn fence_by_plugin(&self) {
-        self.typed("docs/kubectl.md", "cairn fence", &[WAIT]);
+        self.typed("docs/kubernetes/kubectl.md", "cairn fence", &[WAIT]);
         assert!(!self.pods("db").contains_key("db-1-0"));
         assert_contains(&self.plugin("status db"), &["Stopped", "Fenced"]);
-        self.typed("docs/kubectl.md", "unfence", &[WAIT]);
+        self.typed("docs/kubernetes/kubectl.md", "unfence", &[WAIT]);
         assert!(self.pods("db").contains_key("db-1-0"));
         assert!(self.object("db")["metadata"]["annotations"]["cairn.dev/fence"].is_null());
         self.wait_ready("db", 3);
@@ -239,21 +239,21 @@ impl Story {
 
     fn restart_and_replace_by_plugin(&self) {
         let before = self.pods("db");
-        self.typed("docs/kubectl.md", "restart db", &[WAIT]);
+        self.typed("docs/kubernetes/kubectl.md", "restart db", &[WAIT]);
         let after = self.pods("db");
         for (name, pod) in &before {
             assert_ne!(uid(&after[name]), uid(pod), "{name} was not restarted");
         }
-        self.typed("docs/kubectl.md", "replace db", &[WAIT]);
+        self.typed("docs/kubernetes/kubectl.md", "replace db", &[WAIT]);
         let pods: Vec<String> = self.pods("db").into_keys().collect();
         assert_eq!(pods, ["db-0-0", "db-2-0", "db-3-0"]);
     }
 
     fn restore_by_plugin(&self) {
-        self.typed("docs/kubectl.md", "backup db", &[WAIT]);
+        self.typed("docs/kubernetes/kubectl.md", "backup db", &[WAIT]);
         self.etcdctl("db", &["put", "greeting", "a mistake"]);
         let restored = self.try_typed(
-            "docs/kubectl.md",
+            "docs/kubernetes/kubectl.md",
             "restore db --backup",
             &[CONFIRM_AND_WAIT],
         );
@@ -267,9 +267,9 @@ impl Story {
     }
 
     fn hibernate_by_plugin(&self) {
-        self.typed("docs/kubectl.md", "hibernate", &[WAIT]);
+        self.typed("docs/kubernetes/kubectl.md", "hibernate", &[WAIT]);
         assert!(self.pods("db").is_empty());
-        self.typed("docs/kubectl.md", "resume", &[WAIT]);
+        self.typed("docs/kubernetes/kubectl.md", "resume", &[WAIT]);
         assert_eq!(self.status("db")["readyReplicas"], 3);
     }
 
@@ -305,10 +305,10 @@ impl Story {
             &self.plugin("recover db --dry-run"),
             &["cairn.dev/recover-quorum"],
         );
-        let unconfirmed = self.try_typed("docs/kubectl.md", "recover db", &[]);
+        let unconfirmed = self.try_typed("docs/kubernetes/kubectl.md", "recover db", &[]);
         assert_contains(&unconfirmed.stderr, &["ARE LOST", "Add --yes"]);
         assert_eq!(self.requests(), before);
-        let recovered = self.typed("docs/kubectl.md", "recover db", &[CONFIRM_AND_WAIT]);
+        let recovered = self.typed("docs/kubernetes/kubectl.md", "recover db", &[CONFIRM_AND_WAIT]);
         assert_contains(&recovered, &[&format!("recovery from {} ", members[0])]);
         assert_eq!(self.greeting(), "hello\n");
         self.wait_ready("db", 3);
@@ -316,14 +316,14 @@ impl Story {
 
     /// The rotation itself takes more than five minutes. `story` follows it to its end.
     fn rotate_by_plugin(&self) {
-        self.typed("docs/kubectl.md", "rotate db -n", &[]);
+        self.typed("docs/kubernetes/kubectl.md", "rotate db -n", &[]);
         self.wait_status("db", "a new client CA", LIMIT, |status| {
             status["tls"]["clientCA"]["next"].is_string()
         });
         assert_contains(&self.plugin("status db"), &["Rotation: step Announcing"]);
-        self.typed("docs/kubectl.md", "--skip-wait", &[]);
+        self.typed("docs/kubernetes/kubectl.md", "--skip-wait", &[]);
         let own = [("--leaked peer", "--leaked peer --yes")];
-        self.typed("docs/kubectl.md", "--leaked", &own);
+        self.typed("docs/kubernetes/kubectl.md", "--leaked", &own);
         let cluster = self.object("db");
         let annotations = &cluster["metadata"]["annotations"];
         let next = &cluster["status"]["tls"]["clientCA"]["next"];

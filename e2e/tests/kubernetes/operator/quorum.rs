@@ -64,9 +64,9 @@ impl Story {
         }
         let is_lost = |status: &Value| status["phase"] == "QuorumLost";
         self.wait_status("db", "the quorum loss to be reported", LIMIT, is_lost);
-        let shown = self.typed("docs/install.md", "get etcd db", &[]);
+        let shown = self.typed("docs/start/kubernetes.md", "get etcd db", &[]);
         assert!(shown.contains("QuorumLost"), "{shown}");
-        let message = self.typed("docs/quorum.md", "Stalled", &[]);
+        let message = self.typed("docs/troubleshooting/lost-quorum.md", "Stalled", &[]);
         assert!(message.contains(" entry "), "{message}");
         let own: [(&str, &str); 3] = [
             ("db-0", &survivor),
@@ -74,7 +74,7 @@ impl Story {
             ("db-2", &others[1]),
         ];
         self.typed(
-            "docs/quorum.md",
+            "docs/troubleshooting/lost-quorum.md",
             "annotate etcd db cairn.dev/recover-quorum",
             &own,
         );
@@ -86,7 +86,7 @@ impl Story {
             .unwrap();
         for node in ["node-2", "node-3"] {
             let own = [("worker-2", node)];
-            self.typed("docs/quorum.md", "out-of-service=", &own);
+            self.typed("docs/troubleshooting/lost-quorum.md", "out-of-service=", &own);
         }
         self.k8s
             .wait_for("the survivor", LIMIT * 2, || {
@@ -98,7 +98,7 @@ impl Story {
         for (number, node) in [(2, "node-2"), (3, "node-3")] {
             self.k8s.return_node(number).unwrap();
             let own = [("worker-2", node)];
-            self.typed("docs/quorum.md", "out-of-service-", &own);
+            self.typed("docs/troubleshooting/lost-quorum.md", "out-of-service-", &own);
         }
         self.wait_ready("db", 3);
         let now = self.pods("db");
@@ -119,31 +119,31 @@ impl Story {
 
     /// Only a snapshot of the cluster is left. Watchers of old revisions get a compaction error.
     fn restore_from_a_snapshot(&self) {
-        self.typed("docs/install.md", "etcdctl snapshot save", &[]);
+        self.typed("docs/start/kubernetes.md", "etcdctl snapshot save", &[]);
         self.etcdctl("db", &["put", "late", "yes"]);
-        self.typed("docs/install.md", "delete etcd db", &[]);
+        self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
-        self.typed("docs/quorum.md", "delete pvc", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
         let spec = "{replicas: 1, storage: {size: 1Gi, storageClassName: local}}";
         self.try_apply(&cluster("db", spec)).unwrap();
         self.wait_ready("db", 1);
         let id = text(&self.status("db")["clusterID"]);
-        self.typed("docs/quorum.md", ":true}}", &[]);
-        self.typed("docs/quorum.md", "wait pod/db-0-0", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", ":true}}", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "wait pod/db-0-0", &[]);
         let etcdutl = tool("etcdutl").display().to_string();
         let own: [(&str, &str); 1] = [("etcdutl", &etcdutl)];
-        self.typed("docs/quorum.md", "snapshot restore", &own);
-        let pod = pages::yaml("docs/quorum.md", "kind: Pod");
+        self.typed("docs/troubleshooting/lost-quorum.md", "snapshot restore", &own);
+        let pod = pages::yaml("docs/troubleshooting/lost-quorum.md", "kind: Pod");
         let tools = self.k8s.get(&["pod", TOOLS, "--namespace", NS]).unwrap();
         let image = text(&tools["spec"]["containers"][0]["image"]);
         let pod = pod.replace("busybox", &image);
         fs::write(self.desk.path().join("restore.yaml"), pod).unwrap();
-        self.typed("docs/quorum.md", "kubectl apply", &[]);
-        self.typed("docs/quorum.md", "wait pod/restore", &[]);
-        self.typed("docs/quorum.md", "rm -rf", &[]);
-        self.typed("docs/quorum.md", "kubectl cp", &[]);
-        self.typed("docs/quorum.md", "delete pod restore", &[]);
-        self.typed("docs/quorum.md", "replicas", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "kubectl apply", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "wait pod/restore", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "rm -rf", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "kubectl cp", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "delete pod restore", &[]);
+        self.typed("docs/troubleshooting/lost-quorum.md", "replicas", &[]);
         self.wait_ready("db", 3);
         assert_eq!(text(&self.status("db")["clusterID"]), id);
         assert!(self.etcdctl("db", &["get", "alone"]).contains("yes"));

@@ -91,7 +91,7 @@ impl Story {
         let asked = format!("cairn.dev/replace={damaged_member}");
         assert!(message.contains(&asked), "{message}");
         self.typed(
-            "docs/clusters.md",
+            "docs/kubernetes/configuration.md",
             "cairn.dev/replace",
             &[("db-1", &damaged_member)],
         );
@@ -149,7 +149,7 @@ impl Story {
         self.wait_tls("db", true, "ChangingOver");
         load.end("a cluster changes to TLS");
         let load = self.load("db");
-        self.typed("docs/tls.md", "cairn.dev/clients-moved", &[]);
+        self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-moved", &[]);
         self.wait_tls("db", true, "");
         self.wait_ready("db", 3);
         load.end("clients that speak TLS only");

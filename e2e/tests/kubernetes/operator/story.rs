@@ -97,16 +97,16 @@ impl Story {
     /// Creates the cluster with the cluster chart.
     fn create_and_use(&self) {
         let own = [("replicas=3", "replicas=1"), ("REGISTRY", "cairn.test")];
-        self.typed("docs/install.md", "helm install db", &own);
-        self.typed("docs/install.md", "--for=condition=Ready", &[]);
+        self.typed("docs/start/kubernetes.md", "helm install db", &own);
+        self.typed("docs/start/kubernetes.md", "--for=condition=Ready", &[]);
         self.wait_ready("db", 1);
         self.etcdctl("db", &["put", "greeting", "hello"]);
         // Scale from one to three members. An even number is rejected.
         let even = [("replicas=5", "replicas=2")];
-        let even = self.try_typed("docs/clusters.md", "scale etcd/db", &even);
+        let even = self.try_typed("docs/kubernetes/configuration.md", "scale etcd/db", &even);
         assert!(!even.ok, "kubectl scale took an even number");
         let odd = [("replicas=5", "replicas=3")];
-        self.typed("docs/clusters.md", "scale etcd/db", &odd);
+        self.typed("docs/kubernetes/configuration.md", "scale etcd/db", &odd);
         self.wait_ready("db", 3);
         assert_eq!(
             self.etcdctl("db", &["get", "greeting", "--print-value-only"]),
@@ -129,8 +129,8 @@ impl Story {
         assert_eq!(nodes.len(), 3, "{nodes:?}");
         // A pod writes, reads and deletes a key, and helm shows its log.
         for tested in [
-            self.try_typed("docs/install.md", "helm test cairn-operator", &[]),
-            self.try_typed("docs/install.md", "helm test db", &[]),
+            self.try_typed("docs/start/kubernetes.md", "helm test cairn-operator", &[]),
+            self.try_typed("docs/start/kubernetes.md", "helm test db", &[]),
         ] {
             let passed = tested.ok && tested.stdout.contains("Phase:          Succeeded");
             let done = "put a key, read it back and deleted it";
@@ -140,17 +140,17 @@ impl Story {
 
     /// Runs the inspection commands of the documentation.
     fn look_at_it(&self) {
-        let fields = self.typed("docs/clusters.md", "kubectl explain", &[]);
+        let fields = self.typed("docs/kubernetes/configuration.md", "kubectl explain", &[]);
         assert!(fields.contains("maintenanceWindows"), "{fields}");
-        let shown = self.typed("docs/install.md", "get etcd db", &[]);
+        let shown = self.typed("docs/start/kubernetes.md", "get etcd db", &[]);
         for column in [
             "READY", "STATUS", "LEADER", "VERSION", "DB SIZE", "BACKUP", "3/3", "Running",
         ] {
             assert!(shown.contains(column), "{column} is missing:\n{shown}");
         }
         for conditions in [
-            self.typed("docs/conditions.md", "get etcd db", &[]),
-            self.typed("docs/alerts.md", "describe etcd db", &[]),
+            self.typed("docs/troubleshooting/conditions.md", "get etcd db", &[]),
+            self.typed("docs/troubleshooting/alerts.md", "describe etcd db", &[]),
         ] {
             assert!(conditions.contains("AllMembersReady"), "{conditions}");
         }
@@ -158,17 +158,17 @@ impl Story {
 
     /// Connects through the API server, with the files of the client Secret.
     fn use_it_from_outside(&self) {
-        self.typed("docs/tls.md", "get secret db-client-tls", &[]);
+        self.typed("docs/kubernetes/tls.md", "get secret db-client-tls", &[]);
         // This Kubernetes has its own store on etcd's port.
         let port = [
             ("db-client 2379", "db-client 12379:2379"),
             ("127.0.0.1:2379", "127.0.0.1:12379"),
         ];
-        let output = self.typed("docs/tls.md", "port-forward", &port);
+        let output = self.typed("docs/kubernetes/tls.md", "port-forward", &port);
         assert!(output.contains("OK"), "{output}");
         let greeting = ["get", "greeting", "--print-value-only"];
         assert_eq!(self.etcdctl("db", &greeting), "hello\n");
-        let saved = self.typed("docs/install.md", "etcdctl snapshot save", &[]);
+        let saved = self.typed("docs/start/kubernetes.md", "etcdctl snapshot save", &[]);
         assert!(saved.contains("db.snapshot"), "{saved}");
     }
 
@@ -252,9 +252,9 @@ impl Story {
             text(&seen["spec"]["template"]["metadata"]["annotations"]["turn"])
         };
         let next = [("--wait", "--wait --set=podAnnotations.turn=next")];
-        self.typed("docs/upgrade.md", "helm upgrade", &next);
+        self.typed("docs/kubernetes/upgrade.md", "helm upgrade", &next);
         assert_eq!(noted(), "next");
-        self.typed("docs/upgrade.md", "helm rollback", &[]);
+        self.typed("docs/kubernetes/upgrade.md", "helm rollback", &[]);
         assert_eq!(noted(), "");
         let rollout = ["rollout", "status", "deployment/cairn-operator"];
         let rollout = [&rollout[..], &[OPERATOR_NS, "--timeout=4m"]].concat();
@@ -298,7 +298,7 @@ impl Story {
              (etcdctl {flags} lease keep-alive $lease & etcdctl {flags} watch once/seen &) \
              > once/seen 2>&1 < /dev/null"
         ));
-        self.typed("docs/tls.md", "cairn.dev/rotate-ca", &[]);
+        self.typed("docs/kubernetes/tls.md", "cairn.dev/rotate-ca", &[]);
     }
 
     /// Members have since been restarted and have new CAs. Clients that read their files only once must have missed
@@ -335,7 +335,7 @@ impl Story {
     /// the spec adds. Members reload the files without a restart.
     fn renew_certificates_without_a_restart(&self) {
         self.keep_clients_that_read_their_files_once();
-        self.typed("docs/tls.md", "cairn.dev/clients-trust", &[]);
+        self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-trust", &[]);
         let before = self.pods("db");
         let patch = r#"{"spec":{"tls":{"client":{"extraSANs":["db.example.com"]}}}}"#;
         self.patch("db", patch);
@@ -438,7 +438,7 @@ impl Story {
         self.etcdctl("db", &["compact", "--physical", &revision]);
         let load = self.load("db");
         load.wait(20);
-        self.typed("docs/clusters.md", "cairn.dev/defragment", &[]);
+        self.typed("docs/kubernetes/configuration.md", "cairn.dev/defragment", &[]);
         let run = self
             .k8s
             .wait_for("the members to be defragmented", LIMIT, || {
@@ -455,7 +455,7 @@ impl Story {
         assert!(run["message"].is_null(), "{run}");
         load.end("members are defragmented");
         // No alarm is active. The operator would have disarmed one itself.
-        self.typed("docs/alerts.md", "etcdctl alarm disarm", &[]);
+        self.typed("docs/troubleshooting/alerts.md", "etcdctl alarm disarm", &[]);
         self.assert_not_restarted(&before);
     }
 
@@ -487,7 +487,7 @@ impl Story {
             let spread = &spec["topologySpreadConstraints"][0]["topologyKey"];
             assert_eq!(spread, "topology.kubernetes.io/zone", "{spec}");
         }
-        let refused = self.try_typed("docs/install.md", "delete etcd db", &[]);
+        let refused = self.try_typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         assert!(!refused.ok, "a protected cluster was deleted");
         let output = refused.stderr;
         assert!(
@@ -497,7 +497,7 @@ impl Story {
         // The release is then stuck until a later chapter uninstalls it again.
         let refused = self.k8s.helm(&["uninstall", "db", "--namespace", NS]);
         assert!(refused.is_err(), "helm deleted a protected cluster");
-        self.typed("docs/install.md", "patch etcd db", &[]);
+        self.typed("docs/start/kubernetes.md", "patch etcd db", &[]);
     }
 
     /// Leadership is transferred before the eviction. One member may be evicted, but not a second one while the first
@@ -559,12 +559,12 @@ impl Story {
         self.patch("db", label);
         let message = self.wait_condition("db", "Stalled", "True");
         assert!(message.contains(foreign), "{message}");
-        self.typed("docs/conditions.md", "member remove", &[("ID", foreign)]);
+        self.typed("docs/troubleshooting/conditions.md", "member remove", &[("ID", foreign)]);
         assert_eq!(self.member_ids("db"), ids);
     }
 
     fn grow_while_the_operator_dies(&self) {
-        self.typed("docs/clusters.md", "scale etcd/db", &[]);
+        self.typed("docs/kubernetes/configuration.md", "scale etcd/db", &[]);
         // The operator is killed repeatedly during the operation, and needs no memory of it.
         for members in [4, 5] {
             self.k8s
@@ -587,7 +587,7 @@ impl Story {
         let list = self.etcdctl("db", &["member", "list"]);
         assert_eq!(list.lines().count(), 5, "{list}");
         assert!(!list.contains(", true"), "a learner is left:\n{list}");
-        let hashes = self.typed("docs/conditions.md", "etcdctl endpoint hashkv", &[]);
+        let hashes = self.typed("docs/troubleshooting/conditions.md", "etcdctl endpoint hashkv", &[]);
         let all: Vec<&str> = hashes
             .lines()
             .map(|line| line.split(", ").nth(1).unwrap())
@@ -603,7 +603,7 @@ impl Story {
         let load = self.load("db");
         load.wait(50);
         let three = [("replicas=5", "replicas=3")];
-        self.typed("docs/clusters.md", "scale etcd/db", &three);
+        self.typed("docs/kubernetes/configuration.md", "scale etcd/db", &three);
         self.wait_ready("db", 3);
         load.end("two of five members leave");
         let list = self.etcdctl("db", &["member", "list"]);
@@ -653,7 +653,7 @@ impl Story {
     fn fence_the_leader_while_writing(&self) {
         self.disturb_the_leader("the leader is fenced and comes back", |leader, load| {
             let pod = format!("{leader}-0");
-            self.typed("docs/clusters.md", "cairn.dev/fence", &[("db-1", leader)]);
+            self.typed("docs/kubernetes/configuration.md", "cairn.dev/fence", &[("db-1", leader)]);
             self.wait_status("db", "the fenced member to stop", LIMIT, |status| {
                 status["readyReplicas"] == 2 && !self.pods("db").contains_key(&pod)
             });
@@ -718,7 +718,7 @@ impl Story {
             .unwrap();
         self.wait_no_pods("db");
         assert_eq!(self.claims(&kept), 3);
-        let disks = self.typed("docs/install.md", "get pvc", &[]);
+        let disks = self.typed("docs/start/kubernetes.md", "get pvc", &[]);
         assert_eq!(disks.matches("\ndb-").count(), 3, "{disks}");
         let yaml = cluster("db", "{replicas: 3, storage: {size: 8Gi}}");
         self.k8s.apply(&yaml).unwrap();
@@ -726,7 +726,7 @@ impl Story {
         let adopt = format!("cairn.dev/adopt={kept}");
         assert!(message.contains(&adopt), "{message}");
         assert!(self.pods("db").is_empty());
-        self.typed("docs/clusters.md", "cairn.dev/adopt", &[("UID", &kept)]);
+        self.typed("docs/kubernetes/configuration.md", "cairn.dev/adopt", &[("UID", &kept)]);
         self.wait_ready("db", 3);
         assert_eq!(self.member_ids("db"), ids, "the members changed");
         assert_eq!(
@@ -744,7 +744,7 @@ impl Story {
         load.end("a cluster leaves TLS");
         let load = self.load("db");
         let plain = [("clients-moved=tls", "clients-moved=plain")];
-        self.typed("docs/tls.md", "cairn.dev/clients-moved", &plain);
+        self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-moved", &plain);
         self.wait_tls("db", false, "");
         self.wait_ready("db", 3);
         load.end("plain clients only");
@@ -758,7 +758,7 @@ impl Story {
         ];
         let secrets = self.k8s.get(&secrets).unwrap();
         assert_eq!(secrets["items"], Value::Array(Vec::new()));
-        self.typed("docs/install.md", "delete etcd db", &[]);
+        self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
         self.k8s
             .wait_for("the series of what is deleted to go", LIMIT, || {

@@ -51,7 +51,7 @@ impl Story {
         self.k8s.load_image(&operator).unwrap();
         // The images of both versions have the same name here.
         let flags = "--wait --timeout=4m --set=podAnnotations.image=new";
-        self.typed("docs/upgrade.md", "helm upgrade", &[("--wait", flags)]);
+        self.typed("docs/kubernetes/upgrade.md", "helm upgrade", &[("--wait", flags)]);
         self.wait_condition("db", "MembersUpdated", "True");
         self.wait_ready("db", 3);
         load.wait(100);
@@ -60,7 +60,7 @@ impl Story {
         self.k8s
             .load_image(&k8s::cairn(&bin.join("cairn")).unwrap())
             .unwrap();
-        self.typed("docs/clusters.md", "cairn.dev/restart", &[]);
+        self.typed("docs/kubernetes/configuration.md", "cairn.dev/restart", &[]);
         self.k8s
             .wait_for("all members to be restarted", 2 * LIMIT, || {
                 let now = self.pods("db");
@@ -82,7 +82,7 @@ impl Story {
             text(&resources["requests"]["memory"])
         };
         assert!(self.pods("db").values().all(|pod| memory(pod).is_empty()));
-        self.typed("docs/clusters.md", "patch etcd db", &[]);
+        self.typed("docs/kubernetes/configuration.md", "patch etcd db", &[]);
         self.k8s
             .wait_for("all members to have requests", 2 * LIMIT, || {
                 let pods = self.pods("db");
@@ -101,9 +101,9 @@ impl Story {
         let watched =
             format!("--wait --timeout=4m '--set=crds.enabled=false,watchNamespaces={{{NS}}}'");
         let own: [(&str, &str); 2] = [("REGISTRY", "cairn.test"), ("--wait", &watched)];
-        self.typed("docs/install.md", "helm install cairn-operator", &own);
+        self.typed("docs/start/kubernetes.md", "helm install cairn-operator", &own);
         let one = [("replicas=5", "replicas=1")];
-        self.typed("docs/clusters.md", "scale etcd/db", &one);
+        self.typed("docs/kubernetes/configuration.md", "scale etcd/db", &one);
         self.wait_ready("db", 1);
         let log = self
             .k8s

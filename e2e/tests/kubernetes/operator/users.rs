@@ -1,4 +1,4 @@
-//! Users, roles and logins, with the objects and commands of `docs/users.md` and the tokens of the real Kubernetes. The
+//! Users, roles and logins, with the objects and commands of `docs/kubernetes/users.md` and the tokens of the real Kubernetes. The
 //! gate runs the logins on a cluster of one member. The test here enables authentication on a running cluster.
 
 use std::fs;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::operator::{LIMIT, NS, Story, TOOLS, cluster, text, uid};
 
-const PAGE: &str = "docs/users.md";
+const PAGE: &str = "docs/kubernetes/users.md";
 /// The cluster of the gate's chapter, where the page has `db`.
 const GUARDED: &str = "guarded";
 const DENIED: &str = "permission denied";
@@ -37,7 +37,7 @@ fn assert_refused(output: &Output, words: &str) {
 impl Story {
     /// Creates the objects, users first. Their cluster starts while other chapters run.
     pub fn ask_for_users(&self) {
-        self.typed("docs/users.md", "create secret", &[]);
+        self.typed("docs/kubernetes/users.md", "create secret", &[]);
         let small = "replicas: 1\n  storage: {size: 1Gi, retain: {onDelete: Delete}}\n  audit: {}\n  \
                      clientLimits: {clients: [{name: analyst, storedBytes: 1Ki, keyPrefix: /reports/}]}";
         for words in [
@@ -67,11 +67,11 @@ impl Story {
 
     pub fn log_in_as_users(&self) {
         let cluster = format!("etcd/{GUARDED}");
-        self.typed("docs/users.md", "etcduser/worker", &[("etcd/db", &cluster)]);
+        self.typed("docs/kubernetes/users.md", "etcduser/worker", &[("etcd/db", &cluster)]);
         for user in ["worker", "billing", "analyst"] {
             self.wait_user(user, "Applied");
         }
-        let listed = self.typed("docs/users.md", "get etcdusers", &[]);
+        let listed = self.typed("docs/kubernetes/users.md", "get etcdusers", &[]);
         let worker = "kubernetes:system:serviceaccount:prod:worker";
         assert!(listed.contains(worker), "{listed}");
         let etcdctl = self.etcdctl_with(GUARDED, &format!("{GUARDED}-client-tls"));
@@ -93,7 +93,7 @@ impl Story {
         let is_record = |line: &str| line.contains(worker) && line.contains(r#""method":"Put""#);
         assert!(log.lines().any(is_record), "{log}");
 
-        self.typed("docs/users.md", "delete etcduser", &[]);
+        self.typed("docs/kubernetes/users.md", "delete etcduser", &[]);
         assert!(!self.put_with_token(&etcdctl, &audience).ok);
         // The other objects go although their cluster went first.
         let delete = |what: &[&str]| {
@@ -137,13 +137,13 @@ impl Story {
     fn rotate_a_password(&self, etcdctl: &str) {
         let log_in = |password: &str| {
             let own = [("etcdctl", etcdctl), ("$PASSWORD", password)];
-            self.try_typed("docs/users.md", "--user billing", &own)
+            self.try_typed("docs/kubernetes/users.md", "--user billing", &own)
         };
         let password = || String::from_utf8(self.secret_file("billing-password", "password"));
         let old = password().unwrap();
         let read = log_in(&old);
         assert!(read.stdout.contains("hello"), "{read:?}");
-        self.typed("docs/users.md", "patch secret", &[]);
+        self.typed("docs/kubernetes/users.md", "patch secret", &[]);
         let new = password().unwrap();
         self.wait_output("the new password", || log_in(&new), |read| read.ok);
         assert_refused(&log_in(&old), "authentication failed");
@@ -167,8 +167,8 @@ impl Story {
         self.k8s.apply(&pages::yaml(PAGE, "name: client,")).unwrap();
         self.wait_user("client", "AuthenticationOff");
         load.wait(20);
-        self.typed("docs/users.md", "patch etcd db", &[]);
-        self.typed("docs/users.md", "condition=AccessReady", &[]);
+        self.typed("docs/kubernetes/users.md", "patch etcd db", &[]);
+        self.typed("docs/kubernetes/users.md", "condition=AccessReady", &[]);
         self.wait_user("client", "Applied");
         let status = self.etcdctl("db", &["auth", "status"]);
         assert!(status.contains("Authentication Status: true"), "{status}");
@@ -223,7 +223,7 @@ impl Story {
         );
         // The same holds for the limits, with all fields of the page.
         let mut spec: Value =
-            serde_saphyr::from_str(&pages::yaml("docs/clusters.md", "clientLimits:")).unwrap();
+            serde_saphyr::from_str(&pages::yaml("docs/kubernetes/configuration.md", "clientLimits:")).unwrap();
         let clients = spec["spec"]["clientLimits"]["clients"]
             .as_array_mut()
             .unwrap();
@@ -328,6 +328,6 @@ impl Story {
 
     fn put_with_token(&self, etcdctl: &str, audience: &str) -> Output {
         let own = [("etcdctl", etcdctl), ("db-client.prod.svc", audience)];
-        self.try_typed("docs/users.md", "create token", &own)
+        self.try_typed("docs/kubernetes/users.md", "create token", &own)
     }
 }

@@ -10,7 +10,7 @@
 //! v1/<history>/damaged/<mark>
 //! ```
 //!
-//! Encrypted objects end in `.enc`. `docs/archive.md` describes the objects.
+//! Encrypted objects end in `.enc`. `docs/reference/archive.md` describes the objects.
 
 use std::{fmt, str::FromStr};
 

@@ -5,7 +5,7 @@
 //!
 //! Must never know: flags, raft, which users exist, or how a token arrives.
 //!
-//! Start reading in `verifier.rs`, then `token.rs` and `keys.rs`. `docs/oidc.md` is the manual.
+//! Start reading in `verifier.rs`, then `token.rs` and `keys.rs`. `docs/server/oidc.md` is the manual.
 
 mod cache;
 mod fetch;

@@ -1,4 +1,4 @@
-//! The limits of tokens, files, fetches and the log. `docs/oidc.md` lists them.
+//! The limits of tokens, files, fetches and the log. `docs/server/oidc.md` lists them.
 
 use std::{ops::RangeInclusive, time::Duration};
 

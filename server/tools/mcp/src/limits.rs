@@ -1,4 +1,4 @@
-//! The limits of requests, answers, waits and concurrency. `docs/mcp.md` lists them.
+//! The limits of requests, answers, waits and concurrency. `docs/applications/mcp.md` lists them.
 
 use std::ops::RangeInclusive;
 
