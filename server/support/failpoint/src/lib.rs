@@ -28,13 +28,13 @@ pub use points::*;
 use terms::Terms;
 
 /// How long a failpoint waits for a pending control response before it kills the process.
-const ANSWERS: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Set only by the test program.
 static ENABLED: AtomicBool = AtomicBool::new(false);
 /// The number of control responses that are still being sent.
-static ANSWERING: AtomicUsize = AtomicUsize::new(0);
+static PENDING_RESPONSES: AtomicUsize = AtomicUsize::new(0);
 
 /// Why a failpoint operation failed. The messages are gofail's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub struct Point {
 }
 
 /// The action of a failpoint, other than killing the process.
-enum Act {
+enum Effect {
     Nothing,
     Sleep(Duration),
     Return(Option<String>),
@@ -89,7 +89,7 @@ impl Point {
     #[inline]
     pub fn hit(&self) {
         if ENABLED.load(Ordering::Relaxed) {
-            let _ = self.act();
+            let _ = self.execute();
         }
     }
 
@@ -101,7 +101,7 @@ impl Point {
     pub fn fail(&self) -> io::Result<()> {
         if ENABLED.load(Ordering::Relaxed) {
             return self
-                .act()
+                .execute()
                 .map_or(Ok(()), |text| Err(io::Error::other(text)));
         }
         Ok(())
@@ -110,7 +110,7 @@ impl Point {
     /// Like [`Self::hit`], for a step that can be skipped. Returns whether the terms say `return`.
     #[inline]
     pub fn should_skip(&self) -> bool {
-        ENABLED.load(Ordering::Relaxed) && self.act().is_some()
+        ENABLED.load(Ordering::Relaxed) && self.execute().is_some()
     }
 
     /// Like [`Self::hit`], for a task that must not block its thread. Returns how long to sleep, if at all.
@@ -120,25 +120,27 @@ impl Point {
             return None;
         }
         match self.evaluate()? {
-            Act::Sleep(time) => Some(time),
-            Act::Nothing | Act::Return(_) => None,
+            Effect::Sleep(time) => Some(time),
+            Effect::Nothing | Effect::Return(_) => None,
         }
     }
 
     #[cold]
-    fn act(&self) -> Option<String> {
+    fn execute(&self) -> Option<String> {
         match self.evaluate()? {
-            Act::Nothing => None,
-            Act::Sleep(time) => {
+            Effect::Nothing => None,
+            Effect::Sleep(time) => {
                 thread::sleep(time);
                 None
             }
-            Act::Return(text) => Some(text.unwrap_or_else(|| format!("failpoint {}", self.name))),
+            Effect::Return(text) => {
+                Some(text.unwrap_or_else(|| format!("failpoint {}", self.name)))
+            }
         }
     }
 
     /// Evaluates the terms. Does not return if they kill the process.
-    fn evaluate(&self) -> Option<Act> {
+    fn evaluate(&self) -> Option<Effect> {
         let terms = self.lock().clone()?;
         Some(terms.eval(self.name))
     }
@@ -154,8 +156,10 @@ pub fn enable() {
 }
 
 fn find(name: &str) -> Result<&'static Point, Error> {
-    let found = ALL.iter().find(|point| point.name == name);
-    found.copied().ok_or(Error::NotFound)
+    ALL.iter()
+        .find(|point| point.name == name)
+        .copied()
+        .ok_or(Error::NotFound)
 }
 
 /// Sets the terms of a failpoint, such as `panic` or `2*off->sleep("5s")`.
@@ -191,12 +195,13 @@ pub fn status(name: &str) -> Result<(String, u64), Error> {
 /// # Errors
 /// Returns the first malformed part.
 pub fn split(text: &str) -> Result<Vec<(&str, &str)>, &str> {
-    let parts = text.split(';').filter(|part| !part.is_empty());
-    let pairs = parts.map(|part| match part.split_once('=') {
-        Some((name, terms)) if !terms.contains('=') => Ok((name, terms)),
-        _ => Err(part),
-    });
-    pairs.collect()
+    text.split(';')
+        .filter(|part| !part.is_empty())
+        .map(|part| match part.split_once('=') {
+            Some((name, terms)) if !terms.contains('=') => Ok((name, terms)),
+            _ => Err(part),
+        })
+        .collect()
 }
 
 /// A guard that delays crashes, so that the response to the request that set a failpoint arrives.
@@ -205,23 +210,23 @@ pub struct CrashDelay(());
 impl CrashDelay {
     /// Delays crashes until the guard is dropped.
     pub fn begin() -> Self {
-        ANSWERING.fetch_add(1, Ordering::SeqCst);
+        PENDING_RESPONSES.fetch_add(1, Ordering::SeqCst);
         Self(())
     }
 }
 
 impl Drop for CrashDelay {
     fn drop(&mut self) {
-        ANSWERING.fetch_sub(1, Ordering::SeqCst);
+        PENDING_RESPONSES.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// Kills the process at once: nothing is flushed, no destructor runs, and other threads stop as soon as the kernel
 /// stops them.
 fn kill_process(name: &str, text: Option<&str>) -> ! {
-    let began = Instant::now();
-    while ANSWERING.load(Ordering::SeqCst) > 0 && began.elapsed() < ANSWERS {
-        thread::sleep(POLL);
+    let started = Instant::now();
+    while PENDING_RESPONSES.load(Ordering::SeqCst) > 0 && started.elapsed() < RESPONSE_TIMEOUT {
+        thread::sleep(POLL_INTERVAL);
     }
     eprintln!("failpoint panic: {}", text.unwrap_or(name));
     std::process::abort()
@@ -234,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_unique_and_fit_a_url() {
+    fn names_are_unique_and_url_safe() {
         let names: BTreeSet<_> = ALL.iter().map(|point| point.name).collect();
         assert_eq!(names.len(), ALL.len());
         for name in names {
@@ -247,13 +252,14 @@ mod tests {
 
     /// A single test, because the flag is global to the process.
     #[test]
-    fn a_point_follows_its_terms_only_when_enabled() {
+    fn point_follows_terms_only_when_enabled() {
         let point = &SNAP_DB_DIR_SYNC_ERROR;
         let name = point.name();
         assert_eq!(set_terms("nothing", "off"), Err(Error::NotFound));
         assert_eq!(set_terms(name, "nothing"), Err(Error::BadParse));
         assert_eq!(status(name), Err(Error::Disabled));
         assert_eq!(clear_terms(name), Err(Error::Disabled));
+
         set_terms(name, r#"1*off->1*return("full")->return"#).unwrap();
         point.fail().unwrap();
         assert_eq!(
@@ -261,6 +267,7 @@ mod tests {
             0,
             "it did something while disabled"
         );
+
         enable();
         point.fail().unwrap();
         assert_eq!(point.fail().unwrap_err().to_string(), "full");
@@ -269,18 +276,20 @@ mod tests {
             status(name),
             Ok((r#"1*off->1*return("full")->return"#.to_owned(), 4))
         );
+
         set_terms(name, "sleep(20)").unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         point.hit();
-        assert!(began.elapsed() >= Duration::from_millis(20));
+        assert!(started.elapsed() >= Duration::from_millis(20));
         set_terms(name, r#"sleep("1h")"#).unwrap();
         assert_eq!(point.pause(), Some(Duration::from_secs(3600)));
+
         clear_terms(name).unwrap();
         assert!(!point.should_skip() && point.pause().is_none());
     }
 
     #[test]
-    fn the_environment_is_split_as_gofail_splits_it() {
+    fn split_parses_gofail_environment() {
         assert_eq!(
             split("a=panic;;b=2*off;"),
             Ok(vec![("a", "panic"), ("b", "2*off")])

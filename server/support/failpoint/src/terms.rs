@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{Act, kill_process};
+use jiff::fmt::friendly::SpanParser;
+
+use crate::{Effect, kill_process};
 
 /// The terms of one failpoint.
 pub(crate) struct Terms {
@@ -34,7 +36,7 @@ enum Modifier {
     /// The remaining number of executions.
     Count(u64),
     /// With this probability, from 0 to 1.
-    Chance(f64),
+    Probability(f64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -93,13 +95,13 @@ impl Terms {
     }
 
     /// Returns the next action. A `panic` is executed here.
-    pub fn eval(&self, name: &str) -> Act {
+    pub fn eval(&self, name: &str) -> Effect {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(position) = state.chain.iter_mut().position(Term::should_fire) else {
-            return Act::Nothing;
+            return Effect::Nothing;
         };
         state.count += 1;
-        state.chain[position].act(name)
+        state.chain[position].execute(name)
     }
 }
 
@@ -110,7 +112,7 @@ impl Term {
             .iter()
             .find_map(|(name, action)| Some((*action, text.strip_prefix(name)?)))?;
         let (value, text) = match text.strip_prefix('(') {
-            Some(inner) => value(inner)?,
+            Some(inner) => parse_value(inner)?,
             None => (Value::None, text),
         };
         let term = Self {
@@ -119,26 +121,26 @@ impl Term {
             value,
         };
         // gofail accepts a sleep without a valid duration, and ignores it.
-        let sleeps = term.action != Action::Sleep || term.duration().is_some();
-        sleeps.then_some((term, text))
+        let is_valid = term.action != Action::Sleep || term.duration().is_some();
+        is_valid.then_some((term, text))
     }
 
     /// Evaluates the modifiers in order, as gofail does: a count is decremented before a later probability is drawn.
     fn should_fire(&mut self) -> bool {
         self.modifiers.iter_mut().all(|modifier| match modifier {
             Modifier::Count(0) => false,
-            Modifier::Count(left) => {
-                *left -= 1;
+            Modifier::Count(remaining) => {
+                *remaining -= 1;
                 true
             }
-            Modifier::Chance(chance) => random() <= *chance,
+            Modifier::Probability(probability) => random() <= *probability,
         })
     }
 
     fn duration(&self) -> Option<Duration> {
         match &self.value {
             Value::Number(millis) => Some(Duration::from_millis(*millis)),
-            Value::Text(text) => duration(text),
+            Value::Text(text) => parse_duration(text),
             Value::None | Value::Flag(_) => None,
         }
     }
@@ -152,22 +154,22 @@ impl Term {
         }
     }
 
-    fn act(&self, name: &str) -> Act {
+    fn execute(&self, name: &str) -> Effect {
         match self.action {
-            Action::Off => Act::Nothing,
-            Action::Return => Act::Return(self.text()),
-            Action::Sleep => self.duration().map_or(Act::Nothing, Act::Sleep),
+            Action::Off => Effect::Nothing,
+            Action::Return => Effect::Return(self.text()),
+            Action::Sleep => self.duration().map_or(Effect::Nothing, Effect::Sleep),
             Action::Panic => kill_process(name, self.text().as_deref()),
             Action::Print => {
                 println!("failpoint print: {name}");
-                Act::Nothing
+                Effect::Nothing
             }
         }
     }
 }
 
 fn parse_modifiers(mut text: &str) -> (Vec<Modifier>, &str) {
-    let mut found = Vec::new();
+    let mut modifiers = Vec::new();
     loop {
         let digits = text
             .find(|c: char| !c.is_ascii_digit() && c != '.')
@@ -178,20 +180,20 @@ fn parse_modifiers(mut text: &str) -> (Vec<Modifier>, &str) {
             // gofail requires a decimal point in a probability, so its users write one.
             Some('%') if number.contains('.') => {
                 let percent = number.parse::<f64>().ok();
-                percent.map(|percent| Modifier::Chance(percent / 100.0))
+                percent.map(|percent| Modifier::Probability(percent / 100.0))
             }
             _ => None,
         };
         let Some(modifier) = modifier else {
-            return (found, text);
+            return (modifiers, text);
         };
-        found.push(modifier);
+        modifiers.push(modifier);
         text = &rest[1..];
     }
 }
 
 /// Parses a value. Also returns the text after its closing parenthesis.
-fn value(text: &str) -> Option<(Value, &str)> {
+fn parse_value(text: &str) -> Option<(Value, &str)> {
     if let Some(quoted) = text.strip_prefix('"') {
         let (inner, rest) = quoted.split_once('"')?;
         return Some((Value::Text(inner.to_owned()), rest.strip_prefix(')')?));
@@ -206,37 +208,20 @@ fn value(text: &str) -> Option<(Value, &str)> {
     Some((value, rest))
 }
 
-/// A duration as Go writes it: `1m30s`, `1.5s`, `20ms`.
-fn duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
+/// Parses a duration as Go writes it: `1m30s`, `1.5s`, `20ms`.
+fn parse_duration(text: &str) -> Option<Duration> {
+    match text {
+        // Go accepts zero without a unit, and refuses spaces. jiff does the opposite.
+        "0" => Some(Duration::ZERO),
+        _ if text.contains(char::is_whitespace) => None,
+        _ => SpanParser::new().parse_unsigned_duration(text).ok(),
     }
-    let (mut rest, mut seconds) = (text, 0.0);
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-        let unit = rest
-            .find(|c: char| c.is_ascii_digit() || c == '.')
-            .unwrap_or(rest.len());
-        let scale = match &rest[..unit] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        seconds += number * scale;
-        rest = &rest[unit..];
-    }
-    (!text.is_empty()).then(|| Duration::try_from_secs_f64(seconds).ok())?
 }
 
 /// A random number in `[0, 1)`. The standard library's hash seed is random enough for this.
 fn random() -> f64 {
-    let bits = RandomState::new().build_hasher().finish() >> 11;
+    // An f64 has 53 bits of precision.
+    let bits = RandomState::new().build_hasher().finish() >> (64 - 53);
     bits as f64 / (1_u64 << 53) as f64
 }
 
@@ -244,27 +229,27 @@ fn random() -> f64 {
 mod tests {
     use super::*;
 
-    fn chain(text: &str) -> Option<Vec<Term>> {
+    fn parse_chain(text: &str) -> Option<Vec<Term>> {
         let terms = Terms::parse(text)?;
         Some(terms.state.into_inner().unwrap().chain)
     }
 
     #[test]
-    fn terms_are_gofails() {
+    fn parse_accepts_only_gofail_terms() {
         let term = |modifiers, action, value| Term {
             modifiers,
             action,
             value,
         };
         assert_eq!(
-            chain("panic"),
+            parse_chain("panic"),
             Some(vec![term(vec![], Action::Panic, Value::None)])
         );
         assert_eq!(
-            chain(r#"50.0%3*return("hello")->sleep(100)->off"#),
+            parse_chain(r#"50.0%3*return("hello")->sleep(100)->off"#),
             Some(vec![
                 term(
-                    vec![Modifier::Chance(0.5), Modifier::Count(3)],
+                    vec![Modifier::Probability(0.5), Modifier::Count(3)],
                     Action::Return,
                     Value::Text("hello".to_owned())
                 ),
@@ -272,16 +257,18 @@ mod tests {
                 term(vec![], Action::Off, Value::None),
             ])
         );
-        for good in [
+
+        for valid in [
             "return()",
             "return(true)",
             "return(7)",
             "print",
             r#"sleep("1m1.5s")"#,
         ] {
-            assert!(chain(good).is_some(), "{good}");
+            assert!(parse_chain(valid).is_some(), "{valid}");
         }
-        for bad in [
+
+        for invalid in [
             "",
             "nothing",
             "panic->",
@@ -296,28 +283,29 @@ mod tests {
             "return(x)",
             "break",
         ] {
-            assert!(chain(bad).is_none(), "{bad}");
+            assert!(parse_chain(invalid).is_none(), "{invalid}");
         }
     }
 
     #[test]
-    fn counts_run_out_and_chances_are_drawn() {
+    fn counts_and_probabilities_select_terms() {
         let terms = Terms::parse("2*return(1)->0.0%return(2)->100.0%return(3)").unwrap();
         let texts: Vec<_> = (0..4)
             .map(|_| match terms.eval("x") {
-                Act::Return(text) => text.unwrap(),
+                Effect::Return(text) => text.unwrap(),
                 _ => String::new(),
             })
             .collect();
         assert_eq!(texts, ["1", "1", "3", "3"]);
         assert_eq!(terms.count(), 4);
+
         let terms = Terms::parse("50.0%return").unwrap();
-        let returned = (0..1000).filter(|_| matches!(terms.eval("x"), Act::Return(_)));
+        let returned = (0..1000).filter(|_| matches!(terms.eval("x"), Effect::Return(_)));
         assert!((200..800).contains(&returned.count()));
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn parse_duration_accepts_go_syntax() {
         for (text, millis) in [
             ("5s", 5000),
             ("1h", 3_600_000),
@@ -325,13 +313,13 @@ mod tests {
             ("0", 0),
         ] {
             assert_eq!(
-                duration(text),
+                parse_duration(text),
                 Some(Duration::from_millis(millis)),
                 "{text}"
             );
         }
         for bad in ["", "5", "s", "5 s", "-1s", "1d"] {
-            assert_eq!(duration(bad), None, "{bad}");
+            assert_eq!(parse_duration(bad), None, "{bad}");
         }
     }
 }
