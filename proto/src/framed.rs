@@ -54,7 +54,7 @@ pub type GatherKeyValues = Gather<KVS>;
 /// Gathers the events of a [`WatchResponse`].
 pub type GatherEvents = Gather<EVENTS>;
 
-/// Gathers a [`Framed`].
+/// Builds a [`Framed`], one message at a time.
 #[derive(Debug, Default)]
 pub struct Gather<const FIELD: u32> {
     bytes: BytesMut,
@@ -111,11 +111,11 @@ impl<const FIELD: u32> Framed<FIELD> {
         self.count == 0
     }
 
-    /// Returns the same messages, which keep `kept` alive until their last clone is dropped.
+    /// Returns the same messages, which keep `guard` alive until their last clone is dropped.
     #[must_use]
-    pub fn with_guard(self, kept: impl Any + Send + Sync) -> Self {
+    pub fn with_guard(self, guard: impl Any + Send + Sync) -> Self {
         Self {
-            guard: Guard(Some(Arc::new((self.guard.0, kept)))),
+            guard: Guard(Some(Arc::new((self.guard.0, guard)))),
             ..self
         }
     }
@@ -134,7 +134,9 @@ impl<const FIELD: u32> Framed<FIELD> {
     /// and the guards.
     #[must_use]
     pub fn split_first(&mut self, max_bytes: usize) -> Self {
-        let (mut rest, mut length, mut count) = (&self.bytes[..], 0, 0);
+        let mut rest = &self.bytes[..];
+        let mut length = 0;
+        let mut count = 0;
         while let Ok((tag, wire_type)) = encoding::decode_key(&mut rest)
             && encoding::skip_field(wire_type, tag, &mut rest, DecodeContext::default()).is_ok()
             && (count == 0 || self.bytes.len() - rest.len() < max_bytes)
@@ -168,12 +170,12 @@ impl<const FIELD: u32> Framed<FIELD> {
     ) -> Result<(), DecodeError> {
         let mut message = Bytes::new();
         encoding::bytes::merge(wire_type, &mut message, buf, ctx)?;
-        let mut gather = Gather {
+        let mut builder = Gather {
             bytes: std::mem::take(&mut self.bytes).into(),
             count: self.count,
         };
-        gather.push(&message);
-        *self = gather.finish();
+        builder.push(&message);
+        *self = builder.finish();
         Ok(())
     }
 }
@@ -196,7 +198,7 @@ impl<const FIELD: u32> Gather<FIELD> {
 
     /// Adds an encoded message.
     pub fn push(&mut self, encoded: &[u8]) {
-        self.begin(encoded.len());
+        self.begin_message(encoded.len());
         self.bytes.put_slice(encoded);
     }
 
@@ -209,7 +211,7 @@ impl<const FIELD: u32> Gather<FIELD> {
         }
     }
 
-    fn begin(&mut self, length: usize) {
+    fn begin_message(&mut self, length: usize) {
         encoding::encode_key(FIELD, WireType::LengthDelimited, &mut self.bytes);
         encoding::encode_varint(length as u64, &mut self.bytes);
         self.count += 1;
@@ -219,7 +221,7 @@ impl<const FIELD: u32> Gather<FIELD> {
 impl GatherEvents {
     /// Adds an event of encoded KeyValues.
     pub fn push_event(&mut self, kind: EventType, kv: &[u8], prev_kv: Option<&[u8]>) {
-        self.begin(event_len(kind, kv, prev_kv));
+        self.begin_message(event_len(kind, kv, prev_kv));
         let kind = kind as i32;
         if kind != 0 {
             encoding::int32::encode(EVENT_TYPE, &kind, &mut self.bytes);
@@ -260,14 +262,14 @@ fn field_bytes(field: u32, length: usize) -> usize {
 fn gather_messages<'a, const FIELD: u32, M: Message + 'a>(
     messages: impl IntoIterator<Item = &'a M>,
 ) -> Framed<FIELD> {
-    let mut gather = Gather::default();
+    let mut builder = Gather::default();
     for message in messages {
         let length = message.encoded_len();
-        gather.reserve(field_bytes(FIELD, length));
-        gather.begin(length);
-        message.encode_raw(&mut gather.bytes);
+        builder.reserve(field_bytes(FIELD, length));
+        builder.begin_message(length);
+        message.encode_raw(&mut builder.bytes);
     }
-    gather.finish()
+    builder.finish()
 }
 
 impl<'a> FromIterator<&'a mvccpb::KeyValue> for KeyValues {
@@ -293,6 +295,7 @@ impl From<etcdserverpb::RangeResponse> for RangeResponse {
     }
 }
 
+// The numbers in these two implementations are the field numbers in `rpc.proto`.
 impl Message for RangeResponse {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         if let Some(header) = &self.header {
@@ -428,13 +431,13 @@ mod tests {
 
     use super::*;
 
-    fn kv(key: &'static str, value: usize) -> mvccpb::KeyValue {
+    fn kv(key: &'static str, value_bytes: usize) -> mvccpb::KeyValue {
         mvccpb::KeyValue {
             key: key.into(),
             create_revision: 2,
             mod_revision: 300,
             version: 4,
-            value: vec![7; value].into(),
+            value: vec![7; value_bytes].into(),
             lease: -1,
         }
     }
@@ -449,7 +452,7 @@ mod tests {
     }
 
     /// The framed message has the bytes of the plain one, and is read back from them.
-    fn check<P, F>(plain: &P, framed: &F)
+    fn assert_same_encoding<P, F>(plain: &P, framed: &F)
     where
         P: Message + Default + PartialEq + Debug,
         F: Message + Default + PartialEq + Debug,
@@ -458,12 +461,12 @@ mod tests {
         assert_eq!(framed.encode_to_vec(), bytes);
         assert_eq!(framed.encoded_len(), bytes.len());
         assert_eq!(&F::decode(&bytes[..]).unwrap(), framed);
-        let cut = &bytes[..bytes.len().saturating_sub(1)];
-        assert_eq!(F::decode(cut).is_err(), !bytes.is_empty());
+        let truncated = &bytes[..bytes.len().saturating_sub(1)];
+        assert_eq!(F::decode(truncated).is_err(), !bytes.is_empty());
     }
 
     #[test]
-    fn ranges_have_the_bytes_of_plain_ones() {
+    fn range_response_encodes_like_generated_message() {
         let lists = [vec![], vec![kv("", 0)], vec![kv("a", 1), kv("b", 300)]];
         for kvs in lists {
             for (header, more, count) in [(None, false, 0), (header(), true, -1)] {
@@ -475,13 +478,13 @@ mod tests {
                 };
                 let framed = RangeResponse::from(plain.clone());
                 assert_eq!(framed.kvs.count(), kvs.len());
-                check(&plain, &framed);
+                assert_same_encoding(&plain, &framed);
             }
         }
     }
 
     #[test]
-    fn watch_responses_have_the_bytes_of_plain_ones() {
+    fn watch_response_encodes_like_generated_message() {
         let event = |kind: EventType, prev_kv: Option<mvccpb::KeyValue>| mvccpb::Event {
             r#type: kind as i32,
             kv: Some(kv("a", 200)),
@@ -493,19 +496,21 @@ mod tests {
             event(EventType::Delete, Some(kv("", 0))),
             event(EventType::Delete, None),
         ];
-        let mut gather = GatherEvents::default();
+
+        let mut builder = GatherEvents::default();
         for event in &events {
             let kind = event.r#type();
             let encode = |kv: &Option<mvccpb::KeyValue>| kv.as_ref().map(Message::encode_to_vec);
             let prev = encode(&event.prev_kv);
             let kv = encode(&event.kv).unwrap();
-            let before = gather.byte_len();
-            gather.push_event(kind, &kv, prev.as_deref());
-            let added = gather.byte_len() - before;
+            let before = builder.byte_len();
+            builder.push_event(kind, &kv, prev.as_deref());
+            let added = builder.byte_len() - before;
             assert_eq!(added, event_bytes(kind, &kv, prev.as_deref()));
         }
-        let gathered = gather.finish();
+        let gathered = builder.finish();
         assert_eq!(gathered, events.iter().collect());
+
         for (header, flag, number, reason) in [(None, false, 0, ""), (header(), true, -1, "gone")] {
             let plain = etcdserverpb::WatchResponse {
                 header,
@@ -527,7 +532,7 @@ mod tests {
                 fragment: flag,
                 events: gathered.clone(),
             };
-            check(&plain, &framed);
+            assert_same_encoding(&plain, &framed);
         }
     }
 }

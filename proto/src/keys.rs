@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_where_the_next_one_begins() {
+    fn range_end_follows_last_key_of_prefix() {
         assert_eq!(range_end(b"n/"), b"n0");
         assert_eq!(range_end(b"n\xff\xff"), b"o");
         assert_eq!(range_end(b"\xff"), b"\0");

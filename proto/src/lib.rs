@@ -18,7 +18,7 @@ pub mod text;
 macro_rules! package {
     ($name:ident, $doc:literal) => {
         #[doc = $doc]
-        #[allow(missing_docs, clippy::all)]
+        #[allow(missing_docs, clippy::all, clippy::too_many_lines)]
         pub mod $name {
             include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".rs"));
         }
@@ -47,7 +47,7 @@ package!(v3lockpb, "Locks that the server takes for the client.");
 package!(walpb, "Records of the write-ahead log.");
 
 /// The health service, which is gRPC's own.
-#[allow(missing_docs, clippy::all)]
+#[allow(missing_docs, clippy::all, clippy::too_many_lines)]
 pub mod health {
     include!(concat!(env!("OUT_DIR"), "/grpc.health.v1.rs"));
 }
@@ -63,13 +63,16 @@ mod tests {
 
     use super::*;
 
-    fn check<M: Message + Default + PartialEq + std::fmt::Debug>(message: &M, expected: &[u8]) {
+    fn assert_encoding<M: Message + Default + PartialEq + std::fmt::Debug>(
+        message: &M,
+        expected: &[u8],
+    ) {
         assert_eq!(message.encode_to_vec(), expected);
         assert_eq!(&M::decode(expected).unwrap(), message);
     }
 
     #[test]
-    fn a_key_value_has_etcds_bytes() {
+    fn key_value_encodes_like_etcd() {
         let kv = mvccpb::KeyValue {
             key: "foo".into(),
             create_revision: 2,
@@ -78,11 +81,11 @@ mod tests {
             value: "bar".into(),
             lease: 0,
         };
-        check(&kv, b"\x0a\x03foo\x10\x02\x18\x03\x20\x02\x2a\x03bar");
+        assert_encoding(&kv, b"\x0a\x03foo\x10\x02\x18\x03\x20\x02\x2a\x03bar");
     }
 
     #[test]
-    fn a_put_entry_has_etcds_field_numbers() {
+    fn put_entry_has_etcd_field_numbers() {
         let entry = etcdserverpb::InternalRaftRequest {
             header: Some(etcdserverpb::RequestHeader {
                 id: 7,
@@ -96,7 +99,7 @@ mod tests {
             ..Default::default()
         };
         // Field 4 is the put, field 100 the header.
-        check(&entry, b"\x22\x06\x0a\x01k\x12\x01v\xa2\x06\x02\x08\x07");
+        assert_encoding(&entry, b"\x22\x06\x0a\x01k\x12\x01v\xa2\x06\x02\x08\x07");
     }
 
     #[test]
@@ -106,26 +109,26 @@ mod tests {
             vote: Some(0),
             commit: Some(0),
         };
-        check(&state, b"\x08\x01\x10\x00\x18\x00");
+        assert_encoding(&state, b"\x08\x01\x10\x00\x18\x00");
     }
 
     #[test]
-    fn the_link_heartbeat_is_two_bytes() {
+    fn link_heartbeat_encodes_to_two_bytes() {
         let heartbeat = raftpb::Message {
             r#type: Some(raftpb::MessageType::MsgHeartbeat as i32),
             ..Default::default()
         };
-        check(&heartbeat, b"\x08\x08");
+        assert_encoding(&heartbeat, b"\x08\x08");
     }
 
     #[test]
-    fn a_learner_is_added_under_etcds_number() {
+    fn conf_change_types_have_etcd_numbers() {
         assert_eq!(raftpb::ConfChangeType::ConfChangeAddLearnerNode as i32, 3);
         assert_eq!(raftpb::ConfChangeType::ConfChangeUpdateNode as i32, 2);
     }
 
     #[test]
-    fn garbage_is_an_error_and_not_a_panic() {
+    fn decoding_garbage_fails_without_panic() {
         for bytes in [&b"\xff\xff\xff"[..], b"\x0a\x7f", b"\x08"] {
             assert!(etcdserverpb::InternalRaftRequest::decode(bytes).is_err());
             assert!(raftpb::Message::decode(bytes).is_err());

@@ -62,22 +62,25 @@ impl Display for Octal<'_> {
 /// Fields with a space between; those that are unset are left out.
 struct Fields<'a, 'b> {
     f: &'a mut Formatter<'b>,
-    begun: bool,
+    has_fields: bool,
 }
 
 impl<'a, 'b> Fields<'a, 'b> {
-    fn of(f: &'a mut Formatter<'b>) -> Self {
-        Self { f, begun: false }
+    fn new(f: &'a mut Formatter<'b>) -> Self {
+        Self {
+            f,
+            has_fields: false,
+        }
     }
 
     fn put(&mut self, name: &str, value: &dyn Display) -> fmt::Result {
-        if std::mem::replace(&mut self.begun, true) {
+        if std::mem::replace(&mut self.has_fields, true) {
             self.f.write_char(' ')?;
         }
         write!(self.f, "{name}:{value}")
     }
 
-    fn bytes(&mut self, name: &str, value: &[u8]) -> fmt::Result {
+    fn put_quoted(&mut self, name: &str, value: &[u8]) -> fmt::Result {
         if value.is_empty() {
             Ok(())
         } else {
@@ -107,54 +110,54 @@ impl<'a, 'b> Fields<'a, 'b> {
 
 impl Display for Text<'_, RangeRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let r = self.0;
-        let mut fields = Fields::of(f);
-        fields.bytes("key", &r.key)?;
-        fields.bytes("range_end", &r.range_end)?;
-        fields.put_number("limit", r.limit)?;
-        fields.put_number("revision", r.revision)?;
-        if r.sort_order != 0 {
-            fields.put("sort_order", &r.sort_order().as_str_name())?;
+        let request = self.0;
+        let mut fields = Fields::new(f);
+        fields.put_quoted("key", &request.key)?;
+        fields.put_quoted("range_end", &request.range_end)?;
+        fields.put_number("limit", request.limit)?;
+        fields.put_number("revision", request.revision)?;
+        if request.sort_order != 0 {
+            fields.put("sort_order", &request.sort_order().as_str_name())?;
         }
-        if r.sort_target != 0 {
-            fields.put("sort_target", &r.sort_target().as_str_name())?;
+        if request.sort_target != 0 {
+            fields.put("sort_target", &request.sort_target().as_str_name())?;
         }
-        fields.put_flag("serializable", r.serializable)?;
-        fields.put_flag("keys_only", r.keys_only)?;
-        fields.put_flag("count_only", r.count_only)?;
-        fields.put_number("min_mod_revision", r.min_mod_revision)?;
-        fields.put_number("max_mod_revision", r.max_mod_revision)?;
-        fields.put_number("min_create_revision", r.min_create_revision)?;
-        fields.put_number("max_create_revision", r.max_create_revision)
+        fields.put_flag("serializable", request.serializable)?;
+        fields.put_flag("keys_only", request.keys_only)?;
+        fields.put_flag("count_only", request.count_only)?;
+        fields.put_number("min_mod_revision", request.min_mod_revision)?;
+        fields.put_number("max_mod_revision", request.max_mod_revision)?;
+        fields.put_number("min_create_revision", request.min_create_revision)?;
+        fields.put_number("max_create_revision", request.max_create_revision)
     }
 }
 
 impl Display for Text<'_, PutRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let r = self.0;
-        let mut fields = Fields::of(f);
-        fields.put_octal("key", &r.key)?;
-        fields.put("value_size", &r.value.len())?;
-        fields.put_number("lease", r.lease)?;
-        fields.put_flag("prev_kv", r.prev_kv)?;
-        fields.put_flag("ignore_value", r.ignore_value)?;
-        fields.put_flag("ignore_lease", r.ignore_lease)
+        let request = self.0;
+        let mut fields = Fields::new(f);
+        fields.put_octal("key", &request.key)?;
+        fields.put("value_size", &request.value.len())?;
+        fields.put_number("lease", request.lease)?;
+        fields.put_flag("prev_kv", request.prev_kv)?;
+        fields.put_flag("ignore_value", request.ignore_value)?;
+        fields.put_flag("ignore_lease", request.ignore_lease)
     }
 }
 
 impl Display for Text<'_, DeleteRangeRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let r = self.0;
-        let mut fields = Fields::of(f);
-        fields.bytes("key", &r.key)?;
-        fields.bytes("range_end", &r.range_end)?;
-        fields.put_flag("prev_kv", r.prev_kv)
+        let request = self.0;
+        let mut fields = Fields::new(f);
+        fields.put_quoted("key", &request.key)?;
+        fields.put_quoted("range_end", &request.range_end)?;
+        fields.put_flag("prev_kv", request.prev_kv)
     }
 }
 
 impl Display for Text<'_, CompactionRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let mut fields = Fields::of(f);
+        let mut fields = Fields::new(f);
         fields.put_number("revision", self.0.revision)?;
         fields.put_flag("physical", self.0.physical)
     }
@@ -162,54 +165,51 @@ impl Display for Text<'_, CompactionRequest> {
 
 impl Display for Text<'_, TxnRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let r = self.0;
         let mut text = String::new();
-        let mut part = |name: &str, items: &mut dyn Iterator<Item = String>| {
-            let _ = write!(text, "{name}:<");
-            for (at, item) in items.enumerate() {
-                if text.len() > MAX_TEXT {
-                    text.push_str(" ...");
-                    break;
-                }
-                if at > 0 {
-                    text.push(' ');
-                }
-                text.push_str(&item);
-            }
-            text.push('>');
-        };
-        part(
-            "compare",
-            &mut r.compare.iter().map(|one| Text(one).to_string()),
-        );
-        part(
-            " success",
-            &mut r.success.iter().map(|op| Text(op).to_string()),
-        );
-        part(
-            " failure",
-            &mut r.failure.iter().map(|op| Text(op).to_string()),
-        );
+        push_list(&mut text, "compare", &self.0.compare);
+        push_list(&mut text, " success", &self.0.success);
+        push_list(&mut text, " failure", &self.0.failure);
         f.write_str(&text)
     }
+}
+
+/// Appends `name:<item item>`. Items are omitted once `text` is longer than [`MAX_TEXT`].
+fn push_list<'a, T>(text: &mut String, name: &str, items: &'a [T])
+where
+    Text<'a, T>: Display,
+{
+    let _ = write!(text, "{name}:<");
+    for (index, item) in items.iter().enumerate() {
+        if text.len() > MAX_TEXT {
+            text.push_str(" ...");
+            break;
+        }
+        if index > 0 {
+            text.push(' ');
+        }
+        let _ = write!(text, "{}", Text(item));
+    }
+    text.push('>');
 }
 
 impl Display for Text<'_, Compare> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let compare = self.0;
-        let mut fields = Fields::of(f);
+        let mut fields = Fields::new(f);
         if compare.result != 0 {
             fields.put("result", &compare.result().as_str_name())?;
         }
         if compare.target != 0 {
             fields.put("target", &compare.target().as_str_name())?;
         }
-        let redacted = matches!(compare.target_union, Some(TargetUnion::Value(_)));
-        if redacted {
+
+        let is_redacted = matches!(compare.target_union, Some(TargetUnion::Value(_)));
+        if is_redacted {
             fields.put_octal("key", &compare.key)?
         } else {
-            fields.bytes("key", &compare.key)?
+            fields.put_quoted("key", &compare.key)?
         }
+
         match &compare.target_union {
             Some(TargetUnion::Version(version)) => fields.put("version", version)?,
             Some(TargetUnion::CreateRevision(revision)) => {
@@ -220,10 +220,11 @@ impl Display for Text<'_, Compare> {
             Some(TargetUnion::Lease(lease)) => fields.put("lease", lease)?,
             None => {}
         }
-        if redacted {
+
+        if is_redacted {
             fields.put_octal("range_end", &compare.range_end)
         } else {
-            fields.bytes("range_end", &compare.range_end)
+            fields.put_quoted("range_end", &compare.range_end)
         }
     }
 }
@@ -231,14 +232,14 @@ impl Display for Text<'_, Compare> {
 impl Display for Text<'_, RequestOp> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match &self.0.request {
-            Some(request_op::Request::RequestRange(r)) => {
-                write!(f, "request_range:{{{}}}", Text(r))
+            Some(request_op::Request::RequestRange(op)) => {
+                write!(f, "request_range:{{{}}}", Text(op))
             }
-            Some(request_op::Request::RequestPut(r)) => write!(f, "request_put:<{}>", Text(r)),
-            Some(request_op::Request::RequestDeleteRange(r)) => {
-                write!(f, "request_delete_range:{{{}}}", Text(r))
+            Some(request_op::Request::RequestPut(op)) => write!(f, "request_put:<{}>", Text(op)),
+            Some(request_op::Request::RequestDeleteRange(op)) => {
+                write!(f, "request_delete_range:{{{}}}", Text(op))
             }
-            Some(request_op::Request::RequestTxn(r)) => write!(f, "request_txn:<{}>", Text(r)),
+            Some(request_op::Request::RequestTxn(op)) => write!(f, "request_txn:<{}>", Text(op)),
             None => Ok(()),
         }
     }
@@ -247,11 +248,11 @@ impl Display for Text<'_, RequestOp> {
 impl Display for Text<'_, RequestHeader> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let header = self.0;
-        let mut fields = Fields::of(f);
+        let mut fields = Fields::new(f);
         if header.id != 0 {
             fields.put("ID", &header.id)?;
         }
-        fields.bytes("username", header.username.as_bytes())?;
+        fields.put_quoted("username", header.username.as_bytes())?;
         if header.auth_revision != 0 {
             fields.put("auth_revision", &header.auth_revision)?;
         }
@@ -262,33 +263,37 @@ impl Display for Text<'_, RequestHeader> {
 /// Shows only the kind of an entry, unless it is about keys, leases or compaction.
 impl Display for Text<'_, InternalRaftRequest> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let r = self.0;
-        let header = r.header.as_ref().map(|header| Text(header).to_string());
-        let header = header.unwrap_or_default();
+        let request = self.0;
+        let header = request
+            .header
+            .as_ref()
+            .map(|header| Text(header).to_string())
+            .unwrap_or_default();
+
         // etcd formats the requests that it shortens by hand, with angle brackets. The others have braces.
-        if let Some(r) = &r.put {
-            write!(f, "header:<{header}> put:<{}>", Text(r))
-        } else if let Some(r) = &r.txn {
-            write!(f, "header:<{header}> txn:<{}>", Text(r))
-        } else if let Some(r) = &r.lease_grant {
-            let (ttl, id) = (r.ttl, r.id);
+        if let Some(put) = &request.put {
+            write!(f, "header:<{header}> put:<{}>", Text(put))
+        } else if let Some(txn) = &request.txn {
+            write!(f, "header:<{header}> txn:<{}>", Text(txn))
+        } else if let Some(grant) = &request.lease_grant {
             write!(
                 f,
-                "header:<{header}> lease_grant:<ttl:{ttl}-second id:{id:016x}>"
+                "header:<{header}> lease_grant:<ttl:{}-second id:{:016x}>",
+                grant.ttl, grant.id
             )
-        } else if let Some(r) = &r.lease_revoke {
-            write!(f, "header:<{header}> lease_revoke:<id:{:016x}>", r.id)
-        } else if let Some(r) = &r.delete_range {
-            write!(f, "header:{{{header}}} delete_range:{{{}}}", Text(r))
-        } else if let Some(r) = &r.compaction {
-            write!(f, "header:{{{header}}} compaction:{{{}}}", Text(r))
+        } else if let Some(revoke) = &request.lease_revoke {
+            write!(f, "header:<{header}> lease_revoke:<id:{:016x}>", revoke.id)
+        } else if let Some(delete) = &request.delete_range {
+            write!(f, "header:{{{header}}} delete_range:{{{}}}", Text(delete))
+        } else if let Some(compaction) = &request.compaction {
+            write!(f, "header:{{{header}}} compaction:{{{}}}", Text(compaction))
         } else {
-            let kind = match r {
-                _ if r.lease_checkpoint.is_some() => "lease_checkpoint",
-                _ if r.alarm.is_some() => "alarm",
-                _ if r.cluster_version_set.is_some() => "cluster_version_set",
-                _ if r.cluster_member_attr_set.is_some() => "cluster_member_attr_set",
-                _ if r.downgrade_info_set.is_some() => "downgrade_info_set",
+            let kind = match request {
+                _ if request.lease_checkpoint.is_some() => "lease_checkpoint",
+                _ if request.alarm.is_some() => "alarm",
+                _ if request.cluster_version_set.is_some() => "cluster_version_set",
+                _ if request.cluster_member_attr_set.is_some() => "cluster_member_attr_set",
+                _ if request.downgrade_info_set.is_some() => "downgrade_info_set",
                 _ => "auth",
             };
             write!(f, "header:{{{header}}} {kind}:{{}}")
@@ -307,7 +312,7 @@ mod tests {
             key: "a\"\n\x01\u{e9}".into(),
             range_end: vec![0xff, b'b'].into(),
             limit: 5,
-            sort_order: 2,
+            sort_order: crate::etcdserverpb::range_request::SortOrder::Descend as i32,
             keys_only: true,
             ..RangeRequest::default()
         };
@@ -316,6 +321,7 @@ mod tests {
             "key:\"a\\\"\\n\\x01\u{e9}\" range_end:\"\\xffb\" limit:5 sort_order:DESCEND \
              keys_only:true",
         );
+
         let put = PutRequest {
             key: "k".into(),
             value: "secret".into(),
@@ -323,17 +329,19 @@ mod tests {
             ..PutRequest::default()
         };
         check(Text(&put).to_string(), "key:\"k\" value_size:6 lease:7");
-        let odd = PutRequest {
+
+        let unprintable = PutRequest {
             key: "\u{1}\u{e9}\"".into(),
             ..PutRequest::default()
         };
         check(
-            Text(&odd).to_string(),
+            Text(&unprintable).to_string(),
             "key:\"\\001\\303\\251\\\"\" value_size:0",
         );
+
         let txn = TxnRequest {
             compare: vec![Compare {
-                target: 3,
+                target: crate::etcdserverpb::compare::CompareTarget::Value as i32,
                 key: "k".into(),
                 target_union: Some(TargetUnion::Value("secret".into())),
                 ..Compare::default()
@@ -360,11 +368,12 @@ mod tests {
              success:<request_put:<key:\"k\" value_size:6 lease:7> \
              request_put:<key:\"k\" value_size:6 lease:7>> failure:<>>",
         );
-        let many = TxnRequest {
+
+        let long_txn = TxnRequest {
             success: vec![txn.success[0].clone(); 10_000],
             ..txn
         };
-        let text = Text(&many).to_string();
+        let text = Text(&long_txn).to_string();
         assert!(
             text.len() < MAX_TEXT + 100 && text.contains(" ...>"),
             "{text}"

@@ -58,10 +58,12 @@ impl Changes {
         let mut previous = None;
         loop {
             sleep(POLL).await;
-            let (path, max_bytes) = (self.path.clone(), self.max_bytes);
-            let content = spawn_blocking(move || read(&path, max_bytes)).await;
-            let content = content.unwrap_or_else(|error| Err(error.into()));
-            let content = content.map_err(|error| format!("could not read it: {error}"));
+            let path = self.path.clone();
+            let max_bytes = self.max_bytes;
+            let content = spawn_blocking(move || read(&path, max_bytes))
+                .await
+                .unwrap_or_else(|error| Err(error.into()))
+                .map_err(|error| format!("could not read it: {error}"));
             if previous.as_ref() == Some(&content) && self.reported != previous {
                 self.reported = previous;
                 return content;
@@ -82,7 +84,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_content_that_stays_is_reported_and_only_once() {
+    async fn stable_content_is_reported_once() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("settings");
         fs::write(&path, "old").unwrap();
