@@ -12,7 +12,7 @@ use crate::{
     bucket_keys::{BucketKeys, KeyList},
     engine::{Direction, Family, Read},
     error::Error,
-    firsts::Firsts,
+    first_keys::Firsts,
     overlay::{Overlaid, Overlay},
 };
 

@@ -23,7 +23,7 @@ mod counts;
 mod engine;
 mod error;
 mod event;
-mod firsts;
+mod first_keys;
 mod hash;
 mod history;
 mod import;
@@ -38,10 +38,10 @@ mod rows;
 mod size;
 mod sort;
 mod store;
-mod suspects;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod tombstone_windows;
 mod txn;
 mod write;
 

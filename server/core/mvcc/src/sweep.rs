@@ -3,7 +3,7 @@
 //! Both of its passes are sequential. The first reads the history, in the order of keys: each change up to the compacted
 //! revision names the version that it superseded. The second reads the versions since the last compaction, for their
 //! tombstones. Looking each version up in the history instead would read at random, which costs ten times as much. It
-//! skips the versions among which the first pass has ruled tombstones out (`suspects.rs`).
+//! skips the versions among which the first pass has ruled tombstones out (`tombstone_windows.rs`).
 //!
 //! The order survives a crash after any step, and an export in between. The versions of a key go oldest first, each
 //! with the row of the history that names it. A tombstone goes only after all versions before it, so no key comes back.
@@ -20,7 +20,7 @@ use crate::{
     reader::decode_row_key,
     revision::Revision,
     rows,
-    suspects::Suspects,
+    tombstone_windows::Suspects,
 };
 
 /// Rows that one step deletes. The writes of clients queue behind at most one step.
