@@ -29,8 +29,8 @@ use crate::{
         self, BASES, Base, BaseName, FORMAT, HISTORY, History, HistoryId, LOG, LogName, MANIFEST,
         Manifest, Mark, VERIFICATION, Verification,
     },
+    location::{Location, Variables},
     log,
-    place::{Location, Variables},
     seal::{Key as SealKey, Keys, Opener, Seal},
     upload::Upload,
 };

@@ -22,8 +22,8 @@ mod deadline;
 mod error;
 mod http;
 mod layout;
+mod location;
 mod log;
-mod place;
 pub mod plan;
 mod retention;
 mod seal;
@@ -36,7 +36,7 @@ pub use error::Error;
 pub use layout::{
     Base, BaseName, History, HistoryId, LogName, Manifest, Mark, Parent, Verification,
 };
+pub use location::{Location, Variables};
 pub use log::decode_plain as decode_log;
-pub use place::{Location, Variables};
 pub use retention::{Expired, Retention};
 pub use seal::{Key, Keys};
