@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use http_body::Body as _;
 use tracing::warn;
 
-use crate::{Backend, CommonName, endpoints, is_grpc, linger::DrainingBody};
+use crate::{Backend, CommonName, draining::DrainingBody, endpoints, is_grpc};
 
 /// The wildcard for all origins, or for all hosts.
 const ALL: &str = "*";

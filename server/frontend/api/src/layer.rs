@@ -19,16 +19,15 @@ use tokio::time::{Sleep, sleep_until};
 use tonic::Status;
 
 use crate::{
-    Meter, Remote, SlowThresholds,
-    arriving::RequestBody,
-    deadline, endpoints,
+    Meter, Remote, SlowThresholds, deadline,
+    draining::DrainingBody,
+    endpoints,
     gate::API_VERSION,
-    kv,
-    linger::DrainingBody,
+    go_errors, kv,
     messages::Messages,
     meter::MeteredCall,
     methods::{METHODS, UNARY},
-    refusals,
+    request_body::RequestBody,
     slow::Clock,
 };
 
@@ -114,7 +113,7 @@ pub(crate) async fn run(
     let answered = span.unwrap_or_default().run(next.run(request));
     let response = deadline::limit(deadline, pin!(answered)).await;
     let response = response.unwrap_or_else(Status::into_http);
-    let response = refusals::use_go_error_text(response);
+    let response = go_errors::use_go_error_text(response);
     call.record_outcome(response.headers());
     response.map(|body| {
         Body::new(ResponseBody {

@@ -11,7 +11,6 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
-mod arriving;
 mod auth;
 pub mod backend;
 mod caller;
@@ -19,24 +18,25 @@ pub mod checks;
 mod cluster;
 mod concurrency;
 mod deadline;
+mod draining;
 mod election;
 mod endpoints;
 mod gate;
-mod health;
+mod go_errors;
+mod grpc_health;
 mod hot;
 mod interceptor;
 mod journal;
 mod kv;
 mod layer;
 mod lease;
-mod linger;
 mod lock;
 mod maintenance;
 mod messages;
 mod meter;
 mod methods;
 mod range_stream;
-mod refusals;
+mod request_body;
 mod slow;
 mod snapshot;
 mod status;
@@ -67,11 +67,11 @@ use tonic::{Status, codec::CompressionEncoding, service::Routes};
 pub use access::{Access, OverTls};
 pub use backend::{Backend, Interception, Keys, Leases, Membership, Permissions, Services, Upkeep};
 pub use caller::{Caller, CommonName};
+pub use draining::with_draining;
 pub use endpoints::{error_response, get, versions_json};
 pub use hot::{HotCalls, Origin};
 use interceptor::Intercepted;
 pub use interceptor::Interceptor;
-pub use linger::with_draining;
 pub use meter::Meter;
 pub use slow::{Remote, SlowThresholds, format_timestamp};
 pub use snapshot::SnapshotFile;
@@ -120,7 +120,7 @@ impl Edge {
             let longest = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
             let called = services.clone().fallback(respond_unknown);
             let budget = backend.budget().clone();
-            let count = move |body| arriving::count_body(&budget, body);
+            let count = move |body| request_body::count_body(&budget, body);
             let gateway = Gateway::new(called, longest, count)?;
             http = http.merge(gateway.router());
         }
@@ -194,7 +194,7 @@ fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
         ))
         .add_service(limited!(
             HealthServer,
-            health::HealthService(backend.clone())
+            grpc_health::HealthService(backend.clone())
         ));
     let services = routes.routes().into_axum_router().reset_fallback();
     let (meter, budget) = (Arc::clone(backend.meter()), backend.budget().clone());

@@ -3,7 +3,7 @@
 mod body;
 mod calls;
 mod signals;
-mod spread;
+mod spawn_policy;
 #[cfg(test)]
 mod tests;
 

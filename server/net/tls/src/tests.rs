@@ -24,7 +24,7 @@ use crate::{
 };
 
 mod forge;
-mod kinds;
+mod go_rules;
 
 /// A CA.
 struct Ca(CertifiedIssuer<'static, KeyPair>);

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     body::{self, BodySender},
     signals::{CallWaker, Signals},
-    spread::Spread,
+    spawn_policy::Spread,
 };
 use crate::{
     Chunk, Connection, End, ErrorCode, Event, Head, HotCall, HotReply, MAX_HOT_BYTES, Service,

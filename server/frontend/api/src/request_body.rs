@@ -16,7 +16,7 @@ use tokio::time::{Sleep, sleep};
 use tokio_stream::StreamExt;
 use tonic::Status;
 
-use crate::{Meter, linger::DrainingBody, messages::Messages, status};
+use crate::{Meter, draining::DrainingBody, messages::Messages, status};
 
 /// How long a message may take from its first byte to its last.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
