@@ -7,7 +7,7 @@ use crate::{
     History, Operation, Outcome, Refusal, Request, Response, ResponseKind, TxnOp, Violation,
     explain::explain,
     log::{Log, are_same_events},
-    sightings::{Sightings, sighting_of},
+    seen_revisions::{Sightings, sighting_of},
     watches,
 };
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::{
     EventKind, History, Operation, Outcome, Request, Summary, TxnOp, Violation,
     log::{Log, are_same_events},
-    sightings::Sightings,
+    seen_revisions::Sightings,
 };
 
 /// Finds the cause of each revision that is in the log and not in `claims`.

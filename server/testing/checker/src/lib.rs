@@ -18,7 +18,7 @@ mod keys;
 mod log;
 mod model;
 mod record;
-mod sightings;
+mod seen_revisions;
 #[cfg(test)]
 mod tests;
 mod violation;

@@ -1,5 +1,5 @@
 //! Histories of a correct store must pass. Each kind of injected error must be detected as the right violation.
 
-mod honest;
-mod planted;
-mod searched;
+mod correct_store;
+mod linearizability;
+mod violations;

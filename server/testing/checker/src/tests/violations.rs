@@ -1,6 +1,6 @@
 //! Injects each kind of violation into a valid history.
 
-use super::honest::{Store, delete, get, key, operation, put, run};
+use super::correct_store::{Store, delete, get, key, operation, put, run};
 use crate::{
     Base, Event, EventKind, History, KeyRange, KeyValue, Operation, Outcome, Refusal, Request,
     Response, ResponseKind, Violation, WatchRecord, WatchReport, WatchResponse, check,

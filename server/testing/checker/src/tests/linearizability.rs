@@ -1,6 +1,6 @@
 //! The search without a log.
 
-use super::honest::{Dice, Store, delete, get, key, operation, put};
+use super::correct_store::{Dice, Store, delete, get, key, operation, put};
 use crate::{
     Compare, Comparison, KeyRange, Operation, Outcome, Request, Response, ResponseKind, Target,
     Txn, TxnOp, TxnResult, Violation, check_keys,
