@@ -1,5 +1,5 @@
-//! etcd's metric families: whether Cairn has each, and what it means where it differs. `tests/metrics.rs` compares the
-//! list with real etcd, and `tests/compatibility` generates the page for users.
+//! etcd's metric families: whether Cairn has each, and what it means where it differs. The tests of `metrics` compare the
+//! list with real etcd, and those of `compatibility` generate the page for users.
 
 /// How Cairn implements one of etcd's families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_debugging_auth_revision", Same),
     (
         "etcd_debugging_disk_backend_commit_write_duration_seconds",
-        Near("flushes of the engine that were waited for"),
+        Near("engine flushes that a caller waited for"),
     ),
     ("etcd_debugging_lease_granted_total", Same),
     ("etcd_debugging_lease_renewed_total", Same),
@@ -30,7 +30,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_debugging_mvcc_db_compaction_last", Same),
     (
         "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-        Near("one piece of a compaction on the apply thread"),
+        Near("one step of a compaction on the apply thread"),
     ),
     (
         "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
@@ -45,14 +45,12 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_debugging_mvcc_watcher_total", Same),
     (
         "etcd_debugging_server_alarms",
-        Near("1 while it is raised; in etcd how often it was"),
+        Near("1 while the alarm is active; etcd counts how often it was raised"),
     ),
     ("etcd_debugging_server_lease_expired_total", Same),
     (
         "etcd_disk_backend_commit_duration_seconds",
-        Near(
-            "how long a batch of entries took to be written to the engine, what RocksDB held it up for included, and flushes that were waited for",
-        ),
+        Near("engine writes of batches, including RocksDB's write stalls, and awaited flushes"),
     ),
     (
         "etcd_disk_backend_defrag_duration_seconds",
@@ -60,7 +58,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ),
     (
         "etcd_disk_backend_snapshot_duration_seconds",
-        Near("making etcd's database file of the state, as it is sent"),
+        Near("writing the state as etcd's database file, while it is sent"),
     ),
     ("etcd_disk_defrag_inflight", Same),
     ("etcd_disk_wal_fsync_duration_seconds", Same),
@@ -68,17 +66,17 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_disk_wal_write_duration_seconds", Same),
     (
         "etcd_mvcc_db_open_read_transactions",
-        Near("snapshots of the engine that are held; one is that of the published state"),
+        Near("open engine snapshots, including that of the published state"),
     ),
     (
         "etcd_mvcc_db_total_size_in_bytes",
         Near(
-            "bytes that etcd's database file would take: that of the rows, and what was freed and not used again",
+            "the size that etcd's database file would have: rows, and freed space that is not reused yet",
         ),
     ),
     (
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        Near("bytes that the rows would take in it"),
+        Near("the size of the rows in that file"),
     ),
     ("etcd_mvcc_delete_total", Same),
     ("etcd_mvcc_hash_duration_seconds", Same),
@@ -94,14 +92,14 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_network_peer_received_bytes_total", Same),
     (
         "etcd_network_peer_received_failures_total",
-        Near("streams that brought what cannot be read"),
+        Near("streams with undecodable messages"),
     ),
     ("etcd_network_peer_round_trip_time_seconds", Same),
     ("etcd_network_peer_sent_bytes_total", Same),
     ("etcd_network_peer_sent_failures_total", Same),
     (
         "etcd_network_server_stream_failures_total",
-        Near("requests of streams that could not be read; etcd misses most of them"),
+        Near("unreadable stream requests; etcd misses most of them"),
     ),
     ("etcd_network_snapshot_receive_failures", Same),
     ("etcd_network_snapshot_receive_inflights_total", Same),
@@ -113,7 +111,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_network_snapshot_send_total_duration_seconds", Same),
     (
         "etcd_server_apply_duration_seconds",
-        Near("how long the batch took that a request was applied in"),
+        Near("the apply time of the request's batch"),
     ),
     ("etcd_server_client_requests_total", Same),
     ("etcd_server_feature_enabled", Same),
@@ -124,7 +122,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_server_healthchecks_total", Same),
     (
         "etcd_server_heartbeat_send_failures_total",
-        Near("a tick of the leader that came too late, once for each other member"),
+        Near("late ticks of the leader, once for each peer"),
     ),
     ("etcd_server_id", Same),
     ("etcd_server_is_leader", Same),
@@ -140,10 +138,7 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("etcd_server_range_duration_seconds", Same),
     ("etcd_server_read_indexes_failed_total", Same),
     ("etcd_server_request_duration_seconds", Same),
-    (
-        "etcd_server_slow_apply_total",
-        Near("batches that took long"),
-    ),
+    ("etcd_server_slow_apply_total", Near("slow batches")),
     ("etcd_server_slow_read_indexes_total", Same),
     ("etcd_server_snapshot_apply_in_progress_total", Same),
     ("etcd_server_version", Same),
@@ -153,11 +148,11 @@ pub const FAMILIES: &[(&str, Has)] = &[
     ("grpc_server_handling_seconds", Same),
     (
         "grpc_server_msg_received_total",
-        Near("messages; etcd's also counts the receive that finds the end of a stream"),
+        Near("messages; etcd also counts the end of a stream"),
     ),
     (
         "grpc_server_msg_sent_total",
-        Near("messages; etcd's also counts an answer that is an error"),
+        Near("messages; etcd also counts error responses"),
     ),
     ("grpc_server_started_total", Same),
     ("os_fd_limit", Same),
@@ -175,36 +170,33 @@ pub const FAMILIES: &[(&str, Has)] = &[
 
 /// Name prefixes of the families that Cairn does not have, with the reason.
 pub const MISSING: &[(&str, &str)] = &[
-    (
-        "go_",
-        "there is no Go runtime here, and a made-up value would mislead",
-    ),
-    ("promhttp_", "of Go's metrics library"),
+    ("go_", "there is no Go runtime"),
+    ("promhttp_", "they belong to Go's metrics library"),
     (
         "etcd_grpc_proxy_",
-        "of the proxy for gRPC: `cairn grpc-proxy start` shows them under `/proxy/metrics`",
+        "`cairn grpc-proxy start` serves them under `/proxy/metrics`",
     ),
     (
         "etcd_debugging_store_",
-        "of the v2 store, which is gone; always 0 in etcd",
+        "there is no v2 store; always 0 in etcd",
     ),
     (
         "etcd_debugging_disk_backend_commit_rebalance_",
-        "pages of bbolt that are joined before a commit; nothing here does that in a commit",
+        "there are no bbolt pages to merge",
     ),
     (
         "etcd_debugging_disk_backend_commit_spill_",
-        "pages of bbolt that are split before a commit; nothing here does that in a commit",
+        "there are no bbolt pages to split",
     ),
     ("etcd_debugging_snap_", "no .snap file is written"),
     ("etcd_snap_fsync_", "no .snap file is written"),
     (
         "etcd_debugging_mvcc_index_compaction_",
-        "there is no index in memory that a compaction would stop",
+        "there is no in-memory index to compact",
     ),
     (
         "etcd_debugging_server_watch_send_loop_",
         "there is no such loop: streams take encoded responses from the hub",
     ),
-    ("etcd_server_go_version", "there is no Go here"),
+    ("etcd_server_go_version", "there is no Go runtime"),
 ];
