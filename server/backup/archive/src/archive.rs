@@ -31,7 +31,7 @@ use crate::{
     },
     location::{Location, Variables},
     log,
-    seal::{Key as SealKey, Keys, Opener, Seal},
+    seal::{Decryption, Encryption, Key as SealKey, Keys},
     upload::Upload,
 };
 
@@ -50,7 +50,7 @@ const MAX_QUEUED_PARTS: usize = 1;
 #[derive(Clone, Debug)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
-    place: Location,
+    location: Location,
     keys: Arc<Keys>,
     transferred: Arc<AtomicU64>,
 }
@@ -80,11 +80,14 @@ impl Listing {
     /// The same without the objects that are marked as damaged.
     pub fn intact(&self) -> Self {
         let key = |log: &LogName| (log.before.index, log.last.index, log.unique);
-        let marked = self.marks.iter().filter_map(|mark| match mark {
-            Mark::Log(name) => Some(key(name)),
-            _ => None,
-        });
-        let marked: HashSet<_> = marked.collect();
+        let marked: HashSet<_> = self
+            .marks
+            .iter()
+            .filter_map(|mark| match mark {
+                Mark::Log(name) => Some(key(name)),
+                _ => None,
+            })
+            .collect();
         let mut intact = self.with_intact_bases();
         intact.logs.retain(|log| !marked.contains(&key(log)));
         intact
@@ -106,9 +109,11 @@ impl Listing {
 
     /// When the history began, in milliseconds since 1970. The log corrects an archiver whose clock was ahead.
     pub fn start_time(&self) -> i64 {
-        let first = self.logs.iter().find(|log| log.until != 0);
-        let older = first.filter(|log| log.until < self.history.created);
-        older.map_or(self.history.created, |log| log.since)
+        self.logs
+            .iter()
+            .find(|log| log.until != 0)
+            .filter(|log| log.until < self.history.created)
+            .map_or(self.history.created, |log| log.since)
     }
 
     /// The time of its last entries. Earlier objects can have later times, by a clock that was ahead.
@@ -126,43 +131,47 @@ impl Listing {
 
     /// The highest revision that is known of it.
     pub fn revision(&self) -> i64 {
-        let bases = self.bases.iter().map(|base| base.manifest.revision);
-        let revisions = bases.chain(self.logs.iter().map(|log| log.revision));
-        revisions.max().unwrap_or_default()
+        self.bases
+            .iter()
+            .map(|base| base.manifest.revision)
+            .chain(self.logs.iter().map(|log| log.revision))
+            .max()
+            .unwrap_or_default()
     }
 }
 
 impl Archive {
-    /// Opens the archive at `place`, and checks that it can be read. With `create` it may be a new one.
+    /// Opens the archive at `location`, and checks that it can be read. With `create` it may be a new one.
     ///
     /// # Errors
     /// Why there is no archive, with what to do.
     pub async fn open(
-        place: &Location,
+        location: &Location,
         variables: &Variables,
         create: bool,
     ) -> Result<Self, Error> {
-        let store = match place.open_encoded(variables).await? {
+        let store = match location.open_encoded(variables).await? {
             Some(store) => store,
-            None => place.open(variables, create)?,
+            None => location.open(variables, create)?,
         };
         let archive = Self {
             store,
-            place: place.clone(),
+            location: location.clone(),
             keys: Arc::default(),
             transferred: Arc::default(),
         };
+
         let formats = archive.list_folders(&Key::default()).await?;
-        let is_later = |name: &&String| {
+        let is_newer = |name: &&String| {
             let number = name.strip_prefix('v').map(str::parse::<u32>);
             matches!(number, Some(Ok(2..)))
         };
-        if let Some(later) = formats.iter().find(is_later) {
-            return Err(Error::Newer(later.clone()));
+        if let Some(newer) = formats.iter().find(is_newer) {
+            return Err(Error::Newer(newer.clone()));
         }
         if !create && !formats.iter().any(|name| name == FORMAT) {
-            return Err(Error::Place(format!(
-                "there is no archive in {place}. Check that the bucket, the folder and the prefix are those that the \
+            return Err(Error::Config(format!(
+                "there is no archive in {location}. Check that the bucket, the folder and the prefix are those that the \
                  backup was written to"
             )));
         }
@@ -191,10 +200,10 @@ impl Archive {
     /// There is no key, or another one.
     pub fn check_key(&self, history: &History) -> Result<(), Error> {
         let name = format!("history {}", history.id);
-        let given: Vec<String> = self.keys.all().map(SealKey::id).collect();
+        let key_ids: Vec<String> = self.keys.all().map(SealKey::id).collect();
         match &history.key_id {
-            Some(_) if given.is_empty() => Err(Error::Sealed(name)),
-            Some(needed) if !given.contains(needed) => Err(Error::Place(format!(
+            Some(_) if key_ids.is_empty() => Err(Error::Sealed(name)),
+            Some(needed) if !key_ids.contains(needed) => Err(Error::Config(format!(
                 "{name} is encrypted with another key: give the key that it was written with, by \
                  --former-encryption-key-file"
             ))),
@@ -218,7 +227,7 @@ impl Archive {
                 None => self.has_sealed_objects(id).await?,
             };
             if is_sealed {
-                return Err(Error::Unencrypted(self.place.to_string()));
+                return Err(Error::Unencrypted(self.location.to_string()));
             }
         }
         Ok(())
@@ -227,8 +236,9 @@ impl Archive {
     /// Whether a history is encrypted, by the name of its first database or log object.
     async fn has_sealed_objects(&self, history: HistoryId) -> Result<bool, Error> {
         let folder = folder(history);
-        let (mut objects, what) = (self.store.list(Some(&folder)), format!("list {folder}"));
-        while let Some(object) = within(STALL_TIMEOUT, &what, objects.try_next()).await? {
+        let mut objects = self.store.list(Some(&folder));
+        let action = format!("list {folder}");
+        while let Some(object) = within(STALL_TIMEOUT, &action, objects.try_next()).await? {
             if let Some(is_sealed) = object.location.filename().and_then(layout::is_sealed) {
                 return Ok(is_sealed);
             }
@@ -241,11 +251,11 @@ impl Archive {
         self.transferred.load(Ordering::Relaxed)
     }
 
-    /// What the object at `path` is encrypted with, if it is `sealed`.
-    fn seal(&self, path: &Key, sealed: bool) -> Result<Option<Seal>, Error> {
+    /// How to encrypt the object at `path`; `None` unless it is `sealed`.
+    fn encryption(&self, path: &Key, sealed: bool) -> Result<Option<Encryption>, Error> {
         match (sealed, &self.keys.current) {
             (false, _) => Ok(None),
-            (true, Some(key)) => Ok(Some(Seal {
+            (true, Some(key)) => Ok(Some(Encryption {
                 key: key.clone(),
                 path: path.to_string(),
             })),
@@ -253,19 +263,19 @@ impl Archive {
         }
     }
 
-    /// What the object at `path` is decrypted with, if it is `sealed`.
-    fn opener(&self, path: &Key, sealed: bool) -> Result<Option<Opener>, Error> {
+    /// How to decrypt the object at `path`; `None` unless it is `sealed`.
+    fn decryption(&self, path: &Key, sealed: bool) -> Result<Option<Decryption>, Error> {
         let keys: Vec<SealKey> = self.keys.all().cloned().collect();
         let path = path.to_string();
         if sealed && keys.is_empty() {
             return Err(Error::Sealed(path));
         }
-        Ok(sealed.then_some(Opener { keys, path }))
+        Ok(sealed.then_some(Decryption { keys, path }))
     }
 
-    /// Where it is.
+    /// The location of the archive.
     pub fn place(&self) -> &Location {
-        &self.place
+        &self.location
     }
 
     /// The histories whose `history.json` can be read, the oldest first.
@@ -273,18 +283,24 @@ impl Archive {
     /// # Errors
     /// An error of the store.
     pub async fn list_histories(&self) -> Result<Vec<History>, Error> {
-        let read = self.read_histories().await?.into_iter();
-        let mut found: Vec<History> = read.filter_map(|(_, history)| history).collect();
-        found.sort_by_key(|history| (history.created, history.id));
-        Ok(found)
+        let mut histories: Vec<History> = self
+            .read_histories()
+            .await?
+            .into_iter()
+            .filter_map(|(_, history)| history)
+            .collect();
+        histories.sort_by_key(|history| (history.created, history.id));
+        Ok(histories)
     }
 
     async fn read_histories(&self) -> Result<Vec<(HistoryId, Option<History>)>, Error> {
         let names = self.list_folders(&Key::from(FORMAT)).await?;
-        let ids = names.into_iter().filter_map(|name| name.parse().ok());
-        let read = ids.map(|id| async move { Ok((id, self.read_history(id).await?)) });
-        let read = stream::iter(read).buffered(MAX_CONCURRENT_READS);
-        read.try_collect().await
+        let reads = names
+            .into_iter()
+            .filter_map(|name| name.parse().ok())
+            .map(|id| async move { Ok((id, self.read_history(id).await?)) });
+        let reads = stream::iter(reads).buffered(MAX_CONCURRENT_READS);
+        reads.try_collect().await
     }
 
     /// Begins a history.
@@ -344,7 +360,7 @@ impl Archive {
         for (id, history) in self.read_histories().await? {
             match history {
                 Some(history) => all.push(self.list(history).await?),
-                None => all.extend(self.list_undescribed(id).await?),
+                None => all.extend(self.list_without_history_json(id).await?),
             }
         }
         all.sort_by_key(|listing| (listing.history.created, listing.history.id));
@@ -352,7 +368,7 @@ impl Archive {
     }
 
     /// Lists a history without its `history.json`. A restore needs only the other objects, and they may be the newest.
-    async fn list_undescribed(&self, id: HistoryId) -> Result<Option<Listing>, Error> {
+    async fn list_without_history_json(&self, id: HistoryId) -> Result<Option<Listing>, Error> {
         let unknown = History {
             id,
             cluster_id: String::new(),
@@ -363,8 +379,11 @@ impl Archive {
         };
         let mut listing = self.list(unknown).await?;
         let first_log = listing.logs.iter().find(|log| log.until != 0);
-        let start = listing.bases.first().map(Base::time);
-        let start = start.or(first_log.map(|log| log.until));
+        let start = listing
+            .bases
+            .first()
+            .map(Base::time)
+            .or(first_log.map(|log| log.until));
         listing.history.created = start.unwrap_or_default();
         listing.is_history_damaged = true;
         Ok((!listing.is_empty()).then_some(listing))
@@ -377,10 +396,14 @@ impl Archive {
     pub async fn list(&self, history: History) -> Result<Listing, Error> {
         let id = history.id;
         let names = self.base_names(id).await?;
-        let read = stream::iter(names).map(|name| async move { (name, self.base(id, name).await) });
-        let mut read = read.buffered(MAX_CONCURRENT_READS);
-        let (mut bases, mut incomplete, mut damaged) = (Vec::new(), Vec::new(), Vec::new());
-        while let Some((name, base)) = read.next().await {
+
+        let mut reads = stream::iter(names)
+            .map(|name| async move { (name, self.base(id, name).await) })
+            .buffered(MAX_CONCURRENT_READS);
+        let mut bases = Vec::new();
+        let mut incomplete = Vec::new();
+        let mut damaged = Vec::new();
+        while let Some((name, base)) = reads.next().await {
             match base {
                 Ok(Some(base)) => bases.push(base),
                 Ok(None) => incomplete.push(name),
@@ -394,8 +417,8 @@ impl Archive {
         // After the manifests: the database of a base is written before its manifest.
         let inventory = self.take_inventory(id).await?;
         let mut marks: Vec<Mark> = inventory.marks().collect();
-        let hollow = bases.iter().filter(|base| !inventory.has_database(base));
-        for name in hollow.map(|base| &base.name).chain(&damaged) {
+        let without_database = bases.iter().filter(|base| !inventory.has_database(base));
+        for name in without_database.map(|base| &base.name).chain(&damaged) {
             if !marks.contains(&Mark::Base(*name)) {
                 marks.push(Mark::Base(*name));
             }
@@ -423,9 +446,10 @@ impl Archive {
         object: LogObject,
     ) -> Result<(), Error> {
         let key = folder(history).join(LOG).join(name.to_string());
-        let seal = self.seal(&key, name.sealed)?;
-        let bytes = spawn_blocking(move || log::encode(&object, seal.as_ref())).await;
-        let bytes = bytes.map_err(io::Error::other)??;
+        let encryption = self.encryption(&key, name.sealed)?;
+        let bytes = spawn_blocking(move || log::encode(&object, encryption.as_ref()))
+            .await
+            .map_err(io::Error::other)??;
         self.put(&key, bytes.into()).await
     }
 
@@ -435,11 +459,12 @@ impl Archive {
     /// An error of the store, or a damaged object.
     pub async fn get_log(&self, history: HistoryId, name: &LogName) -> Result<LogObject, Error> {
         let key = folder(history).join(LOG).join(name.to_string());
-        let opener = self.opener(&key, name.sealed)?;
+        let decryption = self.decryption(&key, name.sealed)?;
         let bytes = self.get(&key, MAX_OBJECT_BYTES).await?;
         let name = *name;
-        let object = spawn_blocking(move || log::decode(&name, &bytes, opener.as_ref())).await;
-        object.map_err(io::Error::other)?
+        spawn_blocking(move || log::decode(&name, &bytes, decryption.as_ref()))
+            .await
+            .map_err(io::Error::other)?
     }
 
     /// Writes a base. The manifest, which makes it complete, is written last; its sizes and checksum are filled in
@@ -461,19 +486,21 @@ impl Archive {
             sealed: self.is_sealed(),
             ..manifest
         };
+
         let folder = base_folder(history, name);
         let key = folder.clone().join(manifest.database());
-        let seal = self.seal(&key, manifest.sealed)?;
+        let encryption = self.encryption(&key, manifest.sealed)?;
+
         let mut upload = Upload::begin(&*self.store, &key).await?;
         let (parts, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
-        let compressing = spawn_blocking(move || compress(database, seal.as_ref(), &parts));
+        let compressing = spawn_blocking(move || compress(database, encryption.as_ref(), &parts));
         let sent: Result<_, Error> = async {
             // A failure drops the receiver, which ends the compression too.
             let bytes = upload.send(receiver, &self.transferred).await?;
             Ok((compressing.await.map_err(io::Error::other)??, bytes))
         }
         .await;
-        let (sum, compressed_bytes) = match sent {
+        let (checksum, compressed_bytes) = match sent {
             Ok(sent) => sent,
             Err(error) => {
                 upload.abort().await;
@@ -481,9 +508,10 @@ impl Archive {
             }
         };
         upload.complete().await?;
+
         let manifest = Manifest {
-            bytes: sum.bytes,
-            sha256: sum.sha256,
+            bytes: checksum.bytes,
+            sha256: checksum.sha256,
             compressed_bytes,
             ..manifest
         };
@@ -501,54 +529,46 @@ impl Archive {
     /// An error of the store or of the file, or a damaged base.
     pub async fn get_base(&self, history: HistoryId, base: &Base, to: &Path) -> Result<(), Error> {
         let key = base_folder(history, base.name).join(base.manifest.database());
-        let opener = self.opener(&key, base.manifest.sealed)?;
-        let (pieces, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
-        let (to, limit) = (to.to_owned(), base.manifest.bytes);
-        let writing = spawn_blocking(move || decompress(receiver, opener.as_ref(), &to, limit));
-        let what = || format!("read {key}");
-        let read: Result<(), Error> = async {
-            let found = timeout(STALL_TIMEOUT, self.store.get(&key)).await;
-            let found = found.map_err(|_| Error::timeout(what()))?;
-            let found = found.map_err(|error| Error::store(what(), &error))?;
-            let mut stream = found.into_stream();
-            loop {
-                let piece = timeout(STALL_TIMEOUT, stream.next()).await;
-                match piece.map_err(|_| Error::timeout(what()))? {
-                    None => return Ok(()),
-                    Some(piece) => {
-                        let piece = piece.map_err(|error| Error::store(what(), &error))?;
-                        self.transferred
-                            .fetch_add(piece.len() as u64, Ordering::Relaxed);
-                        if pieces.send(piece).await.is_err() {
-                            // The file's error says why.
-                            return Ok(());
-                        }
-                    }
-                }
-            }
-        }
-        .await;
-        drop(pieces);
+        let decryption = self.decryption(&key, base.manifest.sealed)?;
+        let to = to.to_owned();
+        let limit = base.manifest.bytes;
+
+        let (chunks, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
+        let writing = spawn_blocking(move || decompress(receiver, decryption.as_ref(), &to, limit));
+        let downloaded = self.download(&key, chunks).await;
         let written = writing.await.map_err(io::Error::other)?;
-        read?;
-        let damaged = |problem: String| Error::Damaged {
-            path: key.to_string(),
-            problem,
-        };
-        let sum = match written {
+        downloaded?;
+
+        let checksum = match written {
             // zstd's own errors, and a file that ends early.
             Err(error) if error.raw_os_error().is_none() => {
                 return Err(Error::content(key.as_ref(), &error));
             }
             written => written?,
         };
-        if sum.sha256 == base.manifest.sha256 && sum.bytes == base.manifest.bytes {
-            Ok(())
-        } else {
-            Err(damaged(
-                "its checksum is not that of the manifest".to_owned(),
-            ))
+        if checksum.sha256 != base.manifest.sha256 || checksum.bytes != base.manifest.bytes {
+            return Err(Error::Damaged {
+                path: key.to_string(),
+                problem: "its checksum is not that of the manifest".to_owned(),
+            });
         }
+        Ok(())
+    }
+
+    /// Sends the content of an object to `chunks`.
+    async fn download(&self, key: &Key, chunks: mpsc::Sender<Bytes>) -> Result<(), Error> {
+        let action = format!("read {key}");
+        let object = within(STALL_TIMEOUT, &action, self.store.get(key)).await?;
+        let mut stream = object.into_stream();
+        while let Some(chunk) = within(STALL_TIMEOUT, &action, stream.try_next()).await? {
+            self.transferred
+                .fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            if chunks.send(chunk).await.is_err() {
+                // The receiver has failed, and reports why.
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes bases, then log objects.
@@ -597,7 +617,7 @@ impl Archive {
     }
 
     async fn delete_folder(&self, folder: &Key) -> Result<(), Error> {
-        if let Location::Folder(root) = &self.place {
+        if let Location::Folder(root) = &self.location {
             // The library neither lists the files of interrupted uploads nor deletes folders.
             let removing = tokio::fs::remove_dir_all(root.join(folder.as_ref()));
             let removed = timeout(STALL_TIMEOUT, removing).await;
@@ -606,39 +626,46 @@ impl Archive {
                 _ => Ok(()),
             };
         }
-        let what = || format!("list {folder}");
-        let keys = self
+
+        let listing = self
             .store
             .list(Some(folder))
             .map_ok(|object| object.location);
-        let keys = timeout(STALL_TIMEOUT, keys.try_collect()).await;
-        let keys = keys.map_err(|_| Error::timeout(what()))?;
-        self.delete(keys.map_err(|error| Error::store(what(), &error))?)
-            .await
+        let keys = within(
+            STALL_TIMEOUT,
+            &format!("list {folder}"),
+            listing.try_collect(),
+        )
+        .await?;
+        self.delete(keys).await
     }
 
     async fn delete(&self, keys: Vec<Key>) -> Result<(), Error> {
-        let what = || format!("delete old objects in {}", self.place);
+        let action = || format!("delete old objects in {}", self.location);
         let keys = stream::iter(keys).map(Ok).boxed();
         let mut deleted = self.store.delete_stream(keys);
         loop {
             let next = timeout(STALL_TIMEOUT, deleted.next()).await;
-            match next.map_err(|_| Error::timeout(what()))? {
+            match next.map_err(|_| Error::timeout(action()))? {
                 None => return Ok(()),
                 Some(Ok(_) | Err(object_store::Error::NotFound { .. })) => {}
-                Some(Err(error)) => return Err(Error::store(what(), &error)),
+                Some(Err(error)) => return Err(Error::store(action(), &error)),
             }
         }
     }
 
     /// The names of the folders in one.
     async fn list_folders(&self, key: &Key) -> Result<Vec<String>, Error> {
-        let what = || format!("list {}", self.place);
-        let listed = timeout(STALL_TIMEOUT, self.store.list_with_delimiter(Some(key))).await;
-        let listed = listed.map_err(|_| Error::timeout(what()))?;
-        let listed = listed.map_err(|error| Error::store(what(), &error))?;
-        let names = listed.common_prefixes.iter();
-        Ok(names
+        let action = format!("list {}", self.location);
+        let listed = within(
+            STALL_TIMEOUT,
+            &action,
+            self.store.list_with_delimiter(Some(key)),
+        )
+        .await?;
+        Ok(listed
+            .common_prefixes
+            .iter()
             .filter_map(|key| Some(key.filename()?.to_owned()))
             .collect())
     }
@@ -651,22 +678,20 @@ impl Archive {
     }
 
     async fn get(&self, key: &Key, limit: u64) -> Result<Bytes, Error> {
-        let what = || format!("read {key}");
         let read = async {
-            let found = self.store.get(key).await?;
-            if found.meta.size <= limit {
-                found.bytes().await.map(Some)
+            let object = self.store.get(key).await?;
+            if object.meta.size <= limit {
+                object.bytes().await.map(Some)
             } else {
                 Ok(None)
             }
         };
-        let read = timeout(STALL_TIMEOUT, read).await;
-        let read = read.map_err(|_| Error::timeout(what()))?;
-        let read = read.map_err(|error| Error::store(what(), &error))?;
-        read.ok_or_else(|| Error::Damaged {
-            path: key.to_string(),
-            problem: format!("it has more than {limit} bytes"),
-        })
+        within(STALL_TIMEOUT, &format!("read {key}"), read)
+            .await?
+            .ok_or_else(|| Error::Damaged {
+                path: key.to_string(),
+                problem: format!("it has more than {limit} bytes"),
+            })
     }
 
     async fn put_json(&self, key: &Key, value: &impl Serialize) -> Result<(), Error> {
@@ -724,12 +749,20 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_written_is_read() {
+    #[expect(
+        clippy::too_many_lines,
+        reason = "one archive from its creation to its removal"
+    )]
+    async fn bases_and_logs_round_trip_plain_and_encrypted() {
         let folder = tempfile::tempdir().unwrap();
-        let place = Location::Folder(folder.path().join("archive"));
-        let none = Variables::new();
-        assert!(Archive::open(&place, &none, false).await.is_err());
-        let archive = Archive::open(&place, &none, true).await.unwrap();
+        let location = Location::Folder(folder.path().join("archive"));
+        let no_variables = Variables::new();
+        assert!(
+            Archive::open(&location, &no_variables, false)
+                .await
+                .is_err()
+        );
+        let archive = Archive::open(&location, &no_variables, true).await.unwrap();
         let history = History {
             id: HistoryId::random(),
             cluster_id: "1f".to_owned(),
@@ -739,7 +772,9 @@ mod tests {
             key_id: None,
         };
         archive.begin(&history).await.unwrap();
-        let archive = Archive::open(&place, &none, false).await.unwrap();
+        let archive = Archive::open(&location, &no_variables, false)
+            .await
+            .unwrap();
         assert_eq!(archive.list_histories().await.unwrap(), from_ref(&history));
 
         // More than one part.
@@ -758,9 +793,10 @@ mod tests {
         let copy = folder.path().join("copy");
         archive.get_base(history.id, &base, &copy).await.unwrap();
         assert_eq!(fs::read(&copy).unwrap(), content);
-        let mut other = base.clone();
-        other.manifest.sha256.replace_range(0..1, "x");
-        let error = archive.get_base(history.id, &other, &copy).await;
+
+        let mut wrong_checksum = base.clone();
+        wrong_checksum.manifest.sha256.replace_range(0..1, "x");
+        let error = archive.get_base(history.id, &wrong_checksum, &copy).await;
         assert!(matches!(error, Err(Error::Damaged { .. })));
 
         let position = |index| Position {
@@ -788,6 +824,7 @@ mod tests {
             entries: vec![entry(8), entry(9)],
             moments: vec![Moment::default()],
         };
+
         archive
             .put_log(history.id, &name, object.clone())
             .await
@@ -806,7 +843,8 @@ mod tests {
         };
         let sealed = archive.clone().with_keys(read_key(1));
         let file = || File::open(&database).unwrap();
-        let other_base = sealed
+
+        let sealed_base = sealed
             .put_base(history.id, file(), manifest())
             .await
             .unwrap();
@@ -823,27 +861,36 @@ mod tests {
             object
         );
         sealed
-            .get_base(history.id, &other_base, &copy)
+            .get_base(history.id, &sealed_base, &copy)
             .await
             .unwrap();
         assert_eq!(fs::read(&copy).unwrap(), content);
-        for unable in [archive.clone(), archive.clone().with_keys(read_key(2))] {
-            assert!(unable.get_log(history.id, &sealed_name).await.is_err());
+
+        for without_key in [archive.clone(), archive.clone().with_keys(read_key(2))] {
+            assert!(without_key.get_log(history.id, &sealed_name).await.is_err());
             assert!(
-                unable
-                    .get_base(history.id, &other_base, &copy)
+                without_key
+                    .get_base(history.id, &sealed_base, &copy)
                     .await
                     .is_err()
             );
         }
+
         archive
-            .remove(history.id, &[other_base.name], &[sealed_name])
+            .remove(history.id, &[sealed_base.name], &[sealed_name])
             .await
             .unwrap();
 
-        let (all, names) = (&[base.name], &[name]);
-        archive.remove(history.id, all, names).await.unwrap();
-        archive.remove(history.id, all, names).await.unwrap();
+        let base_names = &[base.name];
+        let log_names = &[name];
+        archive
+            .remove(history.id, base_names, log_names)
+            .await
+            .unwrap();
+        archive
+            .remove(history.id, base_names, log_names)
+            .await
+            .unwrap();
         assert!(bases().await.is_empty());
         assert!(archive.list(history.clone()).await.unwrap().logs.is_empty());
         archive
@@ -855,44 +902,50 @@ mod tests {
         let path = folder
             .path()
             .join(format!("archive/v1/{}/log/{name}", history.id));
-        let whole = fs::read(&path).unwrap();
-        for at in 0..whole.len() {
-            let mut bytes = whole.clone();
-            bytes[at] ^= 1;
-            if let Ok(found) = log::decode(&name, &bytes, None) {
-                assert_eq!(found, object, "a change of byte {at} was not noticed");
+        let intact = fs::read(&path).unwrap();
+        for offset in 0..intact.len() {
+            let mut bytes = intact.clone();
+            bytes[offset] ^= 1;
+            if let Ok(decoded) = log::decode(&name, &bytes, None) {
+                assert_eq!(decoded, object, "a change of byte {offset} was not noticed");
             }
-            assert!(log::decode(&name, &whole[..at], None).is_err());
+            assert!(log::decode(&name, &intact[..offset], None).is_err());
         }
+
         fs::create_dir(folder.path().join("archive/v2")).unwrap();
         fs::write(folder.path().join("archive/v2/x"), "").unwrap();
-        let error = Archive::open(&place, &none, true).await.unwrap_err();
+        let error = Archive::open(&location, &no_variables, true)
+            .await
+            .unwrap_err();
         assert!(matches!(error, Error::Newer(_)), "{error}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_upload_is_deleted_only_when_two_later_bases_are_complete() {
+    async fn incomplete_upload_is_deleted_after_two_later_bases() {
         let folder = tempfile::tempdir().unwrap();
-        let place = Location::Folder(folder.path().to_owned());
-        let archive = Archive::open(&place, &Variables::new(), true)
+        let location = Location::Folder(folder.path().to_owned());
+        let archive = Archive::open(&location, &Variables::new(), true)
             .await
             .unwrap();
         let history = crate::plan::tests::history(1, 0);
+
         let name = BaseName {
             index: 5,
             unique: 0,
         };
-        let left = folder.path().join(base_folder(history.id, name).as_ref());
-        fs::create_dir_all(&left).unwrap();
-        fs::write(left.join("database.zst#1"), "half").unwrap();
+        let incomplete = folder.path().join(base_folder(history.id, name).as_ref());
+        fs::create_dir_all(&incomplete).unwrap();
+        fs::write(incomplete.join("database.zst#1"), "half").unwrap();
+
         // Its database can still be restored by hand.
         let damaged = BaseName { index: 3, ..name };
-        let kept = folder
+        let damaged_folder = folder
             .path()
             .join(base_folder(history.id, damaged).as_ref());
-        fs::create_dir_all(&kept).unwrap();
-        fs::write(kept.join(MANIFEST), "{").unwrap();
-        for (index, stays) in [(4, true), (6, true), (7, false)] {
+        fs::create_dir_all(&damaged_folder).unwrap();
+        fs::write(damaged_folder.join(MANIFEST), "{").unwrap();
+
+        for (index, is_kept) in [(4, true), (6, true), (7, false)] {
             let manifest = Manifest {
                 index,
                 ..manifest()
@@ -903,8 +956,9 @@ mod tests {
                 .unwrap();
             let listing = archive.list(history.clone()).await.unwrap();
             archive.remove_incomplete(&listing).await.unwrap();
-            assert_eq!(left.exists(), stays, "{index}");
+            assert_eq!(incomplete.exists(), is_kept, "{index}");
         }
+
         let listing = archive.list(history).await.unwrap();
         assert_eq!((listing.bases.len(), listing.damaged), (3, vec![damaged]));
     }

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::{
-    log::LEVEL,
-    seal::{Opened, Opener, Seal, Sealed},
+    log::ZSTD_LEVEL,
+    seal::{DecryptingReader, Decryption, EncryptingWriter, Encryption},
 };
 
 /// Minimum size of a part of an upload, as S3 requires it. Up to five parts are in memory.
@@ -20,11 +20,11 @@ const MIN_PART_BYTES: usize = 5 << 20;
 /// S3 accepts 10,000 parts. The rest is for data that compression and encryption make longer.
 const MAX_PARTS: u64 = 9_000;
 /// Bytes that are read at once.
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// The length and checksum of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sum {
+pub(crate) struct Checksum {
     pub bytes: u64,
     pub sha256: String,
 }
@@ -32,71 +32,72 @@ pub(crate) struct Sum {
 /// Compresses a file, and encrypts it if there is a key, in parts of one size.
 pub(crate) fn compress(
     file: File,
-    seal: Option<&Seal>,
+    encryption: Option<&Encryption>,
     parts: &mpsc::Sender<Bytes>,
-) -> io::Result<Sum> {
-    let size = usize::try_from(file.metadata()?.len() / MAX_PARTS).map_err(io::Error::other)?;
-    let size = size.max(MIN_PART_BYTES);
+) -> io::Result<Checksum> {
+    let size = usize::try_from(file.metadata()?.len() / MAX_PARTS)
+        .map_err(io::Error::other)?
+        .max(MIN_PART_BYTES);
     let parts = PartWriter {
         size,
         part: Vec::with_capacity(size),
         parts,
     };
-    let (sum, parts) = match seal {
-        Some(Seal { key, path }) => {
-            let (sum, sealed) = compress_to(file, Sealed::new(key, path, parts)?)?;
-            (sum, sealed.finish()?)
+    let (checksum, parts) = match encryption {
+        Some(Encryption { key, path }) => {
+            let (checksum, sealed) = compress_to(file, EncryptingWriter::new(key, path, parts)?)?;
+            (checksum, sealed.finish()?)
         }
         None => compress_to(file, parts)?,
     };
     parts.finish()?;
-    Ok(sum)
+    Ok(checksum)
 }
 
-fn compress_to<W: Write>(file: File, to: W) -> io::Result<(Sum, W)> {
-    let mut encoder = zstd::Encoder::new(to, LEVEL)?;
+fn compress_to<W: Write>(file: File, to: W) -> io::Result<(Checksum, W)> {
+    let mut encoder = zstd::Encoder::new(to, ZSTD_LEVEL)?;
     encoder.include_checksum(true)?;
-    let sum = copy(&mut BufReader::new(file), &mut encoder)?;
-    Ok((sum, encoder.finish()?))
+    let checksum = copy_with_checksum(&mut BufReader::new(file), &mut encoder)?;
+    Ok((checksum, encoder.finish()?))
 }
 
-/// Decompresses `pieces` into a file, up to `limit` bytes.
+/// Decompresses `chunks` into a file, up to `limit` bytes.
 pub(crate) fn decompress(
-    pieces: mpsc::Receiver<Bytes>,
-    opener: Option<&Opener>,
+    chunks: mpsc::Receiver<Bytes>,
+    decryption: Option<&Decryption>,
     to: &Path,
     limit: u64,
-) -> io::Result<Sum> {
-    let pieces = Pieces {
-        piece: Bytes::new(),
-        pieces,
+) -> io::Result<Checksum> {
+    let chunks = ChunkReader {
+        chunk: Bytes::new(),
+        chunks,
     };
-    let opened: Box<dyn Read> = match opener {
-        Some(opener) => Box::new(Opened::new(opener, pieces)?),
-        None => Box::new(pieces),
+    let opened: Box<dyn Read> = match decryption {
+        Some(decryption) => Box::new(DecryptingReader::new(decryption, chunks)?),
+        None => Box::new(chunks),
     };
     let decoder = zstd::Decoder::new(opened)?;
-    let mut file = BufWriter::with_capacity(CHUNK, File::create(to)?);
-    let sum = copy(&mut decoder.take(limit.saturating_add(1)), &mut file)?;
+    let mut file = BufWriter::with_capacity(CHUNK_BYTES, File::create(to)?);
+    let checksum = copy_with_checksum(&mut decoder.take(limit.saturating_add(1)), &mut file)?;
     file.flush()?;
-    Ok(sum)
+    Ok(checksum)
 }
 
-fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<Sum> {
-    let mut sum = digest::Context::new(&digest::SHA256);
-    let mut chunk = vec![0; CHUNK];
+fn copy_with_checksum(from: &mut impl Read, to: &mut impl Write) -> io::Result<Checksum> {
+    let mut sha256 = digest::Context::new(&digest::SHA256);
+    let mut chunk = vec![0; CHUNK_BYTES];
     let mut bytes = 0;
     loop {
-        let n = from.read(&mut chunk)?;
-        if n == 0 {
-            return Ok(Sum {
+        let length = from.read(&mut chunk)?;
+        if length == 0 {
+            return Ok(Checksum {
                 bytes,
-                sha256: hex::encode(sum.finish()),
+                sha256: hex::encode(sha256.finish()),
             });
         }
-        sum.update(&chunk[..n]);
-        to.write_all(&chunk[..n])?;
-        bytes += n as u64;
+        sha256.update(&chunk[..length]);
+        to.write_all(&chunk[..length])?;
+        bytes += length as u64;
     }
 }
 
@@ -140,21 +141,21 @@ impl Write for PartWriter<'_> {
 }
 
 /// Reads from a channel of pieces, until it is closed. The sender reports whether they were complete.
-struct Pieces {
-    piece: Bytes,
-    pieces: mpsc::Receiver<Bytes>,
+struct ChunkReader {
+    chunk: Bytes,
+    chunks: mpsc::Receiver<Bytes>,
 }
 
-impl Read for Pieces {
+impl Read for ChunkReader {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.pieces.blocking_recv() {
-                Some(piece) => self.piece = piece,
+        while self.chunk.is_empty() {
+            match self.chunks.blocking_recv() {
+                Some(chunk) => self.chunk = chunk,
                 None => return Ok(0),
             }
         }
-        let n = to.len().min(self.piece.len());
-        to[..n].copy_from_slice(&self.piece.split_to(n));
+        let n = to.len().min(self.chunk.len());
+        to[..n].copy_from_slice(&self.chunk.split_to(n));
         Ok(n)
     }
 }

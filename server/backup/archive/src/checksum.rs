@@ -24,7 +24,8 @@ impl Checksums {
     /// Adds the header, and signs the request again: Amazon refuses a `Content-MD5` that is not signed.
     pub async fn add(&self, request: &mut HttpRequest) -> Result<(), BoxError> {
         // The clone shares the bytes.
-        let (mut body, mut md5) = (request.body().clone(), Md5::new());
+        let mut body = request.body().clone();
+        let mut md5 = Md5::new();
         while let Some(frame) = body.frame().await {
             md5.update(frame?.into_data().unwrap_or_default());
         }

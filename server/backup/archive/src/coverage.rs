@@ -68,7 +68,8 @@ impl fmt::Display for Cause {
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (from, to) = (format_time(self.from), format_time(self.to));
+        let from = format_time(self.from);
+        let to = format_time(self.to);
         write!(f, "from {from} to {to}: {}", self.cause)
     }
 }
@@ -83,54 +84,62 @@ impl Coverage {
     /// makes no gap.
     pub fn up_to(listing: &Listing, followed: u64) -> Self {
         let intact = listing.intact();
-        let (mut found, mut before) = (Self::default(), None);
+        let mut coverage = Self::default();
+        let mut previous = None;
         for stretch in plan::restorable_stretches(&intact.bases, &intact.logs) {
-            let gap = gap_between(listing, before, Some(stretch), followed);
-            found.gaps.extend(gap);
-            found.add_stretch(&intact, stretch);
-            before = Some(stretch);
+            let gap = gap_between(listing, previous, Some(stretch), followed);
+            coverage.gaps.extend(gap);
+            coverage.add_stretch(&intact, stretch);
+            previous = Some(stretch);
         }
-        let gap = gap_between(listing, before, None, followed);
-        found.gaps.extend(gap);
-        found
+        let gap = gap_between(listing, previous, None, followed);
+        coverage.gaps.extend(gap);
+        coverage
     }
 
     /// The range that has a time.
     pub fn range_at(&self, time: i64) -> Option<&Stretch> {
-        let mut ranges = self.ranges.iter();
-        ranges.find(|range| (range.since..=range.until).contains(&time))
+        self.ranges
+            .iter()
+            .find(|range| (range.since..=range.until).contains(&time))
     }
 
     /// The gap that has a time.
     pub fn gap_at(&self, time: i64) -> Option<&Gap> {
-        let mut gaps = self.gaps.iter();
-        gaps.find(|gap| (gap.from..=gap.to).contains(&time))
+        self.gaps
+            .iter()
+            .find(|gap| (gap.from..=gap.to).contains(&time))
     }
 
     /// Adds a stretch, split where the times of one log object do not reach those of the next.
     fn add_stretch(&mut self, listing: &Listing, stretch: Stretch) {
         let bases_in = |first, last| {
-            let bases = listing.bases.iter();
-            bases.filter(move |base| (first..=last).contains(&base.name.index))
+            listing
+                .bases
+                .iter()
+                .filter(move |base| (first..=last).contains(&base.name.index))
         };
         let count_bases = |range: Stretch| Stretch {
             bases: bases_in(range.first, range.last).count(),
             ..range
         };
-        let first = bases_in(stretch.first, stretch.first).next();
-        let term = first.map_or(0, |base| base.manifest.term);
+        let term = bases_in(stretch.first, stretch.first)
+            .next()
+            .map_or(0, |base| base.manifest.term);
         let chain = plan::chain(&listing.logs, stretch.first, term);
 
-        let (mut rest, mut until, mut revision) = (stretch, stretch.since, stretch.first_revision);
+        let mut current = stretch;
+        let mut until = stretch.since;
+        let mut revision = stretch.first_revision;
         for log in chain.into_iter().filter(|log| log.until != 0) {
-            let is_far = |time: i64| log.since.saturating_sub(time) > MAX_STEP_MS;
-            let last = log.before.index.max(rest.first);
-            if is_far(until) && bases_in(last, last).all(|base| is_far(base.time())) {
+            let is_long_after = |time: i64| log.since.saturating_sub(time) > MAX_STEP_MS;
+            let last = log.before.index.max(current.first);
+            if is_long_after(until) && bases_in(last, last).all(|base| is_long_after(base.time())) {
                 self.ranges.push(count_bases(Stretch {
                     last,
                     last_revision: revision,
                     until,
-                    ..rest
+                    ..current
                 }));
                 self.gaps.push(Gap {
                     from: until,
@@ -138,11 +147,12 @@ impl Coverage {
                     next: Some(last),
                     cause: Cause::Untimed,
                 });
-                (rest.first, rest.first_revision, rest.since) = (last, revision, log.since);
+                (current.first, current.first_revision, current.since) =
+                    (last, revision, log.since);
             }
-            (until, revision) = (log.until.max(rest.since), log.revision.max(revision));
+            (until, revision) = (log.until.max(current.since), log.revision.max(revision));
         }
-        self.ranges.push(count_bases(rest));
+        self.ranges.push(count_bases(current));
     }
 }
 
@@ -162,17 +172,22 @@ fn gap_between(
         Mark::Emptied(index) => (first..=next).contains(&index),
         Mark::Base(_) | Mark::Lost(_) => (first..next).contains(&mark.index()),
     };
+
     // Retention deletes the log from its beginning, so a log that ends and begins again has a hole.
     let is_missing = |before: &Stretch| {
         let has_log = before.last > before.first;
-        let mut later = listing.bases.iter().filter(|base| base.name.index == next);
-        let was_replayed = later.any(|base| {
-            let verification = base.verification.as_ref();
-            verification.is_some_and(|of| of.from_index.is_some())
-        });
+        let was_replayed = listing
+            .bases
+            .iter()
+            .filter(|base| base.name.index == next)
+            .any(|base| {
+                let verification = base.verification.as_ref();
+                verification.is_some_and(|verification| verification.from_index.is_some())
+            });
         let has_earlier_log = listing.logs.iter().any(|log| log.last.index <= next);
         (before.last < followed && (has_log || has_earlier_log)) || (has_log && was_replayed)
     };
+
     let cause = match listing.marks.iter().find(is_inside) {
         Some(Mark::Emptied(_)) => Cause::Emptied,
         Some(mark) => Cause::Damaged(*mark),
@@ -180,9 +195,12 @@ fn gap_between(
     };
 
     let to = after.map_or_else(|| listing.end_time(), |after| after.since);
-    let first_log = listing.logs.iter().find(|log| log.until != 0);
-    let start = first_log.filter(|_| cause != Cause::Emptied);
-    let start = start.map_or(listing.history.created, |log| log.since);
+    let start = listing
+        .logs
+        .iter()
+        .find(|log| log.until != 0)
+        .filter(|_| cause != Cause::Emptied)
+        .map_or(listing.history.created, |log| log.since);
     let from = before.map_or(start.min(to), |before| before.until);
     Some(Gap {
         from,
@@ -208,7 +226,11 @@ mod tests {
     /// Bases at these indexes, and one log object for ten entries, from each of `logs` on.
     fn archive(bases: &[u64], logs: &[u64]) -> Listing {
         let bases = bases.iter().copied().map(base).collect();
-        listing(1, bases, logs.iter().map(|at| log(*at, at + 10)).collect())
+        listing(
+            1,
+            bases,
+            logs.iter().map(|first| log(*first, first + 10)).collect(),
+        )
     }
 
     fn causes(listing: &Listing) -> Vec<Cause> {
@@ -217,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_in_the_log_is_a_gap_and_a_base_without_a_log_is_none() {
+    fn hole_in_log_is_a_gap() {
         let expected = Gap {
             from: time_of(10),
             to: time_of(30),
@@ -226,6 +248,7 @@ mod tests {
         };
         assert_eq!(Coverage::of(&archive(&[0, 30], &[0, 20])).gaps, [expected]);
         assert_eq!(causes(&archive(&[0], &[0, 20])), [Cause::Missing(10)]);
+
         // Only bases; old bases whose log has expired; a base that is ahead of the log.
         for logs in [&[][..], &[60], &[0, 10, 20]] {
             assert_eq!(causes(&archive(&[0, 30, 60], logs)), [], "{logs:?}");
@@ -236,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_a_gap_unless_other_objects_restore_the_same() {
+    fn damage_is_a_gap_unless_redundant() {
         let causes_with = |mark| {
             causes(&Listing {
                 marks: vec![mark],
@@ -254,11 +277,14 @@ mod tests {
     }
 
     #[test]
-    fn a_period_without_times_splits_a_range() {
+    fn period_without_times_splits_range() {
         let mut listing = archive(&[0], &[0, 10, 20]);
         listing.logs[1].since = time_of(19);
         let Coverage { ranges, gaps } = Coverage::of(&listing);
-        let times: Vec<_> = ranges.iter().map(|of| (of.since, of.until)).collect();
+        let times: Vec<_> = ranges
+            .iter()
+            .map(|range| (range.since, range.until))
+            .collect();
         assert_eq!(
             times,
             [(time_of(0), time_of(10)), (time_of(19), time_of(30))]

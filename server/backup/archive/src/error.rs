@@ -14,7 +14,7 @@ const MAX_REASON_CHARS: usize = 600;
 pub enum Error {
     /// The location cannot hold an archive, or its settings are incomplete.
     #[error("{0}")]
-    Place(String),
+    Config(String),
     /// The store refused a request, or did not answer.
     #[error("could not {what}: {reason}")]
     Store {
@@ -62,21 +62,21 @@ impl Error {
     /// An error of the store, with the reasons below it.
     pub(crate) fn store(what: String, error: &object_store::Error) -> Self {
         let text = innermost_reason(error);
-        let said = extract_refusal(&text);
+        let refusal = extract_refusal(&text);
         // A missing bucket or upload has the status of a missing object, and says nothing about the object.
         let missing = matches!(error, object_store::Error::NotFound { .. })
             && !matches!(
-                element(&text, "Code"),
+                xml_element(&text, "Code"),
                 Some("NoSuchBucket" | "NoSuchUpload")
             );
-        let reason = match said {
+        let reason = match refusal {
             _ if missing => "it does not exist".to_owned(),
-            Some(said) if is_denied(error) => {
+            Some(refusal) if is_denied(error) => {
                 format!(
-                    "{said}. Check the credentials, and that they may read, write and list there"
+                    "{refusal}. Check the credentials, and that they may read, write and list there"
                 )
             }
-            Some(said) => said,
+            Some(refusal) => refusal,
             // The text before it repeats the request.
             None => shorten(text.split_once(" - ").map_or(&text[..], |(_, last)| last)),
         };
@@ -129,11 +129,11 @@ impl Error {
 
 /// Whether the store's policy forbids the request. The library has no error of its own for that in a listing.
 pub(crate) fn is_denied(error: &object_store::Error) -> bool {
-    element(&innermost_reason(error), "Code") == Some("AccessDenied")
+    xml_element(&innermost_reason(error), "Code") == Some("AccessDenied")
 }
 
 /// The content of the first XML element with this name, unless it is empty.
-fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+fn xml_element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = text.split_once(&format!("<{name}>"))?;
     let (content, _) = rest.split_once(&format!("</{name}>"))?;
     Some(content).filter(|content| !content.is_empty())
@@ -141,8 +141,8 @@ fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 
 /// Extracts the store's message and code from a text that also has the whole request and the store's XML.
 fn extract_refusal(text: &str) -> Option<String> {
-    let code = shorten(element(text, "Code")?);
-    let Some(message) = element(text, "Message") else {
+    let code = shorten(xml_element(text, "Code")?);
+    let Some(message) = xml_element(text, "Message") else {
         return Some(code);
     };
     let entities = [
@@ -161,8 +161,9 @@ fn extract_refusal(text: &str) -> Option<String> {
 
 /// Makes one bounded line of a store's text.
 fn shorten(text: &str) -> String {
-    let characters = text.trim().chars().take(MAX_REASON_CHARS);
-    characters
+    text.trim()
+        .chars()
+        .take(MAX_REASON_CHARS)
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()
 }
@@ -184,9 +185,10 @@ mod tests {
     use super::*;
 
     /// The error for a response with this status and body, as the library wraps it.
-    fn answered(status: u16, body: &str) -> Error {
+    fn store_error(status: u16, body: &str) -> Error {
         let text = format!("Error performing PUT http://127.0.0.1:1/b/o in 7ms - {status}: {body}");
-        let (path, source) = ("o".to_owned(), text.into());
+        let path = "o".to_owned();
+        let source = text.into();
         let error = match status {
             403 => object_store::Error::PermissionDenied { path, source },
             404 => object_store::Error::NotFound { path, source },
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn people_read_what_the_store_said() {
+    fn store_errors_show_code_and_message() {
         for (status, code, message, expected) in [
             (
                 403,
@@ -224,13 +226,14 @@ mod tests {
             (503, "SlowDown", "Later.", "Later. (SlowDown)"),
         ] {
             let xml = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
-            let error = answered(status, &xml);
+            let error = store_error(status, &xml);
             let expected = format!("could not write o: {expected}");
             assert!(error.to_string().starts_with(&expected), "{error}");
             assert_eq!(error.is_damage(), code == "NoSuchKey", "{error}");
         }
-        assert!(answered(404, "").is_missing());
-        let page = answered(403, &"Blocked - ask\n".repeat(1000)).to_string();
+
+        assert!(store_error(404, "").is_missing());
+        let page = store_error(403, &"Blocked - ask\n".repeat(1000)).to_string();
         assert!(
             page.starts_with("could not write o: 403: Blocked - ask Blocked"),
             "{page}"

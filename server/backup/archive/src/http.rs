@@ -52,21 +52,23 @@ impl fmt::Debug for Connector {
 
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        let config = self.tls.client_config();
-        let config = config.map_err(|error| object_store::Error::Generic {
-            store: "S3",
-            source: error.into(),
-        })?;
-        let plain = address::Connector::new(Dial {
+        let config = self
+            .tls
+            .client_config()
+            .map_err(|error| object_store::Error::Generic {
+                store: "S3",
+                source: error.into(),
+            })?;
+        let tcp = address::Connector::new(Dial {
             timeout: CONNECT_TIMEOUT,
             local: None,
             write_timeout: Some(WRITE_TIMEOUT),
-        });
-        let plain = plain.with_proxies(self.proxies.clone());
+        })
+        .with_proxies(self.proxies.clone());
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .build(HttpsConnector::from((plain, config)));
+            .build(HttpsConnector::from((tcp, config)));
         Ok(HttpClient::new(Service {
             client,
             proxies: self.proxies.clone(),
@@ -111,8 +113,7 @@ impl HttpService for Service {
                 .as_ref()
                 .filter(|_| request.method() == "PUT")
             {
-                let added = checksums.add(&mut request).await;
-                added.map_err(|error| {
+                checksums.add(&mut request).await.map_err(|error| {
                     HttpError::new(HttpErrorKind::Unknown, Cause(error.to_string()))
                 })?;
             }
@@ -172,8 +173,8 @@ pub(crate) fn is_link_local(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse() {
         Ok(IpAddr::V4(address)) => address.is_link_local(),
         Ok(IpAddr::V6(address)) => {
-            let mapped = address.to_ipv4_mapped();
-            mapped.is_some_and(|address| address.is_link_local())
+            address.to_ipv4_mapped()
+                .is_some_and(|address| address.is_link_local())
                 || address.is_unicast_link_local()
                 // Amazon's metadata range, which is not a standard class of addresses.
                 || address.segments()[..2] == [0xfd00, 0xec2]
@@ -187,7 +188,7 @@ mod tests {
     use super::is_link_local;
 
     #[test]
-    fn addresses_of_clouds_are_known() {
+    fn link_local_and_metadata_addresses_are_detected() {
         for host in [
             "169.254.1.1",
             "[fe80::1]",

@@ -26,8 +26,8 @@ pub(crate) const DAMAGED: &str = "damaged";
 const DATABASE: &str = "database.zst";
 pub(crate) const MANIFEST: &str = "manifest.json";
 pub(crate) const VERIFICATION: &str = "verification.json";
-const LOG_END: &str = "zst";
-const SEALED_END: &str = ".enc";
+const LOG_EXTENSION: &str = "zst";
+const SEALED_SUFFIX: &str = ".enc";
 
 /// The random ID of a history: 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -158,20 +158,20 @@ pub struct Verification {
 impl Manifest {
     /// The name of the object with the database.
     pub(crate) fn database(&self) -> String {
-        format!("{DATABASE}{}", end_of(self.sealed))
+        format!("{DATABASE}{}", sealed_suffix(self.sealed))
     }
 }
 
-fn end_of(sealed: bool) -> &'static str {
-    if sealed { SEALED_END } else { "" }
+fn sealed_suffix(sealed: bool) -> &'static str {
+    if sealed { SEALED_SUFFIX } else { "" }
 }
 
 /// Whether the object with this file name is encrypted. `None` unless it is a database or a log object.
 pub(crate) fn is_sealed(name: &str) -> Option<bool> {
-    let plain = name.strip_suffix(SEALED_END);
+    let plain = name.strip_suffix(SEALED_SUFFIX);
     plain
         .unwrap_or(name)
-        .ends_with(LOG_END)
+        .ends_with(LOG_EXTENSION)
         .then_some(plain.is_some())
 }
 
@@ -255,12 +255,14 @@ impl fmt::Display for LogName {
         {
             write!(f, "{index:020}-{term}-{checksum:08x}.")?;
         }
-        let (since, until, revision) = (self.since, self.until, self.revision);
+        let since = self.since;
+        let until = self.until;
+        let revision = self.revision;
         write!(
             f,
-            "{since}-{until}.{revision}.{:08x}.{LOG_END}{}",
+            "{since}-{until}.{revision}.{:08x}.{LOG_EXTENSION}{}",
             self.unique,
-            end_of(self.sealed)
+            sealed_suffix(self.sealed)
         )
     }
 }
@@ -277,7 +279,8 @@ impl LogName {
             })
         };
         let mut parts = text.split('.');
-        let (before, last) = (position(parts.next()?)?, position(parts.next()?)?);
+        let before = position(parts.next()?)?;
+        let last = position(parts.next()?)?;
         let (since, until) = parts.next()?.split_once('-')?;
         let name = Self {
             before,
@@ -286,7 +289,7 @@ impl LogName {
             until: until.parse().ok()?,
             revision: parts.next()?.parse().ok()?,
             unique: u32::from_str_radix(parts.next()?, 16).ok()?,
-            sealed: text.ends_with(SEALED_END),
+            sealed: text.ends_with(SEALED_SUFFIX),
         };
         // Also rejects other spellings of the same numbers, and an empty range.
         (name.to_string() == text && before.index < last.index).then_some(name)
@@ -356,13 +359,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn names_are_read_as_they_were_written(
-            one in position(), other in position(), times in any::<(u32, u32)>(),
+        fn names_round_trip(
+            first in position(), second in position(), times in any::<(u32, u32)>(),
             revision in 0..i64::MAX, unique in any::<u32>(), sealed in any::<bool>(),
         ) {
-            prop_assume!(one.index != other.index);
-            let (before, last) = if one.index < other.index { (one, other) } else { (other, one) };
-            let (since, until) = (times.0.into(), times.1.into());
+            prop_assume!(first.index != second.index);
+            let (before, last) = if first.index < second.index { (first, second) } else { (second, first) };
+            let since = times.0.into();
+            let until = times.1.into();
             let name = LogName { before, last, since, until, revision, unique, sealed };
             prop_assert_eq!(LogName::parse(&name.to_string()), Some(name));
             prop_assert!(name.to_string().len() < 255);
@@ -374,7 +378,7 @@ mod tests {
         }
 
         #[test]
-        fn other_names_are_none(text in "[0-9a-f.\\-z]{0,60}") {
+        fn random_names_are_rejected(text in "[0-9a-f.\\-z]{0,60}") {
             prop_assert!(LogName::parse(&text).is_none());
         }
     }

@@ -19,12 +19,12 @@ use crate::{
 };
 
 /// A request that fails temporarily is retried, at most this often and for this long.
-const RETRIES: usize = 5;
-const RETRY_FOR: Duration = Duration::from_secs(30);
+const MAX_RETRIES: usize = 5;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The region for stores that have no regions.
 const DEFAULT_REGION: &str = "us-east-1";
 /// An address where nothing answers. If the library ever looks for credentials on the network, it asks here.
-const NOWHERE: &str = "http://127.0.0.1:1";
+const UNREACHABLE_ENDPOINT: &str = "http://127.0.0.1:1";
 
 /// Where an archive is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,10 +55,11 @@ impl FromStr for Location {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let unusable = |problem: &str| {
-            Err(Error::Place(format!(
+            Err(Error::Config(format!(
                 "{text:?} is not a valid archive location: {problem}. Give a folder or s3://BUCKET/PREFIX"
             )))
         };
+
         match text.split_once("://") {
             None if text.is_empty() => unusable("it is empty"),
             None => Ok(Self::Folder(text.into())),
@@ -78,6 +79,7 @@ impl FromStr for Location {
                         "the name of a bucket has only letters, digits, dots and hyphens",
                     );
                 }
+
                 if Key::parse(prefix).is_err() {
                     return unusable("the prefix has an empty part, or one of dots");
                 }
@@ -109,22 +111,24 @@ impl Location {
             Self::Folder(path) => {
                 if create && !path.exists() {
                     fs::create_dir(path).map_err(|error| {
-                        Error::Place(format!(
+                        Error::Config(format!(
                             "could not make the folder {} for the archive: {error}. Make the folder above it, or \
                              mount the volume",
                             path.display()
                         ))
                     })?;
                 }
+
                 // The operator starts an empty cluster if there is no archive, so only a missing folder may say that.
                 path.try_exists().map_err(|error| {
-                    Error::Place(format!(
+                    Error::Config(format!(
                         "could not read the folder {}: {error}. Check the volume and its permissions",
                         path.display()
                     ))
                 })?;
+
                 let store = LocalFileSystem::new_with_prefix(path).map_err(|_| {
-                    Error::Place(format!(
+                    Error::Config(format!(
                         "there is no archive in {}: no such folder",
                         path.display()
                     ))
@@ -134,7 +138,8 @@ impl Location {
             Self::S3 { bucket, prefix } => {
                 let store = connect_s3(bucket, variables)?;
                 // Parsed, because a conversion would percent-encode it.
-                let prefix = Key::parse(prefix).map_err(|error| Error::Place(error.to_string()))?;
+                let prefix =
+                    Key::parse(prefix).map_err(|error| Error::Config(error.to_string()))?;
                 Ok(Arc::new(PrefixStore::new(store, prefix)))
             }
         }
@@ -174,32 +179,35 @@ impl Location {
 /// explicitly. Otherwise the library would ask the metadata address, which belongs to the cloud on one machine and
 /// could be any host on another.
 fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::AmazonS3, Error> {
-    let get = |name: &str| {
-        // A Secret that was made of a file, or with `echo`, ends with a line break.
-        let value = variables.get(name).map(|value| value.trim());
-        value.filter(|value| !value.is_empty()).map(str::to_owned)
-    };
-    let region = get("AWS_REGION").or_else(|| get("AWS_DEFAULT_REGION"));
-    let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
+    let get = |name: &str| read_variable(variables, name);
+    let region = get("AWS_REGION")
+        .or_else(|| get("AWS_DEFAULT_REGION"))
+        .unwrap_or_else(|| DEFAULT_REGION.to_owned());
     let tls = Tls::load(
         "archive",
         tls::Options {
             trusted_ca: get("AWS_CA_BUNDLE").map(PathBuf::from),
             ..tls::Options::default()
         },
-    );
-    let tls = tls.map_err(|error| Error::Place(format!("AWS_CA_BUNDLE: {error}")))?;
+    )
+    .map_err(|error| Error::Config(format!("AWS_CA_BUNDLE: {error}")))?;
+
     let virtual_hosted = match get("AWS_S3_ADDRESSING_STYLE").as_deref() {
         None | Some("path" | "auto") => false,
         Some("virtual") => true,
         Some(other) => {
-            return Err(Error::Place(format!(
+            return Err(Error::Config(format!(
                 "AWS_S3_ADDRESSING_STYLE is {other:?}: set it to path or virtual"
             )));
         }
     };
-    let custom = get("AWS_ENDPOINT_URL_S3").or_else(|| get("AWS_ENDPOINT_URL"));
-    let endpoint = endpoint(custom.as_deref(), &region, virtual_hosted.then_some(bucket))?;
+    let custom_endpoint = get("AWS_ENDPOINT_URL_S3").or_else(|| get("AWS_ENDPOINT_URL"));
+    let endpoint = endpoint(
+        custom_endpoint.as_deref(),
+        &region,
+        virtual_hosted.then_some(bucket),
+    )?;
+
     let connector = Connector {
         tls,
         proxies: Proxies::from_variables(get),
@@ -210,23 +218,59 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
         .with_allow_http(endpoint.starts_with("http://"))
         .with_endpoint(endpoint)
         // A bulk delete needs a checksum, and compatible stores disagree on which one.
-        .with_disable_bulk_delete(custom.is_some())
+        .with_disable_bulk_delete(custom_endpoint.is_some())
         .with_virtual_hosted_style_request(virtual_hosted)
         .with_bucket_name(bucket)
         .with_region(&region)
-        .with_metadata_endpoint(NOWHERE)
+        .with_metadata_endpoint(UNREACHABLE_ENDPOINT)
         .with_http_connector(connector.clone())
         .with_retry(RetryConfig {
             backoff: BackoffConfig::default(),
-            max_retries: RETRIES,
-            retry_timeout: RETRY_FOR,
+            max_retries: MAX_RETRIES,
+            retry_timeout: RETRY_TIMEOUT,
         });
     if let Some(key) = get("AWS_SSE_KMS_KEY_ID") {
         builder = builder.with_sse_kms_encryption(key);
     }
+    let builder = with_credentials(builder, variables)?;
+
+    // The checksums need the credentials, which only a built client has. Building one sends no request.
+    let failed = |error| Error::Config(format!("could not reach the bucket {bucket}: {error}"));
+    let credentials = builder
+        .clone()
+        .build()
+        .map_err(failed)?
+        .credentials()
+        .clone();
+    let builder = builder
+        .with_credentials(credentials.clone())
+        .with_http_connector(Connector {
+            checksums: Some(Checksums {
+                credentials,
+                region,
+            }),
+            ..connector
+        });
+    builder.build().map_err(failed)
+}
+
+/// The value of a variable, unless it is empty.
+fn read_variable(variables: &Variables, name: &str) -> Option<String> {
+    // A Secret that was made of a file, or with `echo`, ends with a line break.
+    let value = variables.get(name)?.trim();
+    (!value.is_empty()).then(|| value.to_owned())
+}
+
+/// Adds an access key, or else a web identity.
+fn with_credentials(
+    builder: AmazonS3Builder,
+    variables: &Variables,
+) -> Result<AmazonS3Builder, Error> {
+    let get = |name: &str| read_variable(variables, name);
     let keys = (get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY"));
     let identity = (get("AWS_WEB_IDENTITY_TOKEN_FILE"), get("AWS_ROLE_ARN"));
-    builder = match (keys, identity) {
+
+    Ok(match (keys, identity) {
         ((Some(id), Some(secret)), _) => {
             let builder = builder
                 .with_access_key_id(id)
@@ -251,31 +295,13 @@ fn connect_s3(bucket: &str, variables: &Variables) -> Result<object_store::aws::
             }
         }
         _ => {
-            return Err(Error::Place(
+            return Err(Error::Config(
                 "there are no credentials for the bucket: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
                  AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN. The credentials of the instance role are not used"
                     .to_owned(),
             ));
         }
-    };
-
-    // The checksums need the credentials, which only a built client has. Building one sends no request.
-    let failed = |error| Error::Place(format!("could not reach the bucket {bucket}: {error}"));
-    let credentials = builder
-        .clone()
-        .build()
-        .map_err(failed)?
-        .credentials()
-        .clone();
-    let builder = builder.with_credentials(credentials.clone());
-    let builder = builder.with_http_connector(Connector {
-        checksums: Some(Checksums {
-            credentials,
-            region,
-        }),
-        ..connector
-    });
-    builder.build().map_err(failed)
+    })
 }
 
 /// The URL of the store, with the `bucket` in its host if one is given. It is normalized as the library does it for the
@@ -296,12 +322,12 @@ fn endpoint(custom: Option<&str>, region: &str, bucket: Option<&str>) -> Result<
         None => parse(&format!("https://s3.{region}.amazonaws.com"))
             .ok_or_else(|| format!("AWS_REGION is {region:?}: give a region such as {DEFAULT_REGION}")),
     };
-    let endpoint = endpoint.map_err(Error::Place)?;
+    let endpoint = endpoint.map_err(Error::Config)?;
     let Some(bucket) = bucket else {
         return Ok(endpoint);
     };
     parse(&endpoint.replacen("://", &format!("://{bucket}."), 1)).ok_or_else(|| {
-        Error::Place(format!(
+        Error::Config(format!(
             "the bucket {bucket} cannot be a part of the host of {endpoint}: set AWS_S3_ADDRESSING_STYLE to path"
         ))
     })
@@ -312,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_folders_and_buckets() {
+    fn location_parses_folders_and_buckets() {
         let s3 = |bucket: &str, prefix: &str| Location::S3 {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
@@ -341,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_sent_as_they_are_signed() {
+    fn endpoints_are_normalized_for_signing() {
         for (custom, bucket, expected) in [
             (None, None, "https://s3.eu-west-1.amazonaws.com"),
             (None, Some("b"), "https://b.s3.eu-west-1.amazonaws.com"),
@@ -364,21 +390,21 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_without_credentials_is_refused() {
-        let place: Location = "s3://b/p".parse().unwrap();
+    fn bucket_without_credentials_is_refused() {
+        let location: Location = "s3://b/p".parse().unwrap();
         let variables = |pairs: &[(&str, &str)]| -> Variables {
-            let pairs = pairs.iter();
             pairs
-                .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect()
         };
-        let error = place.open(&Variables::new(), true).unwrap_err();
+        let error = location.open(&Variables::new(), true).unwrap_err();
         assert!(error.to_string().contains("AWS_ACCESS_KEY_ID"), "{error}");
         let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
-        assert!(place.open(&variables(&keys[..1]), true).is_err());
+        assert!(location.open(&variables(&keys[..1]), true).is_err());
         let local = ("AWS_ENDPOINT_URL", "http://127.0.0.1:1");
         assert!(
-            place
+            location
                 .open(&variables(&[keys[0], keys[1], local]), true)
                 .is_ok()
         );
@@ -386,7 +412,7 @@ mod tests {
             let all = variables(&[keys[0], keys[1], ("AWS_ENDPOINT_URL", endpoint)]);
             // An empty variable is none.
             assert_eq!(
-                place.open(&all, true).is_ok(),
+                location.open(&all, true).is_ok(),
                 endpoint.is_empty(),
                 "{endpoint}"
             );

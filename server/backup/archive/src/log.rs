@@ -8,11 +8,11 @@ use proto::{cairnpb::LogObject, raftpb::Entry};
 use crate::{
     error::Error,
     layout::LogName,
-    seal::{Opened, Opener, Seal, Sealed},
+    seal::{DecryptingReader, Decryption, EncryptingWriter, Encryption},
 };
 
 /// zstd's own default: more takes several times the CPU for a few percent.
-pub(crate) const LEVEL: i32 = 3;
+pub(crate) const ZSTD_LEVEL: i32 = 3;
 /// The longest content that is read. An object holds 4 MiB of entries, or a single longer one.
 const MAX_CONTENT_BYTES: u64 = 1 << 30;
 
@@ -20,15 +20,20 @@ const MAX_CONTENT_BYTES: u64 = 1 << 30;
 ///
 /// # Errors
 /// Only those of the libraries.
-pub(crate) fn encode(object: &LogObject, seal: Option<&Seal>) -> std::io::Result<Vec<u8>> {
-    match seal {
-        Some(Seal { key, path }) => compress(object, Sealed::new(key, path, Vec::new())?)?.finish(),
+pub(crate) fn encode(
+    object: &LogObject,
+    encryption: Option<&Encryption>,
+) -> std::io::Result<Vec<u8>> {
+    match encryption {
+        Some(Encryption { key, path }) => {
+            compress(object, EncryptingWriter::new(key, path, Vec::new())?)?.finish()
+        }
         None => compress(object, Vec::new()),
     }
 }
 
 fn compress<W: Write>(object: &LogObject, to: W) -> std::io::Result<W> {
-    let mut encoder = zstd::Encoder::new(to, LEVEL)?;
+    let mut encoder = zstd::Encoder::new(to, ZSTD_LEVEL)?;
     encoder.include_checksum(true)?;
     encoder.write_all(&object.encode_to_vec())?;
     encoder.finish()
@@ -49,34 +54,37 @@ pub fn decode_plain(name: &LogName, bytes: &[u8]) -> Result<LogObject, Error> {
 pub(crate) fn decode(
     name: &LogName,
     bytes: &[u8],
-    opener: Option<&Opener>,
+    decryption: Option<&Decryption>,
 ) -> Result<LogObject, Error> {
     let damaged = |problem: String| Error::Damaged {
         path: name.to_string(),
         problem,
     };
-    let unread = |error: &std::io::Error| Error::content(&name.to_string(), error);
+    let unreadable = |error: &std::io::Error| Error::content(&name.to_string(), error);
+
     let mut content = Vec::new();
-    let opened: Box<dyn Read + '_> = match opener {
-        Some(opener) => {
-            let opened = Opened::new(opener, bytes);
-            Box::new(opened.map_err(|error| unread(&error))?)
+    let opened: Box<dyn Read + '_> = match decryption {
+        Some(decryption) => {
+            let opened = DecryptingReader::new(decryption, bytes);
+            Box::new(opened.map_err(|error| unreadable(&error))?)
         }
         None => Box::new(bytes),
     };
-    let decoder = zstd::Decoder::new(opened).map_err(|error| unread(&error))?;
-    let read = decoder
+    let decoder = zstd::Decoder::new(opened).map_err(|error| unreadable(&error))?;
+    decoder
         .take(MAX_CONTENT_BYTES + 1)
-        .read_to_end(&mut content);
-    read.map_err(|error| unread(&error))?;
+        .read_to_end(&mut content)
+        .map_err(|error| unreadable(&error))?;
     if content.len() as u64 > MAX_CONTENT_BYTES {
         return Err(damaged("it is too long".to_owned()));
     }
-    let object = LogObject::decode(bytes::Bytes::from(content));
-    let object = object.map_err(|error| damaged(error.to_string()))?;
+
+    let object = LogObject::decode(bytes::Bytes::from(content))
+        .map_err(|error| damaged(error.to_string()))?;
     if object.before != Some(name.before) || object.last != Some(name.last) {
         return Err(damaged("its content does not match its name".to_owned()));
     }
+
     let expected = (name.before.index..name.last.index).map(|index| index + 1);
     if !object.entries.iter().map(Entry::index).eq(expected) {
         return Err(damaged("entries are missing in it".to_owned()));

@@ -125,24 +125,24 @@ pub fn sort(logs: &mut [LogName]) {
 /// `logs` are sorted.
 pub fn chain(logs: &[LogName], index: u64, term: u64) -> Vec<&LogName> {
     let mut chain: Vec<&LogName> = Vec::new();
-    let mut rest = logs.iter().peekable();
+    let mut remaining = logs.iter().peekable();
     let mut next: Option<&LogName> = None;
     loop {
         let last = chain.last().map(|log| log.last);
-        let at = last.map_or(index, |last| last.index);
-        while let Some(log) = rest.next_if(|log| log.before.index <= at) {
-            let fits = match last {
-                _ if log.before.index < at => true,
+        let reached = last.map_or(index, |last| last.index);
+        while let Some(log) = remaining.next_if(|log| log.before.index <= reached) {
+            let continues = match last {
+                _ if log.before.index < reached => true,
                 Some(last) => log.before == last,
                 None => log.before.term == term,
             };
-            let farthest = next.map_or(at, |next| next.last.index);
-            if fits && log.last.index > farthest {
+            let farthest = next.map_or(reached, |next| next.last.index);
+            if continues && log.last.index > farthest {
                 next = Some(log);
             }
         }
         match next.take() {
-            Some(log) if log.last.index > at => chain.push(log),
+            Some(log) if log.last.index > reached => chain.push(log),
             _ => return chain,
         }
     }
@@ -157,25 +157,29 @@ pub fn plan_restore<'a>(
     logs: &'a [LogName],
     stop: Stop,
 ) -> Result<Plan<'a>, Unreachable> {
-    let before = |base: &&Base| match stop {
+    let is_not_after_stop = |base: &&Base| match stop {
         Stop::End => true,
         Stop::Index(index) => base.name.index <= index,
         Stop::Revision(revision) => base.manifest.revision <= revision,
     };
-    let base = bases.iter().rfind(before);
-    let base = base.ok_or_else(|| too_early(bases))?;
+    let base = bases
+        .iter()
+        .rfind(is_not_after_stop)
+        .ok_or_else(|| too_early(bases))?;
     let mut objects = chain(logs, base.name.index, base.manifest.term);
-    let reaches = |log: &&LogName| match stop {
+
+    let reaches_stop = |log: &&LogName| match stop {
         Stop::End => false,
         Stop::Index(index) => log.last.index >= index,
         Stop::Revision(revision) => log.revision >= revision,
     };
-    let is_there = match stop {
+
+    let base_is_at_stop = match stop {
         Stop::End => false,
         Stop::Index(index) => base.name.index == index,
         Stop::Revision(revision) => base.manifest.revision == revision,
     };
-    if is_there {
+    if base_is_at_stop {
         objects.clear();
         return Ok(Plan {
             base,
@@ -183,22 +187,26 @@ pub fn plan_restore<'a>(
             stop,
         });
     }
-    if let Some(at) = objects.iter().position(reaches) {
-        objects.truncate(at + 1);
+
+    if let Some(position) = objects.iter().position(reaches_stop) {
+        objects.truncate(position + 1);
         return Ok(Plan {
             base,
             objects,
             stop,
         });
     }
+
     let (index, until) = objects
         .last()
         .map_or((base.name.index, base.time()), |log| {
             (log.last.index, log.until)
         });
-    let later = logs.iter().map(|log| log.last.index);
-    let later = later.chain(bases.iter().map(|base| base.name.index));
-    if later.max() > Some(index) {
+    let archived_indexes = logs
+        .iter()
+        .map(|log| log.last.index)
+        .chain(bases.iter().map(|base| base.name.index));
+    if archived_indexes.max() > Some(index) {
         return Err(Unreachable::Gap { index, until });
     }
     match (stop, objects.last()) {
@@ -243,10 +251,11 @@ pub struct Stretch {
 
 /// What can be restored, in order. `bases` and `logs` are sorted.
 pub fn restorable_stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
-    let mut found: Vec<Stretch> = Vec::new();
+    let mut stretches: Vec<Stretch> = Vec::new();
     for base in bases {
-        let (index, manifest) = (base.name.index, &base.manifest);
-        if let Some(stretch) = found.last_mut().filter(|stretch| index <= stretch.last) {
+        let index = base.name.index;
+        let manifest = &base.manifest;
+        if let Some(stretch) = stretches.last_mut().filter(|stretch| index <= stretch.last) {
             stretch.bases += 1;
             if index == stretch.last {
                 stretch.until = stretch.until.max(base.time());
@@ -254,25 +263,29 @@ pub fn restorable_stretches(bases: &[Base], logs: &[LogName]) -> Vec<Stretch> {
             }
             continue;
         }
+
         let chain = chain(logs, index, manifest.term);
-        let timed = chain.iter().rfind(|log| log.until != 0);
+        let last_timed = chain.iter().rfind(|log| log.until != 0);
         // The archiver's clock was ahead if the whole log after the base is older than the base.
-        let is_from_future = timed.is_some_and(|log| log.until < base.time());
-        let behind = chain
+        let is_from_future = last_timed.is_some_and(|log| log.until < base.time());
+        let since = chain
             .iter()
-            .find(|log| is_from_future && log.before.index >= index && log.until != 0);
-        let since = behind.map_or(base.time(), |log| log.until);
-        found.push(Stretch {
+            .find(|log| is_from_future && log.before.index >= index && log.until != 0)
+            .map_or(base.time(), |log| log.until);
+
+        stretches.push(Stretch {
             first: index,
             first_revision: manifest.revision,
             since,
             last: chain.last().map_or(index, |log| log.last.index),
-            last_revision: timed.map_or(0, |log| log.revision).max(manifest.revision),
-            until: timed.map_or(0, |log| log.until).max(since),
+            last_revision: last_timed
+                .map_or(0, |log| log.revision)
+                .max(manifest.revision),
+            until: last_timed.map_or(0, |log| log.until).max(since),
             bases: 1,
         });
     }
-    found
+    stretches
 }
 
 /// The plan that verifies `base`: an earlier base, and the log between the two. It starts at the last earlier base that
@@ -282,14 +295,17 @@ pub fn leading_to<'a>(bases: &'a [Base], logs: &'a [LogName], base: &Base) -> Op
     let earlier = &bases[..bases.iter().position(|other| other.name == base.name)?];
     let tested = earlier.iter().rfind(|other| other.verification.is_some());
     let stop = Stop::Index(base.name.index);
-    let mut candidates = tested.into_iter().chain(earlier.last());
-    candidates.find_map(|from| plan_restore(std::slice::from_ref(from), logs, stop).ok())
+    tested
+        .into_iter()
+        .chain(earlier.last())
+        .find_map(|from| plan_restore(std::slice::from_ref(from), logs, stop).ok())
 }
 
 /// The archived entry with the highest index.
 pub fn last(logs: &[LogName]) -> Option<Position> {
-    let newest = logs.iter().max_by_key(|log| log.last.index);
-    newest.map(|log| log.last)
+    logs.iter()
+        .max_by_key(|log| log.last.index)
+        .map(|log| log.last)
 }
 
 #[cfg(test)]
@@ -381,17 +397,22 @@ pub(crate) mod tests {
     /// Objects as one or two archivers leave them, some of them lost, and bases anywhere.
     pub fn archives() -> impl Strategy<Value = (Vec<Base>, Vec<LogName>)> {
         let objects = prop::collection::vec((0..300u64, 1..40u64), 0..30);
-        let regular = (1..40u64, any::<u64>()).prop_map(|(step, lost)| {
-            let objects = (0..300 / step).map(|at| (at * step, step));
-            let kept = objects
+        let regular = (1..40u64, any::<u64>()).prop_map(|(step, loss_bits)| {
+            (0..300 / step)
+                .map(|position| (position * step, step))
                 .enumerate()
-                .filter(|(at, _)| lost >> (at % 64) & 7 != 0);
-            kept.map(|(_, object)| object).collect::<Vec<_>>()
+                // One object in eight is lost.
+                .filter(|(position, _)| loss_bits >> (position % 64) & 7 != 0)
+                .map(|(_, object)| object)
+                .collect::<Vec<_>>()
         });
         let bases = prop::collection::btree_set(0..340u64, 0..6);
-        (objects, regular, bases).prop_map(|(some, regular, bases)| {
-            let all = some.into_iter().chain(regular);
-            let mut logs: Vec<_> = all.map(|(at, n)| log(at, at + n)).collect();
+        (objects, regular, bases).prop_map(|(irregular, regular, bases)| {
+            let mut logs: Vec<_> = irregular
+                .into_iter()
+                .chain(regular)
+                .map(|(first, entries)| log(first, first + entries))
+                .collect();
             sort(&mut logs);
             (bases.into_iter().map(base).collect(), logs)
         })
@@ -401,7 +422,7 @@ pub(crate) mod tests {
         /// Checked against the plain meaning: an index can be restored when some base is followed by objects that have
         /// each entry up to it.
         #[test]
-        fn an_index_is_reached_when_its_entries_are_there(
+        fn index_is_restorable_iff_entries_are_archived(
             (bases, logs) in archives(), index in 0..340u64,
         ) {
             let covered = |entry: u64| {
@@ -413,42 +434,43 @@ pub(crate) mod tests {
             let plan = plan_restore(&bases, &logs, Stop::Index(index));
             prop_assert_eq!(plan.is_ok(), reachable, "{:?}", plan);
             if let Ok(plan) = plan {
-                let mut at = plan.base.name.index;
+                let mut reached = plan.base.name.index;
                 for log in &plan.objects {
-                    prop_assert!(log.before.index <= at && log.last.index > at);
-                    at = log.last.index;
+                    prop_assert!(log.before.index <= reached && log.last.index > reached);
+                    reached = log.last.index;
                 }
-                prop_assert!(at >= index);
+                prop_assert!(reached >= index);
                 // No newer base would do.
                 let newer = bases.iter().filter(|base| base.name.index <= index);
                 prop_assert_eq!(newer.map(|base| base.name.index).max(), Some(plan.base.name.index));
             }
             let stretches = restorable_stretches(&bases, &logs);
-            let listed = stretches.iter().any(|s| (s.first..=s.last).contains(&index));
+            let listed = stretches.iter().any(|stretch| (stretch.first..=stretch.last).contains(&index));
             prop_assert_eq!(listed, reachable);
         }
     }
 
     #[test]
-    fn verification_covers_the_log_since_the_last_one() {
+    fn verification_replays_log_since_last_verified_base() {
         let bases = [base(0), with_verification(base(10)), base(20), base(30)];
-        let from = |logs: &[LogName], at: usize| {
-            leading_to(&bases, logs, &bases[at])
+        let start_and_objects = |logs: &[LogName], target: usize| {
+            leading_to(&bases, logs, &bases[target])
                 .map(|plan| (plan.base.name.index, plan.objects.len()))
         };
         let logs = [log(0, 10), log(10, 20), log(20, 35), log(35, 40)];
-        assert_eq!(from(&logs, 3), Some((10, 2)));
-        assert_eq!(from(&logs[2..], 3), Some((20, 1)));
-        assert_eq!(from(&logs[3..], 3), None);
-        assert_eq!(from(&logs, 0), None);
+        assert_eq!(start_and_objects(&logs, 3), Some((10, 2)));
+        assert_eq!(start_and_objects(&logs[2..], 3), Some((20, 1)));
+        assert_eq!(start_and_objects(&logs[3..], 3), None);
+        assert_eq!(start_and_objects(&logs, 0), None);
     }
 
     #[test]
-    fn objects_of_another_history_do_not_continue() {
+    fn foreign_objects_break_the_chain() {
         let mut logs = vec![log(0, 10), log(10, 20), log(20, 30)];
         logs[1].before.checksum ^= 1;
         assert_eq!(chain(&logs, 0, 1).len(), 1);
         assert_eq!(chain(&logs, 0, 7).len(), 0);
+
         let bases = [base(0), base(20)];
         let gap = plan_restore(&bases[..1], &logs, Stop::Index(15)).unwrap_err();
         assert!(matches!(gap, Unreachable::Gap { index: 10, .. }), "{gap}");
@@ -456,6 +478,7 @@ pub(crate) mod tests {
         // Restoring the newest moment never silently restores an older one.
         assert_eq!(plan_restore(&bases[..1], &logs, Stop::End), Err(gap));
         assert_eq!(restorable_stretches(&bases, &logs).len(), 2);
+
         let late = plan_restore(&bases, &logs, Stop::Index(31)).unwrap_err();
         assert!(
             matches!(late, Unreachable::TooLate { index: 30, .. }),
@@ -466,7 +489,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_base_from_the_future_does_not_move_what_can_be_restored() {
+    fn future_base_does_not_shift_restorable_range() {
         let mut bases = [base(0)];
         bases[0].manifest.taken = time_of(1_000_000);
         let [stretch] = restorable_stretches(&bases, &[log(0, 10), log(10, 20)])[..] else {

@@ -55,7 +55,9 @@ impl Retention {
             return Vec::new();
         };
         let ago =
-            |time: Duration| now.saturating_sub(time.as_millis().try_into().unwrap_or(i64::MAX));
+            |age: Duration| now.saturating_sub(age.as_millis().try_into().unwrap_or(i64::MAX));
+
+        // Earlier histories expire only when the current one is verified and old enough.
         let created = current.history.created;
         let verified = current
             .bases
@@ -67,57 +69,37 @@ impl Retention {
             .filter(|other| other.history.id != current.history.id)
             .filter(|other| is_established && other.end_time() <= created)
             .collect();
+
         let bases = earlier
             .iter()
             .chain([&current])
             .flat_map(|listing| listing.bases.iter().map(|base| (listing.history.id, base)));
-        let counted = self.kept_by_count(bases.collect());
-        // Bases from `first` on stay, with their log.
-        let expire = |listing: &Listing, first: usize| {
-            let history = listing.history.id;
-            let names = listing.bases[..first].iter().map(|base| base.name);
-            let mut bases: Vec<_> = names
-                .filter(|name| !counted.contains(&(history, *name)))
-                .collect();
-            let is_all = bases.len() == listing.bases.len();
-            let index = listing
-                .bases
-                .get(first)
-                .map_or(u64::MAX, |base| base.name.index);
-            // A damaged base goes with the log around it.
-            bases.extend(listing.damaged.iter().filter(|name| name.index < index));
-            let logs = listing.logs.iter().filter(|log| log.last.index <= index);
-            let marks = listing.marks.iter().filter(|mark| match mark {
-                Mark::Base(name) => name.index < index,
-                mark => mark.index() <= index,
-            });
-            Expired {
-                history,
-                marks: marks.copied().collect(),
-                is_all,
-                bases,
-                logs: logs.copied().collect(),
-            }
-        };
+        let kept = self.kept_by_count(bases.collect());
         let mut expired: Vec<Expired> = earlier
             .iter()
-            .map(|listing| expire(listing, listing.bases.len()))
+            .map(|listing| expire_before(listing, listing.bases.len(), &kept))
             .collect();
+
         // Only an unbroken run of old bases counts: after a clock was set back, a new base can look old. A base from
         // the future does not end the run, or nothing would be deleted until its time.
         let is_old = |base: &Base| base.manifest.taken <= ago(self.within);
-        let row = current
+        let run_length = current
             .bases
             .iter()
-            .take_while(|base| is_old(base) || base.manifest.taken > now.saturating_add(FUTURE_MS));
-        if let Some(window) = current.bases[..row.count()].iter().rposition(is_old) {
-            let verified = current.bases.iter().position(|base| Some(base) == verified);
-            expired.push(expire(
-                current,
-                verified.map_or(window, |at| at.min(window)),
-            ));
+            .take_while(|base| is_old(base) || base.manifest.taken > now.saturating_add(FUTURE_MS))
+            .count();
+        if let Some(last_old) = current.bases[..run_length].iter().rposition(is_old) {
+            let first_kept = current
+                .bases
+                .iter()
+                .position(|base| Some(base) == verified)
+                .map_or(last_old, |position| position.min(last_old));
+            expired.push(expire_before(current, first_kept, &kept));
         }
-        expired.retain(|of| of.is_all || of.bases.len() + of.logs.len() + of.marks.len() > 0);
+
+        expired.retain(|objects| {
+            objects.is_all || objects.bases.len() + objects.logs.len() + objects.marks.len() > 0
+        });
         expired
     }
 
@@ -142,6 +124,41 @@ impl Retention {
         kept.into_iter()
             .map(|(history, base)| (*history, base.name))
             .collect()
+    }
+}
+
+/// Expires what precedes the base at position `first_kept`, except the bases in `kept`.
+fn expire_before(
+    listing: &Listing,
+    first_kept: usize,
+    kept: &BTreeSet<(HistoryId, BaseName)>,
+) -> Expired {
+    let history = listing.history.id;
+    let mut bases: Vec<_> = listing.bases[..first_kept]
+        .iter()
+        .map(|base| base.name)
+        .filter(|name| !kept.contains(&(history, *name)))
+        .collect();
+    let is_all = bases.len() == listing.bases.len();
+
+    let index = listing
+        .bases
+        .get(first_kept)
+        .map_or(u64::MAX, |base| base.name.index);
+    // A damaged base goes with the log around it.
+    bases.extend(listing.damaged.iter().filter(|name| name.index < index));
+    let logs = listing.logs.iter().filter(|log| log.last.index <= index);
+    let marks = listing.marks.iter().filter(|mark| match mark {
+        Mark::Base(name) => name.index < index,
+        mark => mark.index() <= index,
+    });
+
+    Expired {
+        history,
+        marks: marks.copied().collect(),
+        is_all,
+        bases,
+        logs: logs.copied().collect(),
     }
 }
 
@@ -178,50 +195,52 @@ mod tests {
     /// What is left when the last history is the current one.
     fn prune(retention: Retention, mut all: Vec<Listing>, now: u64) -> Vec<Listing> {
         for expired in retention.find_expired(&all, all.last().unwrap().history.id, time_of(now)) {
-            let at = all
+            let position = all
                 .iter()
-                .position(|of| of.history.id == expired.history)
+                .position(|listing| listing.history.id == expired.history)
                 .unwrap();
-            all[at]
+            all[position]
                 .bases
                 .retain(|base| !expired.bases.contains(&base.name));
-            all[at].logs.retain(|log| !expired.logs.contains(log));
+            all[position].logs.retain(|log| !expired.logs.contains(log));
             if expired.is_all {
-                all.remove(at);
+                all.remove(position);
             }
         }
         all
     }
 
-    fn days_left(retention: Retention, all: Vec<Listing>, today: u64) -> Vec<u64> {
-        let left = prune(retention, all, today * DAY).into_iter();
-        left.flat_map(|of| of.bases)
+    fn remaining_days(retention: Retention, all: Vec<Listing>, today: u64) -> Vec<u64> {
+        prune(retention, all, today * DAY)
+            .into_iter()
+            .flat_map(|listing| listing.bases)
             .map(|base| base.name.index / DAY)
             .collect()
     }
 
     proptest! {
         #[test]
-        fn the_window_and_all_since_the_last_verified_base_stay_restorable(
-            (mut bases, logs) in archives(), window in 1..340u64, at in 0..8usize, last in 0..3usize,
+        fn window_and_last_verified_base_stay_restorable(
+            (mut bases, logs) in archives(), window in 1..340u64, verified_position in 0..8usize, last in 0..3usize,
         ) {
             let mut from = 340 - window;
-            if let Some(base) = bases.get_mut(at) {
+            if let Some(base) = bases.get_mut(verified_position) {
                 *base = with_verification(base.clone());
                 from = from.min(base.name.index);
             }
             let retention = Retention { last, ..within(window) };
-            let left = prune(retention, vec![listing(1, bases.clone(), logs.clone())], 340).remove(0);
-            prop_assert_eq!(bases.last(), left.bases.last());
+            let remaining = prune(retention, vec![listing(1, bases.clone(), logs.clone())], 340).remove(0);
+            prop_assert_eq!(bases.last(), remaining.bases.last());
             for stop in (from..340).map(Stop::Index) {
-                let (before, after) = (plan_restore(&bases, &logs, stop), plan_restore(&left.bases, &left.logs, stop));
+                let before = plan_restore(&bases, &logs, stop);
+                let after = plan_restore(&remaining.bases, &remaining.logs, stop);
                 prop_assert_eq!(before.is_ok(), after.is_ok(), "{:?}", stop);
             }
         }
     }
 
     #[test]
-    fn numbers_keep_the_last_base_of_each_period() {
+    fn count_rules_keep_last_base_of_each_period() {
         let none = Retention::default();
         for (retention, expected) in [
             (within(2 * DAY), vec![47, 48, 49]),
@@ -247,7 +266,7 @@ mod tests {
             (none, (0..50).collect()),
         ] {
             assert_eq!(
-                days_left(retention, vec![days(1, 0..50)], 49),
+                remaining_days(retention, vec![days(1, 0..50)], 49),
                 expected,
                 "{retention:?}"
             );
@@ -255,16 +274,16 @@ mod tests {
     }
 
     #[test]
-    fn earlier_histories_stay_until_their_successor_is_established() {
-        let left = |earlier, current: Listing, today| {
+    fn earlier_histories_stay_until_successor_is_established() {
+        let remaining_histories = |earlier, current: Listing, today| {
             prune(within(DAY), vec![days(1, earlier), current], today * DAY).len()
         };
-        assert_eq!(left(0..3, days(2, 100..106), 106), 2);
-        assert_eq!(left(0..3, days(2, 100..107), 107), 1);
+        assert_eq!(remaining_histories(0..3, days(2, 100..106), 106), 2);
+        assert_eq!(remaining_histories(0..3, days(2, 100..107), 107), 1);
         // Another cluster that wrote to the same archive at the same time.
-        assert_eq!(left(0..102, days(2, 100..107), 107), 2);
+        assert_eq!(remaining_histories(0..102, days(2, 100..107), 107), 2);
         assert_eq!(
-            left(0..3, listing(2, vec![base(100 * DAY)], Vec::new()), 107),
+            remaining_histories(0..3, listing(2, vec![base(100 * DAY)], Vec::new()), 107),
             2
         );
         let monthly = Retention {
@@ -272,22 +291,22 @@ mod tests {
             ..Retention::default()
         };
         assert_eq!(
-            days_left(monthly, vec![days(1, 0..3), days(2, 100..108)], 107),
+            remaining_days(monthly, vec![days(1, 0..3), days(2, 100..108)], 107),
             [2, 107]
         );
     }
 
     #[test]
-    fn a_base_from_the_future_does_not_stop_the_retention() {
+    fn future_base_does_not_stop_retention() {
         let mut listing = days(1, 0..9);
         for day in [1, 7] {
             listing.bases[day].manifest.taken = time_of(365 * DAY);
         }
-        assert_eq!(days_left(within(2 * DAY), vec![listing], 8), [6, 7, 8]);
+        assert_eq!(remaining_days(within(2 * DAY), vec![listing], 8), [6, 7, 8]);
     }
 
     #[test]
-    fn a_damaged_base_stays_as_long_as_the_log_around_it() {
+    fn damaged_base_expires_with_surrounding_log() {
         let mut listing = days(1, 0..9);
         let [old, new] = [2, 7].map(|day| base(day * DAY + 1).name);
         listing.damaged = vec![old, new];
@@ -296,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marked_base_replaces_no_intact_one_and_marks_expire() {
+    fn marked_base_does_not_count_and_marks_expire() {
         let mut listing = days(1, 0..9);
         let old = Mark::Lost(DAY);
         listing.marks = vec![old, Mark::Base(base(8 * DAY).name)];
@@ -306,13 +325,16 @@ mod tests {
         };
         let expired = last.find_expired(&[listing.clone()], HistoryId(1), time_of(8 * DAY));
         assert_eq!(expired[0].marks, [old]);
-        assert_eq!(days_left(last, vec![listing], 8), [7, 8]);
+        assert_eq!(remaining_days(last, vec![listing], 8), [7, 8]);
     }
 
     #[test]
-    fn a_clock_that_was_set_back_deletes_nothing_of_the_window() {
+    fn clock_set_back_deletes_nothing_in_window() {
         let mut listing = days(1, 0..5);
         listing.bases[3].manifest.taken = 0;
-        assert_eq!(days_left(within(3 * DAY), vec![listing], 4), [1, 2, 3, 4]);
+        assert_eq!(
+            remaining_days(within(3 * DAY), vec![listing], 4),
+            [1, 2, 3, 4]
+        );
     }
 }

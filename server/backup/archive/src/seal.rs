@@ -46,7 +46,7 @@ impl Key {
     /// The file has none.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let unusable = |problem: String| {
-            Error::Place(format!(
+            Error::Config(format!(
                 "{} has no key: {problem}. Make one with: openssl rand -base64 32",
                 path.display()
             ))
@@ -61,8 +61,9 @@ impl Key {
         let bytes = BASE64_STANDARD
             .decode(text.trim_start_matches('\u{feff}').trim())
             .ok();
-        let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
-        let bytes = bytes.ok_or_else(|| unusable("it is not 32 bytes in base64".to_owned()))?;
+        let bytes = bytes
+            .and_then(|bytes| bytes.try_into().ok())
+            .ok_or_else(|| unusable("it is not 32 bytes in base64".to_owned()))?;
         Ok(Self(Arc::new(bytes)))
     }
 
@@ -76,11 +77,11 @@ impl Key {
     fn derive(&self, salt: &[u8], path: &str) -> io::Result<LessSafeKey> {
         let mut key = [0; KEY_BYTES];
         let info = [path.as_bytes()];
-        let derived = hkdf::Salt::new(HKDF_SHA256, salt).extract(&self.0[..]);
-        let derived = derived
-            .expand(&info, Length)
-            .and_then(|okm| okm.fill(&mut key));
-        let key = derived.and_then(|()| UnboundKey::new(&AES_256_GCM, &key));
+        let key = hkdf::Salt::new(HKDF_SHA256, salt)
+            .extract(&self.0[..])
+            .expand(&info, KeyLength)
+            .and_then(|okm| okm.fill(&mut key))
+            .and_then(|()| UnboundKey::new(&AES_256_GCM, &key));
         Ok(LessSafeKey::new(key.map_err(io::Error::other)?))
     }
 }
@@ -103,59 +104,60 @@ impl Keys {
     }
 }
 
-/// What an object is encrypted with.
+/// The key and associated data to encrypt one object.
 #[derive(Clone, Debug)]
-pub(crate) struct Seal {
+pub(crate) struct Encryption {
     pub key: Key,
     /// Its path in the archive.
     pub path: String,
 }
 
-/// What an object is decrypted with. An object does not name its key, so each one is tried, as in Tink.
+/// The keys and associated data to decrypt one object. An object does not name its key, so each one is tried, as in Tink.
 #[derive(Clone, Debug)]
-pub(crate) struct Opener {
+pub(crate) struct Decryption {
     pub keys: Vec<Key>,
     /// Its path in the archive.
     pub path: String,
 }
 
-struct Length;
+struct KeyLength;
 
-impl hkdf::KeyType for Length {
+impl hkdf::KeyType for KeyLength {
     fn len(&self) -> usize {
         KEY_BYTES
     }
 }
 
-/// What is the same for all segments of an object.
-struct Segments {
+/// The key of an object, and the nonces of its segments.
+struct SegmentCipher {
     key: LessSafeKey,
     prefix: [u8; PREFIX_BYTES],
-    next: u32,
+    counter: u32,
 }
 
-impl Segments {
+impl SegmentCipher {
+    /// The nonce is the prefix, a 4-byte counter, and one byte that marks the last segment.
     fn next_nonce(&mut self, is_last: bool) -> io::Result<Nonce> {
         let mut nonce = [0; PREFIX_BYTES + 5];
         nonce[..PREFIX_BYTES].copy_from_slice(&self.prefix);
-        nonce[PREFIX_BYTES..][..4].copy_from_slice(&self.next.to_be_bytes());
+        nonce[PREFIX_BYTES..][..4].copy_from_slice(&self.counter.to_be_bytes());
         nonce[PREFIX_BYTES + 4] = u8::from(is_last);
-        let next = self.next.checked_add(1);
-        self.next = next.ok_or_else(|| io::Error::other("the object is too long"))?;
+        let counter = self.counter.checked_add(1);
+        self.counter = counter.ok_or_else(|| io::Error::other("the object is too long"))?;
         Ok(Nonce::assume_unique_for_key(nonce))
     }
 }
 
-/// Encrypts what is written. Call [`Sealed::finish`] at the end.
-pub(crate) struct Sealed<W> {
+/// Encrypts what is written. Call [`EncryptingWriter::finish`] at the end.
+pub(crate) struct EncryptingWriter<W> {
     to: W,
-    segments: Segments,
+    segments: SegmentCipher,
     /// Of the segment that is being filled.
     plain: Vec<u8>,
     capacity: usize,
 }
 
-impl<W: Write> Sealed<W> {
+impl<W: Write> EncryptingWriter<W> {
     pub fn new(key: &Key, path: &str, mut to: W) -> io::Result<Self> {
         let mut header = [0; HEADER_BYTES];
         SystemRandom::new()
@@ -163,10 +165,10 @@ impl<W: Write> Sealed<W> {
             .map_err(io::Error::other)?;
         header[0] = HEADER_BYTES as u8;
         let (salt, prefix) = header[1..].split_at(KEY_BYTES);
-        let mut segments = Segments {
+        let mut segments = SegmentCipher {
             key: key.derive(salt, path)?,
             prefix: [0; PREFIX_BYTES],
-            next: 0,
+            counter: 0,
         };
         segments.prefix.copy_from_slice(prefix);
         to.write_all(&header)?;
@@ -178,11 +180,11 @@ impl<W: Write> Sealed<W> {
         })
     }
 
-    fn seal(&mut self, is_last: bool) -> io::Result<()> {
+    fn write_segment(&mut self, is_last: bool) -> io::Result<()> {
         let nonce = self.segments.next_nonce(is_last)?;
-        let sealing = &self.segments.key;
-        let sealed = sealing.seal_in_place_append_tag(nonce, Aad::empty(), &mut self.plain);
-        sealed.map_err(io::Error::other)?;
+        let key = &self.segments.key;
+        key.seal_in_place_append_tag(nonce, Aad::empty(), &mut self.plain)
+            .map_err(io::Error::other)?;
         self.to.write_all(&self.plain)?;
         self.plain.clear();
         self.capacity = SEGMENT_BYTES - TAG_BYTES;
@@ -191,19 +193,19 @@ impl<W: Write> Sealed<W> {
 
     /// Writes the last segment, without which decryption fails.
     pub fn finish(mut self) -> io::Result<W> {
-        self.seal(true)?;
+        self.write_segment(true)?;
         Ok(self.to)
     }
 }
 
-impl<W: Write> Write for Sealed<W> {
+impl<W: Write> Write for EncryptingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if bytes.is_empty() {
             return Ok(0);
         }
         // The last segment is never empty, unless there is no other: so a full one waits for the next byte.
         if self.plain.len() == self.capacity {
-            self.seal(false)?;
+            self.write_segment(false)?;
         }
         let n = bytes.len().min(self.capacity - self.plain.len());
         self.plain.extend_from_slice(&bytes[..n]);
@@ -216,9 +218,9 @@ impl<W: Write> Write for Sealed<W> {
 }
 
 /// Decrypts what is read.
-pub(crate) struct Opened<R> {
+pub(crate) struct DecryptingReader<R> {
     from: R,
-    segments: Segments,
+    segments: SegmentCipher,
     /// The keys to try if that of `segments` does not open the first segment.
     untried: Vec<LessSafeKey>,
     /// Bytes that are read and not yet decrypted. It holds one byte more than the next segment, which shows whether
@@ -226,24 +228,28 @@ pub(crate) struct Opened<R> {
     sealed: Vec<u8>,
     capacity: usize,
     plain: Vec<u8>,
-    at: usize,
-    is_over: bool,
+    offset: usize,
+    is_at_end: bool,
 }
 
-impl<R: Read> Opened<R> {
-    pub fn new(Opener { keys, path }: &Opener, mut from: R) -> io::Result<Self> {
+impl<R: Read> DecryptingReader<R> {
+    pub fn new(Decryption { keys, path }: &Decryption, mut from: R) -> io::Result<Self> {
         let mut header = [0; HEADER_BYTES];
         from.read_exact(&mut header)?;
         if usize::from(header[0]) != HEADER_BYTES {
             return Err(decryption_error());
         }
+
         let (salt, prefix) = header[1..].split_at(KEY_BYTES);
-        let untried = keys.iter().rev().map(|key| key.derive(salt, path));
-        let mut untried = untried.collect::<io::Result<Vec<_>>>()?;
-        let mut segments = Segments {
+        let mut untried = keys
+            .iter()
+            .rev()
+            .map(|key| key.derive(salt, path))
+            .collect::<io::Result<Vec<_>>>()?;
+        let mut segments = SegmentCipher {
             key: untried.pop().ok_or_else(decryption_error)?,
             prefix: [0; PREFIX_BYTES],
-            next: 0,
+            counter: 0,
         };
         segments.prefix.copy_from_slice(prefix);
         Ok(Self {
@@ -253,30 +259,29 @@ impl<R: Read> Opened<R> {
             sealed: Vec::with_capacity(SEGMENT_BYTES + 1),
             capacity: SEGMENT_BYTES - HEADER_BYTES,
             plain: Vec::new(),
-            at: 0,
-            is_over: false,
+            offset: 0,
+            is_at_end: false,
         })
     }
 
-    fn open(&mut self) -> io::Result<()> {
+    fn read_segment(&mut self) -> io::Result<()> {
         let missing = (self.capacity + 1 - self.sealed.len()) as u64;
         self.from
             .by_ref()
             .take(missing)
             .read_to_end(&mut self.sealed)?;
-        self.is_over = self.sealed.len() <= self.capacity;
-        let next = if self.is_over {
+        self.is_at_end = self.sealed.len() <= self.capacity;
+        let next = if self.is_at_end {
             Vec::new()
         } else {
             self.sealed.split_off(self.capacity)
         };
-        let nonce = self.segments.next_nonce(self.is_over)?;
+
+        let nonce = self.segments.next_nonce(self.is_at_end)?;
         while let Some(other) = self.untried.pop() {
             // On a copy, because a failure overwrites the bytes.
-            let (nonce, mut copy) = (
-                Nonce::assume_unique_for_key(*nonce.as_ref()),
-                self.sealed.clone(),
-            );
+            let nonce = Nonce::assume_unique_for_key(*nonce.as_ref());
+            let mut copy = self.sealed.clone();
             match self
                 .segments
                 .key
@@ -287,28 +292,30 @@ impl<R: Read> Opened<R> {
             }
         }
 
-        let opening = &self.segments.key;
-        let opened = opening.open_in_place(nonce, Aad::empty(), &mut self.sealed);
-        let length = opened.map_err(|_| decryption_error())?.len();
+        let key = &self.segments.key;
+        let length = key
+            .open_in_place(nonce, Aad::empty(), &mut self.sealed)
+            .map_err(|_| decryption_error())?
+            .len();
         self.plain = std::mem::replace(&mut self.sealed, next);
         self.plain.truncate(length);
-        self.at = 0;
+        self.offset = 0;
         self.capacity = SEGMENT_BYTES;
         Ok(())
     }
 }
 
-impl<R: Read> Read for Opened<R> {
+impl<R: Read> Read for DecryptingReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.plain.len() {
-            if self.is_over {
+        while self.offset == self.plain.len() {
+            if self.is_at_end {
                 return Ok(0);
             }
-            self.open()?;
+            self.read_segment()?;
         }
-        let n = to.len().min(self.plain.len() - self.at);
-        to[..n].copy_from_slice(&self.plain[self.at..][..n]);
-        self.at += n;
+        let n = to.len().min(self.plain.len() - self.offset);
+        to[..n].copy_from_slice(&self.plain[self.offset..][..n]);
+        self.offset += n;
         Ok(n)
     }
 }
@@ -331,7 +338,7 @@ mod tests {
     }
 
     fn seal(content: &[u8], step: usize) -> Vec<u8> {
-        let mut sealed = Sealed::new(&key(1), "log/a", Vec::new()).unwrap();
+        let mut sealed = EncryptingWriter::new(&key(1), "log/a", Vec::new()).unwrap();
         content
             .chunks(step)
             .for_each(|part| sealed.write_all(part).unwrap());
@@ -339,38 +346,41 @@ mod tests {
     }
 
     fn open(keys: &[u8], path: &str, sealed: &[u8]) -> io::Result<Vec<u8>> {
-        let opener = Opener {
+        let decryption = Decryption {
             keys: keys.iter().copied().map(key).collect(),
             path: path.to_owned(),
         };
         let mut content = Vec::new();
-        Opened::new(&opener, sealed)?.read_to_end(&mut content)?;
+        DecryptingReader::new(&decryption, sealed)?.read_to_end(&mut content)?;
         Ok(content)
     }
 
     #[test]
-    fn what_is_sealed_opens_with_its_key_in_its_place() {
-        let first = SEGMENT_BYTES - HEADER_BYTES - TAG_BYTES;
-        let more = SEGMENT_BYTES - TAG_BYTES;
+    fn decryption_needs_right_key_path_and_bytes() {
+        let first_segment = SEGMENT_BYTES - HEADER_BYTES - TAG_BYTES;
+        let later_segment = SEGMENT_BYTES - TAG_BYTES;
         for length in [
             0,
             1,
             1000,
-            first - 1,
-            first,
-            first + 1,
-            first + more,
-            first + more + 1,
+            first_segment - 1,
+            first_segment,
+            first_segment + 1,
+            first_segment + later_segment,
+            first_segment + later_segment + 1,
         ] {
             let content: Vec<u8> = (0..length).map(|n| (n / 7) as u8).collect();
             let sealed = seal(&content, 100_000);
+
             for keys in [&[1][..], &[1, 2], &[2, 1, 3], &[3, 2, 1]] {
                 assert_eq!(open(keys, "log/a", &sealed).unwrap(), content);
             }
+
             for keys in [&[][..], &[2], &[2, 3]] {
                 assert!(open(keys, "log/a", &sealed).is_err());
             }
             assert!(open(&[1], "log/b", &sealed).is_err());
+
             for cut in [0, 1, HEADER_BYTES, sealed.len() - 1, SEGMENT_BYTES] {
                 let cut = cut.min(sealed.len() - 1);
                 assert!(
@@ -378,6 +388,7 @@ mod tests {
                     "{length} {cut}"
                 );
             }
+
             let mut changed = sealed.clone();
             changed[sealed.len() / 2] ^= 1;
             assert!(open(&[1], "log/a", &changed).is_err());

@@ -31,22 +31,21 @@ pub fn objects_at(logs: &[LogName], time: i64) -> impl Iterator<Item = &LogName>
 /// # Errors
 /// The moments do not say it, or have the time twice.
 pub fn moment_at(objects: &[Vec<Moment>], time: i64) -> Result<Moment, Unreachable> {
-    let all = || objects.iter().flatten();
+    let moments = || objects.iter().flatten();
     let pairs = || objects.iter().flat_map(|moments| moments.windows(2));
     let steps = || pairs().filter(|pair| (pair[0].until..pair[1].since).contains(&time));
-    let noted = || {
-        let spans = all().filter(|moment| (moment.since..=moment.until).contains(&time));
-        let short = steps().filter(|pair| step_length(pair) <= MAX_STEP_MS);
-        spans.chain(short.map(moment_in_step))
+    let candidates = || {
+        let containing = moments().filter(|moment| (moment.since..=moment.until).contains(&time));
+        let short_steps = steps().filter(|pair| step_length(pair) <= MAX_STEP_MS);
+        containing.chain(short_steps.map(moment_in_step))
     };
-    let first = noted().min_by_key(|moment| moment.index);
-    if let Some((&first, &last)) = first.zip(noted().max_by_key(|moment| moment.index)) {
+
+    let first = candidates().min_by_key(|moment| moment.index);
+    if let Some((&first, &last)) = first.zip(candidates().max_by_key(|moment| moment.index)) {
         // Two members record at different times within a second. The earlier entry then counts: a restore must not
         // include writes from after the moment.
-        let (early, late) = (
-            time.saturating_sub(MAX_STEP_MS),
-            time.saturating_add(MAX_STEP_MS),
-        );
+        let early = time.saturating_sub(MAX_STEP_MS);
+        let late = time.saturating_add(MAX_STEP_MS);
         let between = first.index..last.index;
         let is_far = |moment: &Moment| {
             (between.contains(&moment.index) && moment.until > late)
@@ -59,21 +58,28 @@ pub fn moment_at(objects: &[Vec<Moment>], time: i64) -> Result<Moment, Unreachab
                 && pair[0].until >= time
                 && pair[0].until.saturating_sub(pair[1].since) > MAX_STEP_MS
         };
-        if all().any(is_far) || pairs().any(jumps_back) {
+
+        if moments().any(is_far) || pairs().any(jumps_back) {
             return Err(Unreachable::TimeRepeated { first, last });
         }
         return Ok(first);
     }
+
     // The member did not run, or had no quorum. A jump of its clock looks the same, until the clock returns.
     let has_returned = pairs().any(|pair| (pair[1].since..pair[0].until).contains(&time));
-    let long = steps().filter(|_| !has_returned).map(moment_in_step);
-    long.min_by_key(|of| of.index).copied().ok_or_else(|| {
-        let (ends, starts) = (all().map(|of| of.until), all().map(|of| of.since));
-        Unreachable::UnknownTime {
-            from: ends.filter(|end| *end < time).max().unwrap_or_default(),
-            to: starts.filter(|start| *start > time).min().unwrap_or(time),
-        }
-    })
+    steps()
+        .filter(|_| !has_returned)
+        .map(moment_in_step)
+        .min_by_key(|moment| moment.index)
+        .copied()
+        .ok_or_else(|| {
+            let ends = moments().map(|moment| moment.until);
+            let starts = moments().map(|moment| moment.since);
+            Unreachable::UnknownTime {
+                from: ends.filter(|end| *end < time).max().unwrap_or_default(),
+                to: starts.filter(|start| *start > time).min().unwrap_or(time),
+            }
+        })
 }
 
 /// The milliseconds between two consecutive moments.
@@ -93,17 +99,23 @@ fn moment_in_step(pair: &[Moment]) -> &Moment {
 /// The last entry at `time`, if a later base shows that nothing was written since an earlier time. No log object covers
 /// such a time before the next write.
 pub fn idle_at(bases: &[Base], logs: &[LogName], time: i64) -> Option<u64> {
-    let by_base = |base: &&Base| base.time() <= time;
-    let by_log = |log: &&LogName| log.until != 0 && log.until <= time;
+    let is_earlier_base = |base: &&Base| base.time() <= time;
+    let is_earlier_log = |log: &&LogName| log.until != 0 && log.until <= time;
     // The last entry that is known to be older. A base from the future does not hide later bases.
-    let bases_before = bases.iter().filter(by_base);
-    let bases_before = bases_before.map(|base| (base.name.index, base.manifest.revision));
-    let logs_before = logs.iter().filter(by_log);
-    let logs_before = logs_before.map(|log| (log.last.index, log.revision));
+    let bases_before = bases
+        .iter()
+        .filter(is_earlier_base)
+        .map(|base| (base.name.index, base.manifest.revision));
+    let logs_before = logs
+        .iter()
+        .filter(is_earlier_log)
+        .map(|log| (log.last.index, log.revision));
     let before = bases_before.chain(logs_before).max()?;
+
     let first_later = bases
         .iter()
         .find(|base| base.time() >= time && (base.name.index, base.manifest.revision) == before)?;
+
     // A clock that was set back makes a new entry look old.
     let mut earlier_bases = bases.iter().filter(|base| base.name.index < before.0);
     let mut earlier_logs = logs.iter().filter(|log| log.last.index < before.0);
@@ -140,6 +152,7 @@ mod tests {
 
     const YEAR: i64 = 365 * 86_400_000;
 
+    /// Moments from `(index, since, until)`.
     fn moments(spans: &[(u64, i64, i64)]) -> Vec<Moment> {
         let moment = |&(index, since, until): &(u64, i64, i64)| Moment {
             index,
@@ -154,17 +167,18 @@ mod tests {
         moment_at(objects, time).map(|moment| moment.index)
     }
 
-    fn at(spans: &[(u64, i64, i64)], time: i64) -> Result<u64, Unreachable> {
+    fn index_in_spans(spans: &[(u64, i64, i64)], time: i64) -> Result<u64, Unreachable> {
         index_at(&[moments(spans)], time)
     }
 
     proptest! {
         #[test]
-        fn a_time_is_an_index(first in 0..100u64, entries in 1..200u64, second in 0..300i64, off in 0..1000i64) {
+        fn time_maps_to_its_index(first in 0..100u64, entries in 1..200u64, second in 0..300i64, millis in 0..1000i64) {
             let spans: Vec<_> = (first..first + entries).map(|index| (index, time_of(index), time_of(index))).collect();
-            let time = time_of(0) + second * 1000 + off;
-            let (from, to) = (time_of(first), time_of(first + entries - 1));
-            match at(&spans, time) {
+            let time = time_of(0) + second * 1000 + millis;
+            let from = time_of(first);
+            let to = time_of(first + entries - 1);
+            match index_in_spans(&spans, time) {
                 Ok(index) => prop_assert_eq!(index as i64, second),
                 Err(_) => prop_assert!(time < from || time > to),
             }
@@ -172,13 +186,14 @@ mod tests {
 
         /// A member notes each second, with or without a write, and its clock is wrong for a while.
         #[test]
-        fn a_wrong_clock_never_leads_to_a_wrong_entry_of_another_time(
+        fn wrong_clock_never_selects_distant_entry(
             writes in prop::collection::vec(any::<bool>(), 120),
             wrong in (1..50i64, 1..50i64).prop_map(|(from, seconds)| from..from + seconds),
             offset in prop_oneof![Just(YEAR), Just(-YEAR), 20_000..100_000i64, -100_000..-20_000i64],
             per_object in 2..20usize,
         ) {
-            let (mut spans, mut truth) = (Vec::<(u64, i64, i64)>::new(), Vec::new());
+            let mut spans = Vec::<(u64, i64, i64)>::new();
+            let mut truth = Vec::new();
             for (second, writes) in (0..).zip(writes) {
                 let index = truth.last().unwrap_or(&0) + u64::from(writes);
                 let now = time_of(0) + second * 1000 + if wrong.contains(&second) { offset } else { 0 };
@@ -189,12 +204,12 @@ mod tests {
                 }
             }
             // Each object begins with the last moment of the one before.
-            let starts = (0..spans.len()).step_by(per_object);
-            let objects: Vec<_> = starts.map(|from| moments(&spans[from..spans.len().min(from + per_object + 1)])).collect();
+            let objects: Vec<_> = (0..spans.len()).step_by(per_object)
+                .map(|from| moments(&spans[from..spans.len().min(from + per_object + 1)])).collect();
             for (second, &expected) in (0..).zip(&truth).filter(|(second, _)| !wrong.contains(second)) {
                 let time = time_of(0) + second * 1000;
                 let mut reaching = objects.clone();
-                reaching.retain(|of| of.iter().any(|m| m.since <= time) && of.iter().any(|m| m.until >= time));
+                reaching.retain(|object| object.iter().any(|moment| moment.since <= time) && object.iter().any(|moment| moment.until >= time));
                 match index_at(&reaching, time) {
                     Ok(index) if offset.abs() == YEAR => prop_assert_eq!(index, expected, "second {}", second),
                     // A clock that showed the time twice is taken for two members if that changes only a few seconds.
@@ -209,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_returns_to_the_very_time_shows_it_twice() {
+    fn clock_returning_to_same_time_is_ambiguous() {
         let objects = [
             moments(&[(30, 76_001, 76_001), (31, 77_001, 77_001)]),
             moments(&[(40, 96_001, 96_001), (40, 77_000, 78_000)]),
@@ -219,19 +234,22 @@ mod tests {
     }
 
     #[test]
-    fn a_later_base_shows_that_a_cluster_was_idle() {
+    fn later_base_proves_idle_period() {
         let mut bases = [base(0), base(10)];
         bases[1].manifest.taken = time_of(500);
-        let at = |last, second| idle_at(&bases, &[log(0, last)], time_of(second));
-        assert_eq!(at(10, 200), Some(10));
-        assert_eq!([at(10, 9), at(10, 501), at(9, 200)], [None; 3]);
+        let idle_index = |last, second| idle_at(&bases, &[log(0, last)], time_of(second));
+        assert_eq!(idle_index(10, 200), Some(10));
+        assert_eq!(
+            [idle_index(10, 9), idle_index(10, 501), idle_index(9, 200)],
+            [None; 3]
+        );
         // The archiver's clock was ahead: the cluster went on before that time.
         let logs = [log(0, 10), log(10, 20)];
         assert_eq!(idle_at(&bases, &logs, time_of(200)), None);
     }
 
     #[test]
-    fn a_time_without_a_record_lacks_no_earlier_write() {
+    fn unrecorded_time_includes_all_earlier_writes() {
         // Idle until 90 s, then a restart of the member, then a clock that was set back.
         let spans = [
             (5, 1_000, 90_000),
@@ -240,27 +258,30 @@ mod tests {
             (50, 150_000, 150_000),
             (60, 201_000, 201_000),
         ];
-        assert_eq!(at(&spans, 60_000), Ok(5));
-        assert_eq!(at(&spans, 90_500), Ok(5));
-        assert_eq!(at(&spans, 92_000), Ok(9));
-        assert_eq!(at(&spans, 120_000), Ok(40));
-        assert_eq!(at(&[(5, 0, 1_000), (9, 4_000, 4_000)], 3_000), Ok(9));
+        assert_eq!(index_in_spans(&spans, 60_000), Ok(5));
+        assert_eq!(index_in_spans(&spans, 90_500), Ok(5));
+        assert_eq!(index_in_spans(&spans, 92_000), Ok(9));
+        assert_eq!(index_in_spans(&spans, 120_000), Ok(40));
+        assert_eq!(
+            index_in_spans(&[(5, 0, 1_000), (9, 4_000, 4_000)], 3_000),
+            Ok(9)
+        );
         for time in [500, 170_000, 300_000] {
-            assert!(at(&spans, time).is_err(), "{time}");
+            assert!(index_in_spans(&spans, time).is_err(), "{time}");
         }
         assert!(index_at(&[], 1).is_err());
     }
 
     #[test]
-    fn a_pause_without_writes_is_known_and_a_jump_is_not() {
+    fn idle_pause_resolves_but_clock_jump_fails() {
         let paused = [(5, 1_000, 2_000), (5, 90_000, 91_000), (6, 92_000, 92_000)];
-        assert_eq!(at(&paused, 50_000), Ok(5));
+        assert_eq!(index_in_spans(&paused, 50_000), Ok(5));
         let jumped = [(5, 1_000, 2_000), (5, YEAR, YEAR), (5, 4_000, 5_000)];
-        assert!(at(&jumped, 50_000).is_err());
+        assert!(index_in_spans(&jumped, 50_000).is_err());
     }
 
     #[test]
-    fn a_time_that_was_there_twice_names_both_entries() {
+    fn repeated_time_error_names_both_entries() {
         // As a member of an earlier version notes a jump while nothing is written.
         let objects = [
             moments(&[(5, 1_000, YEAR), (6, 20_000, 21_000)]),

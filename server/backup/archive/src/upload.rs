@@ -24,14 +24,14 @@ const COMPLETE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 pub(crate) struct Upload {
     parts: Box<dyn MultipartUpload>,
     /// For errors.
-    what: String,
+    action: String,
 }
 
 impl Upload {
     pub async fn begin(store: &dyn ObjectStore, key: &Key) -> Result<Self, Error> {
-        let what = format!("write {key}");
-        let parts = within(STALL_TIMEOUT, &what, store.put_multipart(key)).await?;
-        Ok(Self { parts, what })
+        let action = format!("write {key}");
+        let parts = within(STALL_TIMEOUT, &action, store.put_multipart(key)).await?;
+        Ok(Self { parts, action })
     }
 
     /// Uploads parts as they come, a few at once. Returns their bytes.
@@ -46,7 +46,7 @@ impl Upload {
             bytes += part.len() as u64;
             transferred.fetch_add(part.len() as u64, Ordering::Relaxed);
             let upload = self.parts.put_part(part.into());
-            uploads.push(within(STALL_TIMEOUT, &self.what, upload));
+            uploads.push(within(STALL_TIMEOUT, &self.action, upload));
             if uploads.len() >= MAX_CONCURRENT_UPLOADS {
                 uploads.try_next().await?;
             }
@@ -57,7 +57,7 @@ impl Upload {
 
     /// Creates the object. A failure aborts the upload.
     pub async fn complete(mut self) -> Result<(), Error> {
-        let completed = within(COMPLETE_TIMEOUT, &self.what, self.parts.complete()).await;
+        let completed = within(COMPLETE_TIMEOUT, &self.action, self.parts.complete()).await;
         if completed.is_err() {
             self.abort().await;
         }
@@ -67,6 +67,6 @@ impl Upload {
     /// Deletes the parts, which the store may otherwise keep and bill.
     pub async fn abort(mut self) {
         // The caller reports why the upload failed.
-        let _ = within(STALL_TIMEOUT, &self.what, self.parts.abort()).await;
+        let _ = within(STALL_TIMEOUT, &self.action, self.parts.abort()).await;
     }
 }

@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, path::Path};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use tokio::time::timeout;
 
 use super::{Archive, Listing, STALL_TIMEOUT, folder};
 use crate::{
+    deadline::within,
     error::Error,
     layout::{BASES, Base, DAMAGED, HISTORY, History, HistoryId, LOG, LogName, Mark},
     plan,
@@ -37,8 +37,9 @@ impl Inventory {
 
     /// The marks that are stored.
     pub(super) fn marks(&self) -> impl Iterator<Item = Mark> {
-        let paths = self.others.keys();
-        paths.filter_map(|path| Mark::parse(path.strip_prefix(DAMAGED)?.strip_prefix('/')?))
+        self.others
+            .keys()
+            .filter_map(|path| Mark::parse(path.strip_prefix(DAMAGED)?.strip_prefix('/')?))
     }
 
     /// Whether the database of a base exists, with the size that its manifest names.
@@ -55,31 +56,26 @@ impl Archive {
     /// An error of the store.
     pub async fn take_inventory(&self, history: HistoryId) -> Result<Inventory, Error> {
         let folder = folder(history);
-        let what = || format!("list {folder}");
+        let action = format!("list {folder}");
         let mut objects = self.store.list(Some(&folder));
-        let mut found = Inventory::default();
-        loop {
-            let next = timeout(STALL_TIMEOUT, objects.try_next()).await;
-            let next = next.map_err(|_| Error::timeout(what()))?;
-            let Some(object) = next.map_err(|error| Error::store(what(), &error))? else {
-                break;
-            };
+        let mut inventory = Inventory::default();
+        while let Some(object) = within(STALL_TIMEOUT, &action, objects.try_next()).await? {
             let path: &str = object.location.as_ref();
             let path = path.get(folder.as_ref().len() + 1..).unwrap_or_default();
             if let Some((LOG, name)) = path.split_once('/') {
-                found.logs.extend(LogName::parse(name));
-                found.log_bytes += object.size;
+                inventory.logs.extend(LogName::parse(name));
+                inventory.log_bytes += object.size;
             } else {
-                found.others.insert(path.to_owned(), object.size);
+                inventory.others.insert(path.to_owned(), object.size);
             }
-            if found.logs.len() + found.others.len() > MAX_OBJECTS {
-                return Err(Error::Place(format!(
+            if inventory.logs.len() + inventory.others.len() > MAX_OBJECTS {
+                return Err(Error::Config(format!(
                     "{folder} has more than {MAX_OBJECTS} objects: delete old ones"
                 )));
             }
         }
-        plan::sort(&mut found.logs);
-        Ok(found)
+        plan::sort(&mut inventory.logs);
+        Ok(inventory)
     }
 
     /// Whether the first object of a history can be read. This takes one request.
@@ -105,8 +101,11 @@ impl Archive {
         object: Mark,
     ) -> Result<Option<Error>, Error> {
         let id = listing.history.id;
-        let mut bases = listing.bases.iter();
-        let read = match (object, bases.find(|of| object == Mark::Base(of.name))) {
+        let base = listing
+            .bases
+            .iter()
+            .find(|base| object == Mark::Base(base.name));
+        let read = match (object, base) {
             (Mark::Log(name), _) => self.get_log(id, &name).await.map(drop),
             (_, Some(base)) => self.get_base(id, base, Path::new("/dev/null")).await,
             (_, None) => Err(Error::Damaged {
