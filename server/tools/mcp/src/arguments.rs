@@ -32,10 +32,13 @@ impl Arguments {
         let known = convert_object(schema, "", given, &mut unknown)?;
 
         // Ignoring these would give the caller a claim or a write with less protection than it has asked for.
-        let properties = schema.get("properties").and_then(Value::as_object);
-        let names = properties.into_iter().flat_map(JsonObject::keys);
+        let names = schema
+            .get("properties")
+            .and_then(Value::as_object)
+            .into_iter()
+            .flat_map(JsonObject::keys);
         for missing in names.filter(|name| !known.contains_key(*name)) {
-            if let Some(name) = unknown.iter().find(|name| stands_for(name, missing)) {
+            if let Some(name) = unknown.iter().find(|name| is_spelling_of(name, missing)) {
                 return Err(Error::invalid(format!(
                     "{} is not an argument of this tool: use {missing}",
                     shorten(name)
@@ -59,10 +62,14 @@ fn convert_object(
     unknown: &mut Vec<String>,
 ) -> Result<JsonObject> {
     let required = schema.get("required").and_then(Value::as_array);
-    let is_required = |name: &str| required.is_some_and(|all| all.iter().any(|one| one == name));
+    let is_required = |name: &str| {
+        required.is_some_and(|names| names.iter().any(|required_name| required_name == name))
+    };
     let mut known = JsonObject::new();
     for (name, value) in given {
-        let property = schema.get("properties").and_then(|all| all.get(&name));
+        let property = schema
+            .get("properties")
+            .and_then(|properties| properties.get(&name));
         let is_empty = value == "" || value.as_object().is_some_and(JsonObject::is_empty);
         if value.is_null() || is_empty && property.is_some() && !is_required(&name) {
             continue;
@@ -90,44 +97,48 @@ fn convert_value(
     value: Value,
     unknown: &mut Vec<String>,
 ) -> Result<Value> {
-    let kind = schema.get("type").and_then(Value::as_str);
-    let kind = kind.unwrap_or_default();
+    let kind = schema
+        .get("type")
+        .and_then(Value::as_str)
+        .unwrap_or_default();
     let value = match value {
         Value::String(text) if kind != "string" => {
             serde_json::from_str(&text).unwrap_or(Value::String(text))
         }
         value => value,
     };
-    let wrong = |expected: &str, value: &Value| {
+    let type_error = |expected: &str, value: &Value| {
         let found = shorten(&value.to_string());
         Error::invalid(format!("{path} is {found}; it must be {expected}"))
     };
     if let Some(allowed) = schema.get("enum")
-        && allowed.as_array().is_some_and(|all| !all.contains(&value))
+        && allowed
+            .as_array()
+            .is_some_and(|values| !values.contains(&value))
     {
-        return Err(wrong(&format!("one of {allowed}"), &value));
+        return Err(type_error(&format!("one of {allowed}"), &value));
     }
 
     match (kind, value) {
-        ("integer", value) => to_integer(&value).ok_or_else(|| wrong("an integer", &value)),
+        ("integer", value) => to_integer(&value).ok_or_else(|| type_error("an integer", &value)),
         ("object", Value::Object(fields)) => {
             convert_object(schema, &format!("{path}."), fields, unknown).map(Value::Object)
         }
         ("string", value @ Value::String(_)) | ("boolean", value @ Value::Bool(_)) => Ok(value),
         // A fraction or an object would not come back as the text that the model wrote.
         ("string", value) if value.is_i64() || value.is_boolean() => Ok(value.to_string().into()),
-        (kind, value) => Err(wrong(&format!("a JSON {kind}"), &value)),
+        (kind, value) => Err(type_error(&format!("a JSON {kind}"), &value)),
     }
 }
 
 fn to_integer(value: &Value) -> Option<Value> {
     let is_exact = |number: &f64| number.fract() == 0.0 && number.abs() < MAX_EXACT_FLOAT;
-    let of_float = || Some(value.as_f64().filter(is_exact)? as i64);
-    value.as_i64().or_else(of_float).map(Value::from)
+    let from_float = || Some(value.as_f64().filter(is_exact)? as i64);
+    value.as_i64().or_else(from_float).map(Value::from)
 }
 
 /// Whether an unknown name is another spelling of `argument`, such as `ttl` or `ttlSeconds` for `ttl_seconds`.
-fn stands_for(name: &str, argument: &str) -> bool {
+fn is_spelling_of(name: &str, argument: &str) -> bool {
     let letters = |text: &str| text.replace(['_', '-'], "").to_lowercase();
     let name = letters(name);
     let is_fence = argument == "fence" && (name.starts_with("fenc") || name == "token");

@@ -37,18 +37,18 @@ pub(crate) struct Batch {
 struct OpenRevision {
     revision: i64,
     /// The changes with their values. No more are added once they exceed the limit.
-    whole: Measured,
+    with_values: SizedChanges,
     /// The same changes without values.
-    brief: Measured,
+    without_values: SizedChanges,
 }
 
 #[derive(Default)]
-struct Measured {
+struct SizedChanges {
     changes: Vec<Changed>,
     bytes: usize,
 }
 
-impl Measured {
+impl SizedChanges {
     fn push(&mut self, changed: impl FnOnce() -> Changed) {
         if self.bytes <= MAX_ANSWER_BYTES {
             let changed = changed();
@@ -72,28 +72,29 @@ impl Batch {
 
     /// Adds the next event of a stream.
     pub fn push(&mut self, event: &Event) -> Result<()> {
-        let Some(found) = &event.kv else {
+        let Some(kv) = &event.kv else {
             return Ok(());
         };
-        if found.mod_revision != self.open.revision {
+        if kv.mod_revision != self.open.revision {
             self.close_revision()?;
         }
-        if self.is_full || found.mod_revision <= self.revision {
+        if self.is_full || kv.mod_revision <= self.revision {
             return Ok(());
         }
+
         let deleted = event.r#type() == EventType::Delete;
-        let brief = || {
-            let mut entry = Entry::without_value(found, self.folder_bytes);
-            entry.omitted_bytes = (!deleted).then_some(found.value.len());
+        let without_values = || {
+            let mut entry = Entry::without_value(kv, self.folder_bytes);
+            entry.omitted_bytes = (!deleted).then_some(kv.value.len());
             Changed { entry, deleted }
         };
-        self.open.revision = found.mod_revision;
-        self.open.brief.push(brief);
-        self.open.whole.push(|| {
+        self.open.revision = kv.mod_revision;
+        self.open.without_values.push(without_values);
+        self.open.with_values.push(|| {
             if deleted {
-                return brief();
+                return without_values();
             }
-            let entry = Entry::new(found, self.folder_bytes);
+            let entry = Entry::new(kv, self.folder_bytes);
             Changed { entry, deleted }
         });
         Ok(())
@@ -105,24 +106,26 @@ impl Batch {
     /// The keys of this revision alone do not fit in an answer.
     pub fn close_revision(&mut self) -> Result<()> {
         let open = std::mem::take(&mut self.open);
-        if open.whole.changes.is_empty() {
+        if open.with_values.changes.is_empty() {
             return Ok(());
         }
-        let fitting = if self.bytes + open.whole.bytes <= MAX_ANSWER_BYTES {
-            open.whole
+
+        let fitting = if self.bytes + open.with_values.bytes <= MAX_ANSWER_BYTES {
+            open.with_values
         } else if !self.changes.is_empty() {
             self.is_full = true;
             return Ok(());
-        } else if open.brief.changes.len() == 1 {
-            open.whole
-        } else if open.brief.bytes <= MAX_ANSWER_BYTES {
-            open.brief
+        } else if open.without_values.changes.len() == 1 {
+            open.with_values
+        } else if open.without_values.bytes <= MAX_ANSWER_BYTES {
+            open.without_values
         } else {
             return Err(Error::resync(format!(
                 "revision {} changed more keys than fit in an answer",
                 open.revision
             )));
         };
+
         self.bytes += fitting.bytes;
         self.changes.extend(fitting.changes);
         self.revision = open.revision;

@@ -77,10 +77,13 @@ impl Call {
     }
 
     pub async fn range(&self, request: RangeRequest) -> std::result::Result<RangeResponse, Status> {
-        let sent = self.send(request, |channel, request| async {
-            kv_client(channel).range(request).await
-        });
-        Ok(sent.await?.response.into_inner())
+        Ok(self
+            .send(request, |channel, request| async {
+                kv_client(channel).range(request).await
+            })
+            .await?
+            .response
+            .into_inner())
     }
 
     /// A linearizable read of one key, and the revision of the store.
@@ -95,10 +98,11 @@ impl Call {
     }
 
     pub async fn txn(&self, request: TxnRequest) -> Result<Reply<TxnResponse>> {
-        let sent = self.send(request, |channel, request| async {
-            Ok(kv_client(channel).txn(request).await?.into_inner())
-        });
-        Ok(sent.await?)
+        Ok(self
+            .send(request, |channel, request| async {
+                Ok(kv_client(channel).txn(request).await?.into_inner())
+            })
+            .await?)
     }
 
     /// Grants a lease, unless it exists.
@@ -121,22 +125,31 @@ impl Call {
 
     /// Renews a lease. Returns its time to live in seconds, which is 0 if it has expired.
     pub async fn keep_alive(&self, id: i64) -> Result<i64> {
-        let sent = self.send(LeaseKeepAliveRequest { id }, |channel, request| async {
-            let request = request.map(|first| stream::iter([first]));
-            let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
-            let response = responses.into_inner().message().await?;
-            response.ok_or_else(|| Status::unavailable("the member closed the stream"))
-        });
-        Ok(sent.await?.response.ttl)
+        Ok(self
+            .send(LeaseKeepAliveRequest { id }, |channel, request| async {
+                let request = request.map(|first| stream::iter([first]));
+                let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
+                responses
+                    .into_inner()
+                    .message()
+                    .await?
+                    .ok_or_else(|| Status::unavailable("the member closed the stream"))
+            })
+            .await?
+            .response
+            .ttl)
     }
 
     /// The remaining time of a lease, and with `keys` its keys.
     pub async fn inspect_lease(&self, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse> {
         let request = LeaseTimeToLiveRequest { id, keys };
-        let sent = self.send(request, |channel, request| async {
-            LeaseClient::new(channel).lease_time_to_live(request).await
-        });
-        Ok(sent.await?.response.into_inner())
+        Ok(self
+            .send(request, |channel, request| async {
+                LeaseClient::new(channel).lease_time_to_live(request).await
+            })
+            .await?
+            .response
+            .into_inner())
     }
 
     /// Revokes a lease, if it exists.

@@ -103,13 +103,19 @@ impl Change<'_> {
             let revision = txn::revision_of(reply.response.header.as_ref());
             return Ok(Ok(Receipt { lease, revision }));
         }
-        let mut found = reply.response.responses.into_iter().map(txn::found);
-        let current = found.next().flatten();
-        let guard = self.guard.and_then(|_| found.next().flatten());
-        let recorded = self.record.and_then(|_| found.next().flatten());
+
+        // The failure branch has read the key, the guard and the record, in this order.
+        let mut reads = reply
+            .response
+            .responses
+            .into_iter()
+            .map(txn::into_key_value);
+        let current = reads.next().flatten();
+        let guard = self.guard.and_then(|_| reads.next().flatten());
+        let recorded = self.record.and_then(|_| reads.next().flatten());
 
         // A key with the new lease comes from an earlier attempt whose response was lost.
-        let is_own = |found: &&KeyValue| lease.id != 0 && found.lease == lease.id;
+        let is_own = |kv: &&KeyValue| lease.id != 0 && kv.lease == lease.id;
         if let Some(own) = current.as_ref().filter(is_own) {
             let revision = own.mod_revision;
             return Ok(Ok(Receipt { lease, revision }));

@@ -25,7 +25,8 @@ impl Call {
         &self,
         step: impl Fn(Self) -> F + Send + 'static,
     ) {
-        let (call, began) = (self.clone(), Instant::now());
+        let call = self.clone();
+        let started = Instant::now();
         let slot = Arc::clone(&self.shared.cleanups).try_acquire_owned();
         let (attempted, first_attempt) = oneshot::channel();
         tokio::spawn(async move {
@@ -33,7 +34,7 @@ impl Call {
             let _ = attempted.send(());
             while let Err(error) = result {
                 let delay = error.retry_after_ms.map(Duration::from_millis);
-                let delay = delay.filter(|delay| began.elapsed() + *delay < RETRY_PERIOD);
+                let delay = delay.filter(|delay| started.elapsed() + *delay < RETRY_PERIOD);
                 let (Some(delay), Ok(_)) = (delay, &slot) else {
                     let error = error.message;
                     warn!(error, "could not remove a lease; it stays until it expires");

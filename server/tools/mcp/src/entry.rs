@@ -53,24 +53,24 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// `folder_bytes` is the length of the part of the key that callers do not see.
-    pub fn new(found: &KeyValue, folder_bytes: usize) -> Self {
-        let mut entry = Self::without_value(found, folder_bytes);
-        if found.value.len() > MAX_VALUE_BYTES {
-            entry.omitted_bytes = Some(found.value.len());
-        } else if let Ok(text) = str::from_utf8(&found.value) {
+    pub fn new(kv: &KeyValue, folder_bytes: usize) -> Self {
+        let mut entry = Self::without_value(kv, folder_bytes);
+        if kv.value.len() > MAX_VALUE_BYTES {
+            entry.omitted_bytes = Some(kv.value.len());
+        } else if let Ok(text) = str::from_utf8(&kv.value) {
             entry.value = Some(text.to_owned());
         } else {
-            entry.value = Some(BASE64_STANDARD.encode(&found.value));
+            entry.value = Some(BASE64_STANDARD.encode(&kv.value));
             entry.encoding = Some(Encoding::Base64);
         }
         entry
     }
 
-    pub fn without_value(found: &KeyValue, folder_bytes: usize) -> Self {
-        let name = found.key.get(folder_bytes..).unwrap_or_default();
+    pub fn without_value(kv: &KeyValue, folder_bytes: usize) -> Self {
+        let name = kv.key.get(folder_bytes..).unwrap_or_default();
         Self {
             key: String::from_utf8_lossy(name).into_owned(),
-            revision: found.mod_revision,
+            revision: kv.mod_revision,
             ..Self::default()
         }
     }

@@ -118,32 +118,35 @@ impl Error {
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let message = status.message();
-        let has = |text: &str| message.contains(text);
-        if has("has been compacted") {
+
+        let mentions = |text: &str| message.contains(text);
+        if mentions("has been compacted") {
             Self::compacted()
-        } else if has("future revision") {
+        } else if mentions("future revision") {
             Self::future_revision()
-        } else if has("database space exceeded") {
+        } else if mentions("database space exceeded") {
             let next = "Ask the administrator to compact and defragment the store, and to disarm its NOSPACE alarm.";
             Self::new(Code::StoreFull, message, next)
-        } else if has("permission denied") {
+        } else if mentions("permission denied") {
             let next = "Ask the administrator to grant your etcd user readwrite on the prefix of this server.";
             Self::new(Code::PermissionDenied, message, next)
-        } else if has("user name is empty") {
+        } else if mentions("user name is empty") {
             let next =
                 "The store requires a user: start cairn mcp with --user, or log in over HTTP.";
             Self::new(Code::Unauthenticated, message, next)
-        } else if has("invalid auth token") {
+        } else if mentions("invalid auth token") {
             let next =
                 "Try again. If cairn mcp runs with --auth-jwt-token, restart it with a new token.";
             Self::new(Code::Unauthenticated, message, next)
-        } else if has("authentication failed") {
+        } else if mentions("authentication failed") {
             let next = "Check the name and password of the etcd user.";
             Self::new(Code::Unauthenticated, message, next)
         } else if status.code() == tonic::Code::ResourceExhausted {
             // Cairn's limits say how long to wait. A negative time means that waiting does not help.
-            let pushback = status.metadata().get("grpc-retry-pushback-ms");
-            let pushback = pushback.and_then(|text| text.to_str().ok()?.parse::<i64>().ok());
+            let pushback = status
+                .metadata()
+                .get("grpc-retry-pushback-ms")
+                .and_then(|text| text.to_str().ok()?.parse::<i64>().ok());
             match pushback.map(u64::try_from) {
                 None => Self::busy(message),
                 Some(Ok(wait)) => Self::busy(message).retry_after(Duration::from_millis(wait)),
@@ -153,7 +156,7 @@ impl From<Status> for Error {
                     Self::new(Code::StoreFull, message, next)
                 }
             }
-        } else if status.code() == tonic::Code::Unavailable || has("lease not found") {
+        } else if status.code() == tonic::Code::Unavailable || mentions("lease not found") {
             // A new lease can expire before its transaction, during a leader election.
             Self::unavailable(message)
         } else {
@@ -172,7 +175,8 @@ pub(crate) fn check_range<N: PartialOrd + Display>(
     if range.contains(&value) {
         return Ok(value);
     }
-    let (min, max) = (range.start(), range.end());
+    let min = range.start();
+    let max = range.end();
     Err(Error::invalid(format!(
         "{argument} is {value}; it must be between {min} and {max}"
     )))

@@ -6,7 +6,7 @@ use proto::{etcdserverpb::Compare, mvccpb::KeyValue};
 
 use crate::{
     error::{Code, Error, Result},
-    layout::{Layout, Space, Span},
+    layout::{KeyRange, Layout, Space},
     txn,
 };
 
@@ -21,16 +21,16 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    pub fn key(&self, layout: &Layout) -> Result<Span> {
+    pub fn key(&self, layout: &Layout) -> Result<KeyRange> {
         layout.key(self.space, "the name in the handle", &self.name)
     }
 
-    pub fn holds(&self, found: &KeyValue) -> bool {
-        found.lease == self.lease && found.mod_revision == self.revision
+    pub fn holds(&self, kv: &KeyValue) -> bool {
+        kv.lease == self.lease && kv.mod_revision == self.revision
     }
 
     /// [`Handle::holds`], as the conditions of a transaction.
-    pub fn conditions(&self, key: &Span) -> Vec<Compare> {
+    pub fn conditions(&self, key: &KeyRange) -> Vec<Compare> {
         vec![
             txn::has_revision(&key.start, self.revision),
             txn::has_lease(&key.start, self.lease),

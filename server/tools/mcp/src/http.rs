@@ -70,6 +70,7 @@ impl Server {
             .with_allowed_hosts(hosts.chain(LOOPBACK_HOSTS))
             .with_allowed_origins(options.origins.clone())
             .enforce_origin_validation();
+
         let handler = Handler {
             shared: Arc::clone(&self.shared),
             identity: None,
@@ -84,6 +85,7 @@ impl Server {
                 config,
             ),
         };
+
         Router::new()
             .route(PATH, any(serve))
             .route(&format!("{PATH}/"), any(serve))
@@ -100,8 +102,10 @@ fn not_found() -> Response {
 }
 
 fn accepts_json(headers: &HeaderMap) -> bool {
-    let values = headers.get_all(ACCEPT).iter();
-    let mut ranges = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    let mut ranges = headers
+        .get_all(ACCEPT)
+        .iter()
+        .flat_map(|value| value.to_str().unwrap_or_default().split(','));
     let has_json = |range: &str| {
         let name = range.split(';').next().unwrap_or_default().trim();
         let names = ["application/json", "application/*", "*/*"];
@@ -116,8 +120,10 @@ async fn serve_metadata(State(endpoint): State<Arc<Endpoint>>, parts: Parts) -> 
     let Some(metadata) = oauth.and_then(|oauth| oauth.metadata(parts.uri.path())) else {
         return not_found();
     };
-    let refusal = endpoint.refuse_foreign(&parts).await;
-    refusal.unwrap_or_else(|| Json(metadata).into_response())
+    endpoint
+        .check_host_and_origin(&parts)
+        .await
+        .unwrap_or_else(|| Json(metadata).into_response())
 }
 
 async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
@@ -125,31 +131,34 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
         let error = Error::busy("this server has too many concurrent requests");
         return endpoint.refuse(error, request.headers());
     };
-    let served = timeout(REQUEST_TIMEOUT, endpoint.serve(request)).await;
-    served.unwrap_or_else(|_| StatusCode::REQUEST_TIMEOUT.into_response())
+    timeout(REQUEST_TIMEOUT, endpoint.serve(request))
+        .await
+        .unwrap_or_else(|_| StatusCode::REQUEST_TIMEOUT.into_response())
 }
 
 impl Endpoint {
     /// The response to a request whose Host or Origin is not allowed. rmcp checks both only in a call, and before its
     /// method.
-    async fn refuse_foreign(&self, parts: &Parts) -> Option<Response> {
+    async fn check_host_and_origin(&self, parts: &Parts) -> Option<Response> {
         let mut probe = Request::from_parts(parts.clone(), Body::empty());
         *probe.method_mut() = Method::OPTIONS;
-        let checked = self.service.handle(probe).await;
-        (checked.status() != StatusCode::METHOD_NOT_ALLOWED).then(|| checked.into_response())
+        let response = self.service.handle(probe).await;
+        (response.status() != StatusCode::METHOD_NOT_ALLOWED).then(|| response.into_response())
     }
 
     async fn serve(&self, request: Request) -> Response {
         let (mut parts, body) = request.into_parts();
         // This comes first: otherwise the status would show a foreign web page whether it has guessed a password.
-        if let Some(refusal) = self.refuse_foreign(&parts).await {
+        if let Some(refusal) = self.check_host_and_origin(&parts).await {
             return refusal;
         }
+
         let certificate = (self.options.certificate_name)(&parts.extensions);
         let Shared {
             store, identities, ..
         } = &*self.shared;
-        let (required, oauth) = (self.options.required, self.options.oauth.as_ref());
+        let required = self.options.required;
+        let oauth = self.options.oauth.as_ref();
         let identity = identities.identify(store, required, oauth, &parts.headers, certificate);
         let identity = match identity.await {
             Ok(identity) => identity,
@@ -181,8 +190,11 @@ impl Endpoint {
         let status = match error.code {
             Code::Unauthenticated => {
                 if let Some(oauth) = &self.options.oauth {
-                    let sent = request.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-                    let had_token = sent.and_then(parse_bearer).is_some();
+                    let had_token = request
+                        .get(AUTHORIZATION)
+                        .map(HeaderValue::as_bytes)
+                        .and_then(parse_bearer)
+                        .is_some();
                     headers.append(WWW_AUTHENTICATE, oauth.challenge(had_token));
                 }
                 if self.options.required != Required::Token {

@@ -57,18 +57,18 @@ type Logins = HashMap<[u8; 32], (Instant, Arc<Login>)>;
 
 /// Identifies callers.
 pub(crate) struct Identities {
-    own: Option<Arc<Login>>,
+    server_login: Option<Arc<Login>>,
     logins: Mutex<Logins>,
-    checks: Semaphore,
+    password_checks: Semaphore,
 }
 
 impl Identities {
-    /// `own` is the user for callers that name none.
-    pub fn new(own: Option<Login>) -> Self {
+    /// `server_login` is the user for callers that name none.
+    pub fn new(server_login: Option<Login>) -> Self {
         Self {
-            own: own.map(Arc::new),
+            server_login: server_login.map(Arc::new),
             logins: Mutex::default(),
-            checks: Semaphore::new(MAX_PASSWORD_CHECKS),
+            password_checks: Semaphore::new(MAX_PASSWORD_CHECKS),
         }
     }
 
@@ -76,7 +76,7 @@ impl Identities {
     pub fn local(&self) -> Identity {
         Identity {
             scope: "local".to_owned(),
-            login: self.own.clone(),
+            login: self.server_login.clone(),
             on_behalf_of: None,
             caller_id: None,
         }
@@ -92,7 +92,7 @@ impl Identities {
         headers: &HeaderMap,
         certificate: Option<String>,
     ) -> Result<Identity> {
-        let refused = |message| {
+        let unauthenticated = |message| {
             let next = match oauth {
                 Some(_) => {
                     "Send an access token: 'Authorization: Bearer TOKEN'. The header WWW-Authenticate leads to its issuers."
@@ -103,6 +103,7 @@ impl Identities {
             };
             Error::new(Code::Unauthenticated, message, next)
         };
+
         if let Some(header) = headers.get(AUTHORIZATION) {
             if let (Some(oauth), Some(token)) = (oauth, parse_bearer(header.as_bytes())) {
                 let user = oauth.admit(token).await?;
@@ -113,19 +114,23 @@ impl Identities {
                 });
             }
             if required == Required::Token {
-                return Err(refused("the Authorization header has no Bearer token"));
+                return Err(unauthenticated(
+                    "the Authorization header has no Bearer token",
+                ));
             }
-            let (name, password) = parse_basic(header.as_bytes())
-                .ok_or_else(|| refused("the Authorization header has no Basic credentials"))?;
+            let (name, password) = parse_basic(header.as_bytes()).ok_or_else(|| {
+                unauthenticated("the Authorization header has no Basic credentials")
+            })?;
             return Ok(Identity {
                 scope: format!("user:{name}"),
                 login: Some(self.log_in(store, name, password).await?),
                 ..self.local()
             });
         }
+
         match (required, certificate) {
             (Required::User | Required::Token, _) | (Required::Certificate, None) => {
-                Err(refused("the request has no credentials"))
+                Err(unauthenticated("the request has no credentials"))
             }
             (_, Some(name)) => Ok(Identity {
                 scope: format!("certificate:{name}"),
@@ -140,23 +145,25 @@ impl Identities {
         // A name from Basic credentials has no colon.
         let digest: [u8; 32] = Sha256::digest(format!("{name}:{password}")).into();
         let cached = || {
-            let (checked, login) = self.logins.lock().get(&digest).cloned()?;
-            (checked.elapsed() < LOGIN_LIFETIME).then_some(login)
+            let (checked_at, login) = self.logins.lock().get(&digest).cloned()?;
+            (checked_at.elapsed() < LOGIN_LIFETIME).then_some(login)
         };
         if let Some(login) = cached() {
             return Ok(login);
         }
-        let _turn = self.checks.acquire().await;
+
+        let _permit = self.password_checks.acquire().await;
         // A concurrent request may have checked the same password meanwhile.
         if let Some(login) = cached() {
             return Ok(login);
         }
-        let login = Arc::new(Login::of_caller(name.clone(), password));
+        let login = Arc::new(Login::for_caller(name.clone(), password));
         if let Err(status) = store.log_in(&login).await {
             return Err(refuse_login(&name, &status));
         }
+
         let mut logins = self.logins.lock();
-        logins.retain(|_, (checked, _)| checked.elapsed() < LOGIN_LIFETIME);
+        logins.retain(|_, (checked_at, _)| checked_at.elapsed() < LOGIN_LIFETIME);
         if logins.len() < MAX_LOGINS {
             logins.insert(digest, (Instant::now(), Arc::clone(&login)));
         }

@@ -43,7 +43,7 @@ impl Space {
 
 /// One key, or all keys with a prefix.
 #[derive(Clone, Debug)]
-pub(crate) struct Span {
+pub(crate) struct KeyRange {
     pub start: Bytes,
     /// Empty for one key.
     pub end: Bytes,
@@ -62,13 +62,13 @@ impl Layout {
     }
 
     /// The key with this name. `argument` names it in errors.
-    pub fn key(&self, space: Space, argument: &str, name: &str) -> Result<Span> {
+    pub fn key(&self, space: Space, argument: &str, name: &str) -> Result<KeyRange> {
         check_text(argument, name, space.max_key_bytes())?;
         Ok(self.span(space, name))
     }
 
     /// All keys whose names begin with `prefix`.
-    pub fn range(&self, space: Space, prefix: &str) -> Result<Span> {
+    pub fn range(&self, space: Space, prefix: &str) -> Result<KeyRange> {
         if !prefix.is_empty() {
             check_text("prefix", prefix, space.max_key_bytes())?;
         }
@@ -90,9 +90,9 @@ impl Layout {
         key.starts_with(self.prefix.as_bytes())
     }
 
-    fn span(&self, space: Space, name: &str) -> Span {
+    fn span(&self, space: Space, name: &str) -> KeyRange {
         let key = format!("{}{}/{name}", self.prefix, space.name());
-        Span {
+        KeyRange {
             folder_bytes: key.len() - name.len(),
             start: key.into(),
             end: Bytes::new(),

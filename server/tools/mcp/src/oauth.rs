@@ -40,7 +40,8 @@ impl OAuth {
         let url: Uri = resource.parse().ok()?;
         let path = Some(url.path()).filter(|path| *path != "/");
         let metadata_path = format!("{METADATA_PATH}{}", path.unwrap_or_default());
-        let (scheme, authority) = (url.scheme()?, url.authority()?);
+        let scheme = url.scheme()?;
+        let authority = url.authority()?;
         let mut challenge =
             format!(r#"Bearer resource_metadata="{scheme}://{authority}{metadata_path}""#);
         if !scopes.is_empty() {

@@ -9,7 +9,7 @@ use crate::{
     call::Call,
     entry::{Entry, json_bytes},
     error::{Error, Result, check_range},
-    layout::Span,
+    layout::KeyRange,
     limits::{MAX_ANSWER_BYTES, PAGE_ENTRIES},
     txn,
 };
@@ -59,7 +59,7 @@ pub(crate) struct Page {
 /// Reads up to `limit` entries, within [`MAX_ANSWER_BYTES`].
 pub(crate) async fn read(
     call: &Call,
-    span: &Span,
+    span: &KeyRange,
     cursor: Option<&str>,
     limit: i64,
 ) -> Result<Page> {
@@ -71,41 +71,48 @@ pub(crate) async fn read(
             rest: Vec::new(),
         },
     };
-    let (mut entries, mut bytes, mut batch) = (Vec::new(), 0, BATCH_KEYS);
+
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    let mut batch_keys = BATCH_KEYS;
     let has_more = 'page: loop {
         let request = RangeRequest {
             key: [&span.start[..], &cursor.rest].concat().into(),
             range_end: span.end.clone(),
-            limit: remaining.min(batch),
+            limit: remaining.min(batch_keys),
             revision: cursor.revision,
             ..RangeRequest::default()
         };
         let response = match call.range(request).await {
             // Another client has written large values.
-            Err(status) if batch > 1 && status.message().contains("message length too large") => {
-                batch = 1;
+            Err(status)
+                if batch_keys > 1 && status.message().contains("message length too large") =>
+            {
+                batch_keys = 1;
                 continue;
             }
             response => response?,
         };
+
         if cursor.revision == 0 {
             cursor.revision = txn::revision_of(response.header.as_ref());
         }
-        for found in &response.kvs {
-            let entry = Entry::new(found, span.folder_bytes);
+        for kv in &response.kvs {
+            let entry = Entry::new(kv, span.folder_bytes);
             bytes += json_bytes(&entry);
             if bytes > MAX_ANSWER_BYTES && !entries.is_empty() {
                 break 'page true;
             }
             entries.push(entry);
             remaining -= 1;
-            let rest = found.key.get(span.start.len()..).unwrap_or_default();
+            let rest = kv.key.get(span.start.len()..).unwrap_or_default();
             cursor.rest = [rest, &[0]].concat();
         }
         if !response.more || remaining <= 0 {
             break response.more;
         }
     };
+
     Ok(Page {
         entries,
         revision: cursor.revision,

@@ -10,10 +10,10 @@ use crate::{
     handle::Handle,
     identity::{parse_basic, parse_bearer},
     page::Cursor,
-    tools::{self, Listed},
+    tools::{self, ToolEntry},
 };
 
-static TOOLS: LazyLock<Vec<Listed>> = LazyLock::new(|| tools::all(true));
+static TOOLS: LazyLock<Vec<ToolEntry>> = LazyLock::new(|| tools::all(true));
 
 /// Gives the input to each parser of text from callers: arguments, cancellations, handles, cursors and credentials.
 ///

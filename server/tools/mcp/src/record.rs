@@ -23,7 +23,7 @@ pub(crate) struct Record {
 
 /// The value of a record. With the arguments and the revision, it determines the answer.
 #[derive(Deserialize)]
-struct Stored {
+struct StoredRecord {
     call: String,
     lease: i64,
     ttl_seconds: i64,
@@ -31,7 +31,7 @@ struct Stored {
 
 impl Record {
     /// The record for a call, if it has an idempotency key.
-    pub fn of(
+    pub fn new(
         call: &Call,
         tool: &str,
         idempotency_key: Option<&str>,
@@ -66,42 +66,45 @@ impl Record {
         value.to_string().into()
     }
 
-    /// The receipt of the earlier call that wrote `found` and changed `key`.
+    /// The receipt of the earlier call that wrote `record` and changed `key`.
     ///
     /// # Errors
     /// The record is of another call, or its claim or registration has ended.
-    pub async fn replay(&self, call: &Call, key: &Bytes, found: &KeyValue) -> Result<Receipt> {
-        let stored = serde_json::from_slice::<Stored>(&found.value).ok();
-        let stored = stored.filter(|stored| stored.call == self.call);
-        let stored = stored.ok_or_else(|| {
-            Error::new(
-                Code::IdempotencyKeyReused,
-                "this idempotency_key belongs to a call with another tool or other arguments",
-                "Use a new idempotency_key for each new change.",
-            )
-        })?;
+    pub async fn replay(&self, call: &Call, key: &Bytes, record: &KeyValue) -> Result<Receipt> {
+        let stored = serde_json::from_slice::<StoredRecord>(&record.value).ok();
+        let stored = stored
+            .filter(|stored| stored.call == self.call)
+            .ok_or_else(|| {
+                Error::new(
+                    Code::IdempotencyKeyReused,
+                    "this idempotency_key belongs to a call with another tool or other arguments",
+                    "Use a new idempotency_key for each new change.",
+                )
+            })?;
         let receipt = Receipt {
             lease: Lease {
                 id: stored.lease,
                 ttl_seconds: stored.ttl_seconds,
             },
-            revision: found.create_revision,
+            revision: record.create_revision,
         };
         if stored.lease == 0 {
             return Ok(receipt);
         }
 
         // The put shows a cancelled first call that its handle has an owner now.
-        let confirm = TxnRequest {
+        let confirmation = TxnRequest {
             compare: vec![
                 txn::has_revision(key, receipt.revision),
                 txn::has_lease(key, stored.lease),
             ],
-            success: vec![txn::put(&self.key, found.value.clone(), found.lease)],
+            success: vec![txn::put(&self.key, record.value.clone(), record.lease)],
             failure: Vec::new(),
         };
         // The answer promises the whole time to live.
-        if call.txn(confirm).await?.response.succeeded && call.keep_alive(stored.lease).await? > 0 {
+        if call.txn(confirmation).await?.response.succeeded
+            && call.keep_alive(stored.lease).await? > 0
+        {
             return Ok(receipt);
         }
         Err(Error::new(

@@ -23,21 +23,22 @@ const SLOTS: u8 = 3;
 pub(crate) async fn find_or_grant(call: &Call) -> Result<i64> {
     let generation = call.shared.records.fetch_add(1, Relaxed) / RECORDS_PER_LEASE;
     // Some hosts start a process for each call, so the first records of all processes go together.
-    let common = call.layout().record("");
+    let common_family = call.layout().record("");
     if generation == 0
-        && let Some(id) = choose(call, &common, true).await?
+        && let Some(id) = find_usable_lease(call, &common_family, true).await?
     {
         return Ok(id);
     }
-    let own = format!("{}/{generation}", call.shared.process);
-    let id = choose(call, own.as_bytes(), false).await?;
-    id.ok_or_else(|| Error::unavailable("the store has not yet removed its expired leases"))
+    let process_family = format!("{}/{generation}", call.shared.process);
+    find_usable_lease(call, process_family.as_bytes(), false)
+        .await?
+        .ok_or_else(|| Error::unavailable("the store has not yet removed its expired leases"))
 }
 
 /// A usable lease among those that `family` names. Any client can compute the IDs of a common family, and may have
 /// attached its keys.
-async fn choose(call: &Call, family: &[u8], is_common: bool) -> Result<Option<i64>> {
-    let mut free = None;
+async fn find_usable_lease(call: &Call, family: &[u8], is_common: bool) -> Result<Option<i64>> {
+    let mut unused_id = None;
     for id in (0..SLOTS).map(|slot| lease_id(family, slot)) {
         let lease = match call.inspect_lease(id, is_common).await {
             Err(error) if matches!(error.code, Code::PermissionDenied | Code::StoreError) => {
@@ -46,7 +47,7 @@ async fn choose(call: &Call, family: &[u8], is_common: bool) -> Result<Option<i6
             lease => lease?,
         };
         if lease.granted_ttl == 0 {
-            free = free.or(Some(id));
+            unused_id = unused_id.or(Some(id));
         } else if (RECORD_TTL_SECONDS..=2 * RECORD_TTL_SECONDS).contains(&lease.ttl)
             && lease.keys.len() < RECORDS_PER_LEASE
             && lease.keys.iter().all(|key| call.layout().is_record(key))
@@ -54,15 +55,20 @@ async fn choose(call: &Call, family: &[u8], is_common: bool) -> Result<Option<i6
             return Ok(Some(id));
         }
     }
-    if let Some(id) = free {
+    if let Some(id) = unused_id {
         call.grant(id, 2 * RECORD_TTL_SECONDS).await?;
     }
-    Ok(free)
+    Ok(unused_id)
 }
 
 /// A positive ID.
 fn lease_id(family: &[u8], slot: u8) -> i64 {
     let digest = Sha256::new_with_prefix([slot]).chain_update(family);
-    let bytes = digest.finalize().into_iter().take(size_of::<i64>());
-    bytes.fold(0, |id, byte| id << 8 | i64::from(byte)) & i64::MAX | 1
+    digest
+        .finalize()
+        .into_iter()
+        .take(size_of::<i64>())
+        .fold(0, |id, byte| id << 8 | i64::from(byte))
+        & i64::MAX
+        | 1
 }

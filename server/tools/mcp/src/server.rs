@@ -22,7 +22,7 @@ use crate::{
     layout::Layout,
     limits::{MAX_CALLS, MAX_CLEANUPS, MAX_RENEWALS, MAX_WAITS},
     store::{Login, Store},
-    tools::{self, Listed},
+    tools::{self, ToolEntry},
 };
 
 const INSTRUCTIONS: &str = "Coordinate with other agents through a strongly consistent store. \
@@ -59,7 +59,7 @@ pub(crate) struct Shared {
     pub records: AtomicUsize,
     /// Ends all waits.
     pub stopping: CancellationToken,
-    tools: Vec<Listed>,
+    tools: Vec<ToolEntry>,
 }
 
 /// An MCP server. Clones are cheap.
@@ -103,9 +103,11 @@ pub(crate) struct Handler {
 }
 
 impl Handler {
-    fn find(&self, name: &str) -> Option<&Listed> {
-        let mut tools = self.shared.tools.iter();
-        tools.find(|tool| tool.definition.name == name)
+    fn find(&self, name: &str) -> Option<&ToolEntry> {
+        self.shared
+            .tools
+            .iter()
+            .find(|tool| tool.definition.name == name)
     }
 }
 
@@ -141,9 +143,13 @@ impl ServerHandler for Handler {
             };
             ErrorData::invalid_params(message, None)
         })?;
+
         let parts = context.extensions.get::<Parts>();
-        let identity = parts.and_then(|parts| parts.extensions.get::<Identity>());
-        let identity = identity.or(self.identity.as_ref()).cloned();
+        let identity = parts
+            .and_then(|parts| parts.extensions.get::<Identity>())
+            .or(self.identity.as_ref())
+            .cloned();
+
         let call = Call {
             shared: Arc::clone(&self.shared),
             identity: identity

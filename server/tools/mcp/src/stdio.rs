@@ -33,6 +33,7 @@ impl Server {
                 server.stop();
             }
         });
+
         let transport =
             AsyncRwTransport::new_server(input, output).with_max_line_length(MAX_REQUEST_BYTES);
         let handler = Handler {
@@ -42,6 +43,7 @@ impl Server {
                 ..self.shared.identities.local()
             }),
         };
+
         let serving = async {
             match handler.serve(transport).await {
                 Ok(running) => running.waiting().await.map(drop).map_err(io::Error::other),

@@ -36,7 +36,7 @@ impl Login {
     pub fn of_server(name: String, password: String) -> Self {
         Self {
             is_optional: true,
-            ..Self::of_caller(name, password)
+            ..Self::for_caller(name, password)
         }
     }
 
@@ -50,7 +50,7 @@ impl Login {
     }
 
     /// A caller's user. A store with authentication disabled cannot check the password, so the login fails there.
-    pub(crate) fn of_caller(name: String, password: String) -> Self {
+    pub(crate) fn for_caller(name: String, password: String) -> Self {
         Self {
             user: Some((name, password)),
             is_optional: false,
@@ -65,10 +65,13 @@ impl Login {
         let request = AuthenticateRequest { name, password };
         let mut client = AuthClient::new(channel);
         let token = match client.authenticate(with_metadata(request, None)).await {
-            Ok(response) => {
-                let token = response.into_inner().token.parse();
-                Some(token.map_err(|_| Status::data_loss("the auth token is not ASCII"))?)
-            }
+            Ok(response) => Some(
+                response
+                    .into_inner()
+                    .token
+                    .parse()
+                    .map_err(|_| Status::data_loss("the auth token is not ASCII"))?,
+            ),
             Err(status) if self.is_optional && status.message().contains("is not enabled") => None,
             Err(status) => return Err(status),
         };
@@ -122,8 +125,9 @@ impl Store {
 
     /// Checks a password.
     pub(crate) async fn log_in(&self, login: &Login) -> Result<(), Status> {
-        let sent = self.send(None, (), |channel, _| login.fetch_token(channel));
-        sent.await.map(drop)
+        self.send(None, (), |channel, _| login.fetch_token(channel))
+            .await
+            .map(drop)
     }
 
     /// Sends a request until a member answers it. The request must be safe to apply twice.
@@ -136,7 +140,7 @@ impl Store {
         request: Q,
         rpc: impl Fn(Channel, Request<Q>) -> F,
     ) -> Result<Reply<T>, Status> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut is_repeat = false;
         loop {
             let mut failures = Vec::new();
@@ -156,15 +160,18 @@ impl Store {
                     Ok(Err(status)) => status,
                     Err(_) => Status::deadline_exceeded("no answer in time"),
                 };
+
                 let causes = || successors(status.source(), |error| (**error).source());
                 is_repeat |= !causes().any(|cause| cause.is::<ConnectError>());
                 // The operating system's error is the last in the chain.
-                let cause = causes().last().map(ToString::to_string);
-                let cause = cause.as_deref().unwrap_or(status.message());
+                let cause = causes()
+                    .last()
+                    .map_or_else(|| status.message().to_owned(), ToString::to_string);
                 failures.push(format!("{endpoint}: {cause}"));
                 self.avoid(member);
             }
-            if began.elapsed() >= self.retry_period {
+
+            if started.elapsed() >= self.retry_period {
                 let error = failures.join("; ");
                 warn!(error, "no member of the store answers");
                 return Err(Status::unavailable(format!(

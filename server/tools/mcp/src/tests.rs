@@ -17,19 +17,19 @@ use crate::{
 };
 
 fn put(key: &str, revision: i64, value_bytes: usize) -> Event {
-    let found = KeyValue {
+    let kv = KeyValue {
         key: key.to_owned().into(),
         mod_revision: revision,
         value: vec![b'v'; value_bytes].into(),
         ..KeyValue::default()
     };
     Event {
-        kv: Some(found),
+        kv: Some(kv),
         ..Event::default()
     }
 }
 
-fn collect(after: i64, events: impl IntoIterator<Item = Event>) -> Result<Batch, Error> {
+fn collect_batch(after: i64, events: impl IntoIterator<Item = Event>) -> Result<Batch, Error> {
     let mut batch = Batch::new(after, 0);
     for event in events {
         batch.push(&event)?;
@@ -39,38 +39,41 @@ fn collect(after: i64, events: impl IntoIterator<Item = Event>) -> Result<Batch,
 }
 
 fn keys(batch: &Batch) -> Vec<&str> {
-    let changes = batch.changes.iter();
-    changes.map(|changed| changed.entry.key.as_str()).collect()
+    batch
+        .changes
+        .iter()
+        .map(|changed| changed.entry.key.as_str())
+        .collect()
 }
 
 #[test]
-fn a_revision_that_does_not_fit_is_left_whole_for_the_next_answer() {
+fn overflowing_revision_moves_to_next_answer() {
     let large = |key, revision| put(key, revision, MAX_ANSWER_BYTES * 2 / 7);
     let events = || {
         let large = [large("a", 2), large("b", 2), large("c", 3), large("d", 3)];
         large.into_iter().chain([put("e", 4, 1)])
     };
-    let first = collect(1, events()).unwrap();
+    let first = collect_batch(1, events()).unwrap();
     assert_eq!((keys(&first), first.revision), (vec!["a", "b"], 2));
-    let second = collect(first.revision, events()).unwrap();
+    let second = collect_batch(first.revision, events()).unwrap();
     assert_eq!((keys(&second), second.revision), (vec!["c", "d", "e"], 4));
 }
 
 #[test]
-fn a_revision_that_is_too_large_loses_its_values_and_then_needs_a_resync() {
+fn oversized_revision_drops_values_then_needs_resync() {
     let events = |count, bytes| (0..count).map(move |n| put(&format!("{n}"), 2, bytes));
-    let batch = collect(1, events(10, MAX_VALUE_BYTES)).unwrap();
+    let batch = collect_batch(1, events(10, MAX_VALUE_BYTES)).unwrap();
     assert_eq!((batch.changes.len(), batch.revision), (10, 2));
     assert_eq!(batch.changes[0].entry.omitted_bytes, Some(MAX_VALUE_BYTES));
     assert!(json_bytes(&batch.changes) < MAX_ANSWER_BYTES);
-    let error = collect(1, events(20_000, 0)).err().unwrap();
+    let error = collect_batch(1, events(20_000, 0)).err().unwrap();
     assert_eq!(error.code, Code::Resync);
-    let alone = collect(1, events(1, MAX_VALUE_BYTES)).unwrap();
+    let alone = collect_batch(1, events(1, MAX_VALUE_BYTES)).unwrap();
     assert!(alone.changes[0].entry.value.is_some());
 }
 
 #[test]
-fn half_a_revision_is_not_reported_after_a_stream_broke() {
+fn broken_stream_discards_partial_revision() {
     let mut batch = Batch::new(1, 0);
     batch.push(&put("a", 2, 1)).unwrap();
     batch.push(&put("b", 3, 1)).unwrap();
@@ -101,7 +104,7 @@ fn keys_and_ranges_stay_in_their_folder() {
 }
 
 #[test]
-fn a_handle_names_a_leased_claim_or_registration() {
+fn handle_needs_lease_and_revision() {
     let handle: Handle = "claims:ff:7:a:b".parse().unwrap();
     assert_eq!((handle.lease, handle.revision), (255, 7));
     assert_eq!(handle.name, "a:b");
@@ -126,7 +129,7 @@ fn only_basic_credentials_are_read() {
 }
 
 #[test]
-fn only_errors_that_pass_have_a_retry_delay() {
+fn only_transient_errors_have_retry_delay() {
     let full = Status::resource_exhausted("etcdserver: mvcc: database space exceeded");
     let busy = Status::resource_exhausted("etcdserver: too many requests");
     let denied = Status::permission_denied("etcdserver: permission denied");
@@ -137,13 +140,13 @@ fn only_errors_that_pass_have_a_retry_delay() {
         (Status::unavailable("away"), Code::Unavailable, true),
     ] {
         let error = Error::from(status);
-        let found = (error.code, error.retry_after_ms.is_some());
-        assert_eq!(found, (code, is_retried));
+        let actual = (error.code, error.retry_after_ms.is_some());
+        assert_eq!(actual, (code, is_retried));
     }
 }
 
 #[test]
-fn each_tool_has_plain_schemas_and_describes_each_argument() {
+fn schemas_are_plain_and_describe_each_argument() {
     for tool in tools::all(true) {
         let tool = json!(tool.definition);
         // Google's SDK fails on a schema that is a boolean.
@@ -162,7 +165,7 @@ fn each_tool_has_plain_schemas_and_describes_each_argument() {
 }
 
 #[test]
-fn a_limit_of_the_store_sets_the_time_to_wait() {
+fn store_pushback_sets_retry_delay() {
     for (pushback, code, wait) in [(2500, Code::Busy, Some(2500)), (-1, Code::StoreFull, None)] {
         let mut status = Status::resource_exhausted("a limit");
         let metadata = status.metadata_mut();
@@ -173,8 +176,10 @@ fn a_limit_of_the_store_sets_the_time_to_wait() {
 }
 
 fn convert(tool: &str, given: Value) -> Result<Arguments, Error> {
-    let mut tools = tools::all(true).into_iter();
-    let tool = tools.find(|of| of.definition.name == tool).unwrap();
+    let tool = tools::all(true)
+        .into_iter()
+        .find(|entry| entry.definition.name == tool)
+        .unwrap();
     let given = serde_json::from_value(given).unwrap();
     Arguments::convert(&tool.definition.input_schema, given)
 }
@@ -212,25 +217,31 @@ fn arguments_are_converted_and_text_stays_text() {
 }
 
 #[test]
-fn an_unknown_argument_is_ignored_unless_it_stands_for_a_known_one() {
-    let with = |name: &str| {
+fn unknown_argument_is_ignored_unless_misspelled() {
+    let convert_with_extra = |name: &str| {
         let given = json!({"key": "k", "value": "v", "if_revision": 0, name: 1});
         convert("write", given)
     };
     for name in ["toolCallId", "id", "wait_for_previous", "api_key"] {
-        assert_eq!(with(name).unwrap().ignored, [name]);
+        assert_eq!(convert_with_extra(name).unwrap().ignored, [name]);
     }
-    for (name, meant) in [
+    for (name, advice) in [
         ("idempotencyKey", "use idempotency_key"),
         ("fencing_token", "use fence"),
         ("token", "use fence"),
     ] {
-        assert!(with(name).unwrap_err().message.ends_with(meant), "{name}");
+        assert!(
+            convert_with_extra(name)
+                .unwrap_err()
+                .message
+                .ends_with(advice),
+            "{name}"
+        );
     }
 }
 
 #[test]
-fn a_value_that_would_change_is_refused_with_its_name() {
+fn lossy_conversion_is_refused_by_argument_name() {
     for (name, value, message) in [
         ("if_revision", json!(1.5), "if_revision is 1.5"),
         ("if_revision", json!(1e17), "if_revision is 1e"),

@@ -52,12 +52,12 @@ trait Tool: DeserializeOwned + JsonSchema + Send + 'static {
 }
 
 /// A tool in the table.
-pub(crate) struct Listed {
+pub(crate) struct ToolEntry {
     pub definition: model::Tool,
     run: fn(Call, JsonObject) -> BoxFuture<'static, Result<Value>>,
 }
 
-impl Listed {
+impl ToolEntry {
     /// Runs the tool with arguments as a host sends them.
     pub async fn call(&self, call: Call, given: JsonObject) -> Result<Value> {
         let arguments = Arguments::convert(&self.definition.input_schema, given)?;
@@ -70,26 +70,26 @@ impl Listed {
 }
 
 /// All tools, in the order in which clients list them.
-pub(crate) fn all(allow_delete: bool) -> Vec<Listed> {
+pub(crate) fn all(allow_delete: bool) -> Vec<ToolEntry> {
     let mut tools = vec![
-        listed::<claims::Claim>(),
-        listed::<handles::Renew>(),
-        listed::<handles::Release>(),
-        listed::<claims::HandOver>(),
-        listed::<keys::Read>(),
-        listed::<keys::Write>(),
-        listed::<keys::List>(),
-        listed::<wait::Wait>(),
-        listed::<services::Register>(),
-        listed::<services::Find>(),
+        tool_entry::<claims::Claim>(),
+        tool_entry::<handles::Renew>(),
+        tool_entry::<handles::Release>(),
+        tool_entry::<claims::HandOver>(),
+        tool_entry::<keys::Read>(),
+        tool_entry::<keys::Write>(),
+        tool_entry::<keys::List>(),
+        tool_entry::<wait::Wait>(),
+        tool_entry::<services::Register>(),
+        tool_entry::<services::Find>(),
     ];
     if allow_delete {
-        tools.push(listed::<keys::Delete>());
+        tools.push(tool_entry::<keys::Delete>());
     }
     tools
 }
 
-fn listed<T: Tool>() -> Listed {
+fn tool_entry<T: Tool>() -> ToolEntry {
     let settings = SchemaSettings::draft2020_12;
     let annotations = ToolAnnotations::new()
         .read_only(T::ACCESS == Access::Reads)
@@ -100,7 +100,7 @@ fn listed<T: Tool>() -> Listed {
         .with_title(T::TITLE)
         .with_raw_output_schema(schema::<T::Answer>(settings().for_serialize()))
         .with_annotations(annotations);
-    Listed {
+    ToolEntry {
         definition,
         run: |call, arguments| Box::pin(run::<T>(call, arguments)),
     }

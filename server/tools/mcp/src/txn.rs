@@ -68,7 +68,7 @@ fn operation(request: Request) -> RequestOp {
 }
 
 /// The key that a [`get`] found.
-pub(crate) fn found(response: ResponseOp) -> Option<KeyValue> {
+pub(crate) fn into_key_value(response: ResponseOp) -> Option<KeyValue> {
     match response.response? {
         Response::ResponseRange(range) => range.kvs.into_iter().next(),
         _ => None,

@@ -16,7 +16,7 @@ use crate::{
     batch::Batch,
     call::Call,
     error::{Error, Result},
-    layout::Span,
+    layout::KeyRange,
     limits::MAX_STORE_RESPONSE_BYTES,
     store::Reply,
     txn,
@@ -33,22 +33,24 @@ const REOPEN_BACKOFF: Duration = Duration::from_millis(100);
 /// caller that waits on a quiet key stays ahead of compaction.
 pub(crate) async fn next_changes(
     call: &Call,
-    span: &Span,
+    span: &KeyRange,
     after_revision: i64,
     deadline: Instant,
 ) -> Result<Batch> {
     let mut batch = Batch::new(after_revision, span.folder_bytes);
     loop {
         // Dropping the responses does not end a stream: the member keeps the watcher until the requests end too.
-        let ended = CancellationToken::new();
-        let _end = ended.clone().drop_guard();
-        let reply = open(call, span, batch.revision, deadline, &ended).await?;
-        let limit = deadline.max(Instant::now()) + PROGRESS_TIMEOUT;
-        if let Ok(end) = timeout_at(limit, read(reply.response, &mut batch)).await
+        let stream_closed = CancellationToken::new();
+        let _close_on_drop = stream_closed.clone().drop_guard();
+        let reply = open_stream(call, span, batch.revision, deadline, &stream_closed).await?;
+        let read_deadline = deadline.max(Instant::now()) + PROGRESS_TIMEOUT;
+        if let Ok(end) =
+            timeout_at(read_deadline, read_into_batch(reply.response, &mut batch)).await
             && end? == StreamEnd::Answered
         {
             return Ok(batch);
         }
+
         call.shared.store.avoid(reply.member);
         batch.discard_open_revision();
         if !batch.changes.is_empty() {
@@ -68,7 +70,10 @@ enum StreamEnd {
     Broken,
 }
 
-async fn read(mut responses: Streaming<WatchResponse>, batch: &mut Batch) -> Result<StreamEnd> {
+async fn read_into_batch(
+    mut responses: Streaming<WatchResponse>,
+    batch: &mut Batch,
+) -> Result<StreamEnd> {
     while let Ok(Some(response)) = responses.message().await {
         if response.compact_revision != 0 {
             return Err(Error::compacted());
@@ -95,13 +100,13 @@ async fn read(mut responses: Streaming<WatchResponse>, batch: &mut Batch) -> Res
     Ok(StreamEnd::Broken)
 }
 
-/// Opens a stream with one watcher, which requests progress from the deadline on. Its requests last until `ended`.
-async fn open(
+/// Opens a stream with one watcher, which requests progress from the deadline on. Its requests last until `stream_closed`.
+async fn open_stream(
     call: &Call,
-    span: &Span,
+    span: &KeyRange,
     after_revision: i64,
     deadline: Instant,
-    ended: &CancellationToken,
+    stream_closed: &CancellationToken,
 ) -> Result<Reply<Streaming<WatchResponse>>> {
     let create = WatchCreateRequest {
         key: span.start.clone(),
@@ -112,23 +117,28 @@ async fn open(
         fragment: true,
         ..WatchCreateRequest::default()
     };
+
     let sent = call.send(create, |channel, request| async move {
         let request = request.map(|create| {
-            let ticks = IntervalStream::new(interval_at(deadline, PROGRESS_INTERVAL));
-            let progress = ticks.map(|_| RequestUnion::ProgressRequest(WatchProgressRequest {}));
-            let requests = stream::iter([RequestUnion::CreateRequest(create)]).chain(progress);
-            let requests = requests.take_until(ended.clone().cancelled_owned());
-            requests.map(|request| WatchRequest {
-                request_union: Some(request),
-            })
+            let progress = IntervalStream::new(interval_at(deadline, PROGRESS_INTERVAL))
+                .map(|_| RequestUnion::ProgressRequest(WatchProgressRequest {}));
+            stream::iter([RequestUnion::CreateRequest(create)])
+                .chain(progress)
+                .take_until(stream_closed.clone().cancelled_owned())
+                .map(|request| WatchRequest {
+                    request_union: Some(request),
+                })
         });
+
         let mut client =
             WatchClient::new(channel).max_decoding_message_size(MAX_STORE_RESPONSE_BYTES);
         let mut responses = client.watch(request).await?.into_inner();
         loop {
             match responses.message().await? {
-                Some(first) if first.canceled => return Err(to_status(first.cancel_reason)),
-                Some(first) if first.created => return Ok(responses),
+                Some(response) if response.canceled => {
+                    return Err(to_status(response.cancel_reason));
+                }
+                Some(response) if response.created => return Ok(responses),
                 // Progress from before the watcher exists says nothing about it.
                 Some(_) => {}
                 None => return Err(Status::unavailable("the member closed the stream")),

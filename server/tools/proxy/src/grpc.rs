@@ -70,14 +70,14 @@ struct Proxy {
     namespace: Namespace,
     ordering: bool,
     /// The highest revision that clients have seen, for `ordering`.
-    seen: AtomicI64,
+    seen_revision: AtomicI64,
     budget: MemoryBudget,
     leasing: Option<Leasing>,
     cache: Arc<Cache>,
     feeds: Arc<Feeds>,
     renewals: Renewals,
     advertised: Advertised,
-    known: KnownProxies,
+    known_proxies: KnownProxies,
 }
 
 impl Grpc {
@@ -96,13 +96,13 @@ impl Grpc {
             max_recv_bytes,
             namespace,
             ordering: options.ordering,
-            seen: AtomicI64::new(0),
+            seen_revision: AtomicI64::new(0),
             budget: MemoryBudget::default(),
             leasing: Leasing::new(&options.leasing_prefix),
             cache: Arc::default(),
             renewals: Renewals::default(),
             advertised: options.advertised.clone(),
-            known: KnownProxies::default(),
+            known_proxies: KnownProxies::default(),
         })))
     }
 
@@ -130,34 +130,36 @@ impl Grpc {
         tasks
     }
 
-    /// Serves gRPC, and passes other requests to `other`. `around` wraps the router that gets all requests for
+    /// Serves gRPC, and passes other requests to `fallback`. `wrap` wraps the router that gets all requests for
     /// the paths of known services, and must refuse those that are no gRPC calls.
-    pub fn router(&self, around: impl FnOnce(Router) -> Router, other: Router) -> Router {
+    pub fn router(&self, wrap: impl FnOnce(Router) -> Router, fallback: Router) -> Router {
         let proxy = Arc::clone(&self.0);
-        let answer = move |request| Arc::clone(&proxy).serve(request);
-        let calls = around(Router::new().fallback(answer));
+        let serve_call = move |request| Arc::clone(&proxy).serve(request);
+        let calls = wrap(Router::new().fallback(serve_call));
         let members = self.0.members.clone();
-        let serve = move |State((calls, other)): State<(Router, Router)>, request: Request| {
-            let came_back = members.has_passed(request.headers());
+        let serve = move |State((calls, fallback)): State<(Router, Router)>, request: Request| {
+            let is_loop = members.has_forwarded(request.headers());
             async move {
                 let is_grpc = is_grpc(&request);
-                if came_back {
-                    let mut response = members::came_back().into_http();
+                if is_loop {
+                    let mut response = members::loop_detected().into_http();
                     if !is_grpc {
                         *response.status_mut() = StatusCode::LOOP_DETECTED;
                     }
                     return response;
                 }
-                let router = match known_service(request.uri().path()) {
+                let router = match check_service(request.uri().path()) {
                     Ok(()) => calls,
                     Err(status) if is_grpc => return status.into_http(),
-                    Err(_) => other,
+                    Err(_) => fallback,
                 };
-                let served = router.oneshot(request).await;
-                served.unwrap_or_else(|never| match never {})
+                router
+                    .oneshot(request)
+                    .await
+                    .unwrap_or_else(|never| match never {})
             }
         };
-        Router::new().fallback(serve).with_state((calls, other))
+        Router::new().fallback(serve).with_state((calls, fallback))
     }
 }
 
@@ -179,9 +181,12 @@ const SERVICES: [&str; 8] = [
     "v3lockpb.Lock",
 ];
 
-fn known_service(path: &str) -> Result<(), Status> {
-    let service = path.trim_start_matches('/').split('/').next();
-    let service = service.unwrap_or_default();
+fn check_service(path: &str) -> Result<(), Status> {
+    let service = path
+        .trim_start_matches('/')
+        .split('/')
+        .next()
+        .unwrap_or_default();
     if SERVICES.contains(&service) {
         Ok(())
     } else {
@@ -191,16 +196,16 @@ fn known_service(path: &str) -> Result<(), Status> {
 
 impl Proxy {
     async fn serve(self: Arc<Self>, request: Request) -> Response {
-        let answered = match request.uri().path() {
+        let result = match request.uri().path() {
             "/etcdserverpb.Watch/Watch" => return self.watch(request).await,
             "/etcdserverpb.Lease/LeaseKeepAlive" => return self.keep_alive(request).await,
-            _ => self.answer_one(request).await,
+            _ => self.serve_unary(request).await,
         };
-        answered.unwrap_or_else(|status| status.into_http())
+        result.unwrap_or_else(|status| status.into_http())
     }
 
     /// Serves a call that has a single request.
-    async fn answer_one(&self, request: Request) -> Result<Response, Status> {
+    async fn serve_unary(&self, request: Request) -> Result<Response, Status> {
         let path = request.uri().path().to_owned();
         let call = Call::read(request, self.max_send_bytes, &self.budget).await?;
         match path.as_str() {
@@ -219,16 +224,20 @@ impl Proxy {
     /// Forwards a call and its responses unchanged.
     async fn forward(&self, call: &Call) -> Result<Response, Status> {
         let response = self.members.send_call(call).await?;
-        Ok(self.pass(response, None))
+        Ok(self.stream_through(response, None))
     }
 
-    fn pass(&self, response: http::Response<Incoming>, keep: Option<CacheCallback>) -> Response {
-        call::stream_through(response, self.max_recv_bytes, keep)
+    fn stream_through(
+        &self,
+        response: http::Response<Incoming>,
+        on_complete: Option<CacheCallback>,
+    ) -> Response {
+        call::stream_through(response, self.max_recv_bytes, on_complete)
     }
 
     /// Sends a unary call to a member and decodes the response.
-    async fn answer<M: Message + Default>(&self, call: &Call) -> Result<M, Status> {
+    async fn call_unary<M: Message + Default>(&self, call: &Call) -> Result<M, Status> {
         let response = self.members.send_call(call).await?;
-        call::message(response, self.max_recv_bytes).await
+        call::decode_response(response, self.max_recv_bytes).await
     }
 }

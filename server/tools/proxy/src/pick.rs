@@ -9,7 +9,7 @@ use tokio::sync::{Notify, Semaphore};
 
 /// The percentage of connections for endpoints of weight 0, when others have a weight. RFC 2782 gives them a very small
 /// chance; the value is etcd's.
-const WEIGHTLESS_OF_100: u32 = 1;
+const WEIGHTLESS_PERCENT: u32 = 1;
 
 /// The address of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub(crate) struct Remote {
     /// Number of connections that got a response.
     pub answered: AtomicUsize,
     /// Closes all connections that wait for a response or a permit.
-    pub given_up: Notify,
+    pub close_unanswered: Notify,
 }
 
 impl Remote {
@@ -97,7 +97,7 @@ impl Remotes {
             unanswered: Arc::new(Semaphore::new(max_unanswered)),
             queued: AtomicUsize::new(0),
             answered: AtomicUsize::new(0),
-            given_up: Notify::new(),
+            close_unanswered: Notify::new(),
         };
         Self {
             all: endpoints.into_iter().map(remote).collect(),
@@ -111,29 +111,31 @@ impl Remotes {
 
     /// The index of the next endpoint; `None` if none is reachable.
     pub fn pick(&self) -> Option<usize> {
-        self.pick_by(|below| rand::random_range(0..below))
+        self.pick_by(|bound| rand::random_range(0..bound))
     }
 
     /// Like `pick`, with `random(below)` returning a number in `0..below`.
     fn pick_by(&self, mut random: impl FnMut(u32) -> u32) -> Option<usize> {
-        let active = || (0..self.all.len()).filter(|&at| self.all[at].is_active());
-        let endpoint = |at: usize| &self.all[at].endpoint;
-        let best = active().map(|at| endpoint(at).priority).min()?;
-        let best = active().filter(|&at| endpoint(at).priority == best);
-        let (weighted, weightless): (Vec<usize>, Vec<usize>) =
-            best.partition(|&at| endpoint(at).weight > 0);
-        let by_turn =
-            weighted.is_empty() || !weightless.is_empty() && random(100) < WEIGHTLESS_OF_100;
-        if by_turn {
+        let active = || (0..self.all.len()).filter(|&index| self.all[index].is_active());
+        let endpoint = |index: usize| &self.all[index].endpoint;
+        let lowest_priority = active().map(|index| endpoint(index).priority).min()?;
+        let (weighted, weightless): (Vec<usize>, Vec<usize>) = active()
+            .filter(|&index| endpoint(index).priority == lowest_priority)
+            .partition(|&index| endpoint(index).weight > 0);
+
+        let uses_round_robin =
+            weighted.is_empty() || !weightless.is_empty() && random(100) < WEIGHTLESS_PERCENT;
+        if uses_round_robin {
             let turn = self.turn.fetch_add(1, Ordering::Relaxed);
             return Some(weightless[turn % weightless.len()]);
         }
-        let weight = |at: usize| u32::from(endpoint(at).weight);
-        let mut left = random(weighted.iter().map(|&at| weight(at)).sum());
-        weighted.into_iter().find(|&at| {
-            let is_it = left < weight(at);
-            left = left.saturating_sub(weight(at));
-            is_it
+
+        let weight = |index: usize| u32::from(endpoint(index).weight);
+        let mut remaining = random(weighted.iter().map(|&index| weight(index)).sum());
+        weighted.into_iter().find(|&index| {
+            let is_picked = remaining < weight(index);
+            remaining = remaining.saturating_sub(weight(index));
+            is_picked
         })
     }
 }
@@ -142,6 +144,7 @@ impl Remotes {
 mod tests {
     use super::*;
 
+    /// Endpoints from `(priority, weight)`.
     fn remotes(list: &[(u16, u16)]) -> Remotes {
         let endpoints = list.iter().map(|&(priority, weight)| Endpoint {
             host: "h".to_owned(),
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn without_weights_they_take_turns() {
+    fn weightless_endpoints_use_round_robin() {
         let remotes = remotes(&[(0, 0), (0, 0), (0, 0)]);
         let never = |_| panic!("nothing is left to chance");
         let picked: Vec<_> = (0..4).map(|_| remotes.pick_by(never)).collect();
@@ -169,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_priority_that_is_reached_is_used() {
+    fn lowest_reachable_priority_is_used() {
         let remotes = remotes(&[(20, 0), (10, 0), (10, 0)]);
         for _ in 0..4 {
             assert_ne!(remotes.pick(), Some(0));
@@ -180,14 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn each_gets_its_share() {
+    fn picks_are_proportional_to_weight() {
         let remotes = remotes(&[(0, 3), (0, 1), (0, 0)]);
         // The first number decides between those with weight and those without.
         let pick = |number: u32| {
-            let mut numbers = [WEIGHTLESS_OF_100, number].into_iter();
-            remotes.pick_by(|below| {
+            let mut numbers = [WEIGHTLESS_PERCENT, number].into_iter();
+            remotes.pick_by(|bound| {
                 let number = numbers.next().unwrap();
-                assert!(number < below);
+                assert!(number < bound);
                 number
             })
         };
@@ -197,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_written_so_that_they_can_be_dialled() {
+    fn ipv6_address_gets_brackets() {
         let address = |host: &str| Endpoint::new(host.to_owned(), 1).address();
         assert_eq!(address("a.example."), "a.example.:1");
         assert_eq!(address("::1"), "[::1]:1");

@@ -29,11 +29,11 @@ use crate::pick::{Endpoint, Remote, Remotes};
 /// waits.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default retry delay for unreachable endpoints.
-const RETRY: Duration = Duration::from_secs(300);
+const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// The minimum retry delay.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The buffer size for each direction of a connection, in bytes.
-const BUFFER: usize = 16 << 10;
+const BUFFER_BYTES: usize = 16 << 10;
 /// The TCP keepalive interval and probe count, as in Go. A connection whose peer is gone closes after a few minutes.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_TRIES: u32 = 9;
@@ -61,40 +61,44 @@ pub struct Tcp {
     retry_delay: Duration,
     answer_timeout: Duration,
     /// One permit is always held for the next client.
-    pub(crate) room: Arc<Semaphore>,
+    pub(crate) connection_permits: Arc<Semaphore>,
 }
 
 impl Tcp {
     /// A proxy that forwards to these endpoints.
     pub fn new(endpoints: Vec<Endpoint>, options: Options) -> Arc<Self> {
         let retry_delay = match options.retry_delay {
-            Duration::ZERO => RETRY,
+            Duration::ZERO => DEFAULT_RETRY_DELAY,
             delay => delay.max(MIN_RETRY_DELAY),
         };
         Arc::new(Self {
             remotes: Remotes::new(endpoints, options.max_unanswered),
             retry_delay,
             answer_timeout: options.answer_timeout,
-            room: Arc::new(Semaphore::new(options.max_connections)),
+            connection_permits: Arc::new(Semaphore::new(options.max_connections)),
         })
     }
 
     /// Serves clients forever. Dropping the future closes all connections.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
-        let all = self.remotes.all().iter();
-        let endpoints: Vec<&str> = all.map(|remote| remote.address.as_str()).collect();
+        let endpoints: Vec<&str> = self
+            .remotes
+            .all()
+            .iter()
+            .map(|remote| remote.address.as_str())
+            .collect();
         info!(?endpoints, "ready to proxy client requests");
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&self).retry_unreachable());
         loop {
             // Reap finished tasks, so that the set does not outgrow the number of connections.
             while tasks.try_join_next().is_some() {}
-            let Ok(room) = Arc::clone(&self.room).acquire_owned().await else {
+            let Ok(permit) = Arc::clone(&self.connection_permits).acquire_owned().await else {
                 return;
             };
             match listener.accept().await {
                 Ok((client, _)) => {
-                    tasks.spawn(Arc::clone(&self).forward(client, room));
+                    tasks.spawn(Arc::clone(&self).forward(client, permit));
                 }
                 Err(error) => {
                     debug!(%error, "could not accept a connection");
@@ -105,7 +109,7 @@ impl Tcp {
     }
 
     /// Forwards a client to an endpoint. If none is reachable, its connection is closed.
-    async fn forward(self: Arc<Self>, mut client: TcpStream, _room: OwnedSemaphorePermit) {
+    async fn forward(self: Arc<Self>, mut client: TcpStream, _permit: OwnedSemaphorePermit) {
         let Some((remote, mut member)) = self.connect(&client).await else {
             return;
         };
@@ -115,9 +119,10 @@ impl Tcp {
         let is_answered = Arc::clone(&member.is_answered);
         // A half-close is forwarded, so a side that has finished sending still gets its response. The connection ends
         // when both sides have closed, or when one fails.
-        let both = copy_bidirectional_with_sizes(&mut client, &mut member, BUFFER, BUFFER);
+        let copied =
+            copy_bidirectional_with_sizes(&mut client, &mut member, BUFFER_BYTES, BUFFER_BYTES);
         tokio::select! {
-            both = both => if let Err(error) = both {
+            copied = copied => if let Err(error) = copied {
                 debug!(%error, "a connection broke");
             },
             () = self.wait_unanswered(remote, &is_answered) => {
@@ -134,7 +139,7 @@ impl Tcp {
             let answered = remote.answered.load(Relaxed);
             let is_late = tokio::select! {
                 biased;
-                () = remote.given_up.notified() => false,
+                () = remote.close_unanswered.notified() => false,
                 () = sleep(self.answer_timeout) => true,
             };
             if is_answered.load(Relaxed) {
@@ -148,7 +153,7 @@ impl Tcp {
                         "the endpoint does not answer its connections; it hangs, or leads back to \
                          this gateway"
                     );
-                    remote.given_up.notify_waiters();
+                    remote.close_unanswered.notify_waiters();
                     return;
                 }
                 _ => return,
@@ -157,28 +162,29 @@ impl Tcp {
     }
 
     async fn connect(&self, client: &TcpStream) -> Option<(&Remote, EndpointConnection<'_>)> {
-        while let Some(at) = self.remotes.pick() {
-            let remote = &self.remotes.all()[at];
-            let mut place = Arc::clone(&remote.unanswered).try_acquire_owned().ok();
-            if place.is_none() {
+        while let Some(index) = self.remotes.pick() {
+            let remote = &self.remotes.all()[index];
+            let mut permit = Arc::clone(&remote.unanswered).try_acquire_owned().ok();
+            if permit.is_none() {
                 remote.queued.fetch_add(1, Relaxed);
                 // Permits freed by closing all connections must not go to the connections queued behind them.
-                place = tokio::select! {
+                permit = tokio::select! {
                     biased;
-                    () = remote.given_up.notified() => None,
-                    place = Arc::clone(&remote.unanswered).acquire_owned() => place.ok(),
+                    () = remote.close_unanswered.notified() => None,
+                    permit = Arc::clone(&remote.unanswered).acquire_owned() => permit.ok(),
                 };
                 remote.queued.fetch_sub(1, Relaxed);
-                if place.is_none() || has_ended(client).await {
+                if permit.is_none() || has_ended(client).await {
                     return None;
                 }
             }
+
             match dial(remote).await {
                 Ok(stream) => {
                     let member = EndpointConnection {
                         stream,
                         remote,
-                        place,
+                        permit,
                         is_answered: Arc::default(),
                     };
                     return Some((remote, member));
@@ -205,18 +211,18 @@ impl Tcp {
         rounds.tick().await;
         loop {
             rounds.tick().await;
-            let mut tries = JoinSet::new();
-            for at in 0..self.remotes.all().len() {
-                if !self.remotes.all()[at].is_active() {
-                    tries.spawn(Arc::clone(&self).try_again(at));
+            let mut attempts = JoinSet::new();
+            for index in 0..self.remotes.all().len() {
+                if !self.remotes.all()[index].is_active() {
+                    attempts.spawn(Arc::clone(&self).retry_endpoint(index));
                 }
             }
-            while tries.join_next().await.is_some() {}
+            while attempts.join_next().await.is_some() {}
         }
     }
 
-    async fn try_again(self: Arc<Self>, at: usize) {
-        let remote = &self.remotes.all()[at];
+    async fn retry_endpoint(self: Arc<Self>, index: usize) {
+        let remote = &self.remotes.all()[index];
         match dial(remote).await {
             Ok(_) => {
                 remote.set_active(true);
@@ -236,7 +242,7 @@ impl Tcp {
 struct EndpointConnection<'a> {
     stream: TcpStream,
     remote: &'a Remote,
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
     is_answered: Arc<AtomicBool>,
 }
 
@@ -249,7 +255,7 @@ impl AsyncRead for EndpointConnection<'_> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         // EOF is not a response: it may come from a connection that loops back here.
-        if buffer.filled().len() > before && self.place.take().is_some() {
+        if buffer.filled().len() > before && self.permit.take().is_some() {
             self.is_answered.store(true, Relaxed);
             self.remote.answered.fetch_add(1, Relaxed);
         }

@@ -16,7 +16,7 @@ use crate::{
     entry::Entry,
     error::{Code, Error, Result, check_range},
     handle::Handle,
-    layout::{Space, Span, check_name},
+    layout::{KeyRange, Space, check_name},
     limits::{TTL_SECONDS, WAIT_SECONDS},
     record::Record,
     server::Shared,
@@ -125,7 +125,7 @@ impl Claim {
     async fn acquire(
         &self,
         call: &Call,
-        key: &Span,
+        key: &KeyRange,
         record: Option<&Record>,
         deadline: Instant,
     ) -> Result<Receipt> {
@@ -139,14 +139,16 @@ impl Claim {
             };
             let response = call.txn(request).await?.response;
             let revision = txn::revision_of(response.header.as_ref());
-            let mut found = response.responses.into_iter().map(txn::found);
-            let mut current = found.next().flatten();
-            if let Some((record, recorded)) = record.zip(found.next().flatten()) {
+
+            let mut values = response.responses.into_iter().map(txn::into_key_value);
+            let mut current = values.next().flatten();
+            if let Some((record, recorded)) = record.zip(values.next().flatten()) {
                 return record.replay(call, &key.start, &recorded).await;
             }
             if call.cancelled.is_cancelled() {
                 return Err(Error::cancelled());
             }
+
             if current.is_none() {
                 let change = Change {
                     key: &key.start,
@@ -160,9 +162,11 @@ impl Claim {
                     Err(refusal) => current = refusal.current,
                 }
             }
+
             if let Some(current) = current.filter(|_| Instant::now() >= deadline) {
-                return Err(self.held(call, &current).await);
+                return Err(self.held_error(call, &current).await);
             }
+
             let changed = watch::next_changes(call, key, revision, deadline);
             let changed = async {
                 match changed.await {
@@ -175,7 +179,7 @@ impl Claim {
         }
     }
 
-    async fn held(&self, call: &Call, current: &KeyValue) -> Error {
+    async fn held_error(&self, call: &Call, current: &KeyValue) -> Error {
         let lease = call.inspect_lease(current.lease, false).await;
         // The store rounds the remaining time down.
         let seconds = lease.map_or(0, |lease| lease.ttl.max(0)) + 1;
@@ -253,7 +257,7 @@ impl Tool for HandOver {
         let key = handle.key(call.layout())?;
         check_name("to", &self.to)?;
         check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
-        let record = Record::of(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         let change = Change {
             key: &key.start,
             // With a new lease, a late renewal by the old holder cannot keep the claim alive.

@@ -68,7 +68,7 @@ impl Tool for Renew {
 
         // Each holder has its own lease, so this adds only the case that another client has rewritten the key with it.
         match timeout(READ_TIMEOUT, call.get(&key)).await {
-            Ok(Ok((found, _))) if !found.as_ref().is_some_and(|found| handle.holds(found)) => {
+            Ok(Ok((kv, _))) if !kv.as_ref().is_some_and(|kv| handle.holds(kv)) => {
                 Err(handle.lost())
             }
             _ => Ok(Renewed { ttl_seconds }),
@@ -102,7 +102,7 @@ impl Tool for Release {
     async fn run(self, call: &Call) -> Result<Released> {
         let handle: Handle = self.handle.parse()?;
         let key = handle.key(call.layout())?;
-        let record = Record::of(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         let change = Change {
             key: &key.start,
             effect: Effect::Delete,

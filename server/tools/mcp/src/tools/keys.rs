@@ -153,7 +153,7 @@ impl Tool for Write {
     async fn run(self, call: &Call) -> Result<Written> {
         check_range("if_revision", self.if_revision, 0..=i64::MAX)?;
         let effect = Effect::Put(self.encoding.decode(&self.value)?);
-        let record = Record::of(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         change_key(
             call,
             &self.key,
@@ -197,7 +197,7 @@ impl Tool for Delete {
             ));
         }
         check_range("if_revision", self.if_revision, 1..=i64::MAX)?;
-        let record = Record::of(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         let effect = Effect::Delete;
         change_key(
             call,
@@ -231,6 +231,7 @@ async fn change_key(
         conditions.push(txn::has_revision(&span.start, fence.token));
         claim = Some(span.start);
     }
+
     let change = Change {
         key: &key,
         effect,
@@ -245,8 +246,10 @@ async fn change_key(
         }
         Err(refusal) => refusal,
     };
-    let revision_of = |found: Option<KeyValue>| found.map_or(0, |found| found.mod_revision);
-    let (revision, token) = (revision_of(refusal.current), revision_of(refusal.guard));
+
+    let revision_of = |kv: Option<KeyValue>| kv.map_or(0, |kv| kv.mod_revision);
+    let revision = revision_of(refusal.current);
+    let token = revision_of(refusal.guard);
     if refusal.is_uncertain && revision != if_revision {
         let message = format!(
             "a connection to the store broke, and {name:?} has changed: possibly by this call"
@@ -254,11 +257,13 @@ async fn change_key(
         let next = "Read the key to see whether your change is there. An idempotency_key avoids this error.";
         return Err(Error::new(Code::OutcomeUnknown, message, next).with_revision(revision));
     }
+
     if let Some(fence) = fence.filter(|fence| fence.token != token) {
         let message = format!("{:?} is not held with token {}", fence.name, fence.token);
         let next = "Stop the work that needs this claim. Call claim to get a new token.";
         return Err(Error::new(Code::Fenced, message, next));
     }
+
     let message = match revision {
         0 => format!("{name:?} does not exist"),
         _ => format!("{name:?} has revision {revision}, not {if_revision}"),

@@ -58,12 +58,13 @@ impl Tool for Register {
 
     async fn run(self, call: &Call) -> Result<Registered> {
         check_name("address", &self.address)?;
-        let name = prefix_of(&self.service)? + &self.address;
+        let name = service_prefix(&self.service)? + &self.address;
         let key = call.layout().key(Space::Services, "address", &name)?;
         check_range("ttl_seconds", self.ttl_seconds, TTL_SECONDS)?;
         let value = json!(self.metadata).to_string();
         check_range("the size of metadata", value.len(), 0..=MAX_METADATA_BYTES)?;
-        let record = Record::of(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
+
+        let record = Record::new(call, Self::NAME, self.idempotency_key.as_deref(), &self)?;
         let change = Change {
             key: &key.start,
             effect: Effect::PutLeased(value.into(), self.ttl_seconds),
@@ -71,6 +72,7 @@ impl Tool for Register {
             guard: None,
             record: record.as_ref(),
         };
+
         let refused = |_| Error::unavailable("the store did not apply the registration");
         let (replaced, _) = call.get(&key.start).await?;
         let receipt = change.commit(call).await?.map_err(refused)?;
@@ -130,7 +132,7 @@ impl Tool for Find {
     type Answer = Instances;
 
     async fn run(self, call: &Call) -> Result<Instances> {
-        let prefix = prefix_of(&self.service)?;
+        let prefix = service_prefix(&self.service)?;
         let mut span = call.layout().range(Space::Services, &prefix)?;
         span.folder_bytes += prefix.len();
         let page = page::read(call, &span, self.cursor.as_deref(), self.limit).await?;
@@ -147,7 +149,7 @@ impl Tool for Find {
     }
 }
 
-fn prefix_of(service: &str) -> Result<String> {
+fn service_prefix(service: &str) -> Result<String> {
     check_name("service", service)?;
     if service.contains('/') {
         return Err(Error::invalid(

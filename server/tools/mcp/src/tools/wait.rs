@@ -70,14 +70,17 @@ impl Tool for Wait {
                 call.layout().range(self.space, prefix)?
             }
         };
+
         let after = check_range("after_revision", self.after_revision, 0..=i64::MAX)?;
         let wait = check_range("wait_seconds", self.wait_seconds, WAIT_SECONDS)?;
         let deadline = Instant::now() + Duration::from_secs(wait.unsigned_abs());
+
         // The store would accept a future revision, and skip all changes before it.
         let (_, current) = call.get(&span.start).await?;
         if after > current {
             return Err(Error::future_revision());
         }
+
         let changes = watch::next_changes(call, &span, after, deadline);
         let batch = call.interruptible(changes).await?;
         Ok(Changes {

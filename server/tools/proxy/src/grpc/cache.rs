@@ -6,6 +6,7 @@
 
 use std::{
     collections::{HashMap, VecDeque},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -15,9 +16,9 @@ use parking_lot::Mutex;
 /// The TTL of a cached response. Writes that bypass this proxy become visible after at most this time.
 const TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached responses, as in etcd.
-const MAX_ANSWERS: usize = 2048;
+const MAX_RESPONSES: usize = 2048;
 /// Maximum size of a cached response, in bytes.
-pub(crate) const MAX_ANSWER: usize = 1 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Maximum total size of cached responses, in bytes.
 const MAX_BYTES: usize = 64 << 20;
 /// Maximum number of recent writes that are remembered for reads in progress.
@@ -34,11 +35,26 @@ pub(crate) struct CacheKey {
 
 /// A key and an exclusive range end. An empty end means the single key; a zero byte means all keys from it on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Keys(pub Bytes, pub Bytes);
+pub(crate) struct KeyRange {
+    key: Bytes,
+    end: Bytes,
+}
 
-impl Keys {
+impl KeyRange {
+    pub fn new(key: Bytes, end: Bytes) -> Self {
+        Self { key, end }
+    }
+
+    pub fn single(key: Bytes) -> Self {
+        Self::new(key, Bytes::new())
+    }
+
     pub fn all() -> Self {
-        Self(Bytes::new(), Bytes::from_static(&[0]))
+        Self::new(Bytes::new(), Bytes::from_static(&[0]))
+    }
+
+    pub fn bounds(&self) -> (&Bytes, &Bytes) {
+        (&self.key, &self.end)
     }
 
     fn overlaps(&self, other: &Self) -> bool {
@@ -46,42 +62,42 @@ impl Keys {
     }
 
     fn begins_before_end_of(&self, other: &Self) -> bool {
-        match &other.1[..] {
-            [] => self.0 <= other.0,
+        match &other.end[..] {
+            [] => self.key <= other.key,
             [0] => true,
-            end => self.0[..] < *end,
+            end => self.key[..] < *end,
         }
     }
 }
 
 /// The number of writes before a read began.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Began(u64);
+pub(crate) struct ReadStart(u64);
 
 #[derive(Debug)]
 struct CacheEntry {
-    keys: Keys,
-    answer: Bytes,
+    keys: KeyRange,
+    response: Bytes,
     since: Instant,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    answers: HashMap<CacheKey, CacheEntry>,
+    responses: HashMap<CacheKey, CacheEntry>,
     /// In order of insertion.
     order: VecDeque<(Instant, CacheKey)>,
     bytes: usize,
     /// The most recent writes, and the total number of writes.
-    writes: VecDeque<Keys>,
-    written: u64,
+    writes: VecDeque<KeyRange>,
+    write_count: u64,
     /// Writes in progress. Reads of their keys are not cached meanwhile.
-    under_way: Vec<Keys>,
+    pending_writes: Vec<KeyRange>,
 }
 
 /// Cache statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
-    pub answers: usize,
+pub(crate) struct CacheStats {
+    pub responses: usize,
     pub hits: u64,
     pub misses: u64,
 }
@@ -92,7 +108,8 @@ pub(crate) struct Cache {
     /// The TTL of responses.
     ttl: Duration,
     state: Mutex<State>,
-    counts: Mutex<(u64, u64)>,
+    hits: AtomicU64,
+    misses: AtomicU64,
 }
 
 impl Default for Cache {
@@ -106,7 +123,8 @@ impl Cache {
         Self {
             ttl,
             state: Mutex::default(),
-            counts: Mutex::default(),
+            hits: AtomicU64::new(0),
+            misses: AtomicU64::new(0),
         }
     }
 
@@ -116,75 +134,77 @@ impl Cache {
     }
 
     /// Marks the start of a read whose response may be cached.
-    pub fn begin(&self) -> Began {
-        Began(self.state.lock().written)
+    pub fn begin(&self) -> ReadStart {
+        ReadStart(self.state.lock().write_count)
     }
 
     /// The cached response, if it is still valid.
-    pub fn get(&self, question: &CacheKey) -> Option<Bytes> {
+    pub fn get(&self, cache_key: &CacheKey) -> Option<Bytes> {
         let now = Instant::now();
         let state = self.state.lock();
-        let kept = state.answers.get(question);
-        let kept = kept.filter(|kept| now.duration_since(kept.since) < self.ttl);
-        let mut counts = self.counts.lock();
-        match kept {
-            Some(_) => counts.0 += 1,
-            None => counts.1 += 1,
-        }
-        kept.map(|kept| kept.answer.clone())
+        let entry = state.responses.get(cache_key);
+        let entry = entry.filter(|entry| now.duration_since(entry.since) < self.ttl);
+        match entry {
+            Some(_) => self.hits.fetch_add(1, Relaxed),
+            None => self.misses.fetch_add(1, Relaxed),
+        };
+        entry.map(|entry| entry.response.clone())
     }
 
     /// Caches a response, unless its keys were written since the read began.
-    pub fn add(&self, question: CacheKey, keys: Keys, answer: Bytes, began: Began) {
+    pub fn add(&self, cache_key: CacheKey, keys: KeyRange, response: Bytes, read_start: ReadStart) {
         let now = Instant::now();
         let mut state = self.state.lock();
-        let since = usize::try_from(state.written - began.0).unwrap_or(usize::MAX);
-        let mut writes = state.writes.iter().rev().take(since);
-        let mut under_way = state.under_way.iter();
-        if since > state.writes.len()
+        let writes_since = usize::try_from(state.write_count - read_start.0).unwrap_or(usize::MAX);
+        let mut writes = state.writes.iter().rev().take(writes_since);
+        let mut pending_writes = state.pending_writes.iter();
+        if writes_since > state.writes.len()
             || writes.any(|write| write.overlaps(&keys))
-            || under_way.any(|write| write.overlaps(&keys))
+            || pending_writes.any(|write| write.overlaps(&keys))
         {
             return;
         }
-        state.remove_response(&question);
-        state.bytes += answer.len();
-        state.order.push_back((now, question.clone()));
-        let kept = CacheEntry {
+
+        state.remove_response(&cache_key);
+        state.bytes += response.len();
+        state.order.push_back((now, cache_key.clone()));
+        let entry = CacheEntry {
             keys,
-            answer,
+            response,
             since: now,
         };
-        state.answers.insert(question, kept);
-        state.shrink(now, self.ttl);
+        state.responses.insert(cache_key, entry);
+        state.evict(now, self.ttl);
     }
 
     /// Marks the start of a write. These keys are not cached until [`Cache::end_write`].
-    pub fn begin_write(&self, keys: &[Keys]) {
-        self.state.lock().under_way.extend_from_slice(keys);
+    pub fn begin_write(&self, keys: &[KeyRange]) {
+        self.state.lock().pending_writes.extend_from_slice(keys);
         keys.iter().for_each(|keys| self.invalidate(keys.clone()));
     }
 
     /// Marks the end of a write, successful or not.
-    pub fn end_write(&self, keys: Keys) {
+    pub fn end_write(&self, keys: KeyRange) {
         self.invalidate(keys.clone());
         let mut state = self.state.lock();
-        let at = state.under_way.iter().position(|write| *write == keys);
-        at.map(|at| state.under_way.swap_remove(at));
+        if let Some(index) = state.pending_writes.iter().position(|write| *write == keys) {
+            state.pending_writes.swap_remove(index);
+        }
     }
 
     /// Invalidates keys that were, or may have been, written.
-    pub fn invalidate(&self, keys: Keys) {
+    pub fn invalidate(&self, keys: KeyRange) {
         let mut state = self.state.lock();
-        let old = state
-            .answers
+        let stale: Vec<CacheKey> = state
+            .responses
             .iter()
-            .filter(|(_, kept)| kept.keys.overlaps(&keys));
-        let old: Vec<CacheKey> = old.map(|(question, _)| question.clone()).collect();
-        for question in old {
-            state.remove_response(&question);
+            .filter(|(_, entry)| entry.keys.overlaps(&keys))
+            .map(|(cache_key, _)| cache_key.clone())
+            .collect();
+        for cache_key in stale {
+            state.remove_response(&cache_key);
         }
-        state.written += 1;
+        state.write_count += 1;
         state.writes.push_back(keys);
         if state.writes.len() > MAX_WRITES {
             state.writes.pop_front();
@@ -192,38 +212,38 @@ impl Cache {
     }
 
     /// The cache statistics.
-    pub fn counts(&self) -> Counts {
-        let answers = self.state.lock().answers.len();
-        let (hits, misses) = *self.counts.lock();
-        Counts {
-            answers,
-            hits,
-            misses,
+    pub fn stats(&self) -> CacheStats {
+        CacheStats {
+            responses: self.state.lock().responses.len(),
+            hits: self.hits.load(Relaxed),
+            misses: self.misses.load(Relaxed),
         }
     }
 }
 
 impl State {
-    fn remove_response(&mut self, question: &CacheKey) {
-        if let Some(kept) = self.answers.remove(question) {
-            self.bytes -= kept.answer.len();
+    fn remove_response(&mut self, cache_key: &CacheKey) {
+        if let Some(entry) = self.responses.remove(cache_key) {
+            self.bytes -= entry.response.len();
         }
     }
 
     /// Evicts expired responses, and the oldest ones while a limit is exceeded.
-    fn shrink(&mut self, now: Instant, ttl: Duration) {
-        while let Some((since, question)) = self.order.front() {
-            let beyond = self.order.len() > MAX_ANSWERS || self.bytes > MAX_BYTES;
+    fn evict(&mut self, now: Instant, ttl: Duration) {
+        while let Some((since, cache_key)) = self.order.front() {
+            let is_over_limit = self.order.len() > MAX_RESPONSES || self.bytes > MAX_BYTES;
             // A response that was invalidated or replaced leaves a stale entry in `order`.
-            let current = self.answers.get(question);
-            let is_left = current.is_none_or(|kept| kept.since != *since);
-            if !beyond && !is_left && now.duration_since(*since) < ttl {
+            let is_stale = self
+                .responses
+                .get(cache_key)
+                .is_none_or(|entry| entry.since != *since);
+            if !is_over_limit && !is_stale && now.duration_since(*since) < ttl {
                 break;
             }
-            let question = question.clone();
+            let cache_key = cache_key.clone();
             self.order.pop_front();
-            if !is_left {
-                self.remove_response(&question);
+            if !is_stale {
+                self.remove_response(&cache_key);
             }
         }
     }
@@ -233,20 +253,20 @@ impl State {
 mod tests {
     use super::*;
 
-    fn question(request: &'static str) -> CacheKey {
+    fn cache_key(request: &'static str) -> CacheKey {
         CacheKey {
             caller: Bytes::new(),
             request: request.into(),
         }
     }
 
-    fn keys(key: &'static str, end: &'static str) -> Keys {
-        Keys(key.into(), end.into())
+    fn keys(key: &'static str, end: &'static str) -> KeyRange {
+        KeyRange::new(key.into(), end.into())
     }
 
     #[test]
-    fn ranges_meet_as_etcds_do() {
-        for (one, other, meet) in [
+    fn range_overlap_follows_etcd() {
+        for (first, second, expected) in [
             (keys("a", ""), keys("a", ""), true),
             (keys("a", ""), keys("b", ""), false),
             (keys("a", "c"), keys("b", ""), true),
@@ -257,32 +277,32 @@ mod tests {
             (keys("b", "\0"), keys("a", ""), false),
             (keys("b", "\0"), keys("a", "b"), false),
         ] {
-            assert_eq!(one.overlaps(&other), meet, "{one:?} {other:?}");
-            assert_eq!(other.overlaps(&one), meet, "{other:?} {one:?}");
+            assert_eq!(first.overlaps(&second), expected, "{first:?} {second:?}");
+            assert_eq!(second.overlaps(&first), expected, "{second:?} {first:?}");
         }
     }
 
     #[test]
-    fn a_write_makes_old_what_was_read_before_it_and_what_is_being_read() {
+    fn write_invalidates_cached_and_pending_reads() {
         let cache = Cache::default();
-        let began = cache.begin();
-        cache.add(question("a"), keys("a", ""), "1".into(), began);
-        cache.add(question("b"), keys("b", ""), "2".into(), began);
-        assert_eq!(cache.get(&question("a")), Some("1".into()));
+        let read_start = cache.begin();
+        cache.add(cache_key("a"), keys("a", ""), "1".into(), read_start);
+        cache.add(cache_key("b"), keys("b", ""), "2".into(), read_start);
+        assert_eq!(cache.get(&cache_key("a")), Some("1".into()));
         cache.invalidate(keys("a", ""));
-        assert_eq!(cache.get(&question("a")), None);
-        assert_eq!(cache.get(&question("b")), Some("2".into()));
+        assert_eq!(cache.get(&cache_key("a")), None);
+        assert_eq!(cache.get(&cache_key("b")), Some("2".into()));
         // This read began before the write, so its response may be stale.
-        cache.add(question("a"), keys("a", ""), "1".into(), began);
-        assert_eq!(cache.get(&question("a")), None);
-        cache.add(question("a"), keys("a", ""), "3".into(), cache.begin());
-        assert_eq!(cache.get(&question("a")), Some("3".into()));
+        cache.add(cache_key("a"), keys("a", ""), "1".into(), read_start);
+        assert_eq!(cache.get(&cache_key("a")), None);
+        cache.add(cache_key("a"), keys("a", ""), "3".into(), cache.begin());
+        assert_eq!(cache.get(&cache_key("a")), Some("3".into()));
         for _ in 0..=MAX_WRITES {
             cache.invalidate(keys("z", ""));
         }
-        cache.add(question("c"), keys("c", ""), "1".into(), began);
+        cache.add(cache_key("c"), keys("c", ""), "1".into(), read_start);
         assert_eq!(
-            cache.get(&question("c")),
+            cache.get(&cache_key("c")),
             None,
             "too much was written since"
         );
@@ -291,29 +311,29 @@ mod tests {
     #[test]
     fn responses_are_cached_per_caller() {
         let cache = Cache::default();
-        let of = |caller: &'static str| CacheKey {
+        let key_for = |caller: &'static str| CacheKey {
             caller: caller.into(),
             request: "a".into(),
         };
-        cache.add(of("x"), keys("a", ""), "1".into(), cache.begin());
-        assert_eq!(cache.get(&of("y")), None);
-        assert_eq!(cache.get(&of("x")), Some("1".into()));
+        cache.add(key_for("x"), keys("a", ""), "1".into(), cache.begin());
+        assert_eq!(cache.get(&key_for("y")), None);
+        assert_eq!(cache.get(&key_for("x")), Some("1".into()));
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn cache_size_is_bounded() {
         let cache = Cache::default();
-        let answer = Bytes::from(vec![0; MAX_ANSWER]);
+        let response = Bytes::from(vec![0; MAX_RESPONSE_BYTES]);
         for n in 0..200 {
-            let question = CacheKey {
+            let key = CacheKey {
                 caller: Bytes::new(),
                 request: vec![n].into(),
             };
-            cache.add(question, keys("a", ""), answer.clone(), cache.begin());
+            cache.add(key, keys("a", ""), response.clone(), cache.begin());
         }
         let state = cache.state.lock();
         assert!(state.bytes <= MAX_BYTES);
-        assert_eq!(state.answers.len(), MAX_BYTES / MAX_ANSWER);
-        assert_eq!(state.order.len(), state.answers.len());
+        assert_eq!(state.responses.len(), MAX_BYTES / MAX_RESPONSE_BYTES);
+        assert_eq!(state.order.len(), state.responses.len());
     }
 }

@@ -23,14 +23,14 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use super::cache::MAX_ANSWER;
+use super::cache::MAX_RESPONSE_BYTES;
 
 /// Length of a gRPC message's prefix: the compression flag and the length.
-const PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// Maximum size of a received request, as in grpc-go.
-const MAX_RECEIVED: usize = 4 << 20;
+const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// Headers that concern the client's own connection, or compression, which the proxy does not use.
-const NOT_PASSED_ON: [&str; 8] = [
+const HOP_HEADERS: [&str; 8] = [
     "host",
     "connection",
     "content-length",
@@ -44,9 +44,9 @@ const NOT_PASSED_ON: [&str; 8] = [
 /// The memory budget for buffered requests, in bytes. Beyond it clients get backpressure. Small requests do not count,
 /// so other clients cannot block them.
 const MEMORY_BUDGET: usize = 256 << 20;
-const SHORT: usize = 64 << 10;
+const MAX_UNCOUNTED_BYTES: usize = 64 << 10;
 /// Bytes per semaphore permit.
-const UNIT: usize = 1 << 10;
+const BYTES_PER_PERMIT: usize = 1 << 10;
 /// The timeout for receiving a whole request.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -56,7 +56,7 @@ pub(crate) struct MemoryBudget(Arc<Semaphore>);
 
 impl Default for MemoryBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(MEMORY_BUDGET / UNIT)))
+        Self(Arc::new(Semaphore::new(MEMORY_BUDGET / BYTES_PER_PERMIT)))
     }
 }
 
@@ -68,70 +68,80 @@ pub(crate) struct Call {
     /// The request with its prefix.
     framed: Bytes,
     /// The request's share of the memory budget, held until the call ends.
-    _held: Option<Arc<OwnedSemaphorePermit>>,
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl Call {
-    /// Reads a client's call. A request larger than `longest` bytes is rejected.
+    /// Reads a client's call. A request larger than `max_bytes` bytes is rejected.
     ///
     /// # Errors
     /// The request is too large, missing or timed out, or its client disconnected.
     pub async fn read(
         request: Request<Body>,
-        longest: usize,
+        max_bytes: usize,
         budget: &MemoryBudget,
     ) -> Result<Self, Status> {
-        let late = |_| {
+        let timed_out = |_| {
             Err(Status::deadline_exceeded(
                 "the request took too long to come",
             ))
         };
-        let read = timeout(RECEIVE_TIMEOUT, Self::receive(request, longest, budget)).await;
-        read.unwrap_or_else(late)
+        timeout(RECEIVE_TIMEOUT, Self::receive(request, max_bytes, budget))
+            .await
+            .unwrap_or_else(timed_out)
     }
 
     async fn receive(
         request: Request<Body>,
-        longest: usize,
+        max_bytes: usize,
         budget: &MemoryBudget,
     ) -> Result<Self, Status> {
         let (parts, mut body) = request.into_parts();
         check_encoding(&parts.headers)?;
+
         let mut framed = BytesMut::new();
-        let mut held = None;
+        let mut permit = None;
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
             let Ok(data) = frame.into_data() else {
                 continue;
             };
             framed.put(data);
-            if let Some((is_compressed, length)) = prefix(&framed) {
-                if length > MAX_RECEIVED {
-                    return Err(too_long("grpc: received", length, MAX_RECEIVED));
+            if let Some((is_compressed, length)) = parse_prefix(&framed) {
+                if length > MAX_REQUEST_BYTES {
+                    return Err(too_large("grpc: received", length, MAX_REQUEST_BYTES));
                 }
-                if framed.len() > PREFIX + length {
+                if framed.len() > PREFIX_BYTES + length {
                     return Err(Status::internal("more than one request for one answer"));
                 }
                 // The decompressed size is unknown, so assume the maximum.
-                let most = if is_compressed { MAX_RECEIVED } else { length };
-                if held.is_none() && most > SHORT {
-                    // The client gets backpressure while this waits. Bounded by `MAX_RECEIVED`.
-                    let units = u32::try_from(most / UNIT + 1).unwrap_or(u32::MAX);
-                    let units = Arc::clone(&budget.0).acquire_many_owned(units).await;
-                    held = units.ok().map(Arc::new);
+                let reserved_bytes = if is_compressed {
+                    MAX_REQUEST_BYTES
+                } else {
+                    length
+                };
+                if permit.is_none() && reserved_bytes > MAX_UNCOUNTED_BYTES {
+                    // The client gets backpressure while this waits. Bounded by `MAX_REQUEST_BYTES`.
+                    let permits =
+                        u32::try_from(reserved_bytes / BYTES_PER_PERMIT + 1).unwrap_or(u32::MAX);
+                    let permits = Arc::clone(&budget.0).acquire_many_owned(permits).await;
+                    permit = permits.ok().map(Arc::new);
                 }
             }
         }
-        if let Some((true, _)) = prefix(&framed) {
+
+        if let Some((true, _)) = parse_prefix(&framed) {
             framed = decompress(&framed)?;
         }
-        match length(&framed)? {
-            Some(length) if length > longest => Err(too_long("trying to send", length, longest)),
-            Some(length) if framed.len() == PREFIX + length => Ok(Self {
+        match message_length(&framed)? {
+            Some(length) if length > max_bytes => {
+                Err(too_large("trying to send", length, max_bytes))
+            }
+            Some(length) if framed.len() == PREFIX_BYTES + length => Ok(Self {
                 path: path_of(&parts.uri),
-                headers: passed_on(&parts.headers),
+                headers: forwarded_headers(&parts.headers),
                 framed: framed.freeze(),
-                _held: held,
+                _permit: permit,
             }),
             _ => Err(Status::internal("the call has no whole request")),
         }
@@ -141,9 +151,9 @@ impl Call {
     pub fn new(path: &'static str, headers: &HeaderMap, request: &impl Message) -> Self {
         Self {
             path: PathAndQuery::from_static(path),
-            headers: passed_on(headers),
+            headers: forwarded_headers(headers),
             framed: encode_with_prefix(request),
-            _held: None,
+            _permit: None,
         }
     }
 
@@ -160,8 +170,7 @@ impl Call {
     /// # Errors
     /// It is not a valid message of this type.
     pub fn decode<M: Message + Default>(&self) -> Result<M, Status> {
-        let message = M::decode(self.framed.slice(PREFIX..));
-        message.map_err(|error| {
+        M::decode(self.framed.slice(PREFIX_BYTES..)).map_err(|error| {
             Status::internal(format!("grpc: error unmarshalling request: {error}"))
         })
     }
@@ -187,39 +196,42 @@ impl Call {
 }
 
 fn path_of(uri: &Uri) -> PathAndQuery {
-    let path = uri.path_and_query().cloned();
-    path.unwrap_or_else(|| PathAndQuery::from_static("/"))
+    uri.path_and_query()
+        .cloned()
+        .unwrap_or_else(|| PathAndQuery::from_static("/"))
 }
 
-/// Like [`passed_on`], without the deadline: a shared call must not end when one client times out.
+/// Like [`forwarded_headers`], without the deadline: a shared call must not end when one client times out.
 pub(crate) fn shared_headers(headers: &HeaderMap) -> HeaderMap {
-    let mut shared = passed_on(headers);
+    let mut shared = forwarded_headers(headers);
     shared.remove("grpc-timeout");
     shared
 }
 
 /// The client's headers that members get: credentials, the leader requirement and the deadline.
-pub(crate) fn passed_on(headers: &HeaderMap) -> HeaderMap {
-    let mut passed = headers.clone();
-    for name in NOT_PASSED_ON {
-        passed.remove(name);
+pub(crate) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
+    let mut forwarded = headers.clone();
+    for name in HOP_HEADERS {
+        forwarded.remove(name);
     }
-    passed.insert(header::TE, HeaderValue::from_static("trailers"));
+    forwarded.insert(header::TE, HeaderValue::from_static("trailers"));
     let grpc = HeaderValue::from_static("application/grpc");
-    passed.insert(header::CONTENT_TYPE, grpc);
-    passed
+    forwarded.insert(header::CONTENT_TYPE, grpc);
+    forwarded
 }
 
 /// The caller's credentials and leader requirement. Responses are shared only if these are equal.
 pub(crate) fn caller_key(headers: &HeaderMap) -> Bytes {
     let names = ["token", "authorization", "hasleader"];
-    let values = names.map(|name| headers.get(name).map_or(&b""[..], |value| value.as_bytes()));
-    values.join(&0).into()
+    names
+        .map(|name| headers.get(name).map_or(&b""[..], |value| value.as_bytes()))
+        .join(&0)
+        .into()
 }
 
 pub(crate) fn encode_with_prefix(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
-    let mut framed = BytesMut::with_capacity(PREFIX + length);
+    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
     framed.put_u8(0);
     // The length fits: grpc-go's maximum message size is smaller.
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
@@ -228,23 +240,23 @@ pub(crate) fn encode_with_prefix(message: &impl Message) -> Bytes {
 }
 
 /// The compression flag and length of the message that begins here; `None` while the prefix is incomplete.
-fn prefix(framed: &[u8]) -> Option<(bool, usize)> {
-    let (prefix, _) = framed.split_first_chunk::<PREFIX>()?;
+fn parse_prefix(framed: &[u8]) -> Option<(bool, usize)> {
+    let (prefix, _) = framed.split_first_chunk::<PREFIX_BYTES>()?;
     let [is_compressed, length @ ..] = *prefix;
     Some((is_compressed != 0, u32::from_be_bytes(length) as usize))
 }
 
 /// The length of a message that must be uncompressed. The proxy never asks members for compression.
-fn length(framed: &[u8]) -> Result<Option<usize>, Status> {
-    match prefix(framed) {
+fn message_length(framed: &[u8]) -> Result<Option<usize>, Status> {
+    match parse_prefix(framed) {
         Some((true, _)) => Err(Status::internal("grpc: received a compressed message")),
-        of => Ok(of.map(|(_, length)| length)),
+        prefix => Ok(prefix.map(|(_, length)| length)),
     }
 }
 
 /// Rejects requests with an unknown compression.
 fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
-    let encoding = headers.get("grpc-encoding").map(|of| of.to_str());
+    let encoding = headers.get("grpc-encoding").map(|value| value.to_str());
     match encoding {
         None | Some(Ok("identity" | "gzip")) => Ok(()),
         Some(encoding) => Err(Status::unimplemented(format!(
@@ -258,27 +270,27 @@ fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
 fn decompress(framed: &[u8]) -> Result<BytesMut, Status> {
     let mut message = Vec::new();
     // Read one extra byte to detect a request that is too large.
-    let unpacked = GzDecoder::new(framed.get(PREFIX..).unwrap_or_default())
-        .take(MAX_RECEIVED as u64 + 1)
-        .read_to_end(&mut message);
-    unpacked.map_err(|error| {
-        Status::internal(format!("grpc: failed to read decompressed data: {error}"))
-    })?;
-    if message.len() > MAX_RECEIVED {
+    GzDecoder::new(framed.get(PREFIX_BYTES..).unwrap_or_default())
+        .take(MAX_REQUEST_BYTES as u64 + 1)
+        .read_to_end(&mut message)
+        .map_err(|error| {
+            Status::internal(format!("grpc: failed to read decompressed data: {error}"))
+        })?;
+    if message.len() > MAX_REQUEST_BYTES {
         return Err(Status::resource_exhausted(format!(
-            "grpc: received message after decompression larger than max {MAX_RECEIVED}"
+            "grpc: received message after decompression larger than max {MAX_REQUEST_BYTES}"
         )));
     }
-    let mut framed = BytesMut::with_capacity(PREFIX + message.len());
+    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
     framed.put_u8(0);
     framed.put_u32(message.len() as u32);
     framed.put(&message[..]);
     Ok(framed)
 }
 
-fn too_long(what: &str, length: usize, longest: usize) -> Status {
+fn too_large(what: &str, length: usize, max_bytes: usize) -> Status {
     Status::resource_exhausted(format!(
-        "{what} message larger than max ({length} vs. {longest})"
+        "{what} message larger than max ({length} vs. {max_bytes})"
     ))
 }
 
@@ -302,9 +314,9 @@ pub(crate) fn reply_encoded(framed: Bytes) -> Response {
 ///
 /// # Errors
 /// The member's error, or the response is too large or truncated.
-pub(crate) async fn message<M: Message + Default>(
+pub(crate) async fn decode_response<M: Message + Default>(
     response: http::Response<Incoming>,
-    longest: usize,
+    max_bytes: usize,
 ) -> Result<M, Status> {
     let (parts, body) = response.into_parts();
     check_status(&parts.headers)?;
@@ -314,11 +326,12 @@ pub(crate) async fn message<M: Message + Default>(
             parts.status
         )));
     }
-    let body = Limited::new(body, longest.saturating_add(PREFIX));
+
+    let body = Limited::new(body, max_bytes.saturating_add(PREFIX_BYTES));
     let collected = body.collect().await.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
             Status::resource_exhausted(format!(
-                "grpc: received message larger than max ({longest} bytes)"
+                "grpc: received message larger than max ({max_bytes} bytes)"
             ))
         } else {
             Status::unavailable(format!("error reading from server: {error}"))
@@ -327,10 +340,13 @@ pub(crate) async fn message<M: Message + Default>(
     if let Some(trailers) = collected.trailers() {
         check_status(trailers)?;
     }
+
     let framed = collected.to_bytes();
-    match length(&framed)? {
-        Some(length) if framed.len() == PREFIX + length => M::decode(framed.slice(PREFIX..))
-            .map_err(|error| Status::internal(format!("the answer cannot be read: {error}"))),
+    match message_length(&framed)? {
+        Some(length) if framed.len() == PREFIX_BYTES + length => {
+            M::decode(framed.slice(PREFIX_BYTES..))
+                .map_err(|error| Status::internal(format!("the answer cannot be read: {error}")))
+        }
         _ => Err(Status::internal("the answer is no single message")),
     }
 }
@@ -342,12 +358,12 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// Streams a member's response through. If it succeeded and is no larger than `MAX_ANSWER`, `keep` gets it in the form
+/// Streams a member's response through. If it succeeded and is no larger than `MAX_RESPONSE_BYTES`, `on_complete` gets it in the form
 /// that [`reply_encoded`] takes.
 pub(crate) fn stream_through(
     response: http::Response<Incoming>,
-    longest: usize,
-    keep: Option<CacheCallback>,
+    max_bytes: usize,
+    on_complete: Option<CacheCallback>,
 ) -> Response {
     let (mut parts, body) = response.into_parts();
     for name in ["content-length", "transfer-encoding", "connection"] {
@@ -355,10 +371,10 @@ pub(crate) fn stream_through(
     }
     let body = ForwardedBody {
         body,
-        longest,
-        left: 0,
+        max_bytes,
+        remaining_bytes: 0,
         prefix: BytesMut::new(),
-        seen: keep.map(|keep| (BytesMut::new(), keep)),
+        cacheable: on_complete.map(|on_complete| (BytesMut::new(), on_complete)),
         ended: false,
     };
     Response::from_parts(parts, Body::new(body))
@@ -370,13 +386,13 @@ pub(crate) type CacheCallback = Box<dyn FnOnce(Bytes) + Send>;
 /// A response body that is being forwarded.
 struct ForwardedBody {
     body: Incoming,
-    longest: usize,
+    max_bytes: usize,
     /// Remaining bytes of the current message.
-    left: usize,
+    remaining_bytes: usize,
     /// The received part of the next message's prefix.
     prefix: BytesMut,
     /// A copy of the forwarded bytes, as long as the response is cacheable.
-    seen: Option<(BytesMut, CacheCallback)>,
+    cacheable: Option<(BytesMut, CacheCallback)>,
     ended: bool,
 }
 
@@ -384,20 +400,20 @@ impl ForwardedBody {
     /// Checks the lengths of messages.
     fn check_lengths(&mut self, mut data: &[u8]) -> Result<(), Status> {
         while !data.is_empty() {
-            if self.left > 0 {
-                let passed = self.left.min(data.len());
-                self.left -= passed;
+            if self.remaining_bytes > 0 {
+                let passed = self.remaining_bytes.min(data.len());
+                self.remaining_bytes -= passed;
                 data = &data[passed..];
                 continue;
             }
-            let taken = (PREFIX - self.prefix.len()).min(data.len());
+            let taken = (PREFIX_BYTES - self.prefix.len()).min(data.len());
             self.prefix.put(&data[..taken]);
             data = &data[taken..];
-            if let Some(length) = length(&self.prefix)? {
-                if length > self.longest {
-                    return Err(too_long("grpc: received", length, self.longest));
+            if let Some(length) = message_length(&self.prefix)? {
+                if length > self.max_bytes {
+                    return Err(too_large("grpc: received", length, self.max_bytes));
                 }
-                self.left = length;
+                self.remaining_bytes = length;
                 self.prefix.clear();
             }
         }
@@ -406,19 +422,19 @@ impl ForwardedBody {
 
     fn buffer_frame(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref()
-            && let Some((seen, _)) = &mut self.seen
+            && let Some((cacheable, _)) = &mut self.cacheable
         {
-            if seen.len() + data.len() <= MAX_ANSWER {
-                seen.put(&data[..])
+            if cacheable.len() + data.len() <= MAX_RESPONSE_BYTES {
+                cacheable.put(&data[..])
             } else {
-                self.seen = None;
+                self.cacheable = None;
             }
         }
         if let Some(trailers) = frame.trailers_ref()
-            && let Some((seen, keep)) = self.seen.take()
+            && let Some((cacheable, on_complete)) = self.cacheable.take()
             && check_status(trailers).is_ok()
         {
-            keep(seen.freeze());
+            on_complete(cacheable.freeze());
         }
     }
 }
@@ -443,7 +459,7 @@ impl HttpBody for ForwardedBody {
             && let Err(status) = self.check_lengths(data)
         {
             self.ended = true;
-            self.seen = None;
+            self.cacheable = None;
             let mut trailers = HeaderMap::new();
             // If the text is not a valid header value, only the code is sent.
             let _ = status.add_header(&mut trailers);

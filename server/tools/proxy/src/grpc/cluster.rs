@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use super::{
     Proxy,
     call::{self, Call},
-    feeds::{Interest, Watcher},
+    feeds::{WatchSpec, Watcher},
     outbox::Outbox,
 };
 
@@ -53,11 +53,10 @@ impl Proxy {
         if advertised.url.is_empty() {
             return self.forward(call).await;
         }
-        let known = self.known.0.lock().values().cloned().collect();
-        let members = match known {
-            known if !Vec::is_empty(&known) => known,
-            _ => vec![member(&advertised.host, &advertised.url)],
-        };
+        let mut members: Vec<Member> = self.known_proxies.0.lock().values().cloned().collect();
+        if members.is_empty() {
+            members.push(member(&advertised.host, &advertised.url));
+        }
         Ok(call::reply(&MemberListResponse {
             header: None,
             members,
@@ -97,6 +96,7 @@ impl Proxy {
         let granted: LeaseGrantResponse = self
             .call_as_proxy("/etcdserverpb.Lease/LeaseGrant", &grant)
             .await?;
+
         let name = json!({ "name": host }).to_string();
         // In the order of etcd's fields.
         let value = format!(
@@ -110,7 +110,8 @@ impl Proxy {
             lease: granted.id,
             ..PutRequest::default()
         };
-        self.namespace.put(&mut put);
+        self.namespace.prefix_put(&mut put);
+
         let txn = TxnRequest {
             success: vec![RequestOp {
                 request: Some(Request::RequestPut(put)),
@@ -124,13 +125,13 @@ impl Proxy {
     /// Renews the lease until it is gone.
     async fn keep_session(&self, lease: i64) {
         let ttl = Duration::from_secs(self.advertised.ttl.unsigned_abs());
-        let mut until = Instant::now() + ttl;
-        while Instant::now() < until {
+        let mut expiry = Instant::now() + ttl;
+        while Instant::now() < expiry {
             sleep(ttl / RENEWALS).await;
             let headers = HeaderMap::new();
             let renewed = self.renewals.renew(&self.members, &headers, lease);
             match timeout(CALL_TIMEOUT, renewed).await {
-                Ok(Ok(answer)) if answer.ttl > 0 => until = Instant::now() + ttl,
+                Ok(Ok(response)) if response.ttl > 0 => expiry = Instant::now() + ttl,
                 Ok(Ok(_)) => return,
                 // There is time to retry.
                 Ok(Err(_)) | Err(_) => {}
@@ -152,62 +153,65 @@ impl Proxy {
 
     /// Reads all proxies, and again after each change.
     async fn follow_once(&self) -> Result<(), Status> {
-        let (key, end) = (
-            Bytes::from(format!("{}/", self.advertised.prefix)),
-            Bytes::from(format!("{}0", self.advertised.prefix)),
-        );
-        let mut read = RangeRequest {
+        let key = Bytes::from(format!("{}/", self.advertised.prefix));
+        let end = Bytes::from(format!("{}0", self.advertised.prefix));
+        let mut range = RangeRequest {
             key: key.clone(),
             range_end: end.clone(),
             ..RangeRequest::default()
         };
-        self.namespace.range(&mut read);
+        self.namespace.prefix_range(&mut range);
+
         let outbox = Arc::new(Outbox::default());
-        let interest = Arc::new(Interest {
+        let spec = Arc::new(WatchSpec {
             key,
             end,
             prev_kv: false,
             needs_leader: false,
         });
-        let mut joined = false;
+        let mut has_joined = false;
         let stream = self.feeds.next_id();
-        let _leaves = Leaves {
+        let _guard = WatcherGuard {
             proxy: self,
-            interest: Arc::clone(&interest),
+            spec: Arc::clone(&spec),
             outbox: Arc::clone(&outbox),
             stream,
         };
+
         loop {
-            let found: RangeResponse = self.call_as_proxy("/etcdserverpb.KV/Range", &read).await?;
-            let members = found.kvs.iter().filter_map(|kv| {
-                let member = read_member(&kv.value);
+            let registrations: RangeResponse =
+                self.call_as_proxy("/etcdserverpb.KV/Range", &range).await?;
+            let members = registrations.kvs.iter().filter_map(|kv| {
+                let member = parse_registration(&kv.value);
                 if member.is_none() {
                     let key = String::from_utf8_lossy(&kv.key);
                     warn!(%key, "unmarshal endpoint update failed");
                 }
                 Some((kv.key.clone(), member?))
             });
-            *self.known.0.lock() = members.collect();
-            if !joined {
-                joined = true;
+            *self.known_proxies.0.lock() = members.collect();
+
+            if !has_joined {
+                has_joined = true;
                 self.feeds.join(Watcher {
                     stream,
                     id: 0,
                     outbox: Arc::clone(&outbox),
                     headers: Arc::default(),
-                    interest: Arc::clone(&interest),
-                    next: found.header.map_or(0, |header| header.revision) + 1,
+                    spec: Arc::clone(&spec),
+                    next: registrations.header.map_or(0, |header| header.revision) + 1,
                     no_put: false,
                     no_delete: false,
                     progress: false,
                     fragment: false,
                 });
             }
-            let taken = outbox.take().await?;
-            if taken.responses.iter().any(|response| response.canceled) {
+
+            let batch = outbox.take().await?;
+            if batch.responses.iter().any(|response| response.canceled) {
                 return Err(Status::aborted("the watch was ended"));
             }
-            for watcher in taken.behind {
+            for watcher in batch.behind {
                 self.feeds.join(watcher);
             }
         }
@@ -220,24 +224,23 @@ impl Proxy {
         request: &impl prost::Message,
     ) -> Result<M, Status> {
         let call = Call::new(path, &HeaderMap::new(), request);
-        let answer = timeout(CALL_TIMEOUT, self.answer(&call)).await;
-        answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")))
+        timeout(CALL_TIMEOUT, self.call_unary(&call))
+            .await
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")))
     }
 }
 
 /// Removes the watcher of [`Proxy::follow_once`] when it is dropped.
-struct Leaves<'a> {
+struct WatcherGuard<'a> {
     proxy: &'a Proxy,
-    interest: Arc<Interest>,
+    spec: Arc<WatchSpec>,
     outbox: Arc<Outbox>,
     stream: u64,
 }
 
-impl Drop for Leaves<'_> {
+impl Drop for WatcherGuard<'_> {
     fn drop(&mut self) {
-        self.proxy
-            .feeds
-            .remove_watcher(&self.interest, self.stream, 0);
+        self.proxy.feeds.remove_watcher(&self.spec, self.stream, 0);
         self.outbox.close();
     }
 }
@@ -251,7 +254,7 @@ fn member(name: &str, url: &str) -> Member {
 }
 
 /// Parses a proxy's registration: its address, and its name as JSON nested in JSON.
-fn read_member(value: &[u8]) -> Option<Member> {
+fn parse_registration(value: &[u8]) -> Option<Member> {
     let value: Value = serde_json::from_slice(value).ok()?;
     let name = value["Metadata"].as_str().unwrap_or_default();
     let name: Value = serde_json::from_str(name).unwrap_or_default();
@@ -264,10 +267,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_etcds_proxy_writes_of_itself_is_read() {
+    fn registration_of_etcd_proxy_is_parsed() {
         let value = br#"{"Op":0,"Addr":"127.0.0.1:1","Metadata":"{\"name\":\"a\"}"}"#;
-        assert_eq!(read_member(value), Some(member("a", "127.0.0.1:1")));
-        assert_eq!(read_member(b"{}"), None);
-        assert_eq!(read_member(b"x"), None);
+        assert_eq!(parse_registration(value), Some(member("a", "127.0.0.1:1")));
+        assert_eq!(parse_registration(b"{}"), None);
+        assert_eq!(parse_registration(b"x"), None);
     }
 }

@@ -47,7 +47,7 @@ const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 
 /// What a feed watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Interest {
+pub(crate) struct WatchSpec {
     /// The first key, without the namespace prefix.
     pub key: Bytes,
     /// The end of the range, as in requests.
@@ -67,7 +67,7 @@ pub(crate) struct Watcher {
     pub outbox: Arc<Outbox>,
     /// The client's headers that are sent to members.
     pub headers: Arc<HeaderMap>,
-    pub interest: Arc<Interest>,
+    pub spec: Arc<WatchSpec>,
     /// The first revision that it has not seen.
     pub next: i64,
     pub no_put: bool,
@@ -76,7 +76,7 @@ pub(crate) struct Watcher {
     pub fragment: bool,
 }
 
-type Key = (u64, i64);
+type WatcherKey = (u64, i64);
 
 /// One watch on a member.
 #[derive(Debug)]
@@ -85,9 +85,9 @@ struct Feed {
     /// All events before this revision were sent to the feed's watchers, and none of them needs these again. A watch on
     /// a member starts here.
     next: i64,
-    watchers: HashMap<Key, Watcher>,
+    watchers: HashMap<WatcherKey, Watcher>,
     /// Sends progress requests to the member. One pending request serves all watchers.
-    ask: Option<mpsc::Sender<WatchRequest>>,
+    requests: Option<mpsc::Sender<WatchRequest>>,
     task: Option<AbortHandle>,
 }
 
@@ -99,12 +99,12 @@ impl Drop for Feed {
     }
 }
 
-/// The feeds of one interest. Nearly always one.
+/// The feeds of one spec. Nearly always one.
 type Group = Arc<Mutex<Vec<Feed>>>;
 
 /// Coalescing statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Shared {
+pub(crate) struct CoalescingStats {
     /// Watchers that need no watch of their own.
     pub watchers: usize,
     /// Events that members did not have to send.
@@ -118,9 +118,9 @@ pub(crate) struct Feeds {
     namespace: Namespace,
     max_recv_bytes: usize,
     /// Locked before any group.
-    groups: Mutex<HashMap<Arc<Interest>, Group>>,
-    last: AtomicU64,
-    spared: AtomicU64,
+    groups: Mutex<HashMap<Arc<WatchSpec>, Group>>,
+    last_id: AtomicU64,
+    saved_events: AtomicU64,
 }
 
 /// Why a watch on a member ended.
@@ -128,13 +128,13 @@ enum WatchEnd {
     /// The watch can resume on another member.
     Broken(Status),
     /// No watcher can get these events; the response cancels them.
-    For(WatchResponse),
+    Canceled(WatchResponse),
     /// The member rejected the watcher whose credentials were used.
-    Refused(Key, String),
+    Refused(WatcherKey, String),
     /// There is no leader, and the clients require one.
     Leaderless(Status),
     /// No watcher is left.
-    Unwanted,
+    NoWatchers,
 }
 
 impl Feeds {
@@ -144,48 +144,49 @@ impl Feeds {
             namespace,
             max_recv_bytes,
             groups: Mutex::default(),
-            last: AtomicU64::new(0),
-            spared: AtomicU64::new(0),
+            last_id: AtomicU64::new(0),
+            saved_events: AtomicU64::new(0),
         })
     }
 
     /// A unique number.
     pub fn next_id(&self) -> u64 {
-        self.last.fetch_add(1, Ordering::Relaxed)
+        self.last_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Adds a watcher to a feed.
     pub fn join(self: &Arc<Self>, watcher: Watcher) {
         let mut groups = self.groups.lock();
-        let interest = Arc::clone(&watcher.interest);
-        let group = Arc::clone(groups.entry(interest).or_default());
+        let spec = Arc::clone(&watcher.spec);
+        let group = Arc::clone(groups.entry(spec).or_default());
         let mut feeds = group.lock();
         let key = (watcher.stream, watcher.id);
-        let fitting = feeds.iter_mut().filter(|feed| feed.next <= watcher.next);
-        if let Some(feed) = fitting.max_by_key(|feed| feed.next) {
+        let usable = feeds.iter_mut().filter(|feed| feed.next <= watcher.next);
+        if let Some(feed) = usable.max_by_key(|feed| feed.next) {
             feed.watchers.insert(key, watcher);
             return;
         }
+
         let id = self.next_id();
-        let run = Run {
+        let task = FeedTask {
             feeds: Arc::downgrade(self),
             group: Arc::downgrade(&group),
-            interest: Arc::clone(&watcher.interest),
+            spec: Arc::clone(&watcher.spec),
             id,
-            held: PartialRevision::default(),
+            partial: PartialRevision::default(),
         };
         feeds.push(Feed {
             id,
             next: watcher.next,
             watchers: HashMap::from([(key, watcher)]),
-            ask: None,
-            task: Some(tokio::spawn(run.watch_members()).abort_handle()),
+            requests: None,
+            task: Some(tokio::spawn(task.watch_members()).abort_handle()),
         });
     }
 
     /// Removes a watcher. A feed without watchers ends.
-    pub fn remove_watcher(&self, interest: &Interest, stream: u64, id: i64) {
-        self.update_feeds(interest, |feeds| {
+    pub fn remove_watcher(&self, spec: &WatchSpec, stream: u64, id: i64) {
+        self.update_feeds(spec, |feeds| {
             for feed in feeds {
                 feed.watchers.remove(&(stream, id));
             }
@@ -193,17 +194,17 @@ impl Feeds {
     }
 
     /// Sends a progress request on a watcher's feed.
-    pub fn ask_progress(&self, interest: &Interest, stream: u64, id: i64) {
-        self.update_feeds(interest, |feeds| {
-            let with = |feed: &&mut Feed| feed.watchers.contains_key(&(stream, id));
-            if let Some(ask) = feeds
+    pub fn request_progress(&self, spec: &WatchSpec, stream: u64, id: i64) {
+        self.update_feeds(spec, |feeds| {
+            let has_watcher = |feed: &&mut Feed| feed.watchers.contains_key(&(stream, id));
+            if let Some(requests) = feeds
                 .iter_mut()
-                .find(with)
-                .and_then(|feed| feed.ask.as_ref())
+                .find(has_watcher)
+                .and_then(|feed| feed.requests.as_ref())
             {
                 let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
                 // If the channel is full, a progress request is already pending.
-                let _ = ask.try_send(WatchRequest {
+                let _ = requests.try_send(WatchRequest {
                     request_union: Some(request),
                 });
             }
@@ -211,16 +212,18 @@ impl Feeds {
     }
 
     /// The current coalescing statistics.
-    pub fn coalescing_stats(&self) -> Shared {
+    pub fn coalescing_stats(&self) -> CoalescingStats {
         let groups = self.groups.lock();
-        let spared = |group: &Group| -> usize {
+        let shared_watchers = |group: &Group| -> usize {
             let feeds = group.lock();
-            let spared = |feed: &Feed| feed.watchers.len().saturating_sub(1);
-            feeds.iter().map(spared).sum()
+            feeds
+                .iter()
+                .map(|feed| feed.watchers.len().saturating_sub(1))
+                .sum()
         };
-        Shared {
-            watchers: groups.values().map(spared).sum(),
-            events: self.spared.load(Ordering::Relaxed),
+        CoalescingStats {
+            watchers: groups.values().map(shared_watchers).sum(),
+            events: self.saved_events.load(Ordering::Relaxed),
         }
     }
 
@@ -230,10 +233,10 @@ impl Feeds {
         self.groups.lock().is_empty()
     }
 
-    /// Changes the feeds of an interest, and drops those without watchers.
-    fn update_feeds(&self, interest: &Interest, change: impl FnOnce(&mut Vec<Feed>)) {
+    /// Changes the feeds of a spec, and drops those without watchers.
+    fn update_feeds(&self, spec: &WatchSpec, change: impl FnOnce(&mut Vec<Feed>)) {
         let mut groups = self.groups.lock();
-        let Some(group) = groups.get(interest) else {
+        let Some(group) = groups.get(spec) else {
             return;
         };
         let mut feeds = group.lock();
@@ -242,15 +245,15 @@ impl Feeds {
         let is_empty = feeds.is_empty();
         drop(feeds);
         if is_empty {
-            groups.remove(interest);
+            groups.remove(spec);
         }
     }
 
     /// Opens a watch on a member.
     pub async fn open(
         &self,
-        interest: &Interest,
-        from: i64,
+        spec: &WatchSpec,
+        start_revision: i64,
         headers: &HeaderMap,
     ) -> Result<
         (
@@ -259,37 +262,40 @@ impl Feeds {
         ),
         Status,
     > {
-        let key = match &interest.key[..] {
+        let key = match &spec.key[..] {
             // An empty key means the smallest key.
             [] if self.namespace.is_empty() => Bytes::from_static(&[0]),
-            _ => self.namespace.key(&interest.key),
+            _ => self.namespace.key(&spec.key),
         };
         let create = WatchCreateRequest {
             key,
-            range_end: self.namespace.prefix_range_end(&interest.end),
-            start_revision: from,
+            range_end: self.namespace.prefix_range_end(&spec.end),
+            start_revision,
             progress_notify: true,
-            prev_kv: interest.prev_kv,
+            prev_kv: spec.prev_kv,
             fragment: true,
             ..WatchCreateRequest::default()
         };
-        let (ask, asked) = mpsc::channel(1);
+
+        let (requests, receiver) = mpsc::channel(1);
         let request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
-        if ask.try_send(request).is_err() {
+        if requests.try_send(request).is_err() {
             return Err(Status::internal("there is no room for one request"));
         }
         let request = tonic::Request::from_parts(
             MetadataMap::from_headers(headers.clone()),
             http::Extensions::default(),
-            ReceiverStream::new(asked),
+            ReceiverStream::new(receiver),
         );
-        let client = WatchClient::new(self.members.clone());
-        let mut client = client.max_decoding_message_size(self.max_recv_bytes);
-        let opened = timeout(CREATE_TIMEOUT, client.watch(request)).await;
-        let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("no answer in time")));
-        Ok((ask, opened?.into_inner()))
+
+        let mut client =
+            WatchClient::new(self.members.clone()).max_decoding_message_size(self.max_recv_bytes);
+        let opened = timeout(CREATE_TIMEOUT, client.watch(request))
+            .await
+            .unwrap_or_else(|_| Err(Status::unavailable("no answer in time")));
+        Ok((requests, opened?.into_inner()))
     }
 }
 
@@ -302,17 +308,17 @@ struct PartialRevision {
 
 impl PartialRevision {
     /// Adds events, and returns those of complete revisions.
-    fn take_complete_revisions(&mut self, events: Vec<Event>, more_follows: bool) -> Vec<Event> {
+    fn take_complete_revisions(&mut self, events: Vec<Event>, is_fragment: bool) -> Vec<Event> {
         self.bytes += events.iter().map(Message::encoded_len).sum::<usize>();
         self.events.extend(events);
-        if !more_follows {
+        if !is_fragment {
             self.bytes = 0;
             return std::mem::take(&mut self.events);
         }
         let last = self.events.last().map_or(0, revision);
-        let whole = self.events.partition_point(|event| revision(event) < last);
-        let rest = self.events.split_off(whole);
-        if whole > 0 {
+        let complete_count = self.events.partition_point(|event| revision(event) < last);
+        let rest = self.events.split_off(complete_count);
+        if complete_count > 0 {
             self.bytes = rest.iter().map(Message::encoded_len).sum();
         }
         std::mem::replace(&mut self.events, rest)
@@ -320,23 +326,23 @@ impl PartialRevision {
 }
 
 /// The task of a feed.
-struct Run {
+struct FeedTask {
     feeds: Weak<Feeds>,
     group: Weak<Mutex<Vec<Feed>>>,
-    interest: Arc<Interest>,
+    spec: Arc<WatchSpec>,
     id: u64,
-    held: PartialRevision,
+    partial: PartialRevision,
 }
 
-impl Run {
+impl FeedTask {
     /// Watches until no watcher is left, and fails over between members.
     async fn watch_members(mut self) {
         // A watcher may have joined while the last ones left; then the feed continues.
         while self.with_feed(|_| ()).is_some() {
             let ended = self.watch().await;
-            self.held = PartialRevision::default();
+            self.partial = PartialRevision::default();
             match ended {
-                WatchEnd::Unwanted => {}
+                WatchEnd::NoWatchers => {}
                 WatchEnd::Broken(status) => {
                     debug!(error = status.message(), "a watch ended; retrying");
                     sleep(RETRY_DELAY).await;
@@ -347,13 +353,13 @@ impl Run {
                         notify_rejected(&watcher, reason);
                     }
                 }
-                WatchEnd::For(response) => {
+                WatchEnd::Canceled(response) => {
                     // Watchers that do not need the compacted revisions continue.
-                    let is_over = |watcher: &Watcher| match response.compact_revision {
+                    let should_remove = |watcher: &Watcher| match response.compact_revision {
                         0 => true,
                         compacted => watcher.next < compacted,
                     };
-                    self.remove_watchers(is_over, |watcher| {
+                    self.remove_watchers(should_remove, |watcher| {
                         watcher.outbox.push_canceled(watcher, response.clone());
                     });
                 }
@@ -364,33 +370,36 @@ impl Run {
                     );
                 }
             }
+
             let Some(feeds) = self.feeds.upgrade() else {
                 return;
             };
-            feeds.update_feeds(&self.interest, |_| {});
+            feeds.update_feeds(&self.spec, |_| {});
         }
     }
 
     /// Removes watchers and notifies each of them.
-    fn remove_watchers(&self, is_over: impl Fn(&Watcher) -> bool, notify: impl Fn(&Watcher)) {
+    fn remove_watchers(&self, should_remove: impl Fn(&Watcher) -> bool, notify: impl Fn(&Watcher)) {
         self.with_feed(|feed| {
-            let over = feed.watchers.extract_if(|_, watcher| is_over(watcher));
-            over.for_each(|(_, watcher)| notify(&watcher));
+            let removed = feed
+                .watchers
+                .extract_if(|_, watcher| should_remove(watcher));
+            removed.for_each(|(_, watcher)| notify(&watcher));
         });
     }
 
-    /// Runs `act` on the feed, if it still exists.
-    fn with_feed<T>(&self, act: impl FnOnce(&mut Feed) -> T) -> Option<T> {
+    /// Runs `action` on the feed, if it still exists.
+    fn with_feed<T>(&self, action: impl FnOnce(&mut Feed) -> T) -> Option<T> {
         let group = self.group.upgrade()?;
         let mut feeds = group.lock();
-        feeds.iter_mut().find(|feed| feed.id == self.id).map(act)
+        feeds.iter_mut().find(|feed| feed.id == self.id).map(action)
     }
 
     async fn watch(&mut self) -> WatchEnd {
         let Some(feeds) = self.feeds.upgrade() else {
-            return WatchEnd::Unwanted;
+            return WatchEnd::NoWatchers;
         };
-        let caller = self.with_feed(|feed| {
+        let start = self.with_feed(|feed| {
             let (key, watcher) = feed.watchers.iter().next()?;
             // Skip revisions that no watcher needs: they may be compacted. A later watcher that needs them gets another
             // feed.
@@ -398,24 +407,26 @@ impl Run {
             feed.next = feed.next.max(first);
             Some((*key, Arc::clone(&watcher.headers), feed.next))
         });
-        let Some((key, headers, from)) = caller.flatten() else {
-            return WatchEnd::Unwanted;
+        let Some((key, headers, start_revision)) = start.flatten() else {
+            return WatchEnd::NoWatchers;
         };
-        let opened = feeds.open(&self.interest, from, &headers).await;
-        let (ask, mut responses) = match opened {
+
+        let opened = feeds.open(&self.spec, start_revision, &headers).await;
+        let (requests, mut responses) = match opened {
             Ok(opened) => opened,
             Err(status) => return self.classify_status(key, status, feeds.max_recv_bytes),
         };
-        self.with_feed(|feed| feed.ask = Some(ask));
-        let longest = feeds.max_recv_bytes;
+        self.with_feed(|feed| feed.requests = Some(requests));
+        let max_bytes = feeds.max_recv_bytes;
         drop(feeds);
+
         loop {
             let response = match responses.message().await {
                 Ok(Some(response)) => response,
                 Ok(None) => {
                     return WatchEnd::Broken(Status::unavailable("the member ended the watch"));
                 }
-                Err(status) => return self.classify_status(key, status, longest),
+                Err(status) => return self.classify_status(key, status, max_bytes),
             };
             if response.canceled {
                 return classify_cancel(key, response);
@@ -423,40 +434,41 @@ impl Run {
             if response.created {
                 continue;
             }
+
             let header = response.header.unwrap_or_default();
             let is_wanted = if response.events.is_empty() {
-                self.progress(response.watch_id == NO_WATCHER, header)
+                self.handle_progress(response.watch_id == NO_WATCHER, header)
             } else {
                 let events = self
-                    .held
+                    .partial
                     .take_complete_revisions(response.events, response.fragment);
-                if self.held.bytes > longest {
-                    return WatchEnd::For(too_long(header, longest));
+                if self.partial.bytes > max_bytes {
+                    return WatchEnd::Canceled(too_large(header, max_bytes));
                 }
                 events.is_empty() || self.deliver(header, events)
             };
             if !is_wanted {
-                return WatchEnd::Unwanted;
+                return WatchEnd::NoWatchers;
             }
         }
     }
 
-    fn classify_status(&self, key: Key, status: Status, longest: usize) -> WatchEnd {
+    fn classify_status(&self, key: WatcherKey, status: Status, max_bytes: usize) -> WatchEnd {
         match status.code() {
-            Code::Unavailable if status.message() == NO_LEADER && self.interest.needs_leader => {
+            Code::Unavailable if status.message() == NO_LEADER && self.spec.needs_leader => {
                 WatchEnd::Leaderless(status)
             }
             Code::Unauthenticated | Code::PermissionDenied => {
                 WatchEnd::Refused(key, go_error_text(&status))
             }
             // The code for a message that is too large. Another member would send the same message.
-            Code::OutOfRange => WatchEnd::For(too_long(ResponseHeader::default(), longest)),
+            Code::OutOfRange => WatchEnd::Canceled(too_large(ResponseHeader::default(), max_bytes)),
             _ => WatchEnd::Broken(status),
         }
     }
 
     /// Handles a progress notification. Returns false if no watcher is left.
-    fn progress(&self, asked: bool, header: ResponseHeader) -> bool {
+    fn handle_progress(&self, was_requested: bool, header: ResponseHeader) -> bool {
         let next = header.revision + 1;
         self.advance(next, |feed| {
             for watcher in feed.watchers.values_mut() {
@@ -465,9 +477,9 @@ impl Run {
                     continue;
                 }
                 watcher.next = next;
-                if asked {
-                    watcher.outbox.progress(watcher.id, header);
-                } else if watcher.progress && watcher.outbox.has_room() {
+                if was_requested {
+                    watcher.outbox.record_progress(watcher.id, header);
+                } else if watcher.progress && watcher.outbox.has_capacity() {
                     watcher.outbox.push_response(WatchResponse {
                         header: Some(header),
                         watch_id: watcher.id,
@@ -485,8 +497,10 @@ impl Run {
         };
         let batch = Batch::new(header, events, &feeds.namespace);
         self.advance(batch.next, |feed| {
-            let spared = feed.send(&batch).saturating_sub(1);
-            feeds.spared.fetch_add(spared, Ordering::Relaxed);
+            let saved_events = feed.send(&batch).saturating_sub(1);
+            feeds
+                .saved_events
+                .fetch_add(saved_events, Ordering::Relaxed);
         })
     }
 
@@ -498,18 +512,18 @@ impl Run {
             return false;
         };
         let mut feeds = group.lock();
-        let Some(at) = feeds.iter().position(|feed| feed.id == self.id) else {
+        let Some(index) = feeds.iter().position(|feed| feed.id == self.id) else {
             return false;
         };
-        notify(&mut feeds[at]);
-        feeds[at].next = feeds[at].next.max(next);
-        let next = feeds[at].next;
-        let as_far = |other: &Feed| other.id != self.id && other.next == next;
-        if let Some(other) = feeds.iter().position(as_far) {
-            let watchers = std::mem::take(&mut feeds[at].watchers);
+        notify(&mut feeds[index]);
+        feeds[index].next = feeds[index].next.max(next);
+        let next = feeds[index].next;
+        let is_at_same_revision = |other: &Feed| other.id != self.id && other.next == next;
+        if let Some(other) = feeds.iter().position(is_at_same_revision) {
+            let watchers = std::mem::take(&mut feeds[index].watchers);
             feeds[other].watchers.extend(watchers);
         }
-        !feeds[at].watchers.is_empty()
+        !feeds[index].watchers.is_empty()
     }
 }
 
@@ -521,7 +535,7 @@ impl Feed {
         for (key, watcher) in &mut self.watchers {
             let responses = batch.for_watcher(watcher);
             if !responses.is_empty() {
-                if !watcher.outbox.events(responses) {
+                if !watcher.outbox.push_events(responses) {
                     behind.push(*key);
                     continue;
                 }
@@ -532,7 +546,7 @@ impl Feed {
         for key in behind {
             if let Some(watcher) = self.watchers.remove(&key) {
                 let outbox = Arc::clone(&watcher.outbox);
-                outbox.fell_behind(watcher);
+                outbox.park_watcher(watcher);
             }
         }
         sent
@@ -571,32 +585,39 @@ impl Batch {
             fragment,
             ..WatchResponse::default()
         };
-        let wants_all = !watcher.no_put && !watcher.no_delete && watcher.next <= self.first;
-        let in_one = !watcher.fragment || self.encoded.byte_len() <= MAX_FRAGMENT_BYTES;
-        if wants_all && in_one {
+
+        let needs_all = !watcher.no_put && !watcher.no_delete && watcher.next <= self.first;
+        let fits_one_response = !watcher.fragment || self.encoded.byte_len() <= MAX_FRAGMENT_BYTES;
+        if needs_all && fits_one_response {
             return vec![response(self.encoded.clone(), false)];
         }
-        let wanted = self.events.iter().filter(|event| {
-            let unwanted = if event.r#type == EventType::Delete as i32 {
-                watcher.no_delete
-            } else {
-                watcher.no_put
-            };
-            revision(event) >= watcher.next && !unwanted
-        });
-        let wanted: Vec<&Event> = wanted.collect();
+
+        let wanted: Vec<&Event> = self
+            .events
+            .iter()
+            .filter(|event| {
+                let is_filtered = if event.r#type == EventType::Delete as i32 {
+                    watcher.no_delete
+                } else {
+                    watcher.no_put
+                };
+                revision(event) >= watcher.next && !is_filtered
+            })
+            .collect();
         if wanted.is_empty() {
             return Vec::new();
         }
-        let parts = if in_one {
+
+        let parts = if fits_one_response {
             vec![&wanted[..]]
         } else {
             split_fragments(&wanted)
         };
         let last = parts.len() - 1;
-        let parts = parts.into_iter().enumerate();
         parts
-            .map(|(at, part)| response(part.iter().copied().collect(), at < last))
+            .into_iter()
+            .enumerate()
+            .map(|(index, part)| response(part.iter().copied().collect(), index < last))
             .collect()
     }
 }
@@ -646,7 +667,7 @@ fn notify_rejected(watcher: &Watcher, reason: String) {
 }
 
 /// Classifies a member's cancellation of a watch.
-fn classify_cancel(key: Key, response: etcdserverpb::WatchResponse) -> WatchEnd {
+fn classify_cancel(key: WatcherKey, response: etcdserverpb::WatchResponse) -> WatchEnd {
     // This includes a watcher whose user lost the permission. The other watchers of the feed continue.
     let is_refused = response.created || response.cancel_reason.contains("PermissionDenied");
     if response.compact_revision == 0 && is_refused {
@@ -655,7 +676,7 @@ fn classify_cancel(key: Key, response: etcdserverpb::WatchResponse) -> WatchEnd 
     if response.compact_revision == 0 && response.cancel_reason.is_empty() {
         return WatchEnd::Broken(Status::unavailable("the member ended the watch"));
     }
-    WatchEnd::For(WatchResponse {
+    WatchEnd::Canceled(WatchResponse {
         header: response.header,
         canceled: true,
         compact_revision: response.compact_revision,
@@ -664,15 +685,15 @@ fn classify_cancel(key: Key, response: etcdserverpb::WatchResponse) -> WatchEnd 
     })
 }
 
-fn too_long(header: ResponseHeader, longest: usize) -> WatchResponse {
+fn too_large(header: ResponseHeader, max_bytes: usize) -> WatchResponse {
     warn!(
-        longest,
+        longest = max_bytes,
         "a revision is larger than --max-recv-bytes: its watchers are canceled"
     );
     WatchResponse {
         header: Some(header),
         canceled: true,
-        cancel_reason: format!("grpc: received message larger than max ({longest} bytes)"),
+        cancel_reason: format!("grpc: received message larger than max ({max_bytes} bytes)"),
         ..WatchResponse::default()
     }
 }

@@ -12,7 +12,7 @@ use tracing::warn;
 use super::{
     Grpc, Proxy,
     call::Call,
-    feeds::{Interest, Shared},
+    feeds::{CoalescingStats, WatchSpec},
 };
 
 /// The timeout of the health check's read, as in etcd.
@@ -34,9 +34,9 @@ impl Grpc {
             key: KEY.into(),
             ..RangeRequest::default()
         };
-        self.0.namespace.range(&mut request);
+        self.0.namespace.prefix_range(&mut request);
         let call = Call::new("/etcdserverpb.KV/Range", &HeaderMap::new(), &request);
-        match timeout(READ_TIMEOUT, self.0.answer::<RangeResponse>(&call)).await {
+        match timeout(READ_TIMEOUT, self.0.call_unary::<RangeResponse>(&call)).await {
             Ok(Ok(_)) => Ok(()),
             // A permission error still proves that the member responds.
             Ok(Err(status)) if status.code() == Code::PermissionDenied => Ok(()),
@@ -54,7 +54,7 @@ impl Grpc {
             return Err("no connection to proxy".to_owned());
         }
         self.health().await?;
-        let interest = Interest {
+        let spec = WatchSpec {
             key: KEY.into(),
             end: bytes::Bytes::new(),
             prev_kv: false,
@@ -62,7 +62,7 @@ impl Grpc {
         };
         let headers = HeaderMap::new();
         let watch = async {
-            let (_ask, mut responses) = self.0.feeds.open(&interest, 0, &headers).await?;
+            let (_requests, mut responses) = self.0.feeds.open(&spec, 0, &headers).await?;
             responses.message().await
         };
         match timeout(WATCH_TIMEOUT, watch).await {
@@ -71,23 +71,23 @@ impl Grpc {
         }
     }
 
-    /// The metrics of one member, for a client that sent the headers `asked`.
+    /// The metrics of one member, for a client that sent the headers `headers`.
     ///
     /// # Errors
     /// No member is reachable, or its response is invalid.
-    pub async fn member_metrics(&self, asked: &HeaderMap) -> Result<bytes::Bytes, Status> {
-        let response = self.0.members.page("/metrics", asked).await?;
+    pub async fn member_metrics(&self, headers: &HeaderMap) -> Result<bytes::Bytes, Status> {
+        let response = self.0.members.get_page("/metrics", headers).await?;
         let page = Limited::new(response.into_body(), MAX_METRICS)
             .collect()
-            .await;
-        let page = page.map_err(|error| Status::unavailable(error.to_string()))?;
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(page.to_bytes())
     }
 
     /// Writes the proxy's own metrics in Prometheus' text form, under etcd's names.
     pub fn write_metrics(&self, text: &mut String) {
-        let cache = self.0.cache.counts();
-        let Shared { watchers, events } = self.0.feeds.coalescing_stats();
+        let cache = self.0.cache.stats();
+        let CoalescingStats { watchers, events } = self.0.feeds.coalescing_stats();
         for (name, kind, help, value) in [
             (
                 "cache_hits_total",
@@ -99,7 +99,7 @@ impl Grpc {
                 "cache_keys_total",
                 "gauge",
                 "Total number of keys/ranges cached",
-                cache.answers as u64,
+                cache.responses as u64,
             ),
             (
                 "cache_misses_total",
@@ -140,11 +140,13 @@ impl Proxy {
                 &HeaderMap::new(),
                 &request,
             );
-            match timeout(WATCH_TIMEOUT, self.answer::<MemberListResponse>(&call)).await {
+            match timeout(WATCH_TIMEOUT, self.call_unary::<MemberListResponse>(&call)).await {
                 Ok(Ok(list)) => {
-                    let members = list.members.into_iter();
-                    let members = members.filter(|of| !of.name.is_empty() && !of.is_learner);
-                    let urls = members.flat_map(|member| member.client_ur_ls);
+                    let urls = list
+                        .members
+                        .into_iter()
+                        .filter(|member| !member.name.is_empty() && !member.is_learner)
+                        .flat_map(|member| member.client_ur_ls);
                     self.members.replace(&urls.collect::<Vec<String>>());
                 }
                 Ok(Err(error)) => warn!(%error, "Auto sync endpoints failed."),

@@ -8,13 +8,13 @@ use prost::Message;
 use proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     RequestOp, ResponseHeader, TxnRequest, TxnResponse, request_op::Request,
-    response_op::Response as Answer,
+    response_op::Response as OpResponse,
 };
 use tonic::Status;
 
 use super::{
     Proxy,
-    cache::{Cache, CacheKey, Keys, MAX_ANSWER},
+    cache::{Cache, CacheKey, KeyRange, MAX_RESPONSE_BYTES},
     call::{self, Call, caller_key},
 };
 
@@ -22,21 +22,21 @@ use super::{
 const EMPTY_KEY: &str = "etcdserver: key is not provided";
 
 /// The error text of etcd's client, which also tries members in turn.
-const BEHIND: &str = "etcdclient: no cluster members have a revision higher than the previously \
+const ALL_MEMBERS_BEHIND: &str = "etcdclient: no cluster members have a revision higher than the previously \
                       received revision";
-pub(super) const ANOTHER: &str = "the answer is to something else";
-const NO_STREAM: &str = "RangeStream is not supported by the gRPC proxy";
+pub(super) const UNEXPECTED_RESPONSE: &str = "the answer is to something else";
+const RANGE_STREAM_UNSUPPORTED: &str = "RangeStream is not supported by the gRPC proxy";
 /// Maximum number of attempts to find a member that has the revision that clients have seen.
 const MAX_ATTEMPTS: usize = 10;
 
 /// The keys that a call writes. They are invalidated when the call ends, whatever its outcome. A member starts its
 /// response only after it has written.
-struct Writes<'a> {
+struct InvalidateOnDrop<'a> {
     cache: &'a Cache,
-    keys: Vec<Keys>,
+    keys: Vec<KeyRange>,
 }
 
-impl Drop for Writes<'_> {
+impl Drop for InvalidateOnDrop<'_> {
     fn drop(&mut self) {
         self.keys
             .drain(..)
@@ -48,43 +48,45 @@ impl Proxy {
     pub(super) async fn range(&self, call: Call) -> Result<Response, Status> {
         let mut request: RangeRequest = call.decode()?;
         self.check_key(&request.key)?;
-        if let Some(answer) = self.read_owned(&call, &request).await? {
-            return Ok(call::reply_encoded(answer));
+        if let Some(response) = self.read_owned(&call, &request).await? {
+            return Ok(call::reply_encoded(response));
         }
-        let question = cache_key(&call, &request);
+        let key = cache_key(&call, &request);
         // With ordering, a cached response may be older than what clients have seen since.
-        let may_be_old = request.serializable && !self.ordering;
-        if may_be_old && let Some(answer) = self.cache.get(&question) {
-            return Ok(call::reply_encoded(answer));
+        let may_use_cache = request.serializable && !self.ordering;
+        if may_use_cache && let Some(response) = self.cache.get(&key) {
+            return Ok(call::reply_encoded(response));
         }
-        let keys = Keys(request.key.clone(), request.range_end.clone());
-        let began = self.cache.begin();
-        if self.is_plain() {
+
+        let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
+        let read_start = self.cache.begin();
+        if self.is_passthrough() {
             let response = self.members.send_call(&call).await?;
             let cache = Arc::clone(&self.cache);
-            let keep = move |answer| cache.add(question, keys, answer, began);
-            return Ok(self.pass(response, Some(Box::new(keep))));
+            let add_to_cache = move |response| cache.add(key, keys, response, read_start);
+            return Ok(self.stream_through(response, Some(Box::new(add_to_cache))));
         }
-        self.namespace.range(&mut request);
-        let mut answer = self.read(&call.with_request(&request)).await?;
-        self.namespace.strip_range_response(&mut answer);
-        let answer = call::encode_with_prefix(&answer);
-        if answer.len() <= MAX_ANSWER {
-            self.cache.add(question, keys, answer.clone(), began);
+
+        self.namespace.prefix_range(&mut request);
+        let mut response = self.read_ordered(&call.with_request(&request)).await?;
+        self.namespace.strip_range_response(&mut response);
+        let response = call::encode_with_prefix(&response);
+        if response.len() <= MAX_RESPONSE_BYTES {
+            self.cache.add(key, keys, response.clone(), read_start);
         }
-        Ok(call::reply_encoded(answer))
+        Ok(call::reply_encoded(response))
     }
 
     /// Reads from a member. With ordering, tries members in turn until one has the revision that clients have seen.
-    async fn read(&self, call: &Call) -> Result<RangeResponse, Status> {
+    async fn read_ordered(&self, call: &Call) -> Result<RangeResponse, Status> {
         for _ in 0..MAX_ATTEMPTS {
-            let seen = self.seen.load(Ordering::Relaxed);
-            let answer: RangeResponse = self.answer(call).await?;
-            if !self.ordering || self.record_revision(answer.header.as_ref()) >= seen {
-                return Ok(answer);
+            let seen = self.seen_revision.load(Ordering::Relaxed);
+            let response: RangeResponse = self.call_unary(call).await?;
+            if !self.ordering || self.record_revision(response.header.as_ref()) >= seen {
+                return Ok(response);
             }
         }
-        Err(Status::unavailable(BEHIND))
+        Err(Status::unavailable(ALL_MEMBERS_BEHIND))
     }
 
     /// Forwards a range stream. With a namespace its pieces would have to be rewritten, so it is rejected. etcd's proxy
@@ -93,55 +95,58 @@ impl Proxy {
         if self.namespace.is_empty() {
             self.forward(&call).await
         } else {
-            Err(Status::unimplemented(NO_STREAM))
+            Err(Status::unimplemented(RANGE_STREAM_UNSUPPORTED))
         }
     }
 
     pub(super) async fn put(&self, call: Call) -> Result<Response, Status> {
         let mut request: PutRequest = call.decode()?;
         self.check_key(&request.key)?;
-        let _writes = self.track_writes(vec![Keys(request.key.clone(), Bytes::new())]);
+        let _writes = self.track_writes(vec![KeyRange::single(request.key.clone())]);
         if let Some(leasing) = &self.leasing {
             let put = Request::RequestPut(request);
             return match self.write_one(leasing, &call, put).await? {
-                (header, Some(Answer::ResponsePut(put))) => {
+                (header, Some(OpResponse::ResponsePut(put))) => {
                     Ok(call::reply(&PutResponse { header, ..put }))
                 }
-                _ => Err(Status::internal(ANOTHER)),
+                _ => Err(Status::internal(UNEXPECTED_RESPONSE)),
             };
         }
-        if self.is_plain() {
+        if self.is_passthrough() {
             return self.forward(&call).await;
         }
-        self.namespace.put(&mut request);
-        let mut answer: PutResponse = self.answer(&call.with_request(&request)).await?;
-        self.record_revision(answer.header.as_ref());
-        self.namespace.was_put(&mut answer);
-        Ok(call::reply(&answer))
+
+        self.namespace.prefix_put(&mut request);
+        let mut response: PutResponse = self.call_unary(&call.with_request(&request)).await?;
+        self.record_revision(response.header.as_ref());
+        self.namespace.strip_put_response(&mut response);
+        Ok(call::reply(&response))
     }
 
     pub(super) async fn delete_range(&self, call: Call) -> Result<Response, Status> {
         let mut request: DeleteRangeRequest = call.decode()?;
         self.check_key(&request.key)?;
-        let keys = Keys(request.key.clone(), request.range_end.clone());
+        let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
         let _writes = self.track_writes(vec![keys]);
         if let Some(leasing) = &self.leasing {
             let delete = Request::RequestDeleteRange(request);
             return match self.write_one(leasing, &call, delete).await? {
-                (header, Some(Answer::ResponseDeleteRange(deleted))) => {
+                (header, Some(OpResponse::ResponseDeleteRange(deleted))) => {
                     Ok(call::reply(&DeleteRangeResponse { header, ..deleted }))
                 }
-                _ => Err(Status::internal(ANOTHER)),
+                _ => Err(Status::internal(UNEXPECTED_RESPONSE)),
             };
         }
-        if self.is_plain() {
+        if self.is_passthrough() {
             return self.forward(&call).await;
         }
-        self.namespace.delete(&mut request);
-        let mut answer: DeleteRangeResponse = self.answer(&call.with_request(&request)).await?;
-        self.record_revision(answer.header.as_ref());
-        self.namespace.strip_delete_response(&mut answer);
-        Ok(call::reply(&answer))
+
+        self.namespace.prefix_delete(&mut request);
+        let mut response: DeleteRangeResponse =
+            self.call_unary(&call.with_request(&request)).await?;
+        self.record_revision(response.header.as_ref());
+        self.namespace.strip_delete_response(&mut response);
+        Ok(call::reply(&response))
     }
 
     pub(super) async fn txn(&self, call: Call) -> Result<Response, Status> {
@@ -150,45 +155,46 @@ impl Proxy {
         match &request {
             Ok(request) => collect_written_keys(request, &mut keys),
             // It may be nested too deeply for this decoder, but not for members.
-            Err(_) => keys.push(Keys::all()),
+            Err(_) => keys.push(KeyRange::all()),
         }
-        let writes = !keys.is_empty();
+        let has_writes = !keys.is_empty();
         let _writes = self.track_writes(keys);
-        if writes && let Some(leasing) = &self.leasing {
-            let done = self.write_owned(leasing, &call, request?).await?;
-            return Ok(call::reply(&done));
+        if has_writes && let Some(leasing) = &self.leasing {
+            let response = self.write_owned(leasing, &call, request?).await?;
+            return Ok(call::reply(&response));
         }
-        if self.is_plain() {
+        if self.is_passthrough() {
             return self.forward(&call).await;
         }
+
         let mut request = request?;
-        self.namespace.txn(&mut request);
-        let mut answer: TxnResponse = self.answer(&call.with_request(&request)).await?;
-        self.record_revision(answer.header.as_ref());
-        self.namespace.txn_done(&mut answer);
-        Ok(call::reply(&answer))
+        self.namespace.prefix_txn(&mut request);
+        let mut response: TxnResponse = self.call_unary(&call.with_request(&request)).await?;
+        self.record_revision(response.header.as_ref());
+        self.namespace.strip_txn_response(&mut response);
+        Ok(call::reply(&response))
     }
 
     pub(super) async fn compact(&self, call: Call) -> Result<Response, Status> {
         // Old revisions of any key may be cached.
-        let _writes = self.track_writes(vec![Keys::all()]);
+        let _writes = self.track_writes(vec![KeyRange::all()]);
         self.forward(&call).await
     }
 
     /// Whether responses can be forwarded without decoding.
-    fn is_plain(&self) -> bool {
+    fn is_passthrough(&self) -> bool {
         self.namespace.is_empty() && !self.ordering
     }
 
     /// Records the revision that clients have seen, and returns it.
     pub(super) fn record_revision(&self, header: Option<&ResponseHeader>) -> i64 {
         let revision = header.map_or(0, |header| header.revision);
-        self.seen.fetch_max(revision, Ordering::Relaxed);
+        self.seen_revision.fetch_max(revision, Ordering::Relaxed);
         revision
     }
 
-    fn track_writes(&self, keys: Vec<Keys>) -> Writes<'_> {
-        Writes {
+    fn track_writes(&self, keys: Vec<KeyRange>) -> InvalidateOnDrop<'_> {
+        InvalidateOnDrop {
             cache: &self.cache,
             keys,
         }
@@ -216,14 +222,14 @@ pub(super) fn cache_key(call: &Call, request: &RangeRequest) -> CacheKey {
 }
 
 /// Collects the keys that either branch of a transaction may write.
-pub(super) fn collect_written_keys(request: &TxnRequest, keys: &mut Vec<Keys>) {
+pub(super) fn collect_written_keys(request: &TxnRequest, keys: &mut Vec<KeyRange>) {
     for RequestOp { request } in request.success.iter().chain(&request.failure) {
         match request {
-            Some(Request::RequestPut(r)) => keys.push(Keys(r.key.clone(), Bytes::new())),
-            Some(Request::RequestDeleteRange(r)) => {
-                keys.push(Keys(r.key.clone(), r.range_end.clone()));
+            Some(Request::RequestPut(op)) => keys.push(KeyRange::single(op.key.clone())),
+            Some(Request::RequestDeleteRange(op)) => {
+                keys.push(KeyRange::new(op.key.clone(), op.range_end.clone()));
             }
-            Some(Request::RequestTxn(r)) => collect_written_keys(r, keys),
+            Some(Request::RequestTxn(op)) => collect_written_keys(op, keys),
             Some(Request::RequestRange(_)) | None => {}
         }
     }

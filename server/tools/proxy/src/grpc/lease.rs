@@ -44,13 +44,13 @@ type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 
 struct Renewal {
     id: i64,
-    answer: oneshot::Sender<RenewalResult>,
+    reply: oneshot::Sender<RenewalResult>,
 }
 
 /// The keepalive streams: one for each distinct set of caller credentials.
 #[derive(Debug, Default)]
 pub(crate) struct Renewals {
-    lines: Mutex<HashMap<Bytes, mpsc::Sender<Renewal>>>,
+    streams: Mutex<HashMap<Bytes, mpsc::Sender<Renewal>>>,
 }
 
 impl Renewals {
@@ -59,39 +59,39 @@ impl Renewals {
     /// # Errors
     /// No member renewed it.
     pub async fn renew(&self, members: &Members, headers: &HeaderMap, id: i64) -> RenewalResult {
-        let (answer, answered) = oneshot::channel();
-        let mut ask = Renewal { id, answer };
+        let (reply, result) = oneshot::channel();
+        let mut renewal = Renewal { id, reply };
         loop {
-            let line = self.stream_for_caller(members, headers);
-            match line.send(ask).await {
+            let stream = self.stream_for_caller(members, headers);
+            match stream.send(renewal).await {
                 Ok(()) => break,
                 // The stream has just closed because it was idle.
-                Err(unsent) => ask = unsent.0,
+                Err(unsent) => renewal = unsent.0,
             }
         }
         let lost = |_| Err(Status::unavailable("the renewal was lost"));
-        answered.await.unwrap_or_else(lost)
+        result.await.unwrap_or_else(lost)
     }
 
     fn stream_for_caller(&self, members: &Members, headers: &HeaderMap) -> mpsc::Sender<Renewal> {
-        let mut lines = self.lines.lock();
+        let mut streams = self.streams.lock();
         let caller = caller_key(headers);
-        if let Some(line) = lines.get(&caller)
-            && !line.is_closed()
+        if let Some(stream) = streams.get(&caller)
+            && !stream.is_closed()
         {
-            return line.clone();
+            return stream.clone();
         }
-        lines.retain(|_, line| !line.is_closed());
-        let (line, asks) = mpsc::channel(1);
-        let line_task = RenewalStream {
+        streams.retain(|_, stream| !stream.is_closed());
+        let (stream, renewals) = mpsc::channel(1);
+        let task = RenewalStream {
             members: members.clone(),
             headers: headers.clone(),
             waiting: HashMap::new(),
-            broken: 0,
+            failed_streams: 0,
         };
-        tokio::spawn(line_task.run(asks));
-        lines.insert(caller, line.clone());
-        line
+        tokio::spawn(task.run(renewals));
+        streams.insert(caller, stream.clone());
+        stream
     }
 }
 
@@ -102,31 +102,31 @@ struct RenewalStream {
     /// The waiting clients, by lease ID.
     waiting: HashMap<i64, Vec<oneshot::Sender<RenewalResult>>>,
     /// Number of streams that failed since the last response.
-    broken: usize,
+    failed_streams: usize,
 }
 
 impl RenewalStream {
     /// Serves renewals until the stream has been idle for too long.
-    async fn run(mut self, mut asks: mpsc::Receiver<Renewal>) {
+    async fn run(mut self, mut renewals: mpsc::Receiver<Renewal>) {
         loop {
-            match timeout(IDLE_TIMEOUT, asks.recv()).await {
-                Ok(Some(ask)) => self.add(ask),
+            match timeout(IDLE_TIMEOUT, renewals.recv()).await {
+                Ok(Some(renewal)) => self.add(renewal),
                 Ok(None) => return,
                 Err(_) => {
                     // Renewals that have just arrived are still served.
-                    asks.close();
+                    renewals.close();
                     continue;
                 }
             };
-            while let Err(status) = self.renew_until_idle(&mut asks).await {
-                self.broken += 1;
-                if status.code() != Code::Unavailable || self.broken > MAX_ATTEMPTS {
+            while let Err(status) = self.renew_until_idle(&mut renewals).await {
+                self.failed_streams += 1;
+                if status.code() != Code::Unavailable || self.failed_streams > MAX_ATTEMPTS {
                     let waiting = self.waiting.drain().flat_map(|(_, waiting)| waiting);
-                    for answer in waiting {
+                    for reply in waiting {
                         // The send fails only if the client has disconnected.
-                        let _ = answer.send(Err(status.clone()));
+                        let _ = reply.send(Err(status.clone()));
                     }
-                    self.broken = 0;
+                    self.failed_streams = 0;
                     break;
                 }
             }
@@ -134,32 +134,40 @@ impl RenewalStream {
     }
 
     /// Returns whether a renewal must be sent, because none is pending for this lease.
-    fn add(&mut self, ask: Renewal) -> bool {
-        let waiting = self.waiting.entry(ask.id).or_default();
-        waiting.push(ask.answer);
+    fn add(&mut self, renewal: Renewal) -> bool {
+        let waiting = self.waiting.entry(renewal.id).or_default();
+        waiting.push(renewal.reply);
         waiting.len() == 1
     }
 
     /// Renews leases on one stream to one member, until it has been idle for too long.
-    async fn renew_until_idle(&mut self, asks: &mut mpsc::Receiver<Renewal>) -> Result<(), Status> {
+    async fn renew_until_idle(
+        &mut self,
+        renewals: &mut mpsc::Receiver<Renewal>,
+    ) -> Result<(), Status> {
         // The channel holds all pending renewals, so sending never waits.
         let (requests, receiver) = mpsc::channel(MAX_PENDING);
         let send = |id| {
-            let sent = requests.try_send(LeaseKeepAliveRequest { id });
-            sent.map_err(|_| Status::unavailable("the member takes no renewals"))
+            requests
+                .try_send(LeaseKeepAliveRequest { id })
+                .map_err(|_| Status::unavailable("the member takes no renewals"))
         };
         for id in self.waiting.keys() {
             send(*id)?;
         }
+
         let request = tonic::Request::from_parts(
             MetadataMap::from_headers(self.headers.clone()),
             http::Extensions::default(),
             ReceiverStream::new(receiver),
         );
         let mut client = LeaseClient::new(self.members.clone());
-        let late = |_| Status::unavailable("the member does not answer renewals");
-        let opened = timeout(RENEWAL_TIMEOUT, client.lease_keep_alive(request)).await;
-        let mut answers = opened.map_err(late)??.into_inner();
+        let timed_out = |_| Status::unavailable("the member does not answer renewals");
+        let mut responses = timeout(RENEWAL_TIMEOUT, client.lease_keep_alive(request))
+            .await
+            .map_err(timed_out)??
+            .into_inner();
+
         loop {
             let (limit, is_idle) = if self.waiting.is_empty() {
                 (IDLE_TIMEOUT, true)
@@ -168,55 +176,54 @@ impl RenewalStream {
             };
             let next = async {
                 tokio::select! {
-                    ask = asks.recv(), if self.waiting.len() < MAX_PENDING => Next::Renewal(ask),
-                    answer = answers.message() => Next::RenewalResult(answer),
+                    renewal = renewals.recv(), if self.waiting.len() < MAX_PENDING => Input::Renewal(renewal),
+                    response = responses.message() => Input::Response(response),
                 }
             };
             match timeout(limit, next).await {
-                Ok(Next::Renewal(Some(ask))) => {
-                    let id = ask.id;
-                    if self.add(ask) {
+                Ok(Input::Renewal(Some(renewal))) => {
+                    let id = renewal.id;
+                    if self.add(renewal) {
                         send(id)?;
                     }
                 }
-                Ok(Next::RenewalResult(Ok(Some(answer)))) => {
-                    self.broken = 0;
-                    for waiting in self.waiting.remove(&answer.id).into_iter().flatten() {
+                Ok(Input::Response(Ok(Some(response)))) => {
+                    self.failed_streams = 0;
+                    for reply in self.waiting.remove(&response.id).into_iter().flatten() {
                         // The send fails only if the client has disconnected.
-                        let _ = waiting.send(Ok(answer));
+                        let _ = reply.send(Ok(response));
                     }
                 }
-                Ok(Next::RenewalResult(Ok(None))) => {
+                Ok(Input::Response(Ok(None))) => {
                     return Err(Status::unavailable(
                         "the member ended the stream of renewals",
                     ));
                 }
-                Ok(Next::RenewalResult(Err(status))) => return Err(status),
-                Ok(Next::Renewal(None)) => return Ok(()),
+                Ok(Input::Response(Err(status))) => return Err(status),
+                Ok(Input::Renewal(None)) => return Ok(()),
                 Err(_) if is_idle => return Ok(()),
-                Err(elapsed) => return Err(late(elapsed)),
+                Err(elapsed) => return Err(timed_out(elapsed)),
             }
         }
     }
 }
 
-enum Next {
+enum Input {
     Renewal(Option<Renewal>),
-    RenewalResult(Result<Option<LeaseKeepAliveResponse>, Status>),
+    Response(Result<Option<LeaseKeepAliveResponse>, Status>),
 }
 
 impl Proxy {
     pub(super) async fn keep_alive(self: Arc<Self>, request: Request) -> Response {
         let headers = Arc::new(shared_headers(request.headers()));
         let service = service_fn(move |requests: tonic::Request<_>| {
-            let answers =
+            let responses =
                 Arc::clone(&self).renew_leases(Arc::clone(&headers), requests.into_inner());
-            std::future::ready(Ok::<_, Status>(tonic::Response::new(answers)))
+            std::future::ready(Ok::<_, Status>(tonic::Response::new(responses)))
         });
         let codec = ProstCodec::<LeaseKeepAliveResponse, LeaseKeepAliveRequest>::default();
         let mut grpc = Grpc::new(codec).accept_compressed(CompressionEncoding::Gzip);
-        let response = grpc.streaming(service, request).await;
-        response.map(Body::new)
+        grpc.streaming(service, request).await.map(Body::new)
     }
 
     /// The responses to a client's renewals, in request order.
@@ -226,7 +233,8 @@ impl Proxy {
         requests: Streaming<LeaseKeepAliveRequest>,
     ) -> impl Stream<Item = RenewalResult> + Send + 'static {
         let renew = move |request: Result<LeaseKeepAliveRequest, Status>| {
-            let (proxy, headers) = (Arc::clone(&self), Arc::clone(&headers));
+            let proxy = Arc::clone(&self);
+            let headers = Arc::clone(&headers);
             async move {
                 proxy
                     .renewals
@@ -242,10 +250,10 @@ impl Proxy {
         if self.namespace.is_empty() {
             return self.forward(&call).await;
         }
-        let mut answer: LeaseTimeToLiveResponse = self.answer(&call).await?;
-        let keys = std::mem::take(&mut answer.keys);
-        let known = keys.iter().filter_map(|key| self.namespace.strip(key));
-        answer.keys = known.collect();
-        Ok(call::reply(&answer))
+        let mut response: LeaseTimeToLiveResponse = self.call_unary(&call).await?;
+        let keys = std::mem::take(&mut response.keys);
+        let in_namespace = keys.iter().filter_map(|key| self.namespace.strip(key));
+        response.keys = in_namespace.collect();
+        Ok(call::reply(&response))
     }
 }

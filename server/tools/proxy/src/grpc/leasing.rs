@@ -30,9 +30,9 @@ use tracing::warn;
 
 use super::{
     Proxy,
-    cache::{Cache, Keys, MAX_ANSWER},
+    cache::{Cache, KeyRange, MAX_RESPONSE_BYTES},
     call::{self, Call, caller_key},
-    feeds::Interest,
+    feeds::WatchSpec,
     kv,
     namespace::Namespace,
 };
@@ -59,7 +59,7 @@ const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::
 pub(crate) struct Leasing {
     /// The prefix of owner keys.
     prefix: Namespace,
-    answers: Cache,
+    cache: Cache,
     state: Mutex<State>,
 }
 
@@ -68,18 +68,18 @@ struct State {
     session: Option<Session>,
     owned: HashMap<Bytes, Claim>,
     /// Number of attempts to acquire a key.
-    tries: u64,
+    attempts: u64,
     /// When each key was last revoked.
-    wanted: HashMap<Bytes, Instant>,
+    revoked_at: HashMap<Bytes, Instant>,
 }
 
 /// The state of this proxy's ownership of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Claim {
     /// This attempt is acquiring the key. The number stops a late response from being mistaken for a later attempt's.
-    Tried(u64),
+    Acquiring(u64),
     /// The key is owned since this revision.
-    Since(i64),
+    OwnedSince(i64),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +94,8 @@ enum Ownership {
     Owned,
     /// No owner is known. The proxy may acquire the key with this lease and attempt number.
     Free(i64, u64),
-    Others,
+    /// Another client owns the key, or this proxy may not acquire it now.
+    Unavailable,
 }
 
 impl Leasing {
@@ -102,7 +103,7 @@ impl Leasing {
     pub fn new(prefix: &str) -> Option<Self> {
         (!prefix.is_empty()).then(|| Self {
             prefix: Namespace::new(prefix),
-            answers: Cache::without_expiry(),
+            cache: Cache::without_expiry(),
             state: Mutex::default(),
         })
     }
@@ -111,19 +112,21 @@ impl Leasing {
         let now = Instant::now();
         let mut state = self.state.lock();
         let Some(session) = state.session.filter(|session| session.until > now) else {
-            return Ownership::Others;
+            return Ownership::Unavailable;
         };
-        let wanted = state.wanted.get(key);
+        let revoked_at = state.revoked_at.get(key);
         match state.owned.get(key) {
-            Some(Claim::Since(_)) => Ownership::Owned,
-            Some(Claim::Tried(_)) => Ownership::Others,
-            None if wanted.is_some_and(|at| now - *at < REACQUIRE_DELAY) => Ownership::Others,
-            None if state.owned.len() >= MAX_OWNED => Ownership::Others,
+            Some(Claim::OwnedSince(_)) => Ownership::Owned,
+            Some(Claim::Acquiring(_)) => Ownership::Unavailable,
+            None if revoked_at.is_some_and(|time| now - *time < REACQUIRE_DELAY) => {
+                Ownership::Unavailable
+            }
+            None if state.owned.len() >= MAX_OWNED => Ownership::Unavailable,
             None => {
-                state.tries += 1;
-                let tried = state.tries;
-                state.owned.insert(key.clone(), Claim::Tried(tried));
-                Ownership::Free(session.lease, tried)
+                state.attempts += 1;
+                let attempt = state.attempts;
+                state.owned.insert(key.clone(), Claim::Acquiring(attempt));
+                Ownership::Free(session.lease, attempt)
             }
         }
     }
@@ -131,33 +134,36 @@ impl Leasing {
     /// The revision since which a key is owned; 0 if it is not owned.
     fn owned_since(&self, key: &Bytes) -> i64 {
         match self.state.lock().owned.get(key) {
-            Some(Claim::Since(revision)) => *revision,
-            Some(Claim::Tried(_)) | None => 0,
+            Some(Claim::OwnedSince(revision)) => *revision,
+            Some(Claim::Acquiring(_)) | None => 0,
         }
     }
 
     /// Releases a key, unless it was acquired again since `revision`.
     fn release(&self, key: &Bytes, revision: i64) {
         let mut state = self.state.lock();
-        let is_older = |claim: &Claim| !matches!(claim, Claim::Since(since) if *since >= revision);
+        let is_older =
+            |claim: &Claim| !matches!(claim, Claim::OwnedSince(since) if *since >= revision);
         if state.owned.get(key).is_some_and(is_older) {
             let now = Instant::now();
             state.owned.remove(key);
-            state.wanted.retain(|_, at| now - *at < REACQUIRE_DELAY);
-            state.wanted.insert(key.clone(), now);
+            state
+                .revoked_at
+                .retain(|_, time| now - *time < REACQUIRE_DELAY);
+            state.revoked_at.insert(key.clone(), now);
         }
         drop(state);
-        self.answers.invalidate(Keys(key.clone(), Bytes::new()));
+        self.cache.invalidate(KeyRange::single(key.clone()));
     }
 
     fn release_all(&self) {
         let mut state = self.state.lock();
         *state = State {
-            tries: state.tries,
+            attempts: state.attempts,
             ..State::default()
         };
         drop(state);
-        self.answers.invalidate(Keys::all());
+        self.cache.invalidate(KeyRange::all());
     }
 }
 
@@ -165,7 +171,7 @@ impl Leasing {
 struct AcquireGuard<'a> {
     leasing: &'a Leasing,
     key: &'a Bytes,
-    tried: u64,
+    attempt: u64,
 }
 
 impl AcquireGuard<'_> {
@@ -173,8 +179,8 @@ impl AcquireGuard<'_> {
     fn mark_owned(&self, revision: i64) {
         let mut state = self.leasing.state.lock();
         let claim = state.owned.get_mut(self.key);
-        if let Some(claim) = claim.filter(|claim| **claim == Claim::Tried(self.tried)) {
-            *claim = Claim::Since(revision);
+        if let Some(claim) = claim.filter(|claim| **claim == Claim::Acquiring(self.attempt)) {
+            *claim = Claim::OwnedSince(revision);
         }
     }
 }
@@ -182,7 +188,7 @@ impl AcquireGuard<'_> {
 impl Drop for AcquireGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.leasing.state.lock();
-        if state.owned.get(self.key) == Some(&Claim::Tried(self.tried)) {
+        if state.owned.get(self.key) == Some(&Claim::Acquiring(self.attempt)) {
             state.owned.remove(self.key);
         }
     }
@@ -191,13 +197,13 @@ impl Drop for AcquireGuard<'_> {
 /// A write in progress. Its keys are not cached until it is dropped.
 struct WriteGuard<'a> {
     leasing: &'a Leasing,
-    keys: Vec<Keys>,
+    keys: Vec<KeyRange>,
 }
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let keys = self.keys.drain(..);
-        keys.for_each(|keys| self.leasing.answers.end_write(keys));
+        keys.for_each(|keys| self.leasing.cache.end_write(keys));
     }
 }
 
@@ -207,58 +213,64 @@ impl Proxy {
     pub(super) async fn read_owned(
         &self,
         call: &Call,
-        r: &RangeRequest,
+        request: &RangeRequest,
     ) -> Result<Option<Bytes>, Status> {
         let Some(leasing) = &self.leasing else {
             return Ok(None);
         };
         // Only anonymous reads are served here: permissions differ between users and can be revoked.
-        let asks_for_all = caller_key(call.headers()) == caller_key(&HeaderMap::new());
-        let is_now = r.range_end.is_empty() && r.revision == 0 && !r.serializable;
-        if !asks_for_all || !is_now || r.key.is_empty() {
+        let is_anonymous = caller_key(call.headers()) == caller_key(&HeaderMap::new());
+        let is_current_single_key =
+            request.range_end.is_empty() && request.revision == 0 && !request.serializable;
+        if !is_anonymous || !is_current_single_key || request.key.is_empty() {
             return Ok(None);
         }
-        let question = kv::cache_key(call, r);
-        let began = leasing.answers.begin();
-        let answer = match leasing.ownership(&r.key) {
-            Ownership::Others => return Ok(None),
+
+        let key = kv::cache_key(call, request);
+        let read_start = leasing.cache.begin();
+        let response = match leasing.ownership(&request.key) {
+            Ownership::Unavailable => return Ok(None),
             Ownership::Owned => {
-                if let Some(answer) = leasing.answers.get(&question) {
-                    return Ok(Some(answer));
+                if let Some(response) = leasing.cache.get(&key) {
+                    return Ok(Some(response));
                 }
                 let txn = TxnRequest {
-                    success: vec![op(Request::RequestRange(r.clone()))],
+                    success: vec![op(Request::RequestRange(request.clone()))],
                     ..TxnRequest::default()
                 };
-                first_range(self.own_txn(call.headers(), txn).await?)?
+                first_range(self.run_txn(call.headers(), txn).await?)?
             }
-            Ownership::Free(lease, tried) => {
-                let taking = AcquireGuard {
+            Ownership::Free(lease, attempt) => {
+                let guard = AcquireGuard {
                     leasing,
-                    key: &r.key,
-                    tried,
+                    key: &request.key,
+                    attempt,
                 };
-                self.take(taking, call, r, lease).await?
+                self.read_and_acquire(guard, call, request, lease).await?
             }
         };
-        let may_expire = may_expire(&answer);
-        let answer = call::encode_with_prefix(&answer);
-        if !may_expire && leasing.owned_since(&r.key) > 0 && answer.len() <= MAX_ANSWER {
-            let keys = Keys(r.key.clone(), Bytes::new());
-            leasing.answers.add(question, keys, answer.clone(), began);
+
+        let may_expire = may_expire(&response);
+        let response = call::encode_with_prefix(&response);
+        if !may_expire
+            && leasing.owned_since(&request.key) > 0
+            && response.len() <= MAX_RESPONSE_BYTES
+        {
+            let keys = KeyRange::single(request.key.clone());
+            leasing.cache.add(key, keys, response.clone(), read_start);
         }
-        Ok(Some(answer))
+        Ok(Some(response))
     }
 
     /// Reads a key, and acquires it if it has no owner. A key with a lease can expire, so it is never acquired.
-    async fn take(
+    async fn read_and_acquire(
         &self,
-        taking: AcquireGuard<'_>,
+        guard: AcquireGuard<'_>,
         call: &Call,
-        r: &RangeRequest,
+        request: &RangeRequest,
         lease: i64,
     ) -> Result<RangeResponse, Status> {
-        let owner = taking.leasing.prefix.key(&r.key);
+        let owner = guard.leasing.prefix.key(&request.key);
         let put = PutRequest {
             key: owner.clone(),
             lease,
@@ -268,9 +280,9 @@ impl Proxy {
             key: owner.clone(),
             ..RangeRequest::default()
         };
-        let read = || op(Request::RequestRange(r.clone()));
+        let read = || op(Request::RequestRange(request.clone()));
         let has_no_lease = Compare {
-            key: r.key.clone(),
+            key: request.key.clone(),
             target: CompareTarget::Lease.into(),
             result: CompareResult::Equal.into(),
             target_union: Some(TargetUnion::Lease(0)),
@@ -281,19 +293,21 @@ impl Proxy {
             success: vec![read(), op(Request::RequestPut(put))],
             failure: vec![read(), op(Request::RequestRange(read_owner))],
         };
-        let answer = self.own_txn(call.headers(), txn).await?;
-        if answer.succeeded {
-            taking.mark_owned(answer.header.map_or(0, |header| header.revision));
-            return first_range(answer);
+
+        let response = self.run_txn(call.headers(), txn).await?;
+        if response.succeeded {
+            guard.mark_owned(response.header.map_or(0, |header| header.revision));
+            return first_range(response);
         }
-        let mut ranges = range_responses(answer);
-        let found = ranges.next();
+
+        let mut ranges = range_responses(response);
+        let range = ranges.next();
         // An earlier attempt acquired the key, but was dropped before its response arrived.
         let owner = ranges.next().and_then(|owner| owner.kvs.into_iter().next());
         if let Some(owner) = owner.filter(|owner| owner.lease == lease && owner.value != REVOKE) {
-            taking.mark_owned(owner.create_revision);
+            guard.mark_owned(owner.create_revision);
         }
-        found.ok_or_else(|| Status::internal(kv::ANOTHER))
+        range.ok_or_else(|| Status::internal(kv::UNEXPECTED_RESPONSE))
     }
 
     /// Runs a transaction once no other proxy or client owns the keys that it writes.
@@ -305,15 +319,17 @@ impl Proxy {
     ) -> Result<TxnResponse, Status> {
         let mut keys = Vec::new();
         kv::collect_written_keys(&txn, &mut keys);
-        leasing.answers.begin_write(&keys);
+        leasing.cache.begin_write(&keys);
         let writing = WriteGuard { leasing, keys };
-        let mut look = POLL_BACKOFF.0;
+
+        let mut poll_interval = POLL_BACKOFF.0;
         loop {
             // For ranges this proxy releases its own keys too: they are written more often than they are read.
             let (compare, failure) = writing
                 .keys
                 .iter()
-                .map(|Keys(key, end)| {
+                .map(|range| {
+                    let (key, end) = range.bounds();
                     let owner = leasing.prefix.key(key);
                     let end = leasing.prefix.prefix_range_end(end);
                     let before = if end.is_empty() {
@@ -335,22 +351,24 @@ impl Proxy {
                 success: vec![op(Request::RequestTxn(txn.clone()))],
                 failure,
             };
-            let mut answer = self.own_txn(call.headers(), guarded).await?;
-            if answer.succeeded {
-                let done = answer.responses.pop().and_then(|first| first.response);
-                let Some(Response::ResponseTxn(done)) = done else {
-                    return Err(Status::internal(kv::ANOTHER));
+
+            let mut response = self.run_txn(call.headers(), guarded).await?;
+            if response.succeeded {
+                let result = response.responses.pop().and_then(|first| first.response);
+                let Some(Response::ResponseTxn(result)) = result else {
+                    return Err(Status::internal(kv::UNEXPECTED_RESPONSE));
                 };
                 return Ok(TxnResponse {
-                    header: answer.header,
-                    ..done
+                    header: response.header,
+                    ..result
                 });
             }
-            for owner in range_responses(answer).flat_map(|range| range.kvs) {
+
+            for owner in range_responses(response).flat_map(|range| range.kvs) {
                 self.request_release(call.headers(), owner).await?;
             }
-            sleep(look).await;
-            look = (look * 2).min(POLL_BACKOFF.1);
+            sleep(poll_interval).await;
+            poll_interval = (poll_interval * 2).min(POLL_BACKOFF.1);
         }
     }
 
@@ -365,9 +383,9 @@ impl Proxy {
             success: vec![op(request)],
             ..TxnRequest::default()
         };
-        let mut done = self.write_owned(leasing, call, txn).await?;
-        let answer = done.responses.pop().and_then(|first| first.response);
-        Ok((done.header, answer))
+        let mut result = self.write_owned(leasing, call, txn).await?;
+        let response = result.responses.pop().and_then(|first| first.response);
+        Ok((result.header, response))
     }
 
     /// Asks an owner to release a key.
@@ -382,11 +400,11 @@ impl Proxy {
             ..PutRequest::default()
         };
         let txn = TxnRequest {
-            compare: vec![owned_since(&owner)],
+            compare: vec![has_same_owner(&owner)],
             success: vec![op(Request::RequestPut(put))],
             ..TxnRequest::default()
         };
-        self.own_txn(headers, txn).await.map(|_| ())
+        self.run_txn(headers, txn).await.map(|_| ())
     }
 
     /// Maintains key ownership for as long as this proxy runs.
@@ -405,7 +423,7 @@ impl Proxy {
 
     /// Owns keys under one lease, until the lease is lost or the watch for revocations fails.
     async fn own_keys_once(&self, leasing: &Leasing) -> Result<(), Status> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let grant = LeaseGrantRequest {
             ttl: TTL.into(),
             id: 0,
@@ -413,19 +431,25 @@ impl Proxy {
         let granted: LeaseGrantResponse = self
             .call_as_proxy("/etcdserverpb.Lease/LeaseGrant", &grant)
             .await?;
-        let interest = Interest {
+
+        let spec = WatchSpec {
             key: leasing.prefix.key(&Bytes::new()),
             end: leasing.prefix.prefix_range_end(&Bytes::from_static(&[0])),
             prev_kv: false,
             needs_leader: false,
         };
-        let from = granted.header.map_or(0, |header| header.revision) + 1;
-        let (_asks, mut revocations) = self.feeds.open(&interest, from, &HeaderMap::new()).await?;
+        let start_revision = granted.header.map_or(0, |header| header.revision) + 1;
+        let (_requests, mut revocations) = self
+            .feeds
+            .open(&spec, start_revision, &HeaderMap::new())
+            .await?;
+
         let lease = granted.id;
         leasing.state.lock().session = Some(Session {
             lease,
-            until: asked + ttl(),
+            until: requested_at + ttl(),
         });
+
         let listen = async {
             while let Some(response) = revocations.message().await? {
                 self.handle_revocations(leasing, lease, response).await?;
@@ -436,6 +460,7 @@ impl Proxy {
             ended = listen => ended,
             ended = self.renew_until_lost(leasing, lease) => Err(ended),
         };
+
         leasing.release_all();
         // Otherwise writers would wait for the lease to expire.
         let revoke = LeaseRevokeRequest { id: lease };
@@ -449,7 +474,7 @@ impl Proxy {
         let headers = HeaderMap::new();
         loop {
             sleep(ttl() / RENEWALS).await;
-            let asked = Instant::now();
+            let requested_at = Instant::now();
             let renewed = self.renewals.renew(&self.members, &headers, lease);
             let renewed = timeout(CALL_TIMEOUT, renewed).await;
             let mut state = leasing.state.lock();
@@ -457,7 +482,7 @@ impl Proxy {
                 return Status::internal("there is no lease to renew");
             };
             match renewed {
-                Ok(Ok(answer)) if answer.ttl > 0 => session.until = asked + ttl(),
+                Ok(Ok(response)) if response.ttl > 0 => session.until = requested_at + ttl(),
                 Ok(Ok(_)) => return Status::not_found("the lease is gone"),
                 // There is time to retry.
                 _ if session.until > Instant::now() => {}
@@ -477,13 +502,13 @@ impl Proxy {
             return Err(Status::aborted(response.cancel_reason));
         }
         for event in response.events {
-            let is_gone = event.r#type() == EventType::Delete;
+            let is_deleted = event.r#type() == EventType::Delete;
             let Some(mut owner) = event.kv else { continue };
             self.namespace.strip_all([&mut owner]);
             let Some(key) = leasing.prefix.strip(&owner.key) else {
                 continue;
             };
-            if is_gone {
+            if is_deleted {
                 leasing.release(&key, owner.mod_revision);
             } else if owner.value == REVOKE && owner.lease == lease {
                 leasing.release(&key, owner.mod_revision);
@@ -492,28 +517,28 @@ impl Proxy {
                     ..DeleteRangeRequest::default()
                 };
                 let txn = TxnRequest {
-                    compare: vec![owned_since(&owner)],
+                    compare: vec![has_same_owner(&owner)],
                     success: vec![op(Request::RequestDeleteRange(delete))],
                     ..TxnRequest::default()
                 };
-                self.own_txn(&HeaderMap::new(), txn).await?;
+                self.run_txn(&HeaderMap::new(), txn).await?;
             }
         }
         Ok(())
     }
 
     /// Runs a transaction of the proxy with a client's credentials.
-    async fn own_txn(
+    async fn run_txn(
         &self,
         headers: &HeaderMap,
         mut txn: TxnRequest,
     ) -> Result<TxnResponse, Status> {
-        self.namespace.txn(&mut txn);
+        self.namespace.prefix_txn(&mut txn);
         let call = Call::new("/etcdserverpb.KV/Txn", headers, &txn);
-        let mut answer: TxnResponse = self.answer(&call).await?;
-        self.record_revision(answer.header.as_ref());
-        self.namespace.txn_done(&mut answer);
-        Ok(answer)
+        let mut response: TxnResponse = self.call_unary(&call).await?;
+        self.record_revision(response.header.as_ref());
+        self.namespace.strip_txn_response(&mut response);
+        Ok(response)
     }
 }
 
@@ -539,31 +564,31 @@ fn owned_before(key: Bytes, range_end: Bytes, revision: i64) -> Compare {
 }
 
 /// A comparison that holds if the key still has this owner.
-fn owned_since(owner: &KeyValue) -> Compare {
+fn has_same_owner(owner: &KeyValue) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
         ..owned_before(owner.key.clone(), Bytes::new(), owner.create_revision)
     }
 }
 
-fn range_responses(answer: TxnResponse) -> impl Iterator<Item = RangeResponse> {
-    let header = answer.header;
-    answer
+fn range_responses(response: TxnResponse) -> impl Iterator<Item = RangeResponse> {
+    let header = response.header;
+    response
         .responses
         .into_iter()
-        .filter_map(move |of| match of.response {
+        .filter_map(move |op_response| match op_response.response {
             Some(Response::ResponseRange(range)) => Some(RangeResponse { header, ..range }),
             _ => None,
         })
 }
 
 /// Whether a returned key has a lease. It would expire without any revocation of its ownership.
-fn may_expire(answer: &RangeResponse) -> bool {
-    let is_shown = answer.count == answer.kvs.len() as i64;
-    !is_shown || answer.kvs.iter().any(|kv| kv.lease != 0)
+fn may_expire(response: &RangeResponse) -> bool {
+    let has_all_keys = response.count == response.kvs.len() as i64;
+    !has_all_keys || response.kvs.iter().any(|kv| kv.lease != 0)
 }
 
-fn first_range(answer: TxnResponse) -> Result<RangeResponse, Status> {
-    let missing = || Status::internal(kv::ANOTHER);
-    range_responses(answer).next().ok_or_else(missing)
+fn first_range(response: TxnResponse) -> Result<RangeResponse, Status> {
+    let missing = || Status::internal(kv::UNEXPECTED_RESPONSE);
+    range_responses(response).next().ok_or_else(missing)
 }

@@ -52,10 +52,10 @@ const MAX_CALLS: usize = 10_000;
 
 const NO_MEMBERS: &str = "there are no members to ask";
 /// The header that detects loops: the IDs of the proxies that forwarded the call, in order.
-const PASSED_BY: &str = "cairn-proxies";
+const PROXY_IDS_HEADER: &str = "cairn-proxies";
 /// The response header that reports a loop.
-const LOOP: &str = "cairn-proxy-loop";
-const LEADS_BACK: &str =
+const LOOP_HEADER: &str = "cairn-proxy-loop";
+const LOOP_ERROR: &str =
     "the endpoints of this proxy lead back to it: give those of members in --endpoints";
 
 /// How to connect to members.
@@ -102,9 +102,9 @@ struct Member {
     scheme: Scheme,
     authority: Authority,
     /// When it was last unreachable.
-    missed: Mutex<Option<Instant>>,
+    unreachable_at: Mutex<Option<Instant>>,
     /// Whether its last call looped back to this proxy.
-    leads_back: AtomicBool,
+    is_loop: AtomicBool,
 }
 
 impl Member {
@@ -116,20 +116,18 @@ impl Member {
         // All three parts are set, so this cannot fail.
         Uri::from_parts(parts).unwrap_or_default()
     }
-}
 
-impl Member {
     /// Whether a response reports that the call looped back to a proxy.
-    fn led_back<B>(&self, response: &Response<B>) -> bool {
-        let leads_back = response.headers().contains_key(LOOP);
-        let is_known = self.leads_back.swap(leads_back, Ordering::Relaxed);
-        if leads_back && !is_known {
+    fn check_for_loop<B>(&self, response: &Response<B>) -> bool {
+        let is_loop = response.headers().contains_key(LOOP_HEADER);
+        let was_loop = self.is_loop.swap(is_loop, Ordering::Relaxed);
+        if is_loop && !was_loop {
             error!(
                 address = %self.authority,
                 "the endpoint leads back to this proxy: give those of members in --endpoints"
             );
         }
-        leads_back
+        is_loop
     }
 }
 
@@ -137,14 +135,14 @@ impl Member {
 struct CallFailure {
     status: Status,
     /// Whether the member never received the call, so that it is safe to try another.
-    is_unseen: bool,
+    is_undelivered: bool,
 }
 
 /// The status for a call that this proxy has already forwarded.
-pub(crate) fn came_back() -> Status {
-    let mut status = Status::failed_precondition(LEADS_BACK);
+pub(crate) fn loop_detected() -> Status {
+    let mut status = Status::failed_precondition(LOOP_ERROR);
     let mark = MetadataValue::from_static("true");
-    status.metadata_mut().insert(LOOP, mark);
+    status.metadata_mut().insert(LOOP_HEADER, mark);
     status
 }
 
@@ -153,20 +151,20 @@ pub(crate) fn came_back() -> Status {
 pub(crate) struct Members(Arc<Inner>);
 
 struct Inner {
-    /// This proxy's ID in [`PASSED_BY`].
+    /// This proxy's ID in [`PROXY_IDS_HEADER`].
     id: HeaderValue,
     calls: Semaphore,
     client: Client<Connector, Body>,
     /// The client for members' HTTP endpoints.
-    pages: Client<Connector, Body>,
+    http_client: Client<Connector, Body>,
     secure: bool,
-    known: ArcSwap<Vec<Arc<Member>>>,
-    turn: AtomicUsize,
+    endpoints: ArcSwap<Vec<Arc<Member>>>,
+    next_turn: AtomicUsize,
 }
 
 impl fmt::Debug for Members {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Members").field(&self.0.known).finish()
+        f.debug_tuple("Members").field(&self.0.endpoints).finish()
     }
 }
 
@@ -174,7 +172,7 @@ impl Members {
     /// # Errors
     /// An endpoint is invalid.
     pub fn new(calls: &Calls) -> Result<Self, BadEndpoint> {
-        let known = parse(&calls.endpoints, calls.secure)?;
+        let endpoints = parse_endpoints(&calls.endpoints, calls.secure)?;
         let keepalive = calls.keepalive_time;
         let client = Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -186,7 +184,7 @@ impl Members {
             .http2_keep_alive_timeout(calls.keepalive_timeout)
             .http2_keep_alive_while_idle(calls.keepalive_while_idle)
             .build(Connector::new(Arc::clone(&calls.tls), b"h2"));
-        let pages = Client::builder(TokioExecutor::new())
+        let http_client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .build(Connector::new(Arc::clone(&calls.tls), b"http/1.1"));
         // Letters and digits are always a valid header value.
@@ -195,17 +193,19 @@ impl Members {
             id: id.unwrap_or_else(|_| HeaderValue::from_static("proxy")),
             calls: Semaphore::new(MAX_CALLS),
             client,
-            pages,
+            http_client,
             secure: calls.secure,
-            known: ArcSwap::from_pointee(known),
-            turn: AtomicUsize::new(0),
+            endpoints: ArcSwap::from_pointee(endpoints),
+            next_turn: AtomicUsize::new(0),
         })))
     }
 
     /// Replaces the endpoints. Invalid ones are logged and skipped. If none is valid, nothing changes.
     pub fn replace(&self, endpoints: &[String]) {
-        let parsed = |endpoint: &String| match parse(std::slice::from_ref(endpoint), self.0.secure)
-        {
+        let parsed = |endpoint: &String| match parse_endpoints(
+            std::slice::from_ref(endpoint),
+            self.0.secure,
+        ) {
             Ok(members) => members,
             Err(error) => {
                 warn!(%error, "a member's client URL is left out");
@@ -214,45 +214,53 @@ impl Members {
         };
         let members: Vec<Arc<Member>> = endpoints.iter().flat_map(parsed).collect();
         if !members.is_empty() {
-            self.0.known.store(Arc::new(members));
+            self.0.endpoints.store(Arc::new(members));
         }
     }
 
     /// Whether this proxy has already forwarded a request, which means that its endpoints form a loop.
-    pub fn has_passed(&self, headers: &HeaderMap) -> bool {
-        headers.get_all(PASSED_BY).iter().any(|id| *id == self.0.id)
+    pub fn has_forwarded(&self, headers: &HeaderMap) -> bool {
+        headers
+            .get_all(PROXY_IDS_HEADER)
+            .iter()
+            .any(|id| *id == self.0.id)
     }
 
-    /// A member's response to a GET of `path`, for a client that sent the headers `asked`.
+    /// A member's response to a GET of `path`, for a client that sent the headers `client_headers`.
     ///
     /// # Errors
     /// No member is reachable.
-    pub async fn page(
+    pub async fn get_page(
         &self,
         path: &'static str,
-        asked: &HeaderMap,
+        client_headers: &HeaderMap,
     ) -> Result<Response<Incoming>, Status> {
-        let mut missed = Status::unavailable(NO_MEMBERS);
-        for member in self.in_turn() {
+        let mut last_error = Status::unavailable(NO_MEMBERS);
+        for member in self.round_robin() {
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = member.uri(PathAndQuery::from_static(path));
             let uri = request.uri().clone();
             let headers = request.headers_mut();
             name_host(&uri, headers);
-            for id in asked.get_all(PASSED_BY).iter().chain([&self.0.id]) {
-                headers.append(PASSED_BY, id.clone());
+            for id in client_headers
+                .get_all(PROXY_IDS_HEADER)
+                .iter()
+                .chain([&self.0.id])
+            {
+                headers.append(PROXY_IDS_HEADER, id.clone());
             }
-            match self.0.pages.request(request).await {
-                Ok(response) if member.led_back(&response) => missed = came_back(),
+            match self.0.http_client.request(request).await {
+                Ok(response) if member.check_for_loop(&response) => last_error = loop_detected(),
                 Ok(response) if response.status().is_success() => return Ok(response),
                 Ok(response) => {
                     let status = response.status();
-                    missed = Status::unavailable(format!("a member answers {path} with {status}"));
+                    last_error =
+                        Status::unavailable(format!("a member answers {path} with {status}"));
                 }
-                Err(error) => missed = unreachable_status(&error),
+                Err(error) => last_error = unreachable_status(&error),
             }
         }
-        Err(missed)
+        Err(last_error)
     }
 
     /// Sends a call. If a member is unreachable, it has not received the call, so the next one is tried. A read may
@@ -261,18 +269,19 @@ impl Members {
     /// # Errors
     /// No member is reachable, or the connection broke. In the second case the member may have executed the call.
     pub async fn send_call(&self, call: &Call) -> Result<Response<Incoming>, Status> {
-        let _turn = self.0.calls.acquire().await;
-        let mut missed = Status::unavailable(NO_MEMBERS);
-        for member in self.in_turn() {
+        let _permit = self.0.calls.acquire().await;
+        let mut last_error = Status::unavailable(NO_MEMBERS);
+        for member in self.round_robin() {
             match self.send(&member, call.request()).await {
                 Ok(response) => return Ok(response),
-                Err(CallFailure { status, is_unseen }) if is_unseen || call.is_read() => {
-                    missed = status
-                }
+                Err(CallFailure {
+                    status,
+                    is_undelivered,
+                }) if is_undelivered || call.is_read() => last_error = status,
                 Err(CallFailure { status, .. }) => return Err(status),
             }
         }
-        Err(missed)
+        Err(last_error)
     }
 
     async fn send(
@@ -282,36 +291,38 @@ impl Members {
     ) -> Result<Response<Incoming>, CallFailure> {
         let path = request.uri().path_and_query().cloned();
         *request.uri_mut() = member.uri(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
-        request.headers_mut().append(PASSED_BY, self.0.id.clone());
+        request
+            .headers_mut()
+            .append(PROXY_IDS_HEADER, self.0.id.clone());
         let sent = match self.0.client.request(request).await {
-            Ok(response) if member.led_back(&response) => Err(CallFailure {
-                status: came_back(),
-                is_unseen: true,
+            Ok(response) if member.check_for_loop(&response) => Err(CallFailure {
+                status: loop_detected(),
+                is_undelivered: true,
             }),
             Ok(response) => Ok(response),
             Err(error) if error.is_connect() => Err(CallFailure {
                 status: unreachable_status(&error),
-                is_unseen: true,
+                is_undelivered: true,
             }),
             Err(error) => Err(CallFailure {
                 status: broken_connection_status(&error),
-                is_unseen: false,
+                is_undelivered: false,
             }),
         };
-        let missed = sent.as_ref().is_err_and(|missed| missed.is_unseen);
-        *member.missed.lock() = missed.then(Instant::now);
+        let is_unreachable = sent.as_ref().is_err_and(|failure| failure.is_undelivered);
+        *member.unreachable_at.lock() = is_unreachable.then(Instant::now);
         sent
     }
 
     /// All members in round-robin order. Those that were unreachable come last.
-    fn in_turn(&self) -> Vec<Arc<Member>> {
-        let known = self.0.known.load();
-        let first = self.0.turn.fetch_add(1, Ordering::Relaxed) % known.len().max(1);
-        let (behind, ahead) = known.split_at(first);
-        let mut members: Vec<Arc<Member>> = ahead.iter().chain(behind).cloned().collect();
+    fn round_robin(&self) -> Vec<Arc<Member>> {
+        let endpoints = self.0.endpoints.load();
+        let first = self.0.next_turn.fetch_add(1, Ordering::Relaxed) % endpoints.len().max(1);
+        let (before, from_first) = endpoints.split_at(first);
+        let mut members: Vec<Arc<Member>> = from_first.iter().chain(before).cloned().collect();
         members.sort_by_key(|member| {
-            let missed = *member.missed.lock();
-            missed.is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF)
+            let unreachable_at = *member.unreachable_at.lock();
+            unreachable_at.is_some_and(|time| time.elapsed() < UNREACHABLE_BACKOFF)
         });
         members
     }
@@ -330,16 +341,18 @@ impl Service<Request<Body>> for Members {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let members = self.clone();
         Box::pin(async move {
-            let Some(member) = members.in_turn().into_iter().next() else {
+            let Some(member) = members.round_robin().into_iter().next() else {
                 return Err(Status::unavailable(NO_MEMBERS));
             };
-            let sent = members.send(&member, request).await;
-            sent.map_err(|missed| missed.status)
+            members
+                .send(&member, request)
+                .await
+                .map_err(|failure| failure.status)
         })
     }
 }
 
-fn parse(endpoints: &[String], secure: bool) -> Result<Vec<Arc<Member>>, BadEndpoint> {
+fn parse_endpoints(endpoints: &[String], secure: bool) -> Result<Vec<Arc<Member>>, BadEndpoint> {
     let member = |text: &String| {
         let bad = || BadEndpoint(text.clone());
         let has_scheme = text.contains("://") || text.starts_with("unix");
@@ -349,12 +362,14 @@ fn parse(endpoints: &[String], secure: bool) -> Result<Vec<Arc<Member>>, BadEndp
             (false, false) => Url::parse(&format!("http://{text}")),
         };
         let url = url.map_err(|_| bad())?;
-        let names_one = match url.scheme() {
+
+        let is_complete = match url.scheme() {
             "http" | "https" => url.port().is_some() && url.host_str().is_some(),
             "unix" | "unixs" => url.socket_path().is_some_and(|path| !path.is_empty()),
             _ => false,
         };
-        let uri = request_uri(&url, "/").ok().filter(|_| names_one);
+
+        let uri = request_uri(&url, "/").ok().filter(|_| is_complete);
         match uri.map(Uri::into_parts) {
             Some(uri::Parts {
                 scheme: Some(scheme),
@@ -363,8 +378,8 @@ fn parse(endpoints: &[String], secure: bool) -> Result<Vec<Arc<Member>>, BadEndp
             }) => Ok(Arc::new(Member {
                 scheme,
                 authority,
-                missed: Mutex::new(None),
-                leads_back: AtomicBool::new(false),
+                unreachable_at: Mutex::new(None),
+                is_loop: AtomicBool::new(false),
             })),
             _ => Err(bad()),
         }
@@ -373,25 +388,25 @@ fn parse(endpoints: &[String], secure: bool) -> Result<Vec<Arc<Member>>, BadEndp
 }
 
 /// The root cause of an error, which has the system's message.
-fn reason(error: &dyn Error) -> String {
-    let mut reason = error;
-    while let Some(source) = reason.source() {
-        reason = source;
+fn root_cause(error: &dyn Error) -> String {
+    let mut root_cause = error;
+    while let Some(source) = root_cause.source() {
+        root_cause = source;
     }
-    reason.to_string()
+    root_cause.to_string()
 }
 
 /// The status of a call that no member received, with grpc-go's text.
 fn unreachable_status(error: &dyn Error) -> Status {
-    let reason = reason(error);
+    let root_cause = root_cause(error);
     Status::unavailable(format!(
-        "connection error: desc = \"transport: Error while dialing: {reason}\""
+        "connection error: desc = \"transport: Error while dialing: {root_cause}\""
     ))
 }
 
 /// The status of a call whose connection broke.
 fn broken_connection_status(error: &dyn Error) -> Status {
-    Status::unavailable(format!("error reading from server: {}", reason(error)))
+    Status::unavailable(format!("error reading from server: {}", root_cause(error)))
 }
 
 /// Connects with the current certificates.
@@ -432,7 +447,8 @@ impl Service<Uri> for Connector {
         if uri.scheme() != Some(&Scheme::HTTPS) {
             return Box::pin(async move { Ok(MaybeHttpsStream::Http(plain.call(uri).await?)) });
         }
-        let (config, protocol) = (self.tls.client_config(), self.protocol);
+        let config = self.tls.client_config();
+        let protocol = self.protocol;
         Box::pin(async move {
             let mut config = (*config?).clone();
             config.alpn_protocols = vec![protocol.to_vec()];

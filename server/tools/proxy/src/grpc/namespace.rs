@@ -5,8 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-        RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op::Request,
-        response_op::Response,
+        RangeResponse, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
     },
     mvccpb::KeyValue,
 };
@@ -29,10 +28,10 @@ impl Namespace {
         if self.is_empty() {
             return key.clone();
         }
-        let mut whole = BytesMut::with_capacity(self.0.len() + key.len());
-        whole.put_slice(&self.0);
-        whole.put_slice(key);
-        whole.freeze()
+        let mut prefixed = BytesMut::with_capacity(self.0.len() + key.len());
+        prefixed.put_slice(&self.0);
+        prefixed.put_slice(key);
+        prefixed.freeze()
     }
 
     /// Adds the prefix to a range end. The end of all keys becomes the end of the prefix.
@@ -57,8 +56,8 @@ impl Namespace {
 
     /// Removes the prefix from a key; `None` if the key is not in the namespace.
     pub fn strip(&self, key: &Bytes) -> Option<Bytes> {
-        let inside = key.starts_with(&self.0);
-        inside.then(|| key.slice(self.0.len()..))
+        let is_inside = key.starts_with(&self.0);
+        is_inside.then(|| key.slice(self.0.len()..))
     }
 
     fn strip_kv(&self, kv: &mut KeyValue) {
@@ -72,53 +71,59 @@ impl Namespace {
         kvs.into_iter().for_each(|kv| self.strip_kv(kv));
     }
 
-    pub fn range(&self, r: &mut RangeRequest) {
-        (r.key, r.range_end) = (self.key(&r.key), self.prefix_range_end(&r.range_end));
+    pub fn prefix_range(&self, request: &mut RangeRequest) {
+        (request.key, request.range_end) = (
+            self.key(&request.key),
+            self.prefix_range_end(&request.range_end),
+        );
     }
 
-    pub fn put(&self, r: &mut PutRequest) {
-        r.key = self.key(&r.key);
+    pub fn prefix_put(&self, request: &mut PutRequest) {
+        request.key = self.key(&request.key);
     }
 
-    pub fn delete(&self, r: &mut DeleteRangeRequest) {
-        (r.key, r.range_end) = (self.key(&r.key), self.prefix_range_end(&r.range_end));
+    pub fn prefix_delete(&self, request: &mut DeleteRangeRequest) {
+        (request.key, request.range_end) = (
+            self.key(&request.key),
+            self.prefix_range_end(&request.range_end),
+        );
     }
 
     /// The decoder's depth limit bounds the recursion.
-    pub fn txn(&self, r: &mut TxnRequest) {
-        for Compare { key, range_end, .. } in &mut r.compare {
+    pub fn prefix_txn(&self, request: &mut TxnRequest) {
+        for Compare { key, range_end, .. } in &mut request.compare {
             (*key, *range_end) = (self.key(key), self.prefix_range_end(range_end));
         }
-        for RequestOp { request } in r.success.iter_mut().chain(&mut r.failure) {
-            match request {
-                Some(Request::RequestRange(r)) => self.range(r),
-                Some(Request::RequestPut(r)) => self.put(r),
-                Some(Request::RequestDeleteRange(r)) => self.delete(r),
-                Some(Request::RequestTxn(r)) => self.txn(r),
+        for op in request.success.iter_mut().chain(&mut request.failure) {
+            match &mut op.request {
+                Some(Request::RequestRange(range)) => self.prefix_range(range),
+                Some(Request::RequestPut(put)) => self.prefix_put(put),
+                Some(Request::RequestDeleteRange(delete)) => self.prefix_delete(delete),
+                Some(Request::RequestTxn(txn)) => self.prefix_txn(txn),
                 None => {}
             }
         }
     }
 
-    pub fn strip_range_response(&self, r: &mut RangeResponse) {
-        self.strip_all(&mut r.kvs);
+    pub fn strip_range_response(&self, response: &mut RangeResponse) {
+        self.strip_all(&mut response.kvs);
     }
 
-    pub fn was_put(&self, r: &mut PutResponse) {
-        self.strip_all(&mut r.prev_kv);
+    pub fn strip_put_response(&self, response: &mut PutResponse) {
+        self.strip_all(&mut response.prev_kv);
     }
 
-    pub fn strip_delete_response(&self, r: &mut DeleteRangeResponse) {
-        self.strip_all(&mut r.prev_kvs);
+    pub fn strip_delete_response(&self, response: &mut DeleteRangeResponse) {
+        self.strip_all(&mut response.prev_kvs);
     }
 
-    pub fn txn_done(&self, r: &mut TxnResponse) {
-        for ResponseOp { response } in &mut r.responses {
-            match response {
-                Some(Response::ResponseRange(r)) => self.strip_range_response(r),
-                Some(Response::ResponsePut(r)) => self.was_put(r),
-                Some(Response::ResponseDeleteRange(r)) => self.strip_delete_response(r),
-                Some(Response::ResponseTxn(r)) => self.txn_done(r),
+    pub fn strip_txn_response(&self, response: &mut TxnResponse) {
+        for op in &mut response.responses {
+            match &mut op.response {
+                Some(Response::ResponseRange(range)) => self.strip_range_response(range),
+                Some(Response::ResponsePut(put)) => self.strip_put_response(put),
+                Some(Response::ResponseDeleteRange(delete)) => self.strip_delete_response(delete),
+                Some(Response::ResponseTxn(txn)) => self.strip_txn_response(txn),
                 None => {}
             }
         }
@@ -127,6 +132,8 @@ impl Namespace {
 
 #[cfg(test)]
 mod tests {
+    use proto::etcdserverpb::{RequestOp, ResponseOp};
+
     use super::*;
 
     #[test]
@@ -149,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn all_keys_of_a_transaction_are_changed_and_changed_back() {
+    fn nested_txn_is_prefixed_and_stripped() {
         let namespace = Namespace::new("p/");
         let put = PutRequest {
             key: "a".into(),
@@ -171,7 +178,8 @@ mod tests {
             failure: vec![op(Request::RequestTxn(inner))],
             ..TxnRequest::default()
         };
-        namespace.txn(&mut txn);
+
+        namespace.prefix_txn(&mut txn);
         assert_eq!(txn.compare[0].key, "p/c");
         assert_eq!(txn.compare[0].range_end, "p0");
         let Some(Request::RequestTxn(inner)) = &txn.failure[0].request else {
@@ -181,6 +189,7 @@ mod tests {
             panic!("no put")
         };
         assert_eq!(put.key, "p/a");
+
         let kv = KeyValue {
             key: "p/a".into(),
             ..KeyValue::default()
@@ -189,14 +198,15 @@ mod tests {
             prev_kvs: vec![kv],
             ..DeleteRangeResponse::default()
         };
-        let mut done = TxnResponse {
+        let mut response = TxnResponse {
             responses: vec![ResponseOp {
                 response: Some(Response::ResponseDeleteRange(deleted)),
             }],
             ..TxnResponse::default()
         };
-        namespace.txn_done(&mut done);
-        let Some(Response::ResponseDeleteRange(deleted)) = &done.responses[0].response else {
+
+        namespace.strip_txn_response(&mut response);
+        let Some(Response::ResponseDeleteRange(deleted)) = &response.responses[0].response else {
             panic!("no answer")
         };
         assert_eq!(deleted.prev_kvs[0].key, "a");

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 use super::{
-    feeds::{Interest, Watcher},
+    feeds::{WatchSpec, Watcher},
     watch::NO_WATCHER,
 };
 
@@ -29,8 +29,8 @@ const MAX_RESPONSES: usize = 10_000;
 struct ResponseQueue {
     responses: VecDeque<WatchResponse>,
     bytes: usize,
-    /// Watchers that members canceled, with their interests.
-    over: Vec<(i64, Arc<Interest>)>,
+    /// Watchers that members canceled, with their specs.
+    canceled: Vec<(i64, Arc<WatchSpec>)>,
     /// Watchers whose events did not fit. They resume when the buffer is drained.
     behind: Vec<Watcher>,
     /// Watchers that have not reported progress since the client's progress request.
@@ -53,8 +53,8 @@ impl ResponseQueue {
         if !self.unreported.remove(&id) {
             return;
         }
-        let both = self.reported.into_iter().chain(header);
-        self.reported = both.min_by_key(|header| header.revision);
+        let headers = self.reported.into_iter().chain(header);
+        self.reported = headers.min_by_key(|header| header.revision);
         if self.unreported.is_empty()
             && let Some(reported) = self.reported.take()
         {
@@ -73,7 +73,7 @@ pub(crate) struct ResponseBatch {
     /// The responses, in order.
     pub responses: Vec<WatchResponse>,
     /// Watchers whose cancellation is among the responses.
-    pub over: Vec<(i64, Arc<Interest>)>,
+    pub canceled: Vec<(i64, Arc<WatchSpec>)>,
     /// Watchers that must rejoin a feed after these responses.
     pub behind: Vec<Watcher>,
 }
@@ -81,101 +81,100 @@ pub(crate) struct ResponseBatch {
 /// The response buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    waiting: Mutex<ResponseQueue>,
+    queue: Mutex<ResponseQueue>,
     /// Notified when something is added.
     filled: Notify,
 }
 
 impl Outbox {
     /// Adds events, in one or more responses. Returns false if the buffer is full.
-    pub fn events(&self, responses: Vec<WatchResponse>) -> bool {
-        let mut waiting = self.waiting.lock();
-        if waiting.bytes >= MAX_BYTES || waiting.responses.len() >= MAX_RESPONSES {
+    pub fn push_events(&self, responses: Vec<WatchResponse>) -> bool {
+        let mut queue = self.queue.lock();
+        if queue.bytes >= MAX_BYTES || queue.responses.len() >= MAX_RESPONSES {
             return false;
         }
-        let bytes = responses.iter().map(bytes).sum::<usize>();
-        waiting.bytes += bytes;
-        waiting.responses.extend(responses);
-        drop(waiting);
+        queue.bytes += responses.iter().map(response_bytes).sum::<usize>();
+        queue.responses.extend(responses);
+        drop(queue);
         self.filled.notify_one();
         true
     }
 
-    /// Adds the response to a request. Check [`Outbox::has_room`] before reading the request.
+    /// Adds the response to a request. Check [`Outbox::has_capacity`] before reading the request.
     pub fn push_response(&self, response: WatchResponse) {
-        self.waiting.lock().responses.push_back(response);
+        self.queue.lock().responses.push_back(response);
         self.filled.notify_one();
     }
 
     /// Reports that a member canceled a watcher.
     pub fn push_canceled(&self, watcher: &Watcher, response: WatchResponse) {
-        let mut waiting = self.waiting.lock();
-        waiting.responses.push_back(WatchResponse {
+        let mut queue = self.queue.lock();
+        queue.responses.push_back(WatchResponse {
             watch_id: watcher.id,
             canceled: true,
             ..response
         });
-        let over = (watcher.id, Arc::clone(&watcher.interest));
-        waiting.over.push(over);
-        waiting.record_progress(watcher.id, None);
-        drop(waiting);
+        let canceled = (watcher.id, Arc::clone(&watcher.spec));
+        queue.canceled.push(canceled);
+        queue.record_progress(watcher.id, None);
+        drop(queue);
         self.filled.notify_one();
     }
 
     /// Whether the client may send more requests.
-    pub fn has_room(&self) -> bool {
-        self.waiting.lock().responses.len() < MAX_RESPONSES
+    pub fn has_capacity(&self) -> bool {
+        self.queue.lock().responses.len() < MAX_RESPONSES
     }
 
     /// Parks a watcher until the buffer is drained.
-    pub fn fell_behind(&self, watcher: Watcher) {
-        let mut waiting = self.waiting.lock();
-        waiting.drop_progress_request();
-        waiting.behind.push(watcher);
-        drop(waiting);
+    pub fn park_watcher(&self, watcher: Watcher) {
+        let mut queue = self.queue.lock();
+        queue.drop_progress_request();
+        queue.behind.push(watcher);
+        drop(queue);
         self.filled.notify_one();
     }
 
     /// Forgets a watcher that has left its feed.
     pub fn remove_watcher(&self, id: i64) {
-        let mut waiting = self.waiting.lock();
-        waiting.behind.retain(|watcher| watcher.id != id);
-        waiting.record_progress(id, None);
-        drop(waiting);
+        let mut queue = self.queue.lock();
+        queue.behind.retain(|watcher| watcher.id != id);
+        queue.record_progress(id, None);
+        drop(queue);
         self.filled.notify_one();
     }
 
     /// Starts a progress request for all of the client's watchers.
-    pub fn ask_progress(&self, watchers: impl IntoIterator<Item = i64>) {
-        let mut waiting = self.waiting.lock();
-        waiting.drop_progress_request();
-        if waiting.behind.is_empty() {
-            waiting.unreported.extend(watchers);
+    pub fn request_progress(&self, watchers: impl IntoIterator<Item = i64>) {
+        let mut queue = self.queue.lock();
+        queue.drop_progress_request();
+        if queue.behind.is_empty() {
+            queue.unreported.extend(watchers);
         }
     }
 
     /// Drops the pending progress request after a watcher was added: the others' progress does not hold for it.
     pub fn cancel_progress_request(&self) {
-        self.waiting.lock().drop_progress_request();
+        self.queue.lock().drop_progress_request();
     }
 
     /// Records a watcher's progress. The client gets its response when all watchers have reported.
-    pub fn progress(&self, id: i64, header: ResponseHeader) {
-        self.waiting.lock().record_progress(id, Some(header));
+    pub fn record_progress(&self, id: i64, header: ResponseHeader) {
+        self.queue.lock().record_progress(id, Some(header));
         self.filled.notify_one();
     }
 
     /// Ends the stream after the buffered responses.
     pub fn close_with(&self, status: Status) {
-        self.waiting.lock().ended = Some(status);
+        self.queue.lock().ended = Some(status);
         self.filled.notify_one();
     }
 
     /// Clears the buffer once its watchers have left their feeds. This breaks the reference cycle between the buffer
     /// and its parked watchers.
     pub fn close(&self) {
-        let waiting = std::mem::take(&mut *self.waiting.lock());
-        drop(waiting);
+        let queue = std::mem::take(&mut *self.queue.lock());
+        drop(queue);
     }
 
     /// Waits until the buffer is not empty, and takes its content. Cancel-safe.
@@ -185,16 +184,16 @@ impl Outbox {
     pub async fn take(&self) -> Result<ResponseBatch, Status> {
         loop {
             {
-                let mut waiting = self.waiting.lock();
-                if !waiting.responses.is_empty() || !waiting.behind.is_empty() {
-                    waiting.bytes = 0;
+                let mut queue = self.queue.lock();
+                if !queue.responses.is_empty() || !queue.behind.is_empty() {
+                    queue.bytes = 0;
                     return Ok(ResponseBatch {
-                        responses: waiting.responses.drain(..).collect(),
-                        over: std::mem::take(&mut waiting.over),
-                        behind: std::mem::take(&mut waiting.behind),
+                        responses: queue.responses.drain(..).collect(),
+                        canceled: std::mem::take(&mut queue.canceled),
+                        behind: std::mem::take(&mut queue.behind),
                     });
                 }
-                if let Some(status) = &waiting.ended {
+                if let Some(status) = &queue.ended {
                     return Err(status.clone());
                 }
             }
@@ -203,7 +202,7 @@ impl Outbox {
     }
 }
 
-fn bytes(response: &WatchResponse) -> usize {
+fn response_bytes(response: &WatchResponse) -> usize {
     Events::byte_len(&response.events) + size_of::<WatchResponse>()
 }
 
@@ -220,38 +219,44 @@ mod tests {
 
     /// The revisions of the progress responses that the client got.
     fn take_progress(outbox: &Outbox) -> Vec<i64> {
-        let responses = std::mem::take(&mut outbox.waiting.lock().responses);
-        let headers = responses.into_iter().filter_map(|response| response.header);
-        headers.map(|header| header.revision).collect()
+        let responses = std::mem::take(&mut outbox.queue.lock().responses);
+        responses
+            .into_iter()
+            .filter_map(|response| response.header)
+            .map(|header| header.revision)
+            .collect()
     }
 
     #[test]
-    fn progress_is_up_to_where_all_watchers_have_everything() {
+    fn progress_is_minimum_of_all_watchers() {
         let outbox = Outbox::default();
-        outbox.progress(1, header(3));
+        outbox.record_progress(1, header(3));
         assert_eq!(take_progress(&outbox), [0; 0], "no progress was requested");
-        outbox.ask_progress([1, 2, 3]);
-        outbox.progress(1, header(5));
-        outbox.progress(2, header(4));
-        outbox.progress(2, header(6));
+
+        outbox.request_progress([1, 2, 3]);
+        outbox.record_progress(1, header(5));
+        outbox.record_progress(2, header(4));
+        outbox.record_progress(2, header(6));
         assert_eq!(
             take_progress(&outbox),
             [0; 0],
             "one watcher has not reported"
         );
-        outbox.progress(3, header(7));
+        outbox.record_progress(3, header(7));
         assert_eq!(take_progress(&outbox), [4]);
-        outbox.ask_progress([1, 2]);
-        outbox.progress(1, header(8));
+
+        outbox.request_progress([1, 2]);
+        outbox.record_progress(1, header(8));
         outbox.remove_watcher(2);
         assert_eq!(
             take_progress(&outbox),
             [8],
             "a canceled watcher is not waited for"
         );
-        outbox.ask_progress([1]);
+
+        outbox.request_progress([1]);
         outbox.cancel_progress_request();
-        outbox.progress(1, header(9));
+        outbox.record_progress(1, header(9));
         assert_eq!(
             take_progress(&outbox),
             [0; 0],

@@ -35,11 +35,11 @@ use tower::{ServiceExt, service_fn};
 use super::{Advertised, Calls, Grpc, GrpcOptions, call, watch::NO_WATCHER};
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A fake member. Each revision has one event, with a value of a given length.
-struct Member {
-    value: usize,
+struct FakeMember {
+    value_bytes: usize,
     /// Its revision. Watches break when `breaks` changes.
     revision: watch::Sender<i64>,
     breaks: watch::Sender<()>,
@@ -56,10 +56,10 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-impl Member {
-    fn new(value: usize) -> Arc<Self> {
+impl FakeMember {
+    fn new(value_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
-            value,
+            value_bytes,
             revision: watch::channel(1).0,
             breaks: watch::channel(()).0,
             compacted: AtomicI64::new(0),
@@ -71,7 +71,7 @@ impl Member {
         let kv = KeyValue {
             key: "k".into(),
             mod_revision: revision,
-            value: vec![0; self.value].into(),
+            value: vec![0; self.value_bytes].into(),
             ..KeyValue::default()
         };
         Event {
@@ -92,8 +92,10 @@ impl Member {
             std::future::ready(Ok::<_, Status>(tonic::Response::new(responses)))
         });
         let mut server = Server::new(ProstCodec::<WatchResponse, WatchRequest>::default());
-        let response = server.streaming(service, request).await;
-        response.map(axum::body::Body::new)
+        server
+            .streaming(service, request)
+            .await
+            .map(axum::body::Body::new)
     }
 
     fn watch(
@@ -107,22 +109,25 @@ impl Member {
             let Some(RequestUnion::CreateRequest(create)) = create.request_union else {
                 panic!("no watch is asked for")
             };
+
             let created = WatchResponse {
                 header: header(*self.revision.borrow()),
                 created: true,
                 ..WatchResponse::default()
             };
             responses.send(Ok(created)).await.unwrap();
+
             let compact_revision = self.compacted.load(Ordering::Relaxed);
             if create.start_revision < compact_revision {
-                let gone = WatchResponse {
+                let compacted = WatchResponse {
                     canceled: true,
                     compact_revision,
                     ..WatchResponse::default()
                 };
-                responses.send(Ok(gone)).await.unwrap();
+                responses.send(Ok(compacted)).await.unwrap();
                 return;
             }
+
             let mut breaks = self.breaks.subscribe();
             let mut revisions = WatchStream::new(self.revision.subscribe());
             let mut next = create.start_revision;
@@ -141,6 +146,7 @@ impl Member {
                     }
                 }
             };
+
             tokio::select! {
                 () = sending => {}
                 _ = breaks.changed() => {
@@ -162,7 +168,7 @@ async fn listen(router: Router, tasks: &mut JoinSet<()>) -> SocketAddr {
 }
 
 /// Starts a proxy in front of a member, and returns its endpoint too.
-async fn start(member: &Arc<Member>) -> (Grpc, Endpoint, JoinSet<()>) {
+async fn start(member: &Arc<FakeMember>) -> (Grpc, Endpoint, JoinSet<()>) {
     let mut tasks = JoinSet::new();
     let served = Arc::clone(member);
     let serve = move |request| Arc::clone(&served).serve(request);
@@ -180,7 +186,7 @@ fn proxy(endpoints: Vec<String>) -> Grpc {
             secure: false,
             tls: Tls::load("test", tls::Options::default()).unwrap(),
             keepalive_time: None,
-            keepalive_timeout: LIMIT,
+            keepalive_timeout: TIMEOUT,
             keepalive_while_idle: false,
             max_send_bytes: 1 << 20,
             max_recv_bytes: 1 << 30,
@@ -195,14 +201,14 @@ fn proxy(endpoints: Vec<String>) -> Grpc {
 
 /// A client's watcher of the one key.
 struct Watcher {
-    _asking: mpsc::Sender<WatchRequest>,
+    _requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
 
 impl Watcher {
     /// Uses its own connection, because a client that does not read blocks a whole connection.
     async fn new(proxy: &Endpoint, start_revision: i64) -> Self {
-        let (asking, asked) = mpsc::channel(1);
+        let (requests, receiver) = mpsc::channel(1);
         let create = WatchCreateRequest {
             key: "k".into(),
             start_revision,
@@ -211,12 +217,12 @@ impl Watcher {
         let request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
-        asking.send(request).await.unwrap();
+        requests.send(request).await.unwrap();
         let mut client =
             WatchClient::new(proxy.connect().await.unwrap()).max_decoding_message_size(1 << 30);
-        let responses = client.watch(ReceiverStream::new(asked)).await.unwrap();
+        let responses = client.watch(ReceiverStream::new(receiver)).await.unwrap();
         let mut watcher = Self {
-            _asking: asking,
+            _requests: requests,
             responses: responses.into_inner(),
         };
         let created = watcher.next().await;
@@ -228,12 +234,15 @@ impl Watcher {
     }
 
     async fn next(&mut self) -> WatchResponse {
-        let next = timeout(LIMIT, self.responses.message()).await;
-        next.unwrap().unwrap().unwrap()
+        timeout(TIMEOUT, self.responses.message())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap()
     }
 
     /// Expects the events of all revisions from `from` to `until`, in order.
-    async fn expect(&mut self, from: i64, until: i64) {
+    async fn expect_revisions(&mut self, from: i64, until: i64) {
         let mut next = from;
         while next <= until {
             for event in self.next().await.events {
@@ -245,25 +254,27 @@ impl Watcher {
 }
 
 #[tokio::test]
-async fn watchers_of_one_key_share_a_watch_from_wherever_they_begin() {
-    let member = Member::new(1);
+async fn watchers_of_one_key_share_one_watch() {
+    let member = FakeMember::new(1);
     let (grpc, proxy, _tasks) = start(&member).await;
     let mut watchers = Vec::new();
     for _ in 0..20 {
         watchers.push(Watcher::new(&proxy, 0).await);
     }
     assert_eq!(member.watches.load(Ordering::Relaxed), 1);
+
     member.revision.send_replace(100);
     for watcher in &mut watchers {
-        watcher.expect(2, 100).await;
+        watcher.expect_revisions(2, 100).await;
     }
+
     // A watcher that starts in the past has its own watch until it has caught up.
     let mut late = Watcher::new(&proxy, 50).await;
-    late.expect(50, 100).await;
+    late.expect_revisions(50, 100).await;
     assert_eq!(member.watches.load(Ordering::Relaxed), 2);
     member.revision.send_replace(101);
     for watcher in watchers.iter_mut().chain([&mut late]) {
-        watcher.expect(101, 101).await;
+        watcher.expect_revisions(101, 101).await;
     }
     let shared = grpc.0.feeds.coalescing_stats().watchers;
     assert_eq!(
@@ -272,41 +283,42 @@ async fn watchers_of_one_key_share_a_watch_from_wherever_they_begin() {
         "all but one need no watch of their own"
     );
     drop((watchers, late));
-    let gone = async {
+
+    let all_feeds_end = async {
         while !grpc.0.feeds.is_empty() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(LIMIT, gone)
+    timeout(TIMEOUT, all_feeds_end)
         .await
         .expect("feeds end when their clients disconnect");
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_is_left_behind_and_misses_nothing() {
-    let member = Member::new(100 << 10);
+async fn slow_watcher_falls_behind_without_losing_events() {
+    let member = FakeMember::new(100 << 10);
     let (_grpc, proxy, _tasks) = start(&member).await;
-    let mut quick = Watcher::new(&proxy, 0).await;
+    let mut fast = Watcher::new(&proxy, 0).await;
     let mut slow = Watcher::new(&proxy, 0).await;
     for revision in 2..=400 {
         member.revision.send_replace(revision);
-        quick.expect(revision, revision).await;
+        fast.expect_revisions(revision, revision).await;
     }
-    slow.expect(2, 400).await;
+    slow.expect_revisions(2, 400).await;
 }
 
 #[tokio::test]
-async fn a_watch_that_breaks_goes_on_where_it_was() {
-    let member = Member::new(1);
+async fn broken_watch_resumes_at_next_revision() {
+    let member = FakeMember::new(1);
     let (_grpc, proxy, _tasks) = start(&member).await;
     let mut watcher = Watcher::new(&proxy, 0).await;
     for round in 0..5 {
         let first = round * 10 + 2;
         member.revision.send_replace(first + 4);
-        watcher.expect(first, first + 4).await;
+        watcher.expect_revisions(first, first + 4).await;
         member.breaks.send_replace(());
         member.revision.send_replace(first + 9);
-        watcher.expect(first + 5, first + 9).await;
+        watcher.expect_revisions(first + 5, first + 9).await;
     }
     assert!(member.watches.load(Ordering::Relaxed) > 1);
 }
@@ -314,63 +326,73 @@ async fn a_watch_that_breaks_goes_on_where_it_was() {
 /// A restarted watch begins at the oldest revision that its watchers still need.
 #[tokio::test]
 async fn watchers_past_the_compact_revision_continue() {
-    let member = Member::new(1);
+    let member = FakeMember::new(1);
     let (_grpc, proxy, _tasks) = start(&member).await;
     let mut early = Watcher::new(&proxy, 10).await;
     let mut late = Watcher::new(&proxy, 50).await;
     assert_eq!(member.watches.load(Ordering::Relaxed), 1);
     member.compacted.store(20, Ordering::Relaxed);
     member.breaks.send_replace(());
-    let gone = early.next().await;
-    assert!(gone.canceled && gone.compact_revision == 20, "{gone:?}");
+    let compacted = early.next().await;
+    assert!(
+        compacted.canceled && compacted.compact_revision == 20,
+        "{compacted:?}"
+    );
     // The watch is at 50 now.
     let mut middle = Watcher::new(&proxy, 30).await;
     member.revision.send_replace(60);
-    middle.expect(30, 60).await;
-    late.expect(50, 60).await;
+    middle.expect_revisions(30, 60).await;
+    late.expect_revisions(50, 60).await;
 }
 
 #[tokio::test]
-async fn calls_fail_in_gos_words() {
-    let member = Member::new(1);
+async fn invalid_calls_fail_with_grpc_go_messages() {
+    let member = FakeMember::new(1);
     let (grpc, _proxy, _tasks) = start(&member).await;
-    let asked = async |path: &str, framed: Vec<u8>| {
-        let request = Request::builder().uri(path);
-        let request = request.header("content-type", "application/grpc");
-        let request = request.body(axum::body::Body::from(framed)).unwrap();
+    let send = async |path: &str, framed: Vec<u8>| {
+        let request = Request::builder()
+            .uri(path)
+            .header("content-type", "application/grpc")
+            .body(axum::body::Body::from(framed))
+            .unwrap();
         let router = grpc.router(|calls| calls, Router::new());
         let response = router.oneshot(request).await.unwrap();
         Status::from_header_map(response.headers()).unwrap()
     };
-    let unknown = asked("/grpc.health.v1.Health/Check", vec![0; 5]).await;
+
+    let unknown = send("/grpc.health.v1.Health/Check", vec![0; 5]).await;
     assert_eq!(unknown.message(), "unknown service grpc.health.v1.Health");
+
     let range = "/etcdserverpb.KV/Range";
-    let mut long = vec![0, 0, 0x20, 0, 0];
-    long.resize(5 + (2 << 20), 0);
-    let long = asked(range, long).await;
+    // A prefix is the compression flag and a 4-byte length. This one announces 2 MiB.
+    let mut over_send_limit = vec![0, 0, 0x20, 0, 0];
+    over_send_limit.resize(5 + (2 << 20), 0);
+    let over_send_limit = send(range, over_send_limit).await;
     assert_eq!(
-        long.message(),
+        over_send_limit.message(),
         "trying to send message larger than max (2097152 vs. 1048576)"
     );
-    let longer = asked(range, vec![0, 0xff, 0, 0, 0]).await;
+    let over_receive_limit = send(range, vec![0, 0xff, 0, 0, 0]).await;
     assert!(
-        longer
+        over_receive_limit
             .message()
             .starts_with("grpc: received message larger than max")
     );
-    for broken in [
+
+    // Empty; truncated; compressed but not gzip; not a protobuf message.
+    for malformed in [
         &[][..],
         &[0, 0, 0, 0, 9, 1],
         &[1, 0, 0, 0, 0],
         &[0, 0, 0, 0, 1, 0xff],
     ] {
-        let status = asked(range, broken.to_vec()).await;
-        assert_ne!(status.code(), tonic::Code::Ok, "{broken:?}");
+        let status = send(range, malformed.to_vec()).await;
+        assert_ne!(status.code(), tonic::Code::Ok, "{malformed:?}");
     }
 }
 
 #[test]
-fn answers_are_one_message_behind_its_prefix() {
+fn message_round_trips_with_grpc_prefix() {
     let framed = call::encode_with_prefix(&RangeResponse::default());
     assert_eq!(framed[..], [0; 5]);
     let call = call::Call::new("/x", &HeaderMap::new(), &RangeResponse::default());
@@ -379,9 +401,9 @@ fn answers_are_one_message_behind_its_prefix() {
 
 /// Two proxies that have each other as an endpoint, with or without a member.
 #[tokio::test]
-async fn calls_that_come_back_are_refused_or_go_to_a_member() {
+async fn looping_calls_fail_or_reach_a_member() {
     let mut tasks = JoinSet::new();
-    let member = Member::new(1);
+    let member = FakeMember::new(1);
     let serve = move |request| Arc::clone(&member).serve(request);
     let member = listen(Router::new().fallback(serve), &mut tasks).await;
     for endpoints in [vec![], vec![member.to_string()]] {
@@ -389,14 +411,16 @@ async fn calls_that_come_back_are_refused_or_go_to_a_member() {
         let addresses = listeners
             .each_ref()
             .map(|listener| listener.local_addr().unwrap());
-        for (at, listener) in listeners.into_iter().enumerate() {
+        for (index, listener) in listeners.into_iter().enumerate() {
             listener.set_nonblocking(true).unwrap();
             let listener = TcpListener::from_std(listener).unwrap();
             let mut endpoints = endpoints.clone();
-            endpoints.push(addresses[1 - at].to_string());
+            endpoints.push(addresses[1 - index].to_string());
             let grpc = proxy(endpoints);
-            let asked = grpc.clone();
-            let metrics = async move |headers: HeaderMap| match asked.member_metrics(&headers).await
+            let metrics_proxy = grpc.clone();
+            let metrics = async move |headers: HeaderMap| match metrics_proxy
+                .member_metrics(&headers)
+                .await
             {
                 Ok(_) => http::StatusCode::OK,
                 Err(_) => http::StatusCode::BAD_GATEWAY,
@@ -405,21 +429,23 @@ async fn calls_that_come_back_are_refused_or_go_to_a_member() {
             let router = grpc.router(|calls| calls, pages);
             tasks.spawn(async move { axum::serve(listener, router).await.unwrap() });
         }
+
         let endpoint = Endpoint::from_shared(format!("http://{}", addresses[0])).unwrap();
         let mut kv = KvClient::new(endpoint.connect().await.unwrap());
         for _ in 0..4 {
             let range = kv.range(RangeRequest::default());
-            let found = timeout(LIMIT, range).await.unwrap();
+            let result = timeout(TIMEOUT, range).await.unwrap();
             if endpoints.is_empty() {
-                let refused = found.unwrap_err();
-                assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{refused}");
-                assert!(refused.message().contains("--endpoints"), "{refused}");
+                let status = result.unwrap_err();
+                assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
+                assert!(status.message().contains("--endpoints"), "{status}");
             } else {
-                assert!(found.is_ok(), "{found:?}")
+                assert!(result.is_ok(), "{result:?}")
             }
         }
+
         let page = proxy(vec![addresses[0].to_string()]);
-        let page = timeout(LIMIT, page.member_metrics(&HeaderMap::new()))
+        let page = timeout(TIMEOUT, page.member_metrics(&HeaderMap::new()))
             .await
             .unwrap();
         assert_eq!(page.is_ok(), !endpoints.is_empty());

@@ -22,7 +22,7 @@ use tower::service_fn;
 use super::{
     Proxy,
     call::{Call, shared_headers},
-    feeds::{Interest, NO_LEADER, Watcher, go_error_text},
+    feeds::{NO_LEADER, WatchSpec, Watcher, go_error_text},
     outbox::Outbox,
 };
 
@@ -69,7 +69,7 @@ struct Client {
     /// Its number among the proxy's streams.
     stream: u64,
     outbox: Arc<Outbox>,
-    watchers: HashMap<i64, Arc<Interest>>,
+    watchers: HashMap<i64, Arc<WatchSpec>>,
     next_id: i64,
     /// The header of the latest response from a member.
     header: ResponseHeader,
@@ -77,8 +77,8 @@ struct Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        for (id, interest) in &self.watchers {
-            self.proxy.feeds.remove_watcher(interest, self.stream, *id);
+        for (id, spec) in &self.watchers {
+            self.proxy.feeds.remove_watcher(spec, self.stream, *id);
         }
         self.outbox.close();
     }
@@ -98,10 +98,10 @@ impl Client {
     }
 
     async fn serve(mut self, requests: Streaming<WatchRequest>, batches: mpsc::Sender<Batch>) {
-        let gone = batches.clone();
+        let sender = batches.clone();
         let ended = tokio::select! {
             ended = self.serve_stream(requests, &batches) => ended,
-            () = gone.closed() => Ok(()),
+            () = sender.closed() => Ok(()),
         };
         // Release the watchers first: the client may be slow to read the status.
         drop(self);
@@ -118,7 +118,7 @@ impl Client {
         batches: &mpsc::Sender<Batch>,
     ) -> Result<(), Status> {
         // As in etcd, the stream continues after the client closes its sending side.
-        let mut asked = true;
+        let mut is_reading = true;
         loop {
             let outbox = Arc::clone(&self.outbox);
             let next = async {
@@ -126,27 +126,28 @@ impl Client {
                 let slot = batches.reserve().await;
                 (slot, outbox.take().await)
             };
+
             tokio::select! {
-                request = requests.message(), if asked && outbox.has_room() => match request? {
+                request = requests.message(), if is_reading && outbox.has_capacity() => match request? {
                     Some(request) => self.handle(request).await?,
-                    None => asked = false,
+                    None => is_reading = false,
                 },
-                (slot, taken) = next => {
-                    let taken = taken?;
+                (slot, batch) = next => {
+                    let batch = batch?;
                     let Ok(slot) = slot else {
                         return Ok(());
                     };
-                    let headers = taken.responses.iter().filter_map(|response| response.header);
+                    let headers = batch.responses.iter().filter_map(|response| response.header);
                     self.header = headers.fold(self.header, newer_header);
-                    for (id, interest) in &taken.over {
+                    for (id, spec) in &batch.canceled {
                         // The ID may belong to another watcher by now.
-                        let known = self.watchers.get(id);
-                        if known.is_some_and(|known| Arc::ptr_eq(known, interest)) {
+                        let current = self.watchers.get(id);
+                        if current.is_some_and(|current| Arc::ptr_eq(current, spec)) {
                             self.watchers.remove(id);
                         }
                     }
-                    slot.send(Ok(taken.responses));
-                    for watcher in taken.behind {
+                    slot.send(Ok(batch.responses));
+                    for watcher in batch.behind {
                         self.proxy.feeds.join(watcher);
                     }
                 }
@@ -157,24 +158,25 @@ impl Client {
     /// A request of an unknown type is ignored, as in etcd.
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(r)) => self.create(r).await?,
-            Some(RequestUnion::CancelRequest(r)) => self.cancel(r.watch_id),
-            Some(RequestUnion::ProgressRequest(_)) => self.progress(),
+            Some(RequestUnion::CreateRequest(inner)) => self.create(inner).await?,
+            Some(RequestUnion::CancelRequest(inner)) => self.cancel(inner.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => self.request_progress(),
             None => {}
         }
         Ok(())
     }
 
-    async fn create(&mut self, r: WatchCreateRequest) -> Result<(), Status> {
-        let checked = self.check(&r).await?;
+    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+        let checked = self.check_access(&request).await?;
         if let Ok(header) = checked {
             self.header = header;
         }
+
         let refusal = match checked {
-            _ if r.start_revision < 0 => Some(COMPACTED.to_owned()),
+            _ if request.start_revision < 0 => Some(COMPACTED.to_owned()),
             Err(reason) => Some(reason),
-            Ok(_) if is_empty(&r) => Some(EMPTY_RANGE.to_owned()),
-            Ok(_) if r.watch_id != 0 && self.watchers.contains_key(&r.watch_id) => {
+            Ok(_) if is_empty_range(&request) => Some(EMPTY_RANGE.to_owned()),
+            Ok(_) if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) => {
                 Some(DUPLICATE_ID.to_owned())
             }
             Ok(_) => None,
@@ -190,7 +192,8 @@ impl Client {
             });
             return Ok(());
         }
-        let id = match r.watch_id {
+
+        let id = match request.watch_id {
             0 => self.free_id(),
             id => id,
         };
@@ -200,31 +203,32 @@ impl Client {
             created: true,
             ..WatchResponse::default()
         });
-        let interest = Arc::new(Interest {
-            key: r.key,
-            end: r.range_end,
-            prev_kv: r.prev_kv,
+
+        let spec = Arc::new(WatchSpec {
+            key: request.key,
+            end: request.range_end,
+            prev_kv: request.prev_kv,
             needs_leader: self
                 .headers
                 .get("hasleader")
                 .is_some_and(|value| value == "true"),
         });
-        self.watchers.insert(id, Arc::clone(&interest));
+        self.watchers.insert(id, Arc::clone(&spec));
         self.outbox.cancel_progress_request();
         self.proxy.feeds.join(Watcher {
             stream: self.stream,
             id,
             outbox: Arc::clone(&self.outbox),
             headers: Arc::clone(&self.headers),
-            interest,
-            next: match r.start_revision {
+            spec,
+            next: match request.start_revision {
                 0 => self.header.revision + 1,
                 start => start,
             },
-            no_put: r.filters.contains(&(FilterType::Noput as i32)),
-            no_delete: r.filters.contains(&(FilterType::Nodelete as i32)),
-            progress: r.progress_notify,
-            fragment: r.fragment,
+            no_put: request.filters.contains(&(FilterType::Noput as i32)),
+            no_delete: request.filters.contains(&(FilterType::Nodelete as i32)),
+            progress: request.progress_notify,
+            fragment: request.fragment,
         });
         Ok(())
     }
@@ -242,28 +246,28 @@ impl Client {
     ///
     /// # Errors
     /// There is no leader, and the client requires one. `Ok(Err(_))` is the reason why it may not watch.
-    async fn check(
+    async fn check_access(
         &self,
-        r: &WatchCreateRequest,
+        create: &WatchCreateRequest,
     ) -> Result<Result<ResponseHeader, String>, Status> {
         let mut request = RangeRequest {
-            key: if r.key.is_empty() && self.proxy.namespace.is_empty() {
+            key: if create.key.is_empty() && self.proxy.namespace.is_empty() {
                 Bytes::from_static(&[0])
             } else {
-                r.key.clone()
+                create.key.clone()
             },
-            range_end: r.range_end.clone(),
+            range_end: create.range_end.clone(),
             serializable: true,
             count_only: true,
             limit: 1,
             ..RangeRequest::default()
         };
-        self.proxy.namespace.range(&mut request);
+        self.proxy.namespace.prefix_range(&mut request);
         let call = Call::new("/etcdserverpb.KV/Range", &self.headers, &request);
         loop {
-            let answer = self.proxy.answer::<RangeResponse>(&call).await;
-            match answer {
-                Ok(answer) => return Ok(Ok(answer.header.unwrap_or_default())),
+            let response = self.proxy.call_unary::<RangeResponse>(&call).await;
+            match response {
+                Ok(response) => return Ok(Ok(response.header.unwrap_or_default())),
                 Err(status) if status.message() == NO_LEADER => return Err(status),
                 Err(status) if status.code() == Code::Unavailable => sleep(RETRY_DELAY).await,
                 Err(status) => return Ok(Err(go_error_text(&status))),
@@ -273,11 +277,11 @@ impl Client {
 
     /// An unknown ID is ignored, as in etcd.
     fn cancel(&mut self, id: i64) {
-        let Some(interest) = self.watchers.remove(&id) else {
+        let Some(spec) = self.watchers.remove(&id) else {
             return;
         };
         // Keep this order: a feed may be parking the watcher right now.
-        self.proxy.feeds.remove_watcher(&interest, self.stream, id);
+        self.proxy.feeds.remove_watcher(&spec, self.stream, id);
         self.outbox.remove_watcher(id);
         self.outbox.push_response(WatchResponse {
             header: Some(self.header),
@@ -288,26 +292,26 @@ impl Client {
     }
 
     /// Requests a progress response, which is sent once all watchers have caught up.
-    fn progress(&self) {
-        self.outbox.ask_progress(self.watchers.keys().copied());
-        for (id, interest) in &self.watchers {
-            self.proxy.feeds.ask_progress(interest, self.stream, *id);
+    fn request_progress(&self) {
+        self.outbox.request_progress(self.watchers.keys().copied());
+        for (id, spec) in &self.watchers {
+            self.proxy.feeds.request_progress(spec, self.stream, *id);
         }
     }
 }
 
-fn newer_header(one: ResponseHeader, other: ResponseHeader) -> ResponseHeader {
-    if one.revision < other.revision {
-        other
+fn newer_header(first: ResponseHeader, second: ResponseHeader) -> ResponseHeader {
+    if first.revision < second.revision {
+        second
     } else {
-        one
+        first
     }
 }
 
 /// Whether no key is in the range.
-fn is_empty(r: &WatchCreateRequest) -> bool {
-    match &r.range_end[..] {
+fn is_empty_range(request: &WatchCreateRequest) -> bool {
+    match &request.range_end[..] {
         [] | [0] => false,
-        end => r.key[..] >= *end,
+        end => request.key[..] >= *end,
     }
 }
