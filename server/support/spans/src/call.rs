@@ -20,8 +20,9 @@ use crate::{
 };
 
 /// The scopes are etcd's, because users search for spans by them.
-const CALLS: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
-const PARTS: &str = "go.etcd.io/etcd";
+const CALL_SCOPE: &str =
+    "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
+const CHILD_SCOPE: &str = "go.etcd.io/etcd";
 
 /// The names of gRPC codes in spans, by number, and whether each is a server error.
 const CODES: [(&str, bool); 17] = [
@@ -65,9 +66,10 @@ impl From<SocketAddr> for Local {
 impl From<&Path> for Local {
     fn from(path: &Path) -> Self {
         let text = path.to_string_lossy();
-        let parted = text.rsplit_once(':');
-        let parted = parted.and_then(|(host, port)| Some((host, port.parse().ok()?)));
-        let (host, port) = match parted {
+        let host_and_port = text
+            .rsplit_once(':')
+            .and_then(|(host, port)| Some((host, port.parse().ok()?)));
+        let (host, port) = match host_and_port {
             Some((host, port)) => (host, Some(port)),
             None => (&*text, None),
         };
@@ -82,15 +84,15 @@ impl From<&Path> for Local {
 #[derive(Clone, Debug)]
 pub struct Tracer {
     calls: SdkTracer,
-    parts: SdkTracer,
+    children: SdkTracer,
 }
 
 impl Tracer {
     pub(crate) fn new(provider: &SdkTracerProvider) -> Self {
-        part::begin();
+        part::enable();
         Self {
-            calls: provider.tracer(CALLS),
-            parts: provider.tracer(PARTS),
+            calls: provider.tracer(CALL_SCOPE),
+            children: provider.tracer(CHILD_SCOPE),
         }
     }
 
@@ -108,13 +110,16 @@ impl Tracer {
             let port = local.port.map(i64::from);
             attributes.extend(port.map(|port| KeyValue::new("server.port", port)));
         }
-        let span = self.calls.span_builder(method);
-        let span = span.with_kind(SpanKind::Server).with_attributes(attributes);
+        let span = self
+            .calls
+            .span_builder(method)
+            .with_kind(SpanKind::Server)
+            .with_attributes(attributes);
         let span = self.calls.build_with_context(span, &parent);
         let context = Context::new().with_span(span);
         // Child spans of an unsampled call are not sampled either, so it needs no context.
-        let sampled = context.span().span_context().is_sampled();
-        sampled.then(|| Call(context.with_value(ChildTracer(self.parts.clone()))))
+        let is_sampled = context.span().span_context().is_sampled();
+        is_sampled.then(|| Call(context.with_value(ChildTracer(self.children.clone()))))
     }
 }
 
@@ -125,13 +130,13 @@ pub struct Call(Context);
 impl Call {
     /// The call's own span, as the parent for work done in it.
     pub fn own_span(&self) -> Part {
-        Part::of_context(self.0.clone())
+        Part::from_context(self.0.clone())
     }
 
     /// Records the gRPC code and error message of the response.
     pub fn record_status(&self, code: usize, message: &str) {
-        let (_, fault) = code_of(code);
-        if fault {
+        let (_, is_server_error) = describe_code(code);
+        if is_server_error {
             self.0.span().set_status(Status::error(message.to_owned()));
         }
     }
@@ -139,14 +144,15 @@ impl Call {
     /// Ends the span with this code.
     pub fn end(&self, code: usize) {
         let span = self.0.span();
-        let (name, _) = code_of(code);
+        let (name, _) = describe_code(code);
         span.set_attribute(KeyValue::new("rpc.response.status_code", name));
         span.end();
     }
 }
 
-fn code_of(code: usize) -> (&'static str, bool) {
-    CODES.get(code).copied().unwrap_or(CODES[2])
+fn describe_code(code: usize) -> (&'static str, bool) {
+    const UNKNOWN: usize = 2;
+    CODES.get(code).copied().unwrap_or(CODES[UNKNOWN])
 }
 
 /// Reads the trace context from a call's headers.

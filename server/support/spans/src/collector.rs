@@ -87,29 +87,31 @@ impl Collector {
             .worker_threads(1)
             .thread_name("spans")
             .enable_all()
-            .build();
-        let runtime = runtime.map_err(|source| Error::Runtime { source })?;
-        let within = runtime.enter();
+            .build()
+            .map_err(|source| Error::Runtime { source })?;
+
+        let entered = runtime.enter();
         let exporter = SpanExporter::builder()
             .with_tonic()
             .with_channel(channel(&address)?)
-            .build();
-        let exporter = exporter.map_err(|source| Error::Exporter {
-            address: address.clone(),
-            source,
-        })?;
+            .build()
+            .map_err(|source| Error::Exporter {
+                address: address.clone(),
+                source,
+            })?;
+
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(LoggingExporter {
                 exporter,
                 address,
-                lost: AtomicBool::new(false),
+                is_unreachable: AtomicBool::new(false),
             })
             .with_sampler(Sampler::ParentBased(Box::new(sampler(
                 settings.per_million,
             ))))
             .with_resource(resource(settings))
             .build();
-        drop(within);
+        drop(entered);
         Ok(Self { provider, runtime })
     }
 
@@ -144,22 +146,22 @@ impl Collector {
 /// A channel that connects on first use. The exporter's own channel cannot use a proxy.
 fn channel(address: &str) -> Result<Channel, Error> {
     // The exporter applies these variables only to its own channel.
-    let variables = [
+    let millis = [
         OTEL_EXPORTER_OTLP_TRACES_TIMEOUT,
         OTEL_EXPORTER_OTLP_TIMEOUT,
-    ];
-    let mut variables = variables.into_iter();
-    let millis = variables.find_map(|name| std::env::var(name).ok()?.parse().ok());
+    ]
+    .into_iter()
+    .find_map(|name| std::env::var(name).ok()?.parse().ok());
     let timeout = millis.map_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis);
 
-    let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let endpoint = endpoint.map_err(|_| Error::Address(address.to_owned()))?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|_| Error::Address(address.to_owned()))?;
     let connector = Connector::new(Dial {
         timeout,
         local: None,
         write_timeout: None,
-    });
-    let connector = connector.with_proxies(Proxies::from_environment().for_grpc());
+    })
+    .with_proxies(Proxies::from_environment().for_grpc());
     Ok(endpoint
         .timeout(timeout)
         .connect_with_connector_lazy(connector))
@@ -187,21 +189,23 @@ fn resource(settings: &Settings) -> Resource {
 struct LoggingExporter {
     exporter: SpanExporter,
     address: String,
-    lost: AtomicBool,
+    is_unreachable: AtomicBool,
 }
 
 impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let sent = self.exporter.export(batch).await;
-        let was_lost = self.lost.swap(sent.is_err(), Relaxed);
+        let was_unreachable = self.is_unreachable.swap(sent.is_err(), Relaxed);
         match &sent {
-            Err(error) if !was_lost => warn!(
+            Err(error) if !was_unreachable => warn!(
                 address = self.address,
                 %error,
                 "could not send spans to the collector of --distributed-tracing-address; they are \
                  dropped until it can be reached"
             ),
-            Ok(()) if was_lost => info!(address = self.address, "the collector takes spans again"),
+            Ok(()) if was_unreachable => {
+                info!(address = self.address, "the collector takes spans again")
+            }
             _ => {}
         }
         sent

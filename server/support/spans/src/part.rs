@@ -26,7 +26,7 @@ const MAX_TEXT: usize = 4096;
 static IS_ENABLED: AtomicBool = AtomicBool::new(false);
 
 /// Enables tracing in this process.
-pub(crate) fn begin() {
+pub(crate) fn enable() {
     IS_ENABLED.store(true, Relaxed);
 }
 
@@ -48,18 +48,18 @@ pub fn start_child<const N: usize>(
     name: &'static str,
     attributes: impl FnOnce() -> [KeyValue; N],
 ) -> Part {
-    begin_part(SpanKind::Internal, || (name.into(), attributes()))
+    start_span(SpanKind::Internal, || (name.into(), attributes()))
 }
 
 /// Like [`start_child`], for a request to another process. `describe` returns its name and attributes.
 pub fn request<const N: usize>(describe: impl FnOnce() -> (String, [KeyValue; N])) -> Part {
-    begin_part(SpanKind::Client, || {
+    start_span(SpanKind::Client, || {
         let (name, attributes) = describe();
         (name.into(), attributes)
     })
 }
 
-fn begin_part<const N: usize>(
+fn start_span<const N: usize>(
     kind: SpanKind,
     describe: impl FnOnce() -> (Cow<'static, str>, [KeyValue; N]),
 ) -> Part {
@@ -69,8 +69,10 @@ fn begin_part<const N: usize>(
     Part(Context::map_current(|context| {
         let ChildTracer(tracer) = context.get()?;
         let (name, attributes) = describe();
-        let span = tracer.span_builder(name).with_kind(kind);
-        let span = span.with_attributes(attributes);
+        let span = tracer
+            .span_builder(name)
+            .with_kind(kind)
+            .with_attributes(attributes);
         let span = tracer.build_with_context(span, context);
         Some(context.with_span(span))
     }))
@@ -88,9 +90,9 @@ pub fn this_call() -> Part {
 
 /// Adds an event to the current span.
 #[inline]
-pub fn event(what: &'static str) {
+pub fn event(name: &'static str) {
     if is_enabled() {
-        get_active_span(|span| span.add_event(what, Vec::new()));
+        get_active_span(|span| span.add_event(name, Vec::new()));
     }
 }
 
@@ -110,7 +112,7 @@ pub fn text(bytes: &[u8]) -> String {
 }
 
 impl Part {
-    pub(crate) fn of_context(context: Context) -> Self {
+    pub(crate) fn from_context(context: Context) -> Self {
         Self(Some(context))
     }
 
@@ -177,7 +179,7 @@ impl<F: Future> Future for Within<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        let _working_for = this.context.clone().map(Context::attach);
+        let _attached = this.context.clone().map(Context::attach);
         this.future.poll(cx)
     }
 }

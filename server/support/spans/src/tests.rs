@@ -15,7 +15,7 @@ fn collector(per_million: u32) -> Collector {
     .unwrap()
 }
 
-/// A call with or without a sampling decision by its caller.
+/// A call. `flags` are those of its `traceparent` header: `01` is sampled, `00` is not.
 fn request(flags: Option<&str>) -> Request<()> {
     let mut request = Request::builder().uri("/p.S/M");
     if let Some(flags) = flags {
@@ -26,7 +26,7 @@ fn request(flags: Option<&str>) -> Request<()> {
 }
 
 #[test]
-fn callers_decide_before_the_rate_does() {
+fn parent_sampling_decision_overrides_rate() {
     for (per_million, flags, sampled) in [
         (0, None, false),
         (0, Some("01"), true),
@@ -43,26 +43,27 @@ fn callers_decide_before_the_rate_does() {
 }
 
 #[test]
-fn code_finds_the_call_that_it_works_for() {
+fn current_span_follows_the_task() {
     let collector = collector(1_000_000);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
-    runtime.block_on(finds_its_call(&collector.tracer()));
+    runtime.block_on(check_current_span(&collector.tracer()));
     collector.abandon();
 }
 
-async fn finds_its_call(tracer: &Tracer) {
+async fn check_current_span(tracer: &Tracer) {
     assert!(!this_call().is_traced());
-    let unasked = || -> [_; 1] { panic!("asked for attributes") };
-    assert!(!start_child("nowhere", unasked).is_traced());
+    let unreachable_attributes = || -> [_; 1] { panic!("asked for attributes") };
+    assert!(!start_child("nowhere", unreachable_attributes).is_traced());
+
     let call = tracer.call(&request(None)).unwrap();
-    let there = call.own_span().run(async {
+    let in_call = call.own_span().run(async {
         tokio::task::yield_now().await;
         let inner = start_child("inner", || []);
         (this_call(), inner)
     });
-    let (outer, inner) = there.await;
+    let (outer, inner) = in_call.await;
     assert!(outer.is_traced() && inner.is_traced());
     assert!(!this_call().is_traced());
     // Also from another task, to which the call was passed on.
@@ -71,7 +72,7 @@ async fn finds_its_call(tracer: &Tracer) {
 }
 
 #[test]
-fn an_invalid_address_is_an_error() {
+fn invalid_collector_address_is_refused() {
     let settings = Settings {
         address: "two words".to_owned(),
         service_name: String::new(),
@@ -83,9 +84,9 @@ fn an_invalid_address_is_an_error() {
 }
 
 #[test]
-fn sockets_are_named_as_addresses() {
-    let of = |path: &str| Local::from(Path::new(path));
+fn socket_path_with_port_equals_address() {
+    let from_path = |path: &str| Local::from(Path::new(path));
     let address = SocketAddr::from(([127, 0, 0, 1], 2379));
-    assert_eq!(of("127.0.0.1:2379"), Local::from(address));
-    assert_ne!(of("127.0.0.1"), Local::from(address));
+    assert_eq!(from_path("127.0.0.1:2379"), Local::from(address));
+    assert_ne!(from_path("127.0.0.1"), Local::from(address));
 }

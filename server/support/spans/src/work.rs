@@ -17,7 +17,7 @@ pub struct Work(SdkTracer);
 
 impl Work {
     pub(crate) fn new(provider: &SdkTracerProvider, scope: &'static str) -> Self {
-        part::begin();
+        part::enable();
         Self(provider.tracer(scope))
     }
 
@@ -27,7 +27,7 @@ impl Work {
         let span = self.0.build_with_context(span, &Context::new());
         let context = Context::new().with_span(span);
         if context.span().span_context().is_sampled() {
-            Part::of_context(context.with_value(ChildTracer(self.0.clone())))
+            Part::from_context(context.with_value(ChildTracer(self.0.clone())))
         } else {
             Part::default()
         }
